@@ -12,9 +12,10 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use ringcache_test_support::server::{Directory, Server};
 use serde_json::{Value, json};
 
-use crate::child::ServerProcess;
+use crate::child::start_server;
 use crate::client::BlockingClient;
 use crate::error::BenchError;
 use crate::load::{LoadPlan, checked_duration, measure, preload};
@@ -60,34 +61,15 @@ pub struct BackupArgs {
     json: bool,
 }
 
-/// A folder that is removed with its contents when this is dropped.
-struct Directory(PathBuf);
-
-impl Drop for Directory {
-    fn drop(&mut self) {
-        // Leftover temporary files do no harm.
-        let _ = std::fs::remove_dir_all(&self.0);
-    }
-}
-
-impl Directory {
-    fn backup(&self) -> PathBuf {
-        self.0.join("backup")
-    }
-
-    fn socket(&self) -> PathBuf {
-        self.0.join("socket")
-    }
-}
+/// The names of two files in the directory of a run.
+const BACKUP: &str = "backup";
+const SOCKET: &str = "socket";
 
 /// Runs the command.
 pub fn run(args: &BackupArgs) -> Result<(), BenchError> {
     let keys =
         (args.gib * f64::from(1 << 30) / (RECORD_BYTES + f64::from(args.value_bytes))) as u32;
-    let directory =
-        Directory(args.directory.join(format!("ringbench-backup-{}", std::process::id())));
-    std::fs::create_dir_all(&directory.0)
-        .map_err(BenchError::os_error("cannot create a directory"))?;
+    let directory = Directory::inside(&args.directory)?;
     let workload =
         Workload { keys, sizes: Sizes::fixed(args.value_bytes as usize), ..Workload::default() };
     let plan = LoadPlan {
@@ -100,13 +82,13 @@ pub fn run(args: &BackupArgs) -> Result<(), BenchError> {
     allow_open_files(200)?;
     pin_thread(&[args.client_cpu])?;
     let server = start(args, &directory, &[])?;
-    preload(server.target(), &plan)?;
-    let before = measure(server.target(), &plan, Some(server.pid()))?;
+    preload(server.address(), &plan)?;
+    let before = measure(server.address(), &plan, Some(server.pid()))?;
     let (during, backups) = measure_during_backups(args, &directory, &server, &plan)?;
-    let after = measure(server.target(), &plan, Some(server.pid()))?;
+    let after = measure(server.address(), &plan, Some(server.pid()))?;
     drop(server);
     let plain = median_start_seconds(args, &directory, &[])?;
-    let file = directory.backup().display().to_string();
+    let file = directory.path().join(BACKUP).display().to_string();
     let restored = median_start_seconds(args, &directory, &["--restore", &file])?;
     let [before, during, after] =
         [before, during, after].map(|run| [50.0, 99.0, 99.9].map(|p| run.percentile_us(p)));
@@ -140,7 +122,7 @@ fn lines(result: &Value) -> String {
 fn measure_during_backups(
     args: &BackupArgs,
     directory: &Directory,
-    server: &ServerProcess,
+    server: &Server,
     plan: &LoadPlan,
 ) -> Result<(crate::figures::LoadResult, Vec<Value>), BenchError> {
     let should_stop = AtomicBool::new(false);
@@ -154,7 +136,7 @@ fn measure_during_backups(
         });
         // Gives the first backup time to start.
         thread::sleep(Duration::from_millis(50));
-        let measured = measure(server.target(), plan, Some(server.pid()));
+        let measured = measure(server.address(), plan, Some(server.pid()));
         should_stop.store(true, Ordering::Relaxed);
         let backups: Result<Vec<Value>, BenchError> =
             backup_thread.join().expect("the thread does not panic");
@@ -166,9 +148,9 @@ fn measure_during_backups(
 fn take_backup(args: &BackupArgs, directory: &Directory) -> Result<Value, BenchError> {
     let output = Command::new(program_path(args, "ringctl")?)
         .arg("--socket")
-        .arg(directory.socket())
+        .arg(directory.path().join(SOCKET))
         .args(["--json", "backup"])
-        .arg(directory.backup())
+        .arg(directory.path().join(BACKUP))
         .stderr(Stdio::null())
         .output()
         .map_err(BenchError::os_error("cannot start ringctl"))?;
@@ -194,7 +176,7 @@ fn median_start_seconds(
         prefault_memory((args.gib * MEMORY_HEADROOM * f64::from(1 << 30)) as usize)?;
         let started = Instant::now();
         let server = start(args, directory, flags)?;
-        let mut client = BlockingClient::connect(server.target())?;
+        let mut client = BlockingClient::connect(server.address())?;
         client.exchange(b"mn\r\n", 1, |part| Ok(part == ReplyPart::Line(b"MN")))?;
         times.push(started.elapsed().as_secs_f64());
     }
@@ -202,14 +184,11 @@ fn median_start_seconds(
     Ok(times[times.len() / 2])
 }
 
-fn start(
-    args: &BackupArgs,
-    directory: &Directory,
-    flags: &[&str],
-) -> Result<ServerProcess, BenchError> {
+fn start(args: &BackupArgs, directory: &Directory, flags: &[&str]) -> Result<Server, BenchError> {
     let path = args.ringcached.clone().map_or_else(|| program_path(args, "ringcached"), Ok)?;
     let megabytes = ((args.gib * MEMORY_HEADROOM * 1024.0).ceil() as u64).max(64).to_string();
-    let (threads, socket) = (args.threads.to_string(), directory.socket().display().to_string());
+    let (threads, socket) =
+        (args.threads.to_string(), directory.path().join(SOCKET).display().to_string());
     let own = [
         "-l",
         "127.0.0.1",
@@ -222,7 +201,7 @@ fn start(
         "--admin-socket",
         &socket,
     ];
-    ServerProcess::start(&path, &[&own[..], flags].concat(), &[])
+    start_server(&path, &[&own[..], flags].concat(), &[])
 }
 
 /// The path of the program `name` in the folder of the measured ringcached.

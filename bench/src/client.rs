@@ -6,11 +6,11 @@ use std::fs::File;
 use std::io::{Read, Write};
 use std::time::Duration;
 
+use ringcache_test_support::server::ServerAddress;
 use rustix::net::sockopt;
 
 use crate::error::BenchError;
 use crate::reply::{MalformedReply, ReplyAssembler, ReplyPart};
-use crate::target::ServerAddress;
 
 /// A blocking connection that uses memcached's text protocol.
 pub struct BlockingClient {

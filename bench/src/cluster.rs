@@ -9,16 +9,15 @@
 //!    |        |-> guarantees -> disturbance              one cluster, many disturbances
 //!    |        '-> registers                              checks histories for linearizability
 //!    |----> operations, link, zone -> site               machines, zones, addresses and names
-//!    |----> locks -> etcd                                locks under faults, and their speed
+//!    |----> locks                                        locks under faults, and their speed
 //!    |----> backups                                      backups and restores with the bridge
 //!    |----> zero_copy -> faults                          zero-copy sends between namespaces
 //!    |----> upgrade                                      the command `ringbench upgrade`
-//!    '----> nodes -> faults                              starts nodes, finds primaries
+//!    '----> nodes                                        the shapes of clusters
 //! ```
 
 mod backups;
 mod disturbance;
-mod etcd;
 mod failover;
 mod false_failovers;
 mod forward;
@@ -48,13 +47,13 @@ use std::process::Command;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
+use ringcache_test_support::network::VirtualNetwork;
 
 use crate::compare::report::RowReport;
 use crate::compare::row::{Goal, Row, RowOutcome};
 use crate::compare::rows::{FormatArgs, choose, measure_in};
 use crate::compare::setup::{find_program, program};
 use crate::error::BenchError;
-use crate::faults::network::VirtualNetwork;
 use crate::load::checked_duration;
 use crate::process::load_average;
 use disturbance::Disturbance;
@@ -181,7 +180,7 @@ impl ClusterArgs {
         {
             // A disturbance that was requested explicitly must not be skipped.
             if !self.disturb.is_empty() {
-                return Err(error);
+                return Err(error.into());
             }
             let text = format!("NOT TESTED: cut links and lost packets, because {error}");
             eprintln!("ringbench: {text}");

@@ -5,6 +5,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use ringcache_test_support::server::ServerAddress;
 use ringcache_uring::client_ring::{ClientRing, StreamHandler, TurnWait};
 use rustls::ClientConfig;
 
@@ -15,7 +16,6 @@ use crate::progress::LoadProgress;
 use crate::reply::Syntax;
 use crate::reply_checker::{LoadConnection, PendingRequest, ReplyChecker};
 use crate::schedule::Schedule;
-use crate::target::ServerAddress;
 use crate::tls::TlsSession;
 use crate::values::Sizes;
 

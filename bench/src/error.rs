@@ -3,17 +3,14 @@
 use std::io;
 use std::path::PathBuf;
 
+use ringcache_test_support::error::KitError;
+
 /// The reason why a command failed. See [`BenchError::exit_code`].
 #[derive(Debug, thiserror::Error)]
 pub enum BenchError {
-    /// The connection to the server could not be established.
-    #[error("cannot connect to {target}: {source}")]
-    Unreachable {
-        /// As given on the command line.
-        target: String,
-        /// The kernel's reason.
-        source: io::Error,
-    },
+    /// The test kit could not start or reach a server.
+    #[error("{0}")]
+    Failed(String),
     /// A connection ended while requests were in flight.
     #[error("the server closed a connection during the run{}", reason(.source))]
     Disconnected {
@@ -83,16 +80,6 @@ pub enum BenchError {
         /// The kernel's reason.
         source: io::Error,
     },
-    /// A server exited before it accepted connections, or did not stop cleanly.
-    #[error("{} ended before it accepted connections ({status}){output}", path.display())]
-    Exited {
-        /// The program.
-        path: PathBuf,
-        /// Its exit status.
-        status: String,
-        /// The beginning of its stderr; may be empty.
-        output: String,
-    },
     /// The operating system refused something that the measurement needs.
     #[error("{what}: {source}")]
     Os {
@@ -136,6 +123,15 @@ impl BenchError {
         match self {
             BenchError::Violation(_) => 1,
             _ => 2,
+        }
+    }
+}
+
+impl From<KitError> for BenchError {
+    fn from(error: KitError) -> BenchError {
+        match error {
+            KitError::Failed(reason) => BenchError::Failed(reason),
+            KitError::Violation(reason) => BenchError::Violation(reason),
         }
     }
 }

@@ -7,34 +7,27 @@
 //! ```text
 //! plan                       the nodes and faults that a seed determines
 //! scenario                   one run: start, write, inject faults, repair, check
-//! group, nodes, network      the node processes and the network between them
-//! writers, client            the clients that write during a run
-//! ledger, records            the values that a node may return
+//! group, log                 the nodes, the links between them, and their logs
 //! flips                      a separate mode: flips single bits, which nodes must detect
 //! ```
 
-pub mod client;
 mod flips;
 mod group;
-pub mod ledger;
-pub mod network;
-pub mod nodes;
+pub mod log;
 mod plan;
-pub mod records;
 mod scenario;
-pub mod writers;
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
+use ringcache_test_support::network::VirtualNetwork;
+use ringcache_test_support::server::Directory;
 
-use self::network::VirtualNetwork;
 use self::plan::{FaultKind, FaultPlan};
 use self::scenario::ScenarioResult;
 use crate::error::BenchError;
-use crate::folder::TempFolder;
 use crate::report;
 
 /// Options of `ringbench faults`.
@@ -70,14 +63,14 @@ pub fn run(args: &FaultsArgs) -> Result<(), BenchError> {
     let own = std::env::current_exe().map_err(BenchError::os_error("cannot find this program"))?;
     let ringcached = args.ringcached.clone().unwrap_or_else(|| own.with_file_name("ringcached"));
     if let Some(flips) = args.flips {
-        return flips::run(flips, args.seed, &ringcached, TempFolder::new("flips")?.path());
+        return flips::run(flips, args.seed, &ringcached, &Directory::try_create()?);
     }
     let kinds = if args.kind.is_empty() { available_kinds() } else { args.kind.clone() };
     let mut lines = BTreeMap::<String, KindSummary>::new();
     for (kind, seed) in kinds.iter().cycle().zip(args.seed..).take(args.runs as usize) {
         let plan = FaultPlan::new(*kind, seed);
-        let folder = TempFolder::new(&seed.to_string())?;
-        let result = scenario::run(&plan, &ringcached, folder.path());
+        let folder = Directory::try_create()?;
+        let result = scenario::run(&plan, &ringcached, &folder);
         print_run(&plan, &result)?;
         if !result.violations.is_empty() {
             let details = format!(

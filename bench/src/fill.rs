@@ -2,9 +2,9 @@
 //! of one size as fit, and counts those that remain.
 
 use clap::Args;
+use ringcache_test_support::server::Server;
 use serde_json::{Value, json};
 
-use crate::child::ServerProcess;
 use crate::client::{BlockingClient, append_set, unexpected_reply};
 use crate::error::BenchError;
 use crate::process::{pin_thread, resident_bytes};
@@ -85,11 +85,11 @@ pub fn run(args: &FillArgs) -> Result<(), BenchError> {
 
 /// Fills a server that was started with `memory_bytes`, and counts its records.
 pub fn fill(
-    server: &ServerProcess,
+    server: &Server,
     memory_bytes: u64,
     value_bytes: usize,
 ) -> Result<FillResult, BenchError> {
-    let mut client = BlockingClient::connect(server.target())?;
+    let mut client = BlockingClient::connect(server.address())?;
     let value = vec![b'v'; value_bytes];
     let data_bytes = (KEY_BYTES + value_bytes) as u64;
     let keys = memory_bytes * FILL_FACTOR / (data_bytes + OVERHEAD_BYTES_MIN);

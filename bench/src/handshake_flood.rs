@@ -7,11 +7,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use ringcache_test_support::server::ServerAddress;
 use rustls::ClientConfig;
 
 use crate::error::BenchError;
 use crate::process::lower_priority;
-use crate::target::ServerAddress;
 use crate::tls::TlsSession;
 
 /// Threads that repeatedly connect, complete a TLS handshake and disconnect. There are none if no

@@ -4,13 +4,13 @@ use std::os::fd::OwnedFd;
 use std::time::Duration;
 
 use clap::Args;
+use ringcache_test_support::server::ServerAddress;
 use serde_json::json;
 
 use crate::error::BenchError;
 use crate::load::{OTHER_FILES, checked_duration};
 use crate::process::{CpuTime, allow_open_files, resident_bytes};
 use crate::report;
-use crate::target::ServerAddress;
 
 /// Options of `ringbench idle`.
 #[derive(Args, Debug)]
@@ -67,7 +67,7 @@ pub fn run(args: &IdleArgs) -> Result<(), BenchError> {
 }
 
 fn open(args: &IdleArgs) -> Result<Vec<OwnedFd>, BenchError> {
-    (0..args.connections).map(|_| args.server.connect()).collect()
+    (0..args.connections).map(|_| Ok(args.server.connect()?)).collect()
 }
 
 /// Returns an error if the server closed a connection.

@@ -4,14 +4,16 @@
 //! Most commands report *rows*. A row is one named benchmark with its goals, selected with
 //! `--rows`. The *floor* is a server without storage, which shows the cost of the sockets alone.
 //!
+//! Servers, clusters, checked writers and proxies come from the test kit in `tests/support`.
+//!
 //! The modules are layers. Each one may use only those before it:
 //!
 //! ```text
 //! error random protocol schedule progress    errors, and modules that use no others
-//! report plot folder process                 output, temporary files, CPU time and memory
+//! report plot process                        output, CPU time and memory
 //! keys twitter values mix workload trace     which requests are sent
 //! frames encoder reply                       requests as bytes, and bytes as replies
-//! target tls client admin proxy              connections to servers
+//! tls client                                 connections to servers
 //! child servers                              server processes
 //! figures reply_checker handshake_flood      the parts of a load, and its results
 //! driver load                                the load generator
@@ -25,7 +27,6 @@
 
 #![forbid(unsafe_code)]
 
-mod admin;
 mod attacks;
 mod backup;
 mod child;
@@ -40,7 +41,6 @@ mod faults;
 mod figures;
 mod fill;
 mod floor;
-mod folder;
 mod frames;
 mod handshake_flood;
 mod hits;
@@ -53,7 +53,6 @@ mod plot;
 mod process;
 mod progress;
 mod protocol;
-mod proxy;
 mod random;
 mod regress;
 mod remote;
@@ -63,7 +62,6 @@ mod reply_checker;
 mod report;
 mod schedule;
 mod servers;
-mod target;
 mod tls;
 mod trace;
 mod twitter;

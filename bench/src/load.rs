@@ -13,6 +13,7 @@ use std::sync::{Arc, Barrier};
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use ringcache_test_support::server::ServerAddress;
 use rustls::ClientConfig;
 
 use crate::driver::{IdleStrategy, LoadDriver, LoopMode, ReplyMode, StopAfter};
@@ -29,7 +30,6 @@ use crate::protocol::Protocol;
 use crate::reply::Syntax;
 use crate::report;
 use crate::schedule::Schedule;
-use crate::target::ServerAddress;
 use crate::tls::client_config;
 use crate::trace::Replay;
 use crate::values::{Sizes, VERIFIED_BYTES_MIN, ValueBytes};

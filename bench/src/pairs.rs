@@ -6,12 +6,12 @@ use std::io::{Read, Write};
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use ringcache_test_support::server::ServerAddress;
 use rustix::net::sockopt;
 use serde_json::json;
 
 use crate::error::BenchError;
 use crate::report;
-use crate::target::ServerAddress;
 
 /// Options of `ringbench pairs`.
 #[derive(Args, Debug)]

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use ringcache_engine::{KeyHash, ShardId};
+use ringcache_test_support::server::ServerAddress;
 use ringcache_uring::client_ring::{ClientRing, StreamHandler, TurnWait};
 use serde_json::json;
 
@@ -21,7 +22,6 @@ use crate::process::{CpuShare, CpuTime};
 use crate::random::Random;
 use crate::reply::ReplyPart;
 use crate::report;
-use crate::target::ServerAddress;
 
 /// Options of `ringbench remote`.
 #[derive(Args, Debug)]

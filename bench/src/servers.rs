@@ -3,8 +3,9 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use ringcache_test_support::server::Server;
 
-use crate::child::ServerProcess;
+use crate::child::start_server;
 use crate::error::BenchError;
 
 /// Options for the servers.
@@ -51,7 +52,7 @@ impl ServersArgs {
         kind: ServerKind,
         threads: u16,
         megabytes: u64,
-    ) -> Result<ServerProcess, BenchError> {
+    ) -> Result<Server, BenchError> {
         let flags: &[&str] = match kind {
             ServerKind::Ringcached => &[],
             ServerKind::Memcached => &["-U", "0", "-u", "root"],
@@ -65,7 +66,7 @@ impl ServersArgs {
         threads: u16,
         megabytes: u64,
         socket: &Path,
-    ) -> Result<ServerProcess, BenchError> {
+    ) -> Result<Server, BenchError> {
         let flags = ["--admin-socket", &socket.to_string_lossy()];
         self.start_with(ServerKind::Ringcached, threads, megabytes, &flags)
     }
@@ -76,7 +77,7 @@ impl ServersArgs {
         threads: u16,
         megabytes: u64,
         flags: &[&str],
-    ) -> Result<ServerProcess, BenchError> {
+    ) -> Result<Server, BenchError> {
         let own =
             std::env::current_exe().map_err(BenchError::os_error("cannot find this program"))?;
         let path = match kind {
@@ -88,6 +89,6 @@ impl ServersArgs {
         let (threads, memory) = (threads.to_string(), megabytes.to_string());
         let mut arguments = vec!["-l", "127.0.0.1", "-p", "{port}", "-t", &threads, "-m", &memory];
         arguments.extend(flags);
-        ServerProcess::start(&path, &arguments, &[self.server_cpu])
+        start_server(&path, &arguments, &[self.server_cpu])
     }
 }

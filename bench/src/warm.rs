@@ -9,10 +9,11 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use ringcache_test_support::server::Server;
 use rustix::process::Signal;
 use serde_json::json;
 
-use crate::child::ServerProcess;
+use crate::child::start_server;
 use crate::client::{BlockingClient, append_set, unexpected_reply};
 use crate::error::BenchError;
 use crate::process::resident_bytes;
@@ -74,12 +75,12 @@ pub fn run(args: &WarmArgs) -> Result<(), BenchError> {
     let mut model =
         Model { rounds: vec![0; keys as usize], round: 1, value_bytes: args.value_bytes as usize };
     let mut server = start(args, &file, args.threads)?.0;
-    model.fill(&mut BlockingClient::connect(server.target())?)?;
+    model.fill(&mut BlockingClient::connect(server.address())?)?;
     let mut random = Random::new(1);
     let mut cycles = Vec::new();
     for number in 0..args.cycles {
         model.change(
-            &mut BlockingClient::connect(server.target())?,
+            &mut BlockingClient::connect(server.address())?,
             args.change_one_in,
             &mut random,
         )?;
@@ -88,7 +89,7 @@ pub fn run(args: &WarmArgs) -> Result<(), BenchError> {
         let stop = stopping.elapsed();
         let threads = args.other_threads.filter(|_| number % 2 == 0).unwrap_or(args.threads);
         let (next, start) = start(args, &file, threads)?;
-        let (lost, wrong) = model.check(&mut BlockingClient::connect(next.target())?)?;
+        let (lost, wrong) = model.check(&mut BlockingClient::connect(next.address())?)?;
         let resident_bytes = resident_bytes(next.pid())?;
         let cycle = Cycle { records: model.records(), stop, start, lost, wrong, resident_bytes };
         if !args.json {
@@ -152,7 +153,7 @@ fn start(
     args: &WarmArgs,
     file: &MemoryFile,
     threads: u16,
-) -> Result<(ServerProcess, Duration), BenchError> {
+) -> Result<(Server, Duration), BenchError> {
     let own = std::env::current_exe().map_err(BenchError::os_error("cannot find this program"))?;
     let path = args.ringcached.clone().unwrap_or_else(|| own.with_file_name("ringcached"));
     let megabytes = ((args.gib * MEMORY_HEADROOM * 1024.0).ceil() as u64).max(64).to_string();
@@ -160,8 +161,8 @@ fn start(
     let arguments =
         ["-l", "127.0.0.1", "-p", "{port}", "-t", &threads, "-m", &megabytes, "-e", &file];
     let starting = Instant::now();
-    let server = ServerProcess::start(&path, &arguments, &[])?;
-    let mut client = BlockingClient::connect(server.target())?;
+    let server = start_server(&path, &arguments, &[])?;
+    let mut client = BlockingClient::connect(server.address())?;
     client.exchange(b"mn\r\n", 1, |part| Ok(part == ReplyPart::Line(b"MN")))?;
     Ok((server, starting.elapsed()))
 }

@@ -1,9 +1,8 @@
 //! Runs a client's test against a single server and against a cluster of three nodes.
 
-use std::time::{Duration, Instant};
+use ringcache_test_support::cluster::Cluster;
 
-use crate::ports::free_port;
-use crate::server::{Directory, Server};
+use crate::server::Server;
 
 /// Calls `test` with a single server, and then with the first node of a cluster of three. `start`
 /// starts that server with the given flags in addition to its own.
@@ -22,26 +21,18 @@ pub fn in_cluster(start: impl Fn(&[&str]) -> Server, test: impl Fn(&Server)) {
 pub fn in_cluster_with(
     settings: &[&str],
     start: impl Fn(&[&str]) -> Server,
-    test: impl Fn(&[Server; 3]),
+    test: impl Fn(&[Server]),
 ) {
-    let (directory, ports) = (Directory::create(), [(); 3].map(|()| free_port().to_string()));
-    let list = ports.each_ref().map(|port| format!("127.0.0.1:{port}")).join(",");
-    let secret = directory.path().join("secret").display().to_string();
-    std::fs::write(&secret, "the secret of the cluster").expect("the directory was just created");
-    let nodes = ports.each_ref().map(|port| {
-        let own = directory.path().join(port).display().to_string();
-        let flags =
-            ["-t", "2", "--cluster", &list, "--replication-port", port, "--cluster-dir", &own];
-        let flags = [&flags[..], &["--replication-secret", &secret], settings].concat();
-        if *port == ports[0] { start(&flags) } else { Server::ringcached(&flags) }
-    });
-    // A flush succeeds only when all nodes serve.
-    let deadline = Instant::now() + Duration::from_secs(30);
-    while nodes[1].connect().ask("flush_all") != "OK" {
-        assert!(Instant::now() < deadline, "the nodes form no cluster");
-    }
+    let mut cluster = Cluster::new(3, &[&["-t", "2"], settings].concat());
+    let secret = cluster.directory().write("secret", "the secret of the cluster");
+    cluster.flags.push(format!("--replication-secret={}", secret.display()));
+    let first = [cluster.member_flags(0, &cluster.list(3)), cluster.flags.clone()].concat();
+    cluster.nodes[0] = start(&Vec::from_iter(first.iter().map(String::as_str)));
+    (1..3).for_each(|at| cluster.start(at));
+    cluster.await_formed();
+    let nodes = &cluster.nodes;
     // `stats` counts the records of one node, and the few keys of a script may all be on others.
     let mut connection = nodes[1].connect();
     (0..60).for_each(|key| assert_eq!(connection.ask(&format!("ms other{key} 1\r\nx")), "HD"));
-    test(&nodes);
+    test(nodes);
 }

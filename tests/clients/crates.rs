@@ -7,7 +7,7 @@ use async_memcached::{AsciiProtocol, MetaProtocol};
 use memcache::exp::{Memcache, Ttl};
 
 use crate::cluster::alone_and_in_cluster;
-use crate::server::{Address, Server, Transport};
+use crate::server::{Server, ServerAddress, Transport};
 use crate::{PASSWORD, USER, users};
 
 #[test]
@@ -37,7 +37,7 @@ fn crate_memcache_logs_in() {
 #[test]
 fn crate_memcache_works_over_a_unix_socket() {
     let server = Server::ringcached_on(Transport::Unix, &["-t", "2"]);
-    let Address::Unix(path) = server.address() else {
+    let ServerAddress::Unix(path) = server.address() else {
         unreachable!("the server has a Unix socket")
     };
     use_crate_memcache(&path.display().to_string(), "ascii");

@@ -105,7 +105,7 @@ fn contend(contenders: Vec<Contender>, command: &str, permits: usize, work: impl
     });
 }
 
-fn a_leader_stays_until_it_resigns(recipe: &Recipe, nodes: &[Server; 3]) {
+fn a_leader_stays_until_it_resigns(recipe: &Recipe, nodes: &[Server]) {
     let [mut leader, mut rival] = [0, 1].map(|node| recipe.start(nodes[node].port()));
     let lead = format!("lead lock:leader:{} 4", recipe.name);
     let token = leader.token(&lead);
@@ -122,7 +122,7 @@ fn a_leader_stays_until_it_resigns(recipe: &Recipe, nodes: &[Server; 3]) {
     assert!(rival.answer().parse::<u64>().unwrap() > token);
 }
 
-fn a_paused_leader_is_replaced(recipe: &Recipe, nodes: &[Server; 3]) {
+fn a_paused_leader_is_replaced(recipe: &Recipe, nodes: &[Server]) {
     let [mut paused, mut rival] = [1, 2].map(|node| recipe.start(nodes[node].port()));
     let key = format!("lock:paused:{}", recipe.name);
     let old = paused.token(&format!("lead {key} 3"));
@@ -132,7 +132,7 @@ fn a_paused_leader_is_replaced(recipe: &Recipe, nodes: &[Server; 3]) {
     assert_eq!(current_token(&nodes[0], &key), Some(new), "a late release has freed the lock");
 }
 
-fn an_owner_handles_errors(recipe: &Recipe, nodes: &[Server; 3]) {
+fn an_owner_handles_errors(recipe: &Recipe, nodes: &[Server]) {
     an_owner_notices_losses_and_mistakes(recipe, &nodes[2]);
     an_acquisition_survives_a_lost_reply(recipe, &nodes[0]);
 }

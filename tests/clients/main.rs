@@ -15,7 +15,7 @@ mod scripts;
 /// The clients' own test suites, unchanged.
 mod suites;
 
-use ringcache_test_support::{certificates, ports, server};
+use ringcache_test_support::{certificates, server};
 
 use std::path::PathBuf;
 

@@ -7,10 +7,10 @@ use std::fs;
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 
+use ringcache_test_support::cluster::{Cluster, status};
+use ringcache_test_support::text;
 use serde_json::Value;
 
-use crate::admin::text;
-use crate::cluster::{Nodes, status};
 use crate::server::{Connection, run_ringcached, skip};
 use crate::wait::await_that;
 
@@ -41,8 +41,8 @@ fn discover(client: &mut Connection) -> String {
 }
 
 /// Starts each node with its own flags.
-fn formed_with(common: &[&str], own: &[&[&str]]) -> Nodes {
-    let mut nodes = Nodes::new(own.len(), &[]);
+fn formed_with(common: &[&str], own: &[&[&str]]) -> Cluster {
+    let mut nodes = Cluster::new(own.len(), &[]);
     for (at, own) in own.iter().enumerate() {
         nodes.flags = [&["-t", "1"], common, own].concat().iter().map(|it| (*it).into()).collect();
         nodes.start(at);
@@ -77,7 +77,7 @@ fn a_replica_is_in_another_zone_or_on_another_machine() {
 #[test]
 fn clients_get_the_advertised_address() {
     let nodes = formed_with(&[], &[&["--advertise-client=192.0.2.1:7"], &[]]);
-    let mut client = nodes.node(1).server.connect();
+    let mut client = nodes.node(1).connect();
     await_that("it is listed", || discover(&mut client).contains("192.0.2.1|192.0.2.1|7"));
 }
 
@@ -87,10 +87,10 @@ fn a_replica_takes_over_from_a_blocked_worker_until_it_runs_again() {
     let nodes = formed_with(&flags, &[&[], &[], &["--witness"]]);
     let is_in_sync = |status: &Value| status["groups"][0]["in_sync"] == 1;
     nodes.await_that("the replica is in sync", is_in_sync);
-    let mut client = nodes.node(2).server.connect();
+    let mut client = nodes.node(2).connect();
     fill(&mut client);
     let primary = status(nodes.node(2))["groups"][0]["primary"].clone();
-    let pid = nodes.node(usize::from(primary == nodes.address(1))).server.pid();
+    let pid = nodes.node(usize::from(primary == nodes.address(1))).pid();
     let mut threads = fs::read_dir(format!("/proc/{pid}/task")).expect("it runs").flatten();
     let worker = threads.find(|thread| {
         fs::read_to_string(thread.path().join("comm")).is_ok_and(|it| it.starts_with("worker-1"))
@@ -118,9 +118,9 @@ fn a_replica_takes_over_from_a_blocked_worker_until_it_runs_again() {
 
 #[test]
 fn a_node_with_a_copied_directory_exits_and_changes_nothing() {
-    let mut nodes = Nodes::new(5, &["-t", "1"]);
+    let mut nodes = Cluster::new(5, &["-t", "1"]);
     nodes.form_first(4);
-    let mut client = nodes.node(0).server.connect();
+    let mut client = nodes.node(0).connect();
     fill(&mut client);
     for is_voter in [true, false] {
         let before = status(nodes.node(0));

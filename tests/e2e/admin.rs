@@ -4,40 +4,14 @@ use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixStream;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
+use ringcache_test_support::text;
+
 use crate::server::{Directory, REPLY_TIMEOUT, Server, ringcached_command, ringctl_path};
 use crate::wait::await_that;
-
-/// A server with an admin socket for `ringctl`.
-pub struct ServerWithAdmin {
-    /// The server.
-    pub server: Server,
-    /// Its admin socket.
-    pub socket: PathBuf,
-    _directory: Directory,
-}
-
-impl ServerWithAdmin {
-    /// Starts a server with these flags.
-    pub fn start(flags: &[&str]) -> Self {
-        let directory = Directory::create();
-        let socket = directory.path().join("admin");
-        let at = ["--admin-socket", socket.to_str().expect("UTF-8")];
-        Self {
-            server: Server::ringcached(&[&at[..], flags].concat()),
-            socket,
-            _directory: directory,
-        }
-    }
-
-    /// Runs `ringctl` until it exits.
-    pub fn ringctl(&self, arguments: &[&str]) -> Output {
-        ringctl(&self.socket, arguments)
-    }
-}
 
 fn ringctl(socket: &Path, arguments: &[&str]) -> Output {
     let mut command = Command::new(ringctl_path());
@@ -61,15 +35,10 @@ pub fn admitted_operators<S: Read + Write>(connect: impl Fn(u8) -> S) -> Vec<S> 
     admitted
 }
 
-/// The output of a program as text.
-pub fn text(bytes: &[u8]) -> String {
-    String::from_utf8(bytes.to_vec()).expect("text")
-}
-
 #[test]
 fn status_shows_records_workers_and_role() {
-    let node = ServerWithAdmin::start(&["-t", "2"]);
-    let mut connection = node.server.connect();
+    let node = Server::ringcached(&["-t", "2"]);
+    let mut connection = node.connect();
     for key in 0..50 {
         assert_eq!(connection.ask(&format!("set key{key} 0 0 1\r\nx")), "STORED");
     }
@@ -87,7 +56,7 @@ fn status_shows_records_workers_and_role() {
 
 #[test]
 fn a_node_without_replication_refuses_its_commands() {
-    let node = ServerWithAdmin::start(&[]);
+    let node = Server::ringcached(&[]);
     for arguments in [&["promote"][..], &["demote"], &["replicate", "127.0.0.1:1"]] {
         let output = node.ringctl(arguments);
         assert_eq!(output.status.code(), Some(1), "{arguments:?}");
@@ -118,9 +87,9 @@ fn exit_codes_distinguish_usage_errors_from_failures() {
 /// and other operators are still served.
 #[test]
 fn invalid_requests_get_an_error() {
-    let node = ServerWithAdmin::start(&[]);
+    let node = Server::ringcached(&[]);
     let ask = |request: &[u8]| {
-        let mut stream = UnixStream::connect(&node.socket).expect("it is listening");
+        let mut stream = UnixStream::connect(node.admin.socket()).expect("it is listening");
         stream.set_read_timeout(Some(Duration::from_secs(20))).expect("a positive time");
         // The node may close a refused connection before the request is complete.
         let _ = stream.write_all(request);
@@ -139,35 +108,35 @@ fn invalid_requests_get_an_error() {
     }
     assert!(ask(&vec![b'x'; 65_537]).contains("at most 65536 bytes"));
     let silent =
-        admitted_operators(|_| UnixStream::connect(&node.socket).expect("it is listening"));
+        admitted_operators(|_| UnixStream::connect(node.admin.socket()).expect("it is listening"));
     let mut refused = String::new();
-    let one_more = UnixStream::connect(&node.socket).expect("it is listening");
+    let one_more = UnixStream::connect(node.admin.socket()).expect("it is listening");
     BufReader::new(one_more).read_line(&mut refused).expect("an answer");
     assert!(refused.contains("16 operators are already connected"), "{refused}");
     drop(silent);
     let is_served = || ask(b"{\"command\":\"status\"}\n").starts_with(r#"{"event":"done""#);
     await_that("their connections are released", is_served);
-    assert_eq!(node.server.connect().ask("mn"), "MN");
+    assert_eq!(node.connect().ask("mn"), "MN");
 }
 
 #[test]
 fn the_socket_is_private_and_removed_at_exit() {
-    let mut node = ServerWithAdmin::start(&[]);
-    let mode = fs::metadata(&node.socket).expect("the file exists").permissions().mode();
+    let mut node = Server::ringcached(&[]);
+    let mode = fs::metadata(node.admin.socket()).expect("the file exists").permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
-    node.server.signal("TERM");
-    assert!(node.server.wait().success());
-    assert!(!node.socket.exists());
+    node.signal("TERM");
+    assert!(node.wait().success());
+    assert!(!node.admin.socket().exists());
     // The socket file of a killed server is replaced.
-    let mut killed = ServerWithAdmin::start(&[]);
-    killed.server.signal("KILL");
-    killed.server.wait();
-    let flags = ["--admin-socket", killed.socket.to_str().expect("UTF-8")];
+    let mut killed = Server::ringcached(&[]);
+    killed.signal("KILL");
+    killed.wait();
+    let flags = ["--admin-socket", killed.admin.socket().to_str().expect("UTF-8")];
     let next = Server::ringcached(&flags);
-    assert!(ringctl(&killed.socket, &["status"]).status.success());
+    assert!(ringctl(killed.admin.socket(), &["status"]).status.success());
     drop(next);
-    let off = ServerWithAdmin::start(&["--admin-socket", "off"]);
-    assert!(!off.socket.exists());
+    let off = Server::ringcached(&["--admin-socket", "off"]);
+    assert!(!off.admin.socket().exists());
 }
 
 #[test]
@@ -207,10 +176,10 @@ fn the_default_socket_is_named_after_the_port() {
 
 #[test]
 fn watch_repeats_the_status() {
-    let node = ServerWithAdmin::start(&[]);
+    let node = Server::ringcached(&[]);
     let mut child = Command::new(ringctl_path())
         .arg("--socket")
-        .arg(&node.socket)
+        .arg(node.admin.socket())
         .args(["--json", "watch", "--every", "0.1"])
         .stdout(std::process::Stdio::piped())
         .spawn()

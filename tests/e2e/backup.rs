@@ -12,7 +12,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::admin::{ServerWithAdmin, text};
+use ringcache_test_support::text;
+
 use crate::server::{
     Connection, Directory, Server, ringcached_command, ringctl_path, run_ringcached,
 };
@@ -22,7 +23,7 @@ type Model = HashMap<String, (u32, String)>;
 
 /// A server, and a directory for its backups.
 struct BackupTest {
-    node: ServerWithAdmin,
+    node: Server,
     directory: Directory,
     model: Model,
 }
@@ -30,7 +31,7 @@ struct BackupTest {
 impl BackupTest {
     fn start(flags: &[&str]) -> Self {
         let directory = Directory::create();
-        Self { node: ServerWithAdmin::start(flags), directory, model: Model::new() }
+        Self { node: Server::ringcached(flags), directory, model: Model::new() }
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -39,7 +40,7 @@ impl BackupTest {
 
     /// Stores values of many lengths. A few are so large that they get their own memory run.
     fn fill(&mut self, keys: std::ops::Range<u32>, salt: u32) {
-        let mut connection = self.node.server.connect();
+        let mut connection = self.node.connect();
         for key in keys {
             let bytes = if key % 300 == 299 { 200_000 } else { (key * 7 + salt) % 900 };
             let value: String = (0..bytes)
@@ -138,7 +139,7 @@ fn a_backup_is_restored_with_any_number_of_workers() {
 #[test]
 fn a_backup_that_exceeds_the_memory_is_restored_as_far_as_it_fits() {
     let fixture = BackupTest::start(&["-t", "2", "-m", "256"]);
-    let mut connection = fixture.node.server.connect();
+    let mut connection = fixture.node.connect();
     let value = "x".repeat(100_000);
     for key in 0..1_500 {
         connection.send(format!("set key{key} 0 0 100000 noreply\r\n{value}\r\n"));
@@ -155,13 +156,13 @@ fn a_restore_into_a_running_node_keeps_newer_records() {
     let mut fixture = BackupTest::start(&["-t", "2"]);
     fixture.fill(0..500, 1);
     fixture.backup("whole", &[]);
-    let mut connection = fixture.node.server.connect();
+    let mut connection = fixture.node.connect();
     assert_eq!(connection.ask("set key1 9 0 5\r\nnewer"), "STORED");
     fixture.model.insert("key1".into(), (9, "newer".into()));
     assert_eq!(connection.ask("delete key2"), "DELETED");
     let output = fixture.restore(&["whole"]);
     assert!(output.status.success(), "{}", text(&output.stderr));
-    check(&fixture.node.server, &fixture.model);
+    check(&fixture.node, &fixture.model);
 }
 
 #[test]
@@ -170,7 +171,7 @@ fn an_incremental_backup_continues_a_full_one() {
     fixture.fill(0..1_000, 1);
     fixture.backup("whole", &[]);
     fixture.fill(900..1_100, 2);
-    let mut connection = fixture.node.server.connect();
+    let mut connection = fixture.node.connect();
     for key in 0..50 {
         assert_eq!(connection.ask(&format!("delete key{key}")), "DELETED");
         fixture.model.remove(&format!("key{key}"));
@@ -208,7 +209,7 @@ fn an_incremental_backup_continues_a_full_one() {
     for (flags, reason) in
         [(&["--log-changes", "-t", "2"][..], "another history"), (&[], "--log-changes")]
     {
-        let other = ServerWithAdmin::start(flags);
+        let other = Server::ringcached(flags);
         let [flag, path] = since(&base);
         let target = fixture.path("other");
         let output = other.ringctl(&["backup", target.to_str().expect("UTF-8"), &flag, &path]);
@@ -222,7 +223,7 @@ fn a_flush_between_two_backups_is_restored() {
     let mut fixture = BackupTest::start(&["-t", "2", "--log-changes"]);
     fixture.fill(0..300, 1);
     fixture.backup("whole", &[]);
-    assert_eq!(fixture.node.server.connect().ask("flush_all"), "OK");
+    assert_eq!(fixture.node.connect().ask("flush_all"), "OK");
     fixture.model.clear();
     fixture.fill(100..110, 2);
     let whole = fixture.path("whole");
@@ -237,7 +238,7 @@ fn a_flush_between_two_backups_is_restored() {
 #[test]
 fn a_delayed_flush_applies_to_all_restored_backups() {
     let fixture = BackupTest::start(&["-t", "2", "--log-changes"]);
-    let mut connection = fixture.node.server.connect();
+    let mut connection = fixture.node.connect();
     for key in ["old", "touched"] {
         assert_eq!(connection.ask(&format!("set {key} 0 0 1\r\nx")), "STORED");
     }
@@ -263,7 +264,7 @@ fn a_damaged_backup_is_refused_with_the_offset() {
     fixture.fill(0..1_200, 1);
     let records = fixture.backup("whole", &[])["records"].as_u64().expect("a number");
     let whole = fs::read(fixture.path("whole")).expect("the file exists");
-    let other = ServerWithAdmin::start(&[]);
+    let other = Server::ringcached(&[]);
     let refused = |name: &str, bytes: &[u8], reason: &str| {
         let path = fixture.path(name);
         fs::write(&path, bytes).expect("writable");
@@ -296,12 +297,12 @@ fn a_damaged_backup_is_refused_with_the_offset() {
         flipped[offset] ^= 0x10;
         refused("flipped", &flipped, "damaged at byte ");
     }
-    assert_eq!(other.server.stat_number("curr_items"), 0, "no record was loaded");
+    assert_eq!(other.stat_number("curr_items"), 0, "no record was loaded");
     salvage(&fixture, &other, &whole, records);
 }
 
 /// Intact records are restored, and the damage is reported.
-fn salvage(fixture: &BackupTest, other: &ServerWithAdmin, whole: &[u8], records: u64) {
+fn salvage(fixture: &BackupTest, other: &Server, whole: &[u8], records: u64) {
     let mut damaged = whole.to_vec();
     damaged[whole.len() / 2] ^= 1;
     // Also a large region, including headers of blocks.
@@ -317,7 +318,7 @@ fn salvage(fixture: &BackupTest, other: &ServerWithAdmin, whole: &[u8], records:
         result["damage"][0].as_str().expect("a reason").contains("damaged at byte "),
         "{result}"
     );
-    let mut connection = other.server.connect();
+    let mut connection = other.connect();
     let mut found = 0;
     for (key, expected) in &fixture.model {
         if let Some(value) = fetch(&mut connection, key) {
@@ -338,7 +339,7 @@ fn a_full_disk_does_not_harm_the_earlier_backup() {
     fixture.backup("file", &[]);
     let before = fs::read(fixture.path("file")).expect("the file exists");
     fixture.fill(200..3_000, 2);
-    let pid = fixture.node.server.pid().to_string();
+    let pid = fixture.node.pid().to_string();
     let limited = Command::new("prlimit").args(["--pid", &pid, "--fsize=300000:"]).status();
     assert!(limited.expect("util-linux is installed").success());
     let path = fixture.path("file");
@@ -351,7 +352,7 @@ fn a_full_disk_does_not_harm_the_earlier_backup() {
         1,
         "no temporary file remains"
     );
-    check(&fixture.node.server, &fixture.model);
+    check(&fixture.node, &fixture.model);
     let nowhere = fixture.path("no/such/directory");
     let output = fixture.node.ringctl(&["backup", nowhere.to_str().expect("UTF-8")]);
     assert!(text(&output.stderr).contains("No such file or directory"), "{}", text(&output.stderr));
@@ -385,15 +386,15 @@ fn a_killed_server_never_leaves_a_wrong_backup() {
         let took = started.elapsed();
         let mut child = Command::new(ringctl_path())
             .arg("--socket")
-            .arg(&fixture.node.socket)
+            .arg(fixture.node.admin.socket())
             .args(["backup", path.to_str().expect("UTF-8")])
             .stderr(Stdio::null())
             .stdout(Stdio::null())
             .spawn()
             .expect("ringctl was built");
         std::thread::sleep(took * ((kill * 37 + 11) % 100) as u32 / 80);
-        fixture.node.server.signal("KILL");
-        fixture.node.server.wait();
+        fixture.node.signal("KILL");
+        fixture.node.wait();
         finished += u32::from(child.wait().expect("the process exits").success());
         // Either the earlier file or the later one. Both are complete.
         check(&start_from_backups(&[&path], &["-t", "1", "-m", "256"]), &fixture.model);
@@ -402,12 +403,12 @@ fn a_killed_server_never_leaves_a_wrong_backup() {
             .map(|found| found.expect("readable").path());
         for leftover in files.filter(|found| *found != path) {
             leftovers += 1;
-            let other = ServerWithAdmin::start(&["-m", "256"]);
+            let other = Server::ringcached(&["-m", "256"]);
             let output = other.ringctl(&["restore", leftover.to_str().expect("UTF-8")]);
             let error = text(&output.stderr);
             match output.status.success() {
                 // The file was complete, but not renamed yet.
-                true => check(&other.server, &fixture.model),
+                true => check(&other, &fixture.model),
                 false => assert!(
                     error.contains("damaged at") || error.contains("not a backup"),
                     "{error}"

@@ -3,38 +3,39 @@
 
 mod bad_files;
 mod campaign;
-mod ledger;
 
 use std::path::PathBuf;
 use std::process::Output;
 
+use ringcache_test_support::cluster::{Cluster, status};
+use ringcache_test_support::error::or_panic;
+use ringcache_test_support::etcd::EtcdCluster;
+use ringcache_test_support::text;
+use ringcache_test_support::writers::{WriterPlan, Writers};
 use serde_json::Value;
 
-use crate::admin::text;
-use crate::cluster::{Nodes, status};
-use crate::etcd::EtcdServer;
 use crate::ports::free_port;
-use crate::server::{Directory, run_ringcached};
+use crate::server::{Launch, Listen, run, run_ringcached};
 use crate::terminal::Terminal;
 use crate::wait::await_value;
-use ledger::Ledger;
 
 /// The nodes of a cluster, each with a memory file.
 struct WarmNodes {
-    nodes: Nodes,
+    nodes: Cluster,
     flags: Vec<String>,
-    files: Directory,
 }
 
 impl WarmNodes {
     fn formed(count: usize, flags: &[&str]) -> Self {
-        Self::form(Nodes::new(count, flags))
+        // A writer may try the port of a stopped node, so no other test may get it.
+        let launch = Launch { listen: Listen::Port(0), ..Launch::ringcached(flags) };
+        Self::form(Cluster::of(count, launch))
     }
 
-    fn form(nodes: Nodes) -> Self {
+    fn form(nodes: Cluster) -> Self {
         let own = ["-t", "2", "-m", "64", "--balance", "memory"].map(str::to_owned);
         let flags = [&own[..], &nodes.flags].concat();
-        let mut warm = Self { nodes, flags, files: Directory::create() };
+        let mut warm = Self { nodes, flags };
         (0..warm.count()).for_each(|at| warm.start(at));
         warm.nodes.await_that("the cluster has format 3", |status| status["format"] == 3);
         warm.await_settled();
@@ -45,8 +46,12 @@ impl WarmNodes {
         self.nodes.ports.len()
     }
 
+    fn path(&self, name: &str) -> PathBuf {
+        self.nodes.directory().path().join(name)
+    }
+
     fn file(&self, at: usize) -> PathBuf {
-        self.files.path().join(format!("memory{at}"))
+        self.path(&format!("memory{at}"))
     }
 
     fn metadata(&self, at: usize) -> PathBuf {
@@ -67,21 +72,19 @@ impl WarmNodes {
 
     /// Runs a node whose start must fail, and returns its error.
     fn refused_start(&self, at: usize, flags: &[&str]) -> String {
-        let (list, port) = (self.nodes.list(self.count()), self.nodes.ports[at].to_string());
-        let [directory, file] =
-            [self.nodes.voter_directory(at), self.file(at)].map(|path| path.display().to_string());
-        let own = ["--cluster", &list, "--replication-port", &port, "--cluster-dir", &directory];
-        refusal(&[&own[..], &["-e", &file], flags].concat())
+        let file = self.file(at).display().to_string();
+        refusal_in(&run(&mut self.nodes.command_of(at, &[&["-e", &file], flags].concat())))
     }
 
     /// Waits for the end of a node, and returns its exit code and its log.
     fn await_exit(&mut self, at: usize) -> (Option<i32>, String) {
-        let mut node = self.nodes.nodes[at].take().expect("the node was started");
-        (node.server.wait().code(), node.server.stderr())
+        let code = self.nodes.nodes[at].wait().code();
+        self.nodes.kill(at);
+        (code, self.nodes.node(at).stderr())
     }
 
     fn suspend(&mut self, at: usize) {
-        self.nodes.node(at).server.signal("USR1");
+        self.nodes.node(at).signal("USR1");
         let (code, log) = self.await_exit(at);
         assert!(code == Some(0) && log.contains("saved the records"), "{code:?}: {log}");
     }
@@ -91,18 +94,13 @@ impl WarmNodes {
         let output = self.nodes.node(at).ringctl(&["cluster", "stop", "--json"]);
         assert!(output.status.success(), "{}", printed(&output));
         for node in self.nodes.running() {
-            assert!(!has_open_files(node.server.pid()), "a node still holds its ports and locks");
+            assert!(!has_open_files(node.pid()), "a node still holds its ports and locks");
         }
         for at in 0..self.count() {
             let (code, log) = self.await_exit(at);
             assert_eq!(code, Some(0), "{log}");
         }
         serde_json::from_slice(&output.stdout).expect("JSON")
-    }
-
-    fn ringctl(&self, at: usize, arguments: &[&str]) {
-        let output = self.nodes.node(at).ringctl(arguments);
-        assert!(output.status.success(), "{arguments:?}: {}", printed(&output));
     }
 
     /// Like `cluster wait`, without its pause.
@@ -114,7 +112,7 @@ impl WarmNodes {
 
     /// Waits until the cluster has given up the group of a node's former process.
     fn await_replacement(&self, at: usize) {
-        let is_running = self.nodes.nodes[at].is_some();
+        let is_running = self.nodes.node(at).is_started();
         self.nodes.await_that("the slots of the former process are served", |status| {
             let all = status["nodes"].as_array().expect("a list").iter();
             let own: Vec<_> = all.filter(|it| it["address"] == self.nodes.address(at)).collect();
@@ -127,36 +125,43 @@ impl WarmNodes {
     }
 
     fn await_log(&self, at: usize, line: &str) {
-        await_value(|| self.nodes.node(at).server.stderr(), |log| log.contains(line));
+        await_value(|| self.nodes.node(at).stderr(), |log| log.contains(line));
     }
 
     fn stored_records(&self) -> u64 {
-        self.nodes.running().map(|node| node.server.stat_number("curr_items")).sum()
+        self.nodes.running().map(|node| node.stat_number("curr_items")).sum()
     }
 
-    fn fill(&self) -> Ledger {
-        let mut ledger = Ledger::new(1);
-        self.change(0, &mut ledger);
-        ledger
+    /// Writers that have stored records, and wait for [`WarmNodes::change`].
+    fn fill(&self) -> Writers {
+        let plan = WriterPlan { count: 1, keys: 2_000, batch_max: 40, ..WriterPlan::default() };
+        let writers = Writers::start(plan, Vec::new());
+        self.change(0, &writers);
+        writers
     }
 
     /// Overwrites or deletes most keys.
-    fn change(&self, at: usize, ledger: &mut Ledger) {
-        let mut connection = self.nodes.node(at).server.connect();
-        (0..100).for_each(|_| ledger.run_batch(&mut connection).expect("the node runs"));
+    fn change(&self, at: usize, writers: &Writers) {
+        writers.redirect(vec![self.nodes.node(at).address().clone()]);
+        writers.await_changes(1_500);
+        writers.redirect(Vec::new());
     }
 
-    /// The number of records that are missing. Panics if any has an outdated value.
-    fn count_lost(&self, at: usize, ledger: &Ledger) -> usize {
-        ledger.count_lost(&mut self.nodes.node(at).server.connect())
+    /// The number of records that were lost since the last call. Panics if any has an outdated
+    /// value.
+    fn count_lost(&self, at: usize, writers: &Writers) -> usize {
+        writers.assert_nothing_wrong(self.nodes.node(at)).0.gone.len()
     }
 }
 
 /// Runs `ringcached`, which must refuse its memory file, and returns the error.
 fn refusal(flags: &[&str]) -> String {
     let sockets = ["-l", "127.0.0.1", "-p", "-1", "--admin-socket", "off"];
-    let output = run_ringcached(&[&sockets[..], flags].concat());
-    let error = printed(&output);
+    refusal_in(&run_ringcached(&[&sockets[..], flags].concat()))
+}
+
+fn refusal_in(output: &Output) -> String {
+    let error = printed(output);
     assert!(output.status.code() == Some(71) && error.contains("was not changed"), "{error}");
     error
 }
@@ -177,16 +182,16 @@ fn printed(output: &Output) -> String {
 #[test]
 fn records_survive_restarts_with_other_flags_and_addresses() {
     let mut warm = WarmNodes::formed(3, &[]);
-    let mut ledger = warm.fill();
+    let writers = warm.fill();
     warm.suspend(1);
     let early = warm.nodes.node(0).ringctl(&["cluster", "wait", "--timeout", "1"]);
     assert!(!early.status.success() && printed(&early).contains("is suspended"), "{early:?}");
     warm.nodes.ports[1] = free_port();
     warm.start_with(1, &["-t", "1"]);
-    warm.ringctl(0, &["cluster", "wait"]);
-    assert_eq!(warm.count_lost(0, &ledger), 0);
+    warm.nodes.node(0).control(&["cluster", "wait"]);
+    assert_eq!(warm.count_lost(0, &writers), 0);
 
-    warm.change(1, &mut ledger);
+    warm.change(1, &writers);
     let records = warm.stored_records();
     let summary = warm.stop_all(2);
     let saved = summary["nodes"].as_array().expect("a list").iter();
@@ -196,7 +201,7 @@ fn records_survive_restarts_with_other_flags_and_addresses() {
     warm.suspend(0);
     (0..3).for_each(|at| warm.start_with(at, &["-m", "128"]));
     warm.await_settled();
-    assert_eq!(warm.count_lost(2, &ledger), 0);
+    assert_eq!(warm.count_lost(2, &writers), 0);
 }
 
 /// Goal: neither a restart of a replica nor one of the whole cluster needs a full copy, and the
@@ -204,9 +209,9 @@ fn records_survive_restarts_with_other_flags_and_addresses() {
 #[test]
 fn replicas_resume_from_their_saved_positions() {
     let mut warm = WarmNodes::formed(2, &["--replicas", "1"]);
-    let mut ledger = warm.fill();
+    let writers = warm.fill();
     let copies = |warm: &WarmNodes, at: usize| {
-        let mut connection = warm.nodes.node(at).server.connect();
+        let mut connection = warm.nodes.node(at).connect();
         ["new", "foreign", "ahead", "forgotten"].map(|cause| {
             connection.stat("stats replication", &format!("full_copies_{cause}")).expect("a count")
         })
@@ -218,12 +223,12 @@ fn replicas_resume_from_their_saved_positions() {
     assert_eq!(copies(&warm, former), ["0"; 4]);
 
     warm.suspend(former);
-    warm.change(next, &mut ledger);
+    warm.change(next, &writers);
     warm.start(former);
     warm.await_settled();
     assert_eq!(copies(&warm, next), ["0"; 4]);
     warm.suspend(next);
-    assert_eq!(warm.count_lost(former, &ledger), 0);
+    assert_eq!(warm.count_lost(former, &writers), 0);
 }
 
 /// Goal: exit code 0 means that every node has stopped with its records.
@@ -241,9 +246,9 @@ fn a_stop_that_would_lose_records_is_refused_or_reported() {
     assert!(fails_with(&warm, &[], "nothing was stopped").contains(&warm.nodes.address(2)));
     warm.nodes.flags = warm.flags.clone();
     warm.nodes.start(2);
-    warm.ringctl(0, &["cluster", "set", "balance", "off"]);
+    warm.nodes.node(0).control(&["cluster", "set", "balance", "off"]);
     warm.await_replacement(2);
-    warm.ringctl(0, &["cluster", "move", "0-9", &warm.nodes.address(2)]);
+    warm.nodes.node(0).control(&["cluster", "move", "0-9", &warm.nodes.address(2)]);
     fails_with(&warm, &[], &format!("the records of {} would be lost", warm.nodes.address(2)));
     assert_eq!(status(warm.nodes.node(1))["is_stopped"], false);
 
@@ -258,24 +263,29 @@ fn a_stop_that_would_lose_records_is_refused_or_reported() {
 /// Goal: nodes without voter files keep their records too, and a terminal shows how many.
 #[test]
 fn a_cluster_in_etcd_is_stopped_from_a_terminal() {
-    let (Some(etcd), Some(terminal)) = (EtcdServer::started(), Terminal::open()) else { return };
-    let mut warm = WarmNodes::form(etcd.nodes(2, &[]));
+    let (Some(mut etcd), Some(terminal)) = (EtcdCluster::installed(), Terminal::open()) else {
+        return;
+    };
+    or_panic(etcd.start());
+    let mut nodes = Cluster::new(2, &[]);
+    nodes.etcd = Some(etcd.cluster_url("test"));
+    let mut warm = WarmNodes::form(nodes);
     warm.nodes.await_that("both have joined", |status| status["nodes"][1].is_object());
     warm.await_settled();
-    let ledger = warm.fill();
+    let writers = warm.fill();
     let answer = format!("Stopped the cluster, and saved {} records.", warm.stored_records());
     terminal.expect(warm.nodes.node(1), &["cluster", "stop"], &answer);
     assert_eq!([0, 1].map(|at| warm.await_exit(at).0), [Some(0); 2]);
     (0..2).for_each(|at| warm.start(at));
     warm.await_settled();
-    assert_eq!(warm.count_lost(0, &ledger), 0);
+    assert_eq!(warm.count_lost(0, &writers), 0);
 }
 
 /// Goal: two stops at once do not wait for each other, and a drain that they interrupt says so.
 #[test]
 fn stops_on_two_nodes_interrupt_a_drain() {
     let mut warm = WarmNodes::formed(2, &["--move-rate", "1"]);
-    let mut client = warm.nodes.node(0).server.connect();
+    let mut client = warm.nodes.node(0).connect();
     for key in 0..100 {
         let set = format!("set key{key} 0 0 400000\r\n{}", "v".repeat(400_000));
         await_value(|| client.ask(&set), |reply| reply == "STORED");

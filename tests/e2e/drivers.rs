@@ -5,15 +5,16 @@
 use std::net::UdpSocket;
 use std::process::Command;
 
-use crate::admin::text;
+use ringcache_test_support::cluster::Cluster;
+use ringcache_test_support::records::{await_complete_copy, await_equal, write_some};
+use ringcache_test_support::text;
+
 use crate::certificates::Authority;
-use crate::cluster::Nodes;
-use crate::replication::{Node, await_complete_copy, await_equal, write_some};
 use crate::server::{
     Directory, REPLY_TIMEOUT, Server, forced_io, is_root, peer_program, ringcached_path,
     ringctl_path, run, run_ringcached,
 };
-use crate::startup::machine::{WrappedNode, refusing};
+use crate::startup::machine::refusing;
 use crate::wait::await_that;
 
 const INTERFACES: [&str; 2] = ["uring", "epoll"];
@@ -22,12 +23,12 @@ const INTERFACES: [&str; 2] = ["uring", "epoll"];
 fn assert_falls_back(wrapper: Command, cause: &str) {
     // An ordinary run checks the default.
     let auto = if forced_io().is_some() { &["--io", "auto"][..] } else { &[] };
-    let node = WrappedNode::start(wrapper, &[auto, &["-t", "2"]].concat());
+    let node = Server::wrapped(&wrapper, &[auto, &["-t", "2"]].concat());
     let mut connection = node.connect();
     assert_eq!(connection.ask("set key 0 0 1\r\nx"), "STORED");
     assert_eq!(node.connect().ask("mg key s"), "HD s1");
     assert_eq!(connection.stat("stats", "ringcache_io").as_deref(), Some("epoll"));
-    let log = node.file("log");
+    let log = node.stderr();
     let lines: Vec<&str> = log.lines().filter(|line| line.contains("epoll")).collect();
     assert!(matches!(lines[..], [line] if line.contains(cause)), "{cause}: {log}");
 }
@@ -94,20 +95,24 @@ fn epoll_makes_no_system_call_of_io_uring() {
     let Some(strace) = peer_program("strace") else { return };
     let mut strace = Command::new(strace);
     strace.args(["-Df", "--trace=/^io_uring,epoll_create1"]);
-    let node = WrappedNode::start(strace, &["--io", "epoll", "-t", "2", "-U", "-1"]);
+    let node = Server::wrapped(&strace, &["--io", "epoll", "-t", "2", "-U", "-1"]);
     let (mut connection, value) = (node.connect(), "x".repeat(500_000));
     for key in 0..16 {
         assert_eq!(connection.ask(&format!("set key{key} 0 0 500000\r\n{value}")), "STORED");
     }
     for command in ["backup", "restore"] {
         let mut ringctl = Command::new(ringctl_path());
-        ringctl.arg("--socket").arg(node.path("admin")).arg(command).arg(node.path("backup"));
+        ringctl
+            .arg("--socket")
+            .arg(node.admin.socket())
+            .arg(command)
+            .arg(node.launch.file("backup"));
         let output = run(&mut ringctl);
         assert!(output.status.success(), "{output:?}");
     }
-    let bytes = node.path("backup").metadata().expect("it was written").len();
+    let bytes = node.launch.file("backup").metadata().expect("it was written").len();
     assert!(bytes > 8_000_000, "the backup has {bytes} bytes");
-    let log = node.file("log");
+    let log = node.stderr();
     assert!(log.contains("epoll_create1(") && !log.contains("io_uring"), "{log}");
 }
 
@@ -139,7 +144,7 @@ fn both_drivers_serve_tls() {
     let (authority, value) = (Authority::create(), "x".repeat(300_000));
     for interface in INTERFACES {
         let server = authority.server("", &["--io", interface, "-t", "2"]);
-        let mut connection = authority.client().connect(server.port());
+        let mut connection = authority.client().connect(server.replication_port());
         assert_eq!(connection.stat("stats", "ringcache_io").as_deref(), Some(interface));
         assert_eq!(connection.ask(&format!("set key 0 0 300000\r\n{value}")), "STORED");
         assert_eq!(connection.ask("mg key v"), "VA 300000");
@@ -168,9 +173,9 @@ fn both_drivers_serve_udp() {
 #[test]
 fn a_replica_follows_a_primary_with_the_other_driver() {
     for [first, second] in [INTERFACES, ["epoll", "uring"]] {
-        let primary = Node::primary(&["--io", first, "-t", "2"]);
+        let primary = Server::primary(&["--io", first, "-t", "2"]);
         write_some(&mut primary.connect(), 0, 2_000);
-        let replica = Node::replica_of(primary.port(), &["--io", second, "-t", "2"]);
+        let replica = Server::replica_of(primary.replication_port(), &["--io", second, "-t", "2"]);
         await_complete_copy(&primary, &replica);
         write_some(&mut primary.connect(), 2_000, 2_000);
         await_equal(&primary, &replica);
@@ -179,14 +184,14 @@ fn a_replica_follows_a_primary_with_the_other_driver() {
 
 #[test]
 fn nodes_with_different_drivers_form_a_cluster() {
-    let mut nodes = Nodes::new(2, &[]);
+    let mut nodes = Cluster::new(2, &[]);
     for (at, interface) in INTERFACES.into_iter().enumerate() {
         nodes.flags = ["--io", interface, "-t", "2"].map(str::to_owned).into();
         nodes.start(at);
-        assert_eq!(nodes.node(at).server.stat("ringcache_io"), interface);
+        assert_eq!(nodes.node(at).stat("ringcache_io"), interface);
     }
     nodes.await_that("the cluster is formed", |status| status["slots_without_group"] == 0);
-    let mut clients = [0, 1].map(|at| nodes.node(at).server.connect());
+    let mut clients = [0, 1].map(|at| nodes.node(at).connect());
     for key in 0..60 {
         let value = "x".repeat(key * 3_000);
         let set = format!("set key{key} 0 0 {}\r\n{value}", value.len());
@@ -196,5 +201,5 @@ fn nodes_with_different_drivers_form_a_cluster() {
             assert!(client.receive_line() == value, "key{key}");
         }
     }
-    assert!(nodes.running().all(|node| node.server.stat_number("curr_items") > 0));
+    assert!(nodes.running().all(|node| node.stat_number("curr_items") > 0));
 }

@@ -2,17 +2,17 @@
 
 use std::time::{Duration, Instant};
 
+use ringcache_test_support::proxy::Proxy;
+use ringcache_test_support::records::{await_equal, records, write_some};
+use ringcache_test_support::text;
 use serde_json::Value;
 
-use crate::admin::text;
 use crate::certificates::Authority;
-use crate::proxy::Proxy;
-use crate::replication::{Node, await_equal, write_some};
-use crate::server::REPLY_TIMEOUT;
+use crate::server::{REPLY_TIMEOUT, Server};
 use crate::wait::await_that;
 
 /// Waits until a node's log has all of these words on one line.
-fn await_log(node: &Node, words: &[&str]) {
+fn await_log(node: &Server, words: &[&str]) {
     let deadline = Instant::now() + REPLY_TIMEOUT;
     let is_logged =
         || node.stderr().lines().any(|line| words.iter().all(|word| line.contains(word)));
@@ -31,7 +31,7 @@ fn an_encrypted_replica_is_equal_after_an_interruption() {
     let authority = Authority::create();
     let tls = authority.link_flags();
     for (ours, theirs) in [("1", "2"), ("2", "1")] {
-        let primary = Node::primary(&flags(&tls, &["-t", ours, "-m", "256", "-I", "64m"]));
+        let primary = Server::primary(&flags(&tls, &["-t", ours, "-m", "256", "-I", "64m"]));
         let mut connection = primary.connect();
         write_some(&mut connection, 0, 3_000);
         for (key, size) in [("large", 1_500_000), ("huge", 40_000_000)] {
@@ -40,9 +40,11 @@ fn an_encrypted_replica_is_equal_after_an_interruption() {
                 .send([format!("set {key} 0 0 {size}\r\n").as_bytes(), &value, b"\r\n"].concat());
             assert_eq!(connection.receive(8), b"STORED\r\n");
         }
-        let proxy = Proxy::start(primary.port());
-        let replica =
-            Node::replica_of(proxy.port(), &flags(&tls, &["-t", theirs, "-m", "256", "-I", "64m"]));
+        let proxy = Proxy::start(primary.replication_port());
+        let replica = Server::replica_of(
+            proxy.port(),
+            &flags(&tls, &["-t", theirs, "-m", "256", "-I", "64m"]),
+        );
         await_equal(&primary, &replica);
         await_that("the copy is complete", || {
             !replica.status()["replication"]["position"].is_null()
@@ -65,7 +67,7 @@ fn an_encrypted_replica_is_equal_after_an_interruption() {
         assert!(ours == theirs);
         // Deletes, touches and their acknowledgements are sent in both directions while large
         // values are in flight.
-        let verified = replica.node.ringctl(&["verify", "--json"]);
+        let verified = replica.ringctl(&["verify", "--json"]);
         assert_eq!(verified.status.code(), Some(0), "{}", text(&verified.stdout));
     }
 }
@@ -75,9 +77,9 @@ fn an_encrypted_replica_is_equal_after_an_interruption() {
 fn a_changed_byte_only_ends_an_encrypted_link() {
     let authority = Authority::create();
     let tls = authority.link_flags();
-    let primary = Node::primary(&flags(&tls, &["-t", "2"]));
-    let proxy = Proxy::start(primary.port());
-    let replica = Node::replica_of(proxy.port(), &flags(&tls, &["-t", "1"]));
+    let primary = Server::primary(&flags(&tls, &["-t", "2"]));
+    let proxy = Proxy::start(primary.replication_port());
+    let replica = Server::replica_of(proxy.port(), &flags(&tls, &["-t", "1"]));
     write_some(&mut primary.connect(), 0, 1_000);
     await_equal(&primary, &replica);
     proxy.corrupt_every(10_000);
@@ -98,21 +100,22 @@ fn a_changed_byte_only_ends_an_encrypted_link() {
 fn nodes_without_a_valid_certificate_are_refused() {
     let (authority, untrusted) = (Authority::create(), Authority::create());
     let tls = authority.link_flags();
-    let primary = Node::primary(&flags(&tls, &[]));
-    let of = primary.port();
+    let primary = Server::primary(&flags(&tls, &[]));
+    let of = primary.replication_port();
     assert_eq!(primary.ask("set k 0 0 1\r\nx"), "STORED");
     // Each node stops before the next one starts, because the primary logs only one refusal per
     // second.
-    let serves =
-        |node: Node| assert_eq!(node.ask("get k"), "END", "it serves clients, but has no records");
+    let serves = |node: Server| {
+        assert_eq!(node.ask("get k"), "END", "it serves clients, but has no records")
+    };
 
     // A replica that trusts another authority refuses the primary's certificate.
-    let other = Node::replica_of(of, &flags(&untrusted.link_flags(), &[]));
+    let other = Server::replica_of(of, &flags(&untrusted.link_flags(), &[]));
     await_log(&other, &["cannot connect", "TLS handshake failed: invalid peer certificate"]);
     serves(other);
     // A replica with a certificate of another authority is refused.
     let foreign = untrusted.peer_flags("--replication-tls", &authority);
-    let foreign = Node::replica_of(of, &flags(&foreign, &[]));
+    let foreign = Server::replica_of(of, &flags(&foreign, &[]));
     await_log(&primary, &["link refused", "TLS handshake failed: invalid peer certificate"]);
     await_log(&foreign, &["cannot connect", "received fatal alert"]);
     serves(foreign);
@@ -120,8 +123,8 @@ fn nodes_without_a_valid_certificate_are_refused() {
     let late = Authority::create();
     late.install(&late.sign_until(2001));
     let late_flags = late.link_flags();
-    let expired = Node::primary(&flags(&late_flags, &[]));
-    let late_replica = Node::replica_of(expired.port(), &flags(&late_flags, &[]));
+    let expired = Server::primary(&flags(&late_flags, &[]));
+    let late_replica = Server::replica_of(expired.replication_port(), &flags(&late_flags, &[]));
     await_log(&late_replica, &["cannot connect", "certificate expired"]);
     serves(late_replica);
 
@@ -133,17 +136,17 @@ fn nodes_without_a_valid_certificate_are_refused() {
     });
     await_log(&primary, &["link refused", "peer sent no certificates"]);
 
-    let clear = Node::replica_of(of, &[]);
+    let clear = Server::replica_of(of, &[]);
     await_log(&primary, &["link refused", "the received data is not TLS"]);
     await_log(&clear, &["cannot connect", "closed the connection"]);
     serves(clear);
-    let clear_primary = Node::primary(&[]);
-    let encrypted = Node::replica_of(clear_primary.port(), &flags(&tls, &[]));
+    let clear_primary = Server::primary(&[]);
+    let encrypted = Server::replica_of(clear_primary.replication_port(), &flags(&tls, &[]));
     await_log(&clear_primary, &["link refused", "speaks TLS", "--replication-tls-cert"]);
     await_log(&encrypted, &["cannot connect", "closed the connection"]);
     serves(encrypted);
 
-    let good = Node::replica_of(of, &flags(&tls, &[]));
+    let good = Server::replica_of(of, &flags(&tls, &[]));
     await_equal(&primary, &good);
     assert_eq!(good.ask("mg k v"), "VA 1");
 }
@@ -154,11 +157,17 @@ fn the_secret_is_required_over_tls_too() {
     let (right, wrong) =
         (authority.write("right", "open sesame"), authority.write("wrong", "open barley"));
     let tls = authority.link_flags();
-    let primary = Node::primary(&flags(&tls, &["--replication-secret", &right]));
+    let primary = Server::primary(&flags(&tls, &["--replication-secret", &right]));
     assert_eq!(primary.ask("set k 0 0 1\r\nx"), "STORED");
-    let refused = Node::replica_of(primary.port(), &flags(&tls, &["--replication-secret", &wrong]));
+    let refused = Server::replica_of(
+        primary.replication_port(),
+        &flags(&tls, &["--replication-secret", &wrong]),
+    );
     await_log(&refused, &["cannot connect", "does not have the same secret"]);
-    let good = Node::replica_of(primary.port(), &flags(&tls, &["--replication-secret", &right]));
+    let good = Server::replica_of(
+        primary.replication_port(),
+        &flags(&tls, &["--replication-secret", &right]),
+    );
     await_equal(&primary, &good);
 }
 
@@ -166,25 +175,25 @@ fn the_secret_is_required_over_tls_too() {
 fn nodes_are_compared_over_tls_from_both_sides() {
     let authority = Authority::create();
     let tls = authority.link_flags();
-    let primary = Node::primary(&flags(&tls, &["-t", "2"]));
+    let primary = Server::primary(&flags(&tls, &["-t", "2"]));
     write_some(&mut primary.connect(), 0, 5_000);
-    let replica = Node::replica_of(primary.port(), &flags(&tls, &["-t", "1"]));
+    let replica = Server::replica_of(primary.replication_port(), &flags(&tls, &["-t", "1"]));
     await_equal(&primary, &replica);
-    let with = format!("127.0.0.1:{}", replica.port());
+    let with = format!("127.0.0.1:{}", replica.replication_port());
     for (node, arguments) in
         [(&replica, vec!["verify"]), (&primary, vec!["verify", "--with", &with])]
     {
-        let output = node.node.ringctl(&[&["--json"], &arguments[..]].concat());
+        let output = node.ringctl(&[&["--json"], &arguments[..]].concat());
         let report: Value = serde_json::from_slice(&output.stdout).expect("JSON");
         assert_eq!(
             (output.status.code(), &report["equal"]),
             (Some(0), &Value::Bool(true)),
             "{report:#}"
         );
-        assert_eq!(report["primary_records"], primary.records().len());
+        assert_eq!(report["primary_records"], records(&primary).len());
     }
-    let clear = Node::primary(&[]);
-    let output = clear.node.ringctl(&["verify", "--with", &with]);
+    let clear = Server::primary(&[]);
+    let output = clear.ringctl(&["verify", "--with", &with]);
     assert_eq!(output.status.code(), Some(1));
     await_log(&replica, &["link refused", "the received data is not TLS"]);
 }
@@ -193,14 +202,14 @@ fn nodes_are_compared_over_tls_from_both_sides() {
 fn new_certificates_apply_to_new_links() {
     let authority = Authority::create();
     let tls = authority.link_flags();
-    let primary = Node::primary(&flags(&tls, &[]));
-    let proxy = Proxy::start(primary.port());
-    let replica = Node::replica_of(proxy.port(), &flags(&tls, &[]));
+    let primary = Server::primary(&flags(&tls, &[]));
+    let proxy = Proxy::start(primary.replication_port());
+    let replica = Server::replica_of(proxy.port(), &flags(&tls, &[]));
     assert_eq!(primary.ask("set k 0 0 1\r\nx"), "STORED");
     await_equal(&primary, &replica);
     let served_certificate = || {
         let own = authority.sign();
-        let mut connection = authority.client().identity(&own).connect(primary.port());
+        let mut connection = authority.client().identity(&own).connect(primary.replication_port());
         // The client is not a node, and is refused after the handshake.
         assert!(connection.try_ask("who are you?").is_err());
         connection.peer()
@@ -209,7 +218,7 @@ fn new_certificates_apply_to_new_links() {
     authority.install(&next);
     assert!(served_certificate() != next.certificate, "it was not read yet");
     for node in [&primary, &replica] {
-        node.node.server.signal("HUP");
+        node.signal("HUP");
         await_log(node, &["SIGHUP: certificates for other nodes read"]);
     }
     assert!(served_certificate() == next.certificate);
@@ -221,7 +230,7 @@ fn new_certificates_apply_to_new_links() {
     await_equal(&primary, &replica);
 
     authority.write("chain.pem", "no certificate");
-    primary.node.server.signal("HUP");
+    primary.signal("HUP");
     await_log(&primary, &["SIGHUP", "no certificate in it", "stay in use"]);
     assert!(served_certificate() == next.certificate);
 }

@@ -1,55 +1,39 @@
 //! Clusters whose topology is in etcd (`--cluster etcd://...`), with a real etcd on loopback.
 
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use ringcache_cluster::{
     ClusterId, Founder, NodeId, Settings, StoreContent, StoreRequest, Topology, VoterId,
     first_topology,
 };
 use ringcache_node::cluster::{Etcd, EtcdCredentials, EtcdOptions};
+use ringcache_test_support::cluster::{Cluster, status};
+use ringcache_test_support::error::or_panic;
+use ringcache_test_support::etcd::EtcdCluster;
 use serde_json::{Value, json};
 
 use crate::certificates::Authority;
-use crate::cluster::{Nodes, status};
-use crate::server::{Directory, peer_program, run_ringcached};
+use crate::server::run;
 use crate::wait::{await_that, await_value};
-
-/// Longest wait for a change. A passing test waits for some seconds at most.
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 
 const READ: StoreRequest = StoreRequest { number: 1, write: None };
 
-/// An etcd with one member.
-pub struct EtcdServer {
-    child: Option<Child>,
+/// An etcd with one member, and the client that nodes have for it.
+struct EtcdServer {
+    etcd: EtcdCluster,
     port: u16,
-    peer_port: u16,
-    directory: Directory,
-    /// Additional flags for etcd. They may require `credentials`.
-    flags: Vec<String>,
     credentials: EtcdCredentials,
 }
 
 impl EtcdServer {
-    /// Chooses the ports, and starts nothing. Returns `None` if etcd is not installed, which is an
-    /// error in CI.
+    /// Returns `None` if etcd is not installed, which is an error in CI.
     fn prepare() -> Option<Self> {
-        peer_program("etcd")?;
-        let [port, peer_port] = free_ports();
-        Some(Self {
-            child: None,
-            port,
-            peer_port,
-            directory: Directory::create(),
-            flags: vec![],
-            credentials: EtcdCredentials::default(),
-        })
+        let etcd = EtcdCluster::installed()?;
+        Some(Self { port: etcd.ports[0], etcd, credentials: EtcdCredentials::default() })
     }
 
-    pub fn started() -> Option<Self> {
+    fn started() -> Option<Self> {
         let mut server = Self::prepare()?;
         server.start();
         Some(server)
@@ -57,26 +41,8 @@ impl EtcdServer {
 
     /// Starts etcd with the data that it had before.
     fn start(&mut self) {
-        let scheme = if self.credentials.authorities.is_some() { "https" } else { "http" };
-        let clients = format!("{scheme}://127.0.0.1:{}", self.port);
-        let peers = format!("http://127.0.0.1:{}", self.peer_port);
-        let child = Command::new("etcd")
-            .arg("--data-dir")
-            .arg(self.directory.path().join("data"))
-            .args(["--listen-client-urls", &clients, "--advertise-client-urls", &clients])
-            .args(["--listen-peer-urls", &peers, "--initial-advertise-peer-urls", &peers])
-            .args(["--initial-cluster", &format!("default={peers}")])
-            .args(&self.flags)
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .spawn();
-        self.child = Some(child.expect("etcd starts"));
-        let deadline = Instant::now() + CHANGE_TIMEOUT;
-        while let Err(error) = self.client("any").execute(&READ) {
-            assert!(Instant::now() < deadline, "etcd does not answer: {error}");
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        or_panic(self.etcd.start());
+        self.ask("any", &READ);
     }
 
     /// A client for the cluster with this name.
@@ -94,10 +60,7 @@ impl EtcdServer {
     }
 
     fn stop(&mut self) {
-        if let Some(mut child) = self.child.take() {
-            child.kill().expect("it is a child process");
-            child.wait().expect("it is a child process");
-        }
+        self.etcd.members[0].kill();
     }
 
     fn post(&self, method: &str, body: &Value) -> Value {
@@ -109,24 +72,21 @@ impl EtcdServer {
 
     /// The value for `--cluster`.
     fn cluster(&self) -> String {
-        format!("etcd://127.0.0.1:{}/test", self.port)
+        self.etcd.cluster_url("test")
     }
 
-    pub fn nodes(&self, count: usize, flags: &[&str]) -> Nodes {
-        let mut nodes = Nodes::new(count, flags);
+    fn nodes(&self, count: usize, flags: &[&str]) -> Cluster {
+        let mut nodes = Cluster::new(count, flags);
         nodes.etcd = Some(self.cluster());
         nodes
     }
 }
 
-impl Drop for EtcdServer {
-    fn drop(&mut self) {
-        self.stop();
-    }
-}
-
-fn free_ports() -> [u16; 2] {
-    [(); 2].map(|()| crate::ports::free_port())
+/// Runs a node that must refuse to start, and returns its log.
+fn refusal_of_node(etcd: &EtcdServer) -> String {
+    let node = run(&mut etcd.nodes(1, &[]).command_of(0, &[]));
+    assert!(!node.status.success(), "{node:?}");
+    String::from_utf8_lossy(&node.stderr).into_owned()
 }
 
 /// Goal: nodes that only have the address of etcd form a cluster, and rejoin it after a restart
@@ -137,7 +97,7 @@ fn nodes_find_each_other_in_etcd() {
     let mut nodes = etcd.nodes(3, &[]);
     nodes.form();
     let cluster = status(nodes.node(0))["cluster"].clone();
-    let mut clients: Vec<_> = nodes.running().map(|node| node.server.connect()).collect();
+    let mut clients: Vec<_> = nodes.running().map(|node| node.connect()).collect();
     for key in 0..60 {
         assert_eq!(clients[key % 3].ask(&format!("set key{key} 0 0 1\r\nx")), "STORED");
         clients[(key + 1) % 3].send(format!("get key{key}\r\n"));
@@ -162,12 +122,12 @@ fn the_last_node_takes_over() {
     let mut nodes = etcd.nodes(3, &["-m", "64", "--replicas", "2"]);
     nodes.form();
     nodes.await_groups("replicas are in sync", None, true);
-    let mut client = nodes.node(0).server.connect();
+    let mut client = nodes.node(0).connect();
     for key in 0..20 {
         assert_eq!(client.ask(&format!("set key{key} 0 0 1\r\nx")), "STORED");
     }
     await_that("the asynchronous replicas have all records", || {
-        nodes.running().all(|node| node.server.stat_number("curr_items") == 20)
+        nodes.running().all(|node| node.stat_number("curr_items") == 20)
     });
     let mut gone = vec![];
     while gone.len() < 2 {
@@ -177,7 +137,7 @@ fn the_last_node_takes_over() {
         nodes.await_groups("a replica takes over", Some(primary), false);
     }
     let survivor = (0..3).find(|at| !gone.contains(at)).expect("one is left");
-    let mut client = nodes.node(survivor).server.connect();
+    let mut client = nodes.node(survivor).connect();
     await_that("it serves", || client.ask("set new 0 0 1\r\nx") == "STORED");
     for key in 0..20 {
         client.send(format!("get key{key}\r\n"));
@@ -197,10 +157,10 @@ fn an_outage_of_etcd_is_survived() {
         let epoch = status(nodes.node(0))["epoch"].clone();
         let key = nodes.key_of(0);
         let set = format!("set {key} 0 0 1\r\nx");
-        assert_eq!(nodes.node(0).server.connect().ask(&set), "STORED");
+        assert_eq!(nodes.node(0).connect().ask(&set), "STORED");
         etcd.stop();
         let returns_value = || {
-            let mut client = nodes.node(0).server.connect();
+            let mut client = nodes.node(0).connect();
             client.send(format!("get {key}\r\n"));
             client.receive_until(b"\r\n").starts_with(b"VALUE")
         };
@@ -226,7 +186,7 @@ fn nodes_wait_for_etcd() {
     let mut nodes = etcd.nodes(2, &[]);
     (0..2).for_each(|at| nodes.start(at));
     await_that("the log has the reason", || {
-        nodes.running().all(|node| node.server.stderr().contains("no answer from etcd"))
+        nodes.running().all(|node| node.stderr().contains("no answer from etcd"))
     });
     assert_eq!(status(nodes.node(0))["waits_for"], "etcd does not answer");
     etcd.start();
@@ -240,14 +200,8 @@ fn foreign_values_are_not_overwritten() {
     // "ringcache/test" and "mine" in base64.
     let (key, value) = ("cmluZ2NhY2hlL3Rlc3Q=", "bWluZQ==");
     etcd.post("kv/put", &json!({ "key": key, "value": value }));
-    let ports = free_ports().map(|port| port.to_string());
-    let node = ["-l", "127.0.0.1", "-p", &ports[0], "--replication-port", &ports[1]];
-    let node = run_ringcached(&[&node[..], &["--cluster", &etcd.cluster()]].concat());
-    let log = String::from_utf8_lossy(&node.stderr).into_owned();
-    assert!(
-        !node.status.success() && log.contains("ringcache/test in etcd does not belong"),
-        "{log}"
-    );
+    let log = refusal_of_node(&etcd);
+    assert!(log.contains("ringcache/test in etcd does not belong"), "{log}");
     assert_eq!(etcd.post("kv/range", &json!({ "key": key }))["kvs"][0]["value"], value);
 }
 
@@ -269,12 +223,9 @@ fn a_topology_of_a_newer_format_is_refused_and_kept() {
         let _ = etcd.client("test").execute(&StoreRequest { number: 1, write: write.clone() });
         stored().is_array()
     });
-    let (before, ports) = (stored(), free_ports().map(|port| port.to_string()));
-    let node = ["-l", "127.0.0.1", "-p", &ports[0], "--replication-port", &ports[1]];
-    let node = run_ringcached(&[&node[..], &["--cluster", &etcd.cluster()]].concat());
-    let log = String::from_utf8_lossy(&node.stderr).into_owned();
+    let (before, log) = (stored(), refusal_of_node(&etcd));
     let expected = "cluster format 4, but this node reads only formats 2 to 3: upgrade this node";
-    assert!(!node.status.success() && log.contains(expected), "{log}");
+    assert!(log.contains(expected), "{log}");
     assert_eq!(stored(), before);
 }
 
@@ -333,7 +284,9 @@ fn etcd_can_require_certificates_and_a_login() {
     let (chain, key, ca) = (file(&chain), file(&key), file(&ca));
     let server = ["--cert-file", &chain, "--key-file", &key];
     let clients = ["--client-cert-auth", "--trusted-ca-file", &ca];
-    etcd.flags = server.into_iter().chain(clients).map(Into::into).collect();
+    let flags = &mut etcd.etcd.members[0].launch.flags;
+    flags.iter_mut().for_each(|flag| *flag = flag.replace("client-urls=http", "client-urls=https"));
+    flags.extend(server.into_iter().chain(clients).map(Into::into));
     etcd.start();
     let refusal = |etcd: &EtcdServer| {
         etcd.client("any").execute(&READ).expect_err("the credentials are invalid").to_string()
@@ -365,7 +318,7 @@ fn refused_writes_are_reported() {
         (status["etcd"] == "refuses writes" && status["has_majority"] == false)
             && (verdict["health"] == "failing" && verdict["failing_slots"] == 8192)
     });
-    let logs = || nodes.running().map(|node| node.server.stderr()).collect::<String>();
+    let logs = || nodes.running().map(|node| node.stderr()).collect::<String>();
     await_value(logs, |logs| logs.contains("database space exceeded"));
     etcd.post("maintenance/alarm", &alarm("DEACTIVATE"));
     nodes.await_groups("the replica has taken over", Some(primary), false);

@@ -1,9 +1,11 @@
 //! Failovers: commands validate their arguments, the status is accurate, and guarantees continue
 //! after the loss of a primary.
 
-use crate::admin::text;
-use crate::cluster::Nodes;
-use crate::replication::{Node, await_equal, write_some};
+use ringcache_test_support::cluster::Cluster;
+use ringcache_test_support::records::{await_equal, records, write_some};
+use ringcache_test_support::text;
+
+use crate::server::Server;
 use crate::wait::await_that;
 
 const TOO_FEW: &str = "SERVER_ERROR not enough replicas are connected: nothing was written";
@@ -13,8 +15,8 @@ fn address(port: u16) -> String {
 }
 
 /// The reason for which the node refuses a command.
-fn refusal(node: &Node, arguments: &[&str]) -> String {
-    let output = node.node.ringctl(arguments);
+fn refusal(node: &Server, arguments: &[&str]) -> String {
+    let output = node.ringctl(arguments);
     assert_eq!(output.status.code(), Some(1), "{arguments:?} succeeded: {}", text(&output.stdout));
     text(&output.stderr)
 }
@@ -22,13 +24,18 @@ fn refusal(node: &Node, arguments: &[&str]) -> String {
 /// Goal: an invalid command changes nothing.
 #[test]
 fn invalid_role_commands_change_nothing() {
-    let primary = Node::primary(&["-t", "2"]);
-    let replica = Node::replica_of(primary.port(), &[]);
-    let empty = Node::primary(&[]);
+    let primary = Server::primary(&["-t", "2"]);
+    let replica = Server::replica_of(primary.replication_port(), &[]);
+    let empty = Server::primary(&[]);
     assert_eq!(primary.ask("set k 0 0 1\r\nx"), "STORED");
     await_equal(&primary, &replica);
-    let [own, client, taken, nothing] =
-        [primary.port(), primary.node.server.port(), replica.port(), empty.port()].map(address);
+    let [own, client, taken, nothing] = [
+        primary.replication_port(),
+        primary.port(),
+        replica.replication_port(),
+        empty.replication_port(),
+    ]
+    .map(address);
     for (to, why) in [
         ("nonsense", "is not the HOST:PORT"),
         ("127.0.0.1", "is not the HOST:PORT"),
@@ -55,10 +62,10 @@ fn invalid_role_commands_change_nothing() {
 
 #[test]
 fn a_replica_reports_its_primary_and_connection_errors() {
-    let primary = Node::primary(&["-t", "2"]);
+    let primary = Server::primary(&["-t", "2"]);
     write_some(&mut primary.connect(), 0, 100);
-    let port = primary.port();
-    let replica = Node::replica_of(port, &[]);
+    let port = primary.replication_port();
+    let replica = Server::replica_of(port, &[]);
     let source = || replica.status()["replication"]["follows"][0].clone();
     let lag = || -> u64 {
         let lag = replica.connect().stat("stats replication", "lag_ms").expect("a line");
@@ -84,8 +91,8 @@ fn a_replica_reports_its_primary_and_connection_errors() {
 /// uses that of its former primary.
 #[test]
 fn a_promoted_replica_keeps_the_mode_of_its_primary() {
-    let primary = Node::primary(&["--replication-mode", "semi-sync", "-t", "2"]);
-    let start = |flags: &[&str]| Node::replica_of(primary.port(), flags);
+    let primary = Server::primary(&["--replication-mode", "semi-sync", "-t", "2"]);
+    let start = |flags: &[&str]| Server::replica_of(primary.replication_port(), flags);
     let (first, second, asynchronous) =
         (start(&["-t", "2"]), start(&[]), start(&["--replication-mode", "async"]));
     await_that("writes are acknowledged", || primary.ask("set k 0 0 1\r\nx") == "STORED");
@@ -96,40 +103,41 @@ fn a_promoted_replica_keeps_the_mode_of_its_primary() {
         });
     }
     drop(primary);
-    first.ringctl(&["promote"]);
+    first.control(&["promote"]);
     assert_eq!(first.status()["replication"]["mode"], "semi-sync:1");
     assert!(first.stderr().contains("role=\"primary\" mode=\"semi-sync:1\""));
     for key in 0..4 {
         assert_eq!(first.ask(&format!("set k{key} 0 0 1\r\ny")), TOO_FEW);
     }
-    asynchronous.ringctl(&["promote"]);
+    asynchronous.control(&["promote"]);
     assert_eq!(asynchronous.ask("set k 0 0 1\r\ny"), "STORED", "its own flag has priority");
-    second.ringctl(&["replicate", &address(first.port())]);
+    second.control(&["replicate", &address(first.replication_port())]);
     await_that("writes are acknowledged", || {
         (0..4).all(|key| first.ask(&format!("set k{key} 0 0 1\r\ny")) == "STORED")
     });
-    assert_eq!(first.records(), second.records(), "acknowledged writes are on the replica");
+    assert_eq!(records(&first), records(&second), "acknowledged writes are on the replica");
     drop(first);
-    second.ringctl(&["promote", "--mode", "async"]);
+    second.control(&["promote", "--mode", "async"]);
     assert_eq!(second.ask("set k 0 0 1\r\nz"), "STORED", "the operator chose the mode");
 }
 
 #[test]
 fn a_replica_that_is_shut_down_delays_no_write() {
     let primary =
-        Node::primary(&["--replication-mode", "all", "--sync-timeout-ms", "60000", "-t", "1"]);
-    let [mut first, second] = [(); 2].map(|()| Node::replica_of(primary.port(), &["-t", "1"]));
+        Server::primary(&["--replication-mode", "all", "--sync-timeout-ms", "60000", "-t", "1"]);
+    let [mut first, second] =
+        [(); 2].map(|()| Server::replica_of(primary.replication_port(), &["-t", "1"]));
     await_that("writes are acknowledged", || {
         primary.ask("set k 0 0 1\r\nx") == "STORED"
             && primary.connect().stat("stats replication", "links_following").as_deref()
                 == Some("2")
     });
-    first.node.server.signal("TERM");
+    first.signal("TERM");
     for number in 0..200 {
         // If a write had to wait for the replica, the test would time out.
         assert_eq!(primary.ask(&format!("set k{number} 0 0 1\r\nx")), "STORED");
     }
-    assert!(first.node.server.wait().success());
+    assert!(first.wait().success());
     assert_eq!(primary.ask("set last 0 0 1\r\nx"), "STORED");
     await_equal(&primary, &second);
 }
@@ -137,8 +145,8 @@ fn a_replica_that_is_shut_down_delays_no_write() {
 /// Goal: on a busy machine, heartbeats and changes of role do not wait for other processes.
 #[test]
 fn threads_that_detect_failures_keep_their_priority() {
-    let nodes = Nodes::formed(2, &[]);
-    let threads = std::fs::read_dir(format!("/proc/{}/task", nodes.node(0).server.pid()));
+    let nodes = Cluster::formed(2, &[]);
+    let threads = std::fs::read_dir(format!("/proc/{}/task", nodes.node(0).pid()));
     let stats: Vec<String> = (threads.expect("the node is running").flatten())
         .filter_map(|thread| std::fs::read_to_string(thread.path().join("stat")).ok())
         .collect();

@@ -7,15 +7,15 @@ mod restarts;
 
 use std::net::UdpSocket;
 
+use ringcache_test_support::text;
 use serde_json::Value;
 
-use crate::admin::{ServerWithAdmin, text};
 use crate::http;
 use crate::server::{REPLY_TIMEOUT, Server};
 use crate::wait::await_that;
 use ledger::{FlashFile, Ledger, RECORDS};
 
-fn result(node: &ServerWithAdmin, arguments: &[&str]) -> Value {
+fn result(node: &Server, arguments: &[&str]) -> Value {
     let output = node.ringctl(&[&["--json"], arguments].concat());
     assert!(output.status.success(), "{arguments:?}: {output:?}");
     serde_json::from_slice(&output.stdout).expect("JSON")
@@ -25,7 +25,7 @@ fn result(node: &ServerWithAdmin, arguments: &[&str]) -> Value {
 fn fast_writes_lose_no_record_and_each_hit_is_one_read() {
     for flags in [&["-t", "1"][..], &["-t", "3", "--io", "epoll"], &["--flash-buffered"]] {
         let file = FlashFile::new();
-        let server = file.start(flags).server;
+        let server = file.start(flags);
         let ledger = Ledger::filled(&server);
         assert_eq!(server.stat_number("evictions"), 0, "{flags:?}");
         let counts =
@@ -46,7 +46,7 @@ fn fast_writes_lose_no_record_and_each_hit_is_one_read() {
 #[test]
 fn writes_change_records_on_flash() {
     let file = FlashFile::new();
-    let server = file.start(&[]).server;
+    let server = file.start(&[]);
     let mut ledger = Ledger::filled(&server);
     ledger.change(&server, 0);
     assert!(server.stat_number("recache_from_extstore") > 100);
@@ -61,17 +61,17 @@ fn a_full_file_evicts_its_oldest_records() {
     let file = FlashFile::of_size("8m");
     let node = file.start(&[]);
     let mut ledger = Ledger::default();
-    ledger.fill(&node.server, 0..3 * RECORDS);
-    let held = ledger.count_held(&node.server);
+    ledger.fill(&node, 0..3 * RECORDS);
+    let held = ledger.count_held(&node);
     assert!((RECORDS * 2 / 3..RECORDS * 3 / 2).contains(&held), "{held}");
-    assert!(node.server.stat_number("evictions") > RECORDS);
+    assert!(node.stat_number("evictions") > RECORDS);
     assert!(result(&node, &["status"])["flash"]["records"].as_u64() > Some(RECORDS / 3));
 }
 
 #[test]
 fn clients_that_close_during_their_reads_harm_no_other() {
     let file = FlashFile::new();
-    let server = file.start(&[]).server;
+    let server = file.start(&[]);
     let ledger = Ledger::filled(&server);
     for first in (0..4_000).step_by(40) {
         let keys: String = (first..first + 40).map(|key| format!(" key{key}")).collect();
@@ -84,7 +84,7 @@ fn clients_that_close_during_their_reads_harm_no_other() {
 #[test]
 fn a_datagram_reads_from_flash() {
     let file = FlashFile::new();
-    let server = file.start(&["-U", "-1"]).server;
+    let server = file.start(&["-U", "-1"]);
     Ledger::filled(&server);
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     socket.connect(("127.0.0.1", server.udp_port())).unwrap();
@@ -102,8 +102,8 @@ fn a_datagram_reads_from_flash() {
 fn the_tools_show_both_tiers() {
     let file = FlashFile::new();
     let node = file.start(&["--http", "-1"]);
-    Ledger::filled(&node.server);
-    let on_flash = node.server.stat_number("extstore_objects_used");
+    Ledger::filled(&node);
+    let on_flash = node.stat_number("extstore_objects_used");
     let is_on_flash = |key: u64| {
         let answer = result(&node, &["explain-miss", &format!("key{key}")]);
         assert_eq!(answer["state"], "present", "{answer}");
@@ -116,10 +116,8 @@ fn the_tools_show_both_tiers() {
     assert!(sampled.abs_diff(on_flash) < on_flash / 5, "{sampled} of {on_flash}");
     assert!(text(&node.ringctl(&["memory"]).stdout).contains("On flash: "));
     let metric = format!("\nmemcached_extstore_objects_used {on_flash}\n");
-    await_that("the metric is there", || {
-        http::get(&node.server, "/metrics", &[]).1.contains(&metric)
-    });
-    let mut connection = node.server.connect();
+    await_that("the metric is there", || http::get(&node, "/metrics", &[]).1.contains(&metric));
+    let mut connection = node.connect();
     connection.send("lru_crawler metadump all\r\n");
     let dump = text(&connection.receive_until(b"END\r\n"));
     let mut keys: Vec<_> = dump.lines().filter_map(|line| line.split_once(' ')).collect();

@@ -7,11 +7,11 @@ use ringcache_engine::Slot;
 use ringcache_node::peer::PeerStream;
 use ringcache_node::peer::credentials::Credentials;
 use ringcache_replication::wire::greeting::{Hello, Purpose};
+use ringcache_test_support::cluster::{CHANGE_TIMEOUT, Cluster, status};
 use ringcache_test_support::frames::Frame;
+use ringcache_test_support::text;
 use ringcache_worker::forwarding::frame::{ForwardHeader, ForwardKind, ForwardReader};
 
-use crate::admin::text;
-use crate::cluster::{CHANGE_TIMEOUT, Nodes, status};
 use crate::server::Connection;
 use crate::wait::await_that;
 
@@ -19,7 +19,7 @@ use crate::wait::await_that;
 struct ProxyLink(TcpStream);
 
 impl ProxyLink {
-    fn open(nodes: &Nodes, worker: u16) -> Self {
+    fn open(nodes: &Cluster, worker: u16) -> Self {
         let (purpose, nonce) = (Purpose::Forwarding, [1; 32]);
         let hello =
             Hello { node: 7, incarnation: 1, number: 0, purpose, shards: 4, shard: 0, nonce };
@@ -49,7 +49,7 @@ impl ProxyLink {
 /// next connection, however long it was delayed.
 #[test]
 fn a_write_in_doubt_does_not_overwrite_a_later_one() {
-    let nodes = Nodes::formed(1, &["-t", "2"]);
+    let nodes = Cluster::formed(1, &["-t", "2"]);
     let stored = Some("STORED\r\n".to_owned());
     let mut neighbour = ProxyLink::open(&nodes, 2);
     await_that("the node serves", || neighbour.ask("set other 0 0 1\r\nx\r\n") == stored);
@@ -67,13 +67,13 @@ fn a_write_in_doubt_does_not_overwrite_a_later_one() {
 /// in all, and none of the other records.
 #[test]
 fn dead_nodes_cost_only_their_own_keys() {
-    let mut nodes = Nodes::formed(3, &[]);
+    let mut nodes = Cluster::formed(3, &[]);
     let [own, dead, frozen] = [0, 1, 2].map(|at| nodes.key_of(at));
-    let mut client = nodes.node(0).server.connect();
+    let mut client = nodes.node(0).connect();
     for key in [&own, &dead, &frozen] {
         assert_eq!(client.ask(&format!("set {key} 0 0 1\r\nx")), "STORED");
     }
-    nodes.node(2).server.signal("STOP");
+    nodes.node(2).signal("STOP");
     nodes.kill(1);
     // With one timeout for each command, this would take 25 minutes.
     client.send(format!("mg {dead} v\r\nmg {frozen} v\r\n").repeat(500) + "mn\r\n");
@@ -83,22 +83,22 @@ fn dead_nodes_cost_only_their_own_keys() {
         assert!(std::time::Instant::now() < deadline, "each command waits");
     }
     assert_eq!(client.receive_line(), "MN");
-    nodes.node(2).server.signal("CONT");
+    nodes.node(2).signal("CONT");
     await_that("the node is used again", || client.ask(&format!("mg {frozen}")) == "HD");
 }
 
 #[test]
 fn a_multi_get_returns_the_records_of_the_living_nodes() {
-    let mut nodes = Nodes::formed(3, &[]);
+    let mut nodes = Cluster::formed(3, &[]);
     let [own, dead] = [0, 1].map(|at| nodes.key_of(at));
-    let mut client = nodes.node(0).server.connect();
+    let mut client = nodes.node(0).connect();
     assert_eq!(client.ask(&format!("set {own} 0 0 1\r\nx")), "STORED");
     nodes.kill(1);
     client.send(format!("get {own} {dead}\r\nmg {dead} q\r\nmg {own} q\r\nmn\r\n"));
     let expected = format!("VALUE {own} 0 1\r\nx\r\nEND\r\nHD\r\nMN\r\n");
     assert_eq!(text(&client.receive_until(b"MN\r\n")), expected);
     let requests = [(0x0d, &*dead), (0x0d, &own), (0x0a, ""), (0x60, "cluster"), (0x17, "")];
-    let mut binary = nodes.node(0).server.connect();
+    let mut binary = nodes.node(0).connect();
     binary.send(requests.map(|(code, key)| Frame::request(code).key(key).bytes()).concat());
     let replies = Frame::read_all(&binary.receive_to_end());
     let statuses: Vec<_> = replies.iter().map(|frame| (frame.opcode, frame.status)).collect();
@@ -108,7 +108,7 @@ fn a_multi_get_returns_the_records_of_the_living_nodes() {
 /// Goal: a firewall that forgets idle connections keeps those between nodes.
 #[test]
 fn idle_connections_between_nodes_are_probed() {
-    let nodes = Nodes::formed(1, &[]);
+    let nodes = Cluster::formed(1, &[]);
     let link = ProxyLink::open(&nodes, 0);
     let port = link.0.local_addr().expect("it is connected").port();
     // The table has each socket's timer as KIND:HUNDREDTHS. Kind 2 is the keep-alive timer.
@@ -140,15 +140,15 @@ fn uniques(client: &mut Connection) -> Vec<u64> {
 fn the_uniques_of_a_key_grow_across_moves_and_failovers() {
     for replicas in ["0", "2"] {
         let flags = ["-t", "2", "-o", "relaxed_privileges", "--replication-mode", "semi-sync"];
-        let mut nodes = Nodes::formed(3, &[&flags[..], &["--replicas", replicas]].concat());
+        let mut nodes = Cluster::formed(3, &[&flags[..], &["--replicas", replicas]].concat());
         nodes.await_that("all replicas are in sync", |status| {
             let nodes = status["nodes"].as_array().into_iter().flatten();
             replicas == "0" || nodes.filter(|node| node["is_in_sync"] == true).count() >= 2
         });
         let primary = status(nodes.node(0))["groups"][0]["primary"].clone();
         let first = (0..3).find(|at| primary == nodes.address(*at)).expect("one of the nodes");
-        assert_eq!(nodes.node(first).server.connect().ask("debugtime 3600"), "OK");
-        let mut client = nodes.node((first + 1) % 3).server.connect();
+        assert_eq!(nodes.node(first).connect().ask("debugtime 3600"), "OK");
+        let mut client = nodes.node((first + 1) % 3).connect();
         let before = uniques(&mut client);
         if replicas == "0" {
             assert!(nodes.node(first).ringctl(&["cluster", "drain"]).status.success());

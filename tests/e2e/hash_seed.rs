@@ -1,6 +1,7 @@
 //! Keys are hashed with a secret seed that nodes share.
 
-use crate::replication::{Node, await_equal};
+use ringcache_test_support::records::await_equal;
+
 use crate::server::{Connection, Directory, Server};
 
 /// Keys with the same hash under XXH3: their first eight bytes cancel the part in which they
@@ -59,14 +60,14 @@ fn have_same_seed(one: &[usize], other: &[usize]) -> bool {
 
 #[test]
 fn a_replica_uses_the_hash_seed_of_its_primary() {
-    let primary = Node::primary(&["-t", "1"]);
+    let primary = Server::primary(&["-t", "1"]);
     fill(&mut primary.connect());
-    let replica = Node::replica_of(primary.port(), &["-t", "1"]);
+    let replica = Server::replica_of(primary.replication_port(), &["-t", "1"]);
     await_equal(&primary, &replica);
     let expected = positions(&mut primary.connect());
     assert!(have_same_seed(&expected, &positions(&mut replica.connect())));
 
-    let unrelated = Node::primary(&["-t", "1"]);
+    let unrelated = Server::primary(&["-t", "1"]);
     fill(&mut unrelated.connect());
     assert!(!have_same_seed(&expected, &positions(&mut unrelated.connect())), "seeds are random");
 }

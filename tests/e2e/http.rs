@@ -6,16 +6,16 @@ use std::net::TcpStream;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use ringcache_http::limits::CONNECTIONS_MAX;
+use ringcache_test_support::cluster::{Cluster, status};
+use ringcache_test_support::text;
 
-use crate::admin::text;
 use crate::certificates::Authority;
-use crate::cluster::{Nodes, status};
 use crate::server::{REPLY_TIMEOUT, Server};
 use crate::wait::await_value;
 
 /// The HTTP port of a server that was started with `--http -1`.
 pub fn http_port(server: &Server) -> u16 {
-    server.listed_ports("HTTP INET: ")[0]
+    server.launch.listed_ports("HTTP INET: ")[0]
 }
 
 fn connect(port: u16) -> TcpStream {
@@ -59,21 +59,21 @@ fn a_replica_without_its_primary_is_alive_but_not_ready() {
 #[test]
 fn a_restarted_node_is_ready_when_it_is_in_sync() {
     let flags = ["--http", "-1", "--replicas", "1", "--replication-mode", "semi-sync", "-t", "1"];
-    let mut nodes = Nodes::new(4, &flags);
+    let mut nodes = Cluster::new(4, &flags);
     nodes.start(0);
-    assert_eq!(get(&nodes.node(0).server, "/readyz", &[]).0, 503);
+    assert_eq!(get(nodes.node(0), "/readyz", &[]).0, 503);
     (1..4).for_each(|at| nodes.start(at));
-    nodes.running().for_each(|node| await_ready(&node.server));
-    let mut client = nodes.node(0).server.connect();
+    nodes.running().for_each(|node| await_ready(node));
+    let mut client = nodes.node(0).connect();
     for key in 0..100 {
         await_value(|| client.ask(&format!("set {key} 0 0 1\r\nx")), |reply| reply == "STORED");
     }
     for at in 0..4 {
         nodes.kill(at);
         nodes.start(at);
-        nodes.running().for_each(|node| await_ready(&node.server));
+        nodes.running().for_each(|node| await_ready(node));
     }
-    let mut client = nodes.node(0).server.connect();
+    let mut client = nodes.node(0).connect();
     for key in 0..100 {
         let reply = await_value(|| client.ask(&format!("mg {key}")), |reply| reply.len() == 2);
         assert_eq!(reply, "HD", "{key}: {}", status(nodes.node(0)));

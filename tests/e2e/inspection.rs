@@ -2,27 +2,28 @@
 
 use std::time::Instant;
 
+use ringcache_test_support::cluster::{CHANGE_TIMEOUT, Cluster};
+use ringcache_test_support::text;
 use serde_json::{Value, json};
 
-use crate::admin::{ServerWithAdmin, text};
-use crate::cluster::{CHANGE_TIMEOUT, Nodes};
 use crate::frames::Frame;
 use crate::frames::code::GET;
+use crate::server::Server;
 
-fn output(node: &ServerWithAdmin, command: &str) -> String {
+fn output(node: &Server, command: &str) -> String {
     let output = node.ringctl(&command.split(' ').collect::<Vec<_>>());
     assert!(output.status.success(), "{command}: {output:?}");
     text(&output.stdout)
 }
 
-fn json_lines(node: &ServerWithAdmin, command: &str) -> Vec<Value> {
+fn json_lines(node: &Server, command: &str) -> Vec<Value> {
     let lines = output(node, &format!("--json {command}"));
     lines.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect()
 }
 
 /// Stores `user:0` and `page:0` up to `count`. Returns the keys of users, sorted.
-fn fill(node: &ServerWithAdmin, count: usize) -> Vec<String> {
-    let mut client = node.server.connect();
+fn fill(node: &Server, count: usize) -> Vec<String> {
+    let mut client = node.connect();
     for number in 0..count {
         client.send(format!("ms user:{number} 1 q\r\nx\r\nms page:{number} 1 q\r\nx\r\n"));
     }
@@ -32,7 +33,7 @@ fn fill(node: &ServerWithAdmin, count: usize) -> Vec<String> {
     keys
 }
 
-fn assert_lists_users(node: &ServerWithAdmin, users: &[String]) {
+fn assert_lists_users(node: &Server, users: &[String]) {
     let table = output(node, "keys --prefix user: --limit 0");
     let mut keys: Vec<_> = table.lines().skip(1).filter_map(|row| row.rsplit(' ').next()).collect();
     keys.sort_unstable();
@@ -44,7 +45,7 @@ fn assert_lists_users(node: &ServerWithAdmin, users: &[String]) {
 }
 
 /// Repeats `load` until the first key of `command` is `key`.
-fn await_hottest(node: &ServerWithAdmin, command: &str, key: &str, mut load: impl FnMut()) {
+fn await_hottest(node: &Server, command: &str, key: &str, mut load: impl FnMut()) {
     let deadline = Instant::now() + CHANGE_TIMEOUT;
     loop {
         load();
@@ -58,8 +59,8 @@ fn await_hottest(node: &ServerWithAdmin, command: &str, key: &str, mut load: imp
 
 #[test]
 fn hot_keys_are_ranked_and_cannot_control_the_terminal() {
-    let node = ServerWithAdmin::start(&["-t", "2"]);
-    let (mut binary, mut writer) = (node.server.connect(), node.server.connect());
+    let node = Server::ringcached(&["-t", "2"]);
+    let (mut binary, mut writer) = (node.connect(), node.connect());
     let mut load = || {
         for _ in 0..20 {
             binary.send(Frame::request(GET).key("\x1b[2J x").bytes());
@@ -73,16 +74,16 @@ fn hot_keys_are_ranked_and_cannot_control_the_terminal() {
 
 #[test]
 fn keys_are_listed_by_prefix_up_to_the_limit() {
-    let node = ServerWithAdmin::start(&["-t", "2"]);
+    let node = Server::ringcached(&["-t", "2"]);
     assert_eq!(output(&node, "keys"), "");
     assert_lists_users(&node, &fill(&node, 2000));
-    assert_eq!(node.server.connect().ask("mg user:1 h"), "HD h0", "listing is not an access");
+    assert_eq!(node.connect().ask("mg user:1 h"), "HD h0", "listing is not an access");
 }
 
 #[test]
 fn a_miss_is_explained() {
-    let node = ServerWithAdmin::start(&["-t", "2"]);
-    let mut client = node.server.connect();
+    let node = Server::ringcached(&["-t", "2"]);
+    let mut client = node.connect();
     let too_large = format!("set k 0 0 2000000\r\n{}", "v".repeat(2_000_000));
     assert!(output(&node, "explain-miss k").starts_with("k was never seen since"));
     for (command, expected) in [
@@ -105,8 +106,8 @@ fn a_miss_is_explained() {
 
 #[test]
 fn a_miss_has_its_exact_reason() {
-    let node = ServerWithAdmin::start(&["-t", "1", "-m", "4"]);
-    let mut client = node.server.connect();
+    let node = Server::ringcached(&["-t", "1", "-m", "4"]);
+    let mut client = node.connect();
     let reason = |key: &str| json_lines(&node, &format!("explain-miss {key}"))[0]["reason"].clone();
     for key in ["deleted", "failed"] {
         assert_eq!(client.ask(&format!("ms {key} 1\r\nx")), "HD");
@@ -124,10 +125,10 @@ fn a_miss_has_its_exact_reason() {
 
 #[test]
 fn any_node_answers_for_the_whole_cluster() {
-    let nodes = Nodes::formed(4, &["-t", "1", "--replicas", "1"]);
+    let nodes = Cluster::formed(4, &["-t", "1", "--replicas", "1"]);
     nodes.await_groups("the replicas are in sync", None, true);
     let users = fill(nodes.node(0), 300);
-    assert_eq!(nodes.node(0).server.connect().ask("delete page:7"), "DELETED");
+    assert_eq!(nodes.node(0).connect().ask("delete page:7"), "DELETED");
     for node in nodes.running() {
         assert_lists_users(node, &users);
         assert_eq!(json_lines(node, "explain-miss page:7")[0]["state"], "deleted");
@@ -136,8 +137,8 @@ fn any_node_answers_for_the_whole_cluster() {
 
 #[test]
 fn a_forwarded_request_is_hot_at_its_owner() {
-    let nodes = Nodes::formed(2, &["-t", "1"]);
-    let (key, mut client) = (nodes.key_of(1), nodes.node(0).server.connect());
+    let nodes = Cluster::formed(2, &["-t", "1"]);
+    let (key, mut client) = (nodes.key_of(1), nodes.node(0).connect());
     await_hottest(nodes.node(1), "hot", &key, || drop(client.ask(&format!("mg {key}"))));
     assert!(!output(nodes.node(0), "hot").contains(&key));
 }

@@ -7,7 +7,8 @@ use std::collections::BTreeSet;
 use std::process::Command;
 use std::time::Duration;
 
-use crate::admin::text;
+use ringcache_test_support::text;
+
 use crate::server::{Connection, Server, run};
 use crate::wait::await_that;
 

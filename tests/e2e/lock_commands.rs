@@ -8,9 +8,10 @@ use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Child, ChildStdout, Command, Output, Stdio};
 
-use crate::admin::{ServerWithAdmin, text};
+use ringcache_test_support::cluster::{Cluster, status};
+use ringcache_test_support::text;
+
 use crate::certificates::Authority;
-use crate::cluster::{Nodes, status};
 use crate::server::{Directory, Server, ringctl_path, run};
 use crate::wait::{await_some, await_that, await_value};
 
@@ -18,9 +19,9 @@ use crate::wait::{await_some, await_that, await_value};
 const HOLD: &str = "echo $RINGCACHE_LOCK_TOKEN; exec cat";
 
 /// A cluster in which the lock `lock:ready` was granted once.
-fn cluster(count: usize, flags: &[&str]) -> Nodes {
+fn cluster(count: usize, flags: &[&str]) -> Cluster {
     let nodes =
-        Nodes::formed(count, &[&["--lock-prefix", "lock:,job/", "-t", "1"], flags].concat());
+        Cluster::formed(count, &[&["--lock-prefix", "lock:,job/", "-t", "1"], flags].concat());
     nodes.await_that("the cluster is ready", |it| {
         matches!(it["verdict"]["health"].as_str(), Some("healthy" | "exposed"))
     });
@@ -29,8 +30,8 @@ fn cluster(count: usize, flags: &[&str]) -> Nodes {
     nodes
 }
 
-fn client_address(node: &ServerWithAdmin) -> String {
-    format!("127.0.0.1:{}", node.server.port())
+fn client_address(node: &Server) -> String {
+    format!("127.0.0.1:{}", node.port())
 }
 
 /// `ringctl lock WORDS -- sh -c SCRIPT`.
@@ -41,8 +42,8 @@ fn lock(words: &str, script: &str) -> Command {
 }
 
 /// Like [`lock`], with the node's socket.
-fn lock_at(node: &ServerWithAdmin, words: &str, script: &str) -> Command {
-    lock(&format!("{words} --socket {}", node.socket.display()), script)
+fn lock_at(node: &Server, words: &str, script: &str) -> Command {
+    lock(&format!("{words} --socket {}", node.admin.socket().display()), script)
 }
 
 #[track_caller]
@@ -114,7 +115,7 @@ impl Drop for Job {
 fn commands_take_turns_and_keep_their_streams_and_codes() {
     let nodes = cluster(1, &[]);
     let node = nodes.node(0);
-    let mut client = node.server.connect();
+    let mut client = node.connect();
     let mut first = Job::start(&mut lock_at(node, "a", HOLD));
     let token = first.number();
     assert_eq!(client.ask("mg lock:a c"), format!("HD c{token}"));
@@ -128,7 +129,7 @@ fn commands_take_turns_and_keep_their_streams_and_codes() {
         assert!(refused.stdout.is_empty());
     }
     let mut second = Job::start(&mut lock(&format!("a --server {}", client_address(node)), HOLD));
-    await_that("it waits", || node.server.stat_number("ringcache_lock_waiters") == 1);
+    await_that("it waits", || node.stat_number("ringcache_lock_waiters") == 1);
     first.finish();
     assert!(second.number() > token);
     second.finish();
@@ -143,7 +144,7 @@ fn commands_take_turns_and_keep_their_streams_and_codes() {
     }
     assert_eq!(client.ask("mg lock:a"), "EN");
 
-    let port = node.server.port();
+    let port = node.port();
     let mut spaced = Job::start(&mut lock(&format!(r"job/a\x20b -p {port}"), HOLD));
     let token = spaced.number();
     assert_eq!(client.ask("mg am9iL2EgYg== b c"), format!("HD c{token}"));
@@ -169,8 +170,8 @@ fn the_command_outlasts_a_primary_that_hangs() {
     let primary = (0..3).find(|at| primary == nodes.address(*at)).expect("a node is the primary");
     let mut job = Job::start(&mut lock_at(nodes.node(primary), "a --ttl 9", HOLD));
     let token = job.number();
-    nodes.node(primary).server.signal("STOP");
-    let others = [1, 2].map(|step| &nodes.node((primary + step) % 3).server);
+    nodes.node(primary).signal("STOP");
+    let others = [1, 2].map(|step| nodes.node((primary + step) % 3));
     await_that("another node has renewed the lock", || {
         assert_eq!(job.errors(), "");
         others.iter().any(|server| server.stat_number("ringcache_lock_renewals") > 0)
@@ -189,7 +190,7 @@ fn without_a_majority_nothing_starts_or_continues() {
     let mut job = Job::start(&mut lock_at(nodes.node(primary), "a --ttl 3", HOLD));
     job.line();
     [1, 2].into_iter().for_each(|step| nodes.kill((primary + step) % 3));
-    let mut client = nodes.node(primary).server.connect();
+    let mut client = nodes.node(primary).connect();
     await_value(|| client.ask("add lock:b 0 1 1\r\nx"), |reply| reply.contains("majority"));
     let refused = run(&mut lock_at(nodes.node(primary), "c --wait 0", "echo ran"));
     assert_ends(&refused, 125, "majority");
@@ -199,8 +200,8 @@ fn without_a_majority_nothing_starts_or_continues() {
 
 #[test]
 fn a_plain_record_never_passes_for_a_lock() {
-    let (single, memcached) = (ServerWithAdmin::start(&["-t", "1"]), Server::memcached(&[]));
-    for server in [&single.server].into_iter().chain(&memcached) {
+    let (single, memcached) = (Server::ringcached(&["-t", "1"]), Server::memcached(&[]));
+    for server in [&single].into_iter().chain(&memcached) {
         let words = format!("a --server 127.0.0.1:{}", server.port());
         assert_ends(&run(&mut lock(&words, "true")), 125, "this server has no locks");
         assert_eq!(server.stat_number("cmd_set"), 0);
@@ -210,8 +211,8 @@ fn a_plain_record_never_passes_for_a_lock() {
 
     // The waiter's only other server has no locks.
     let (mut nodes, other) = (cluster(1, &[]), cluster(1, &[]));
-    let waiter = |node: &ServerWithAdmin, wait| {
-        assert_eq!(node.server.connect().ask("add lock:a 0 30 1\r\nx"), "STORED");
+    let waiter = |node: &Server, wait| {
+        assert_eq!(node.connect().ask("add lock:a 0 30 1\r\nx"), "STORED");
         let servers = [node, &single].map(client_address).join(",");
         let job = Job::start(&mut lock(&format!("a --wait {wait} --server {servers}"), "true"));
         await_value(|| job.errors(), |errors| errors.contains("is held by x"));
@@ -222,14 +223,14 @@ fn a_plain_record_never_passes_for_a_lock() {
     let node = other.node(0);
     assert!(node.ringctl(&["cluster", "set", "lock-prefix", "off"]).status.success());
     await_that("locks are off", || {
-        node.server.connect().stat("stats settings", "lock_prefix").as_deref() == Some("off")
+        node.connect().stat("stats settings", "lock_prefix").as_deref() == Some("off")
     });
-    node.server.connect().ask("delete lock:a");
+    node.connect().ask("delete lock:a");
     connected.ends(125, "the key is not a lock");
     assert_ends(&run(&mut lock_at(node, "a", "true")), 125, "cluster set lock-prefix");
     assert_ends(&node.ringctl(&["locks"]), 1, "cluster set lock-prefix");
     reconnecting.ends(125, "this server has no locks");
-    assert_eq!(single.server.stat_number("cmd_set"), 0);
+    assert_eq!(single.stat_number("cmd_set"), 0);
 }
 
 #[test]
@@ -240,7 +241,7 @@ fn logins_certificates_and_remote_operators_work() {
     let path = |name| files.path(name).display().to_string();
     let options = files.options(&format!("{},ssl_verify_mode=2", files.trust()));
     let flags = ["--lock-prefix", "lock:", "-t", "1", "-Y", &users, "-Z", "-o", &options];
-    let encrypted = Nodes::formed(1, &[&flags[..], &["--replication-secret", &secret]].concat());
+    let encrypted = Cluster::formed(1, &[&flags[..], &["--replication-secret", &secret]].concat());
     let trust = format!("--tls-ca {}", path("ca.pem"));
     let tls = format!("{trust} --tls-cert {} --tls-key {}", path("chain.pem"), path("key.pem"));
     for (flags, code, error) in [
@@ -258,7 +259,7 @@ fn logins_certificates_and_remote_operators_work() {
     let open = cluster(1, &["--replication-secret", &secret]);
     let words = format!("a --host {} --secret {secret} --login {users}", open.address(0));
     assert_ends(&run(&mut lock(&words, "exit 7")), 7, "");
-    assert_eq!(open.node(0).server.connect().ask("mg login"), "EN", "the password is no value");
+    assert_eq!(open.node(0).connect().ask("mg login"), "EN", "the password is no value");
 }
 
 /// Whether a process runs. A zombie does not.

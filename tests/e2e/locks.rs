@@ -2,8 +2,9 @@
 
 mod failures;
 
-use crate::admin::text;
-use crate::cluster::Nodes;
+use ringcache_test_support::cluster::Cluster;
+use ringcache_test_support::text;
+
 use crate::frames::{Frame, code, status};
 use crate::server::{Connection, Server};
 use crate::upstream::exchange;
@@ -11,9 +12,9 @@ use crate::wait::await_that;
 
 const FLAGS: [&str; 6] = ["--lock-prefix", "lock:", "-t", "2", "-m", "16"];
 
-fn formed(count: usize, flags: &[&str]) -> Nodes {
-    let nodes = Nodes::formed(count, &[&FLAGS[..], flags].concat());
-    await_granted(&mut nodes.node(0).server.connect(), "lock:first", 1);
+fn formed(count: usize, flags: &[&str]) -> Cluster {
+    let nodes = Cluster::formed(count, &[&FLAGS[..], flags].concat());
+    await_granted(&mut nodes.node(0).connect(), "lock:first", 1);
     nodes
 }
 
@@ -53,7 +54,7 @@ fn ask_frame(client: &mut Connection, request: Frame) -> Frame {
 #[test]
 fn all_protocols_share_the_locks_of_a_cluster() {
     let nodes = formed(4, &["--replicas", "1", "--replication-mode", "semi-sync"]);
-    let [mut meta, mut classic, mut binary] = [0, 1, 2].map(|at| nodes.node(at).server.connect());
+    let [mut meta, mut classic, mut binary] = [0, 1, 2].map(|at| nodes.node(at).connect());
     for key in keys("job") {
         let first = await_granted(&mut meta, &key, 30);
         assert_eq!(first as f64 as u64, first);
@@ -125,7 +126,7 @@ const REFUSED: [(&str, &str); 26] = [
 #[test]
 fn other_writes_flushes_and_full_memory_change_no_lock() {
     let nodes = formed(2, &[]);
-    let [mut client, mut binary] = [0, 1].map(|at| nodes.node(at).server.connect());
+    let [mut client, mut binary] = [0, 1].map(|at| nodes.node(at).connect());
     let keys = keys("kept");
     let tokens: Vec<u64> = keys.iter().map(|key| await_granted(&mut client, key, 30)).collect();
     let store = |command: String, bytes| format!("{command} {bytes}\r\n{}", "x".repeat(bytes));
@@ -154,7 +155,7 @@ fn other_writes_flushes_and_full_memory_change_no_lock() {
     for number in 0..400 {
         assert_eq!(client.ask(&store(format!("set fill{number} 0 30"), 100_000)), "STORED");
     }
-    assert!(nodes.running().all(|node| node.server.stat_number("evictions") > 0));
+    assert!(nodes.running().all(|node| node.stat_number("evictions") > 0));
     let long = |number| format!("lock:{number:0200}");
     let refusal = (0..10_000).find_map(|number| acquire(&mut client, &long(number), 30).err());
     assert_eq!(refusal.as_deref(), Some("SERVER_ERROR out of memory: locks may take 1 % of -m"));
@@ -167,9 +168,9 @@ fn other_writes_flushes_and_full_memory_change_no_lock() {
 fn a_wait_ends_with_the_release_or_the_expiry_and_holds_up_nobody() {
     let nodes = formed(2, &[]);
     let waiters =
-        || nodes.running().map(|it| it.server.stat_number("ringcache_lock_waiters")).sum::<u64>();
-    let mut owner = nodes.node(1).server.connect();
-    let mut waiting: Vec<_> = (0..24).map(|_| nodes.node(0).server.connect()).collect();
+        || nodes.running().map(|it| it.stat_number("ringcache_lock_waiters")).sum::<u64>();
+    let mut owner = nodes.node(1).connect();
+    let mut waiting: Vec<_> = (0..24).map(|_| nodes.node(0).connect()).collect();
     let keys = keys("awaited");
     // A wait also ends after a second, so a slow machine has to try again.
     await_that("all wait, and are woken by the releases", || {
@@ -199,7 +200,7 @@ fn no_lock_is_read_from_an_old_fleet() {
         assert_eq!(old.connect().ask(&format!("set {key} 0 0 1\r\nx")), "STORED");
     }
     let nodes = formed(1, &["--warm-from", &format!("127.0.0.1:{}", old.port())]);
-    let mut client = nodes.node(0).server.connect();
+    let mut client = nodes.node(0).connect();
     await_that("values are fetched", || client.ask("mg value") == "HD");
     assert_eq!(client.ask("mg lock:old"), "EN");
 }

@@ -85,8 +85,6 @@ mod panic;
 mod peers;
 /// Manual moves of slots, and automatic balancing by load.
 mod placement;
-/// A proxy that cuts links and corrupts their data.
-mod proxy;
 /// The files and names of earlier releases.
 mod released;
 /// `ringctl` from another machine.

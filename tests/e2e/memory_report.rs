@@ -1,15 +1,15 @@
 //! `ringctl memory` and `/api/memory`, for one node and in a cluster.
 
+use ringcache_test_support::cluster::Cluster;
 use ringcache_test_support::random::Random;
+use ringcache_test_support::text;
 use serde_json::{Value, json};
 
-use crate::admin::{ServerWithAdmin, text};
-use crate::cluster::Nodes;
 use crate::http::get;
 use crate::server::Server;
 use crate::wait::await_value;
 
-fn report(node: &ServerWithAdmin, flags: &[&str]) -> Value {
+fn report(node: &Server, flags: &[&str]) -> Value {
     let output = node.ringctl(&[&["--json", "memory"], flags].concat());
     assert!(output.status.success(), "{output:?}");
     serde_json::from_slice(&output.stdout).expect("JSON")
@@ -30,14 +30,14 @@ fn store(server: &Server, count: usize, key: impl Fn(usize) -> String, bytes: us
 
 #[test]
 fn a_small_node_is_counted_exactly() {
-    let node = ServerWithAdmin::start(&["-t", "2"]);
+    let node = Server::ringcached(&["-t", "2"]);
     assert!(text(&node.ringctl(&["memory"]).stdout).starts_with("There are no records in 64.0"));
-    store(&node.server, 2, |number| format!("app:video:{number}"), 200_000, "");
-    store(&node.server, 300, |number| format!("app:user:{number}"), 100, " T300");
-    store(&node.server, 20, |number| format!("plain-{number}"), 1, "");
+    store(&node, 2, |number| format!("app:video:{number}"), 200_000, "");
+    store(&node, 300, |number| format!("app:user:{number}"), 100, " T300");
+    store(&node, 20, |number| format!("plain-{number}"), 1, "");
     // The base64 of an escape sequence, a byte that is no UTF-8, and `<b>:1`.
-    store(&node.server, 1, |_| "G1sySv88Yj46MQ==".to_owned(), 1, " b");
-    assert_eq!(node.server.connect().ask("mg app:video:0"), "HD");
+    store(&node, 1, |_| "G1sySv88Yj46MQ==".to_owned(), 1, " b");
+    assert_eq!(node.connect().ask("mg app:video:0"), "HD");
 
     let all = report(&node, &[]);
     assert_eq!(
@@ -47,7 +47,7 @@ fn a_small_node_is_counted_exactly() {
     let sizes = json!([["up to 64 B", 21], ["up to 256 B", 300], ["up to 1 MiB", 2]]);
     assert_eq!(records(&all["value_sizes"]), sizes);
     assert_eq!(records(&all["times_to_live"]), json!([["up to 10 min", 300], ["no expiry", 23]]));
-    assert_eq!(all["total"]["bytes"], node.server.stat_number("bytes"));
+    assert_eq!(all["total"]["bytes"], node.stat_number("bytes"));
     assert_eq!(all["total"]["never_read_records"], 322);
     assert_eq!((&all["is_exact"], &all["sizing"]), (&json!(true), &Value::Null));
     let deep = report(&node, &["--depth", "2", "--limit", "2"]);
@@ -65,12 +65,12 @@ fn a_small_node_is_counted_exactly() {
 
 #[test]
 fn a_sample_finds_a_few_large_values_among_countless_prefixes() {
-    let node = ServerWithAdmin::start(&["-t", "2"]);
+    let node = Server::ringcached(&["-t", "2"]);
     let key = |number| format!("{}:{number:06}", if number % 2 == 0 { 100_001 } else { number });
-    store(&node.server, 130_000, key, 1, "");
-    store(&node.server, 3, |number| format!("video:{number}"), 900_000, "");
+    store(&node, 130_000, key, 1, "");
+    store(&node, 3, |number| format!("video:{number}"), 900_000, "");
     let all = report(&node, &[]);
-    let bytes = node.server.stat_number("bytes") as f64;
+    let bytes = node.stat_number("bytes") as f64;
     let share = |at: usize| all["prefixes"][at]["share"].as_f64().expect("a number");
     assert_eq!(records(&all["prefixes"])[1], json!(["video:", 3]), "{all}");
     assert!((share(0) - 65_000.0 * 44.0 / bytes).abs() < 0.02, "{all}");
@@ -83,9 +83,9 @@ fn a_sample_finds_a_few_large_values_among_countless_prefixes() {
 fn keys_that_fit_into_twice_the_memory_would_all_be_hits() {
     const KEYS: u64 = 40_000;
     const READS: u64 = 3 * KEYS;
-    let node = ServerWithAdmin::start(&["-t", "1", "-m", "4"]);
-    store(&node.server, KEYS as usize, |number| format!("key:{number}"), 100, "");
-    let (mut client, mut random) = (node.server.connect(), Random(1));
+    let node = Server::ringcached(&["-t", "1", "-m", "4"]);
+    store(&node, KEYS as usize, |number| format!("key:{number}"), 100, "");
+    let (mut client, mut random) = (node.connect(), Random(1));
     let refill = |key: &u64| format!("ms key:{key} 100 q\r\n{}\r\n", "v".repeat(100));
     for _ in 0..READS / 500 {
         let keys: Vec<_> = (0..500).map(|_| random.below(KEYS)).collect();
@@ -96,7 +96,7 @@ fn keys_that_fit_into_twice_the_memory_would_all_be_hits() {
     }
     let sizes = report(&node, &[])["sizing"]["sizes"].take();
     let ratio = |at: usize| sizes[at]["hit_ratio"].as_f64().expect("a number");
-    let measured = node.server.stat_number("get_hits") as f64 / READS as f64;
+    let measured = node.stat_number("get_hits") as f64 / READS as f64;
     assert!((ratio(2) - measured).abs() < 0.01 && measured < 0.8, "{measured}: {sizes}");
     // With uniform reads, the hit ratio is the share of the keys that fit.
     assert!((ratio(1) - measured / 2.0).abs() < 0.07 && ratio(3) > 0.92, "{sizes}");
@@ -106,9 +106,9 @@ fn keys_that_fit_into_twice_the_memory_would_all_be_hits() {
 #[test]
 fn a_cluster_counts_each_record_once_and_names_a_silent_node() {
     let nodes =
-        Nodes::formed(4, &["-t", "1", "--replicas", "1", "--replication-mode", "semi-sync"]);
+        Cluster::formed(4, &["-t", "1", "--replicas", "1", "--replication-mode", "semi-sync"]);
     nodes.await_groups("the replicas are in sync", None, true);
-    store(&nodes.node(0).server, 1000, |number| format!("user:{number}"), 10, "");
+    store(nodes.node(0), 1000, |number| format!("user:{number}"), 10, "");
     let own = |node| report(node, &["--node"])["total"]["records"].as_u64().expect("a number");
     assert_eq!(nodes.running().map(own).sum::<u64>(), 2000);
     for node in nodes.running() {
@@ -119,7 +119,7 @@ fn a_cluster_counts_each_record_once_and_names_a_silent_node() {
         );
     }
 
-    let mut nodes = Nodes::formed(2, &["-t", "1"]);
+    let mut nodes = Cluster::formed(2, &["-t", "1"]);
     nodes.kill(1);
     let output = nodes.node(0).ringctl(&["memory"]);
     assert!(text(&output.stdout).starts_with("Incomplete: "), "{output:?}");
@@ -145,16 +145,16 @@ fn the_page_gets_a_report_without_waiting_and_no_keys_that_are_hidden() {
 
 #[test]
 fn the_page_of_another_node_shows_no_prefix_of_a_node_that_hides_its_keys() {
-    let mut nodes = Nodes::new(2, &["-t", "1", "--http", "-1"]);
+    let mut nodes = Cluster::new(2, &["-t", "1", "--http", "-1"]);
     nodes.start(0);
     nodes.flags.push("-X".to_owned());
     nodes.start(1);
     assert!(nodes.node(0).ringctl(&["cluster", "wait"]).status.success());
-    let server = &nodes.node(0).server;
+    let server = &nodes.node(0);
     store(server, 200, |number| format!("user:{number}"), 10, "");
     let (_, body) = await_value(|| get(server, "/api/memory", &[]), |(code, _)| *code == 200);
     let page: Value = serde_json::from_str(&body).expect("JSON");
-    let hidden = nodes.node(1).server.stat_number("curr_items");
+    let hidden = nodes.node(1).stat_number("curr_items");
     assert!(hidden > 0 && page["other_prefixes"]["records"] == hidden, "{hidden}: {page}");
     assert_eq!(records(&report(nodes.node(0), &[])["prefixes"]), json!([["user:", 200]]));
 }

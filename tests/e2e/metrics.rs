@@ -6,10 +6,10 @@ use std::net::SocketAddr;
 use std::process::{Child, Command};
 use std::time::Duration;
 
+use ringcache_test_support::cluster::Cluster;
+use ringcache_test_support::text;
 use serde_json::{Value, json};
 
-use crate::admin::text;
-use crate::cluster::Nodes;
 use crate::http::{await_ready, exchange, get, http_port};
 use crate::server::{Connection, Directory, Server, peer_program};
 use crate::wait::await_value;
@@ -71,17 +71,17 @@ fn commands_and_evictions_are_counted() {
 
 #[test]
 fn latency_includes_the_wait_for_another_node() {
-    let nodes = Nodes::formed(2, &["--http", "-1", "-t", "1"]);
-    let (key, server) = (nodes.key_of(1), &nodes.node(0).server);
+    let nodes = Cluster::formed(2, &["--http", "-1", "-t", "1"]);
+    let (key, server) = (nodes.key_of(1), &nodes.node(0));
     let mut client = server.connect();
     let before = scrape(server)["memcached_read_bytes_total"];
-    nodes.node(1).server.signal("STOP");
-    let state = || fs::read_to_string(format!("/proc/{}/status", nodes.node(1).server.pid()));
+    nodes.node(1).signal("STOP");
+    let state = || fs::read_to_string(format!("/proc/{}/status", nodes.node(1).pid()));
     await_value(|| state().expect("it runs"), |state| state.contains("(stopped)"));
     client.send(format!("mg {key}\r\n"));
     await_value(|| scrape(server)["memcached_read_bytes_total"], |bytes| *bytes > before);
     std::thread::sleep(Duration::from_millis(100));
-    nodes.node(1).server.signal("CONT");
+    nodes.node(1).signal("CONT");
     client.receive_line();
     assert!(scrape(server)[r#"ringcache_command_duration_seconds_sum{command="get"}"#] >= 0.1);
 }
@@ -91,9 +91,9 @@ fn latency_includes_the_wait_for_another_node() {
 fn every_series_of_the_table_exists() {
     let directory = Directory::create();
     let flash = format!("ext_path={}:8m", directory.path().join("flash").display());
-    let nodes = Nodes::formed(1, &["--http", "-1", "--zone", "a", "-o", &flash]);
+    let nodes = Cluster::formed(1, &["--http", "-1", "--zone", "a", "-o", &flash]);
     nodes.await_that("the zone is known", |status| status["nodes"][0]["zone"] == "a");
-    let server = &nodes.node(0).server;
+    let server = &nodes.node(0);
     await_value(|| server.connect().ask("set a 0 0 1\r\nx"), |reply| reply == "STORED");
     let metrics = scrape(server);
     let table = include_str!("../../net/monitor/src/metrics/table.txt").lines();
@@ -113,9 +113,9 @@ struct Prometheus {
 }
 
 impl Prometheus {
-    fn start(nodes: &Nodes) -> Self {
+    fn start(nodes: &Cluster) -> Self {
         let directory = Directory::create();
-        let targets = nodes.running().map(|node| format!("127.0.0.1:{}", http_port(&node.server)));
+        let targets = nodes.running().map(|node| format!("127.0.0.1:{}", http_port(node)));
         let targets: Vec<_> = targets.collect();
         let job = json!({ "job_name": "cache", "static_configs": [{ "targets": targets }] });
         let global = json!({ "scrape_interval": "2s", "evaluation_interval": "1s" });
@@ -179,11 +179,11 @@ fn dashboard_queries() -> Vec<String> {
 #[test]
 fn every_panel_has_data_and_failures_raise_alerts() {
     let Some(_) = peer_program("prometheus") else { return };
-    let mut nodes = Nodes::formed(4, &["--http", "-1", "--replicas", "1", "-t", "1", "-m", "8"]);
-    nodes.running().for_each(|node| await_ready(&node.server));
+    let mut nodes = Cluster::formed(4, &["--http", "-1", "--replicas", "1", "-t", "1", "-m", "8"]);
+    nodes.running().for_each(|node| await_ready(node));
     let prometheus = Prometheus::start(&nodes);
     prometheus.await_data("sum(up) == 4");
-    (0..3).for_each(|round| load(&mut nodes.node(0).server.connect(), round));
+    (0..3).for_each(|round| load(&mut nodes.node(0).connect(), round));
     let mut queries = dashboard_queries();
     assert!(queries.len() > 25, "{queries:?}");
     queries.extend(EXPORTER_SERIES.split_whitespace().map(|series| format!("memcached_{series}")));
@@ -207,8 +207,8 @@ fn every_panel_has_data_and_failures_raise_alerts() {
 #[test]
 fn promtool_finds_no_fault() {
     let Some(promtool) = peer_program("promtool") else { return };
-    let (nodes, directory) = (Nodes::formed(1, &["--http", "-1"]), Directory::create());
-    let (server, path) = (&nodes.node(0).server, directory.path().join("metrics"));
+    let (nodes, directory) = (Cluster::formed(1, &["--http", "-1"]), Directory::create());
+    let (server, path) = (&nodes.node(0), directory.path().join("metrics"));
     server.connect().ask("set a 0 0 1\r\nx");
     fs::write(&path, get(server, "/metrics", &[]).1).expect("the folder is writable");
     let input = File::open(path).expect("it was just written");

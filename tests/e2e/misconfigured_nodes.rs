@@ -4,32 +4,33 @@
 use std::fs;
 use std::path::Path;
 
-use crate::admin::text;
-use crate::cluster::{Nodes, status};
-use crate::moves::{fill, read_filled};
-use crate::server::{Directory, run_ringcached};
+use ringcache_test_support::cluster::{Cluster, status};
+use ringcache_test_support::records::{fill, read_filled};
+use ringcache_test_support::text;
+
+use crate::server::{Directory, run};
 use crate::wait::await_that;
 
 const KEYS: u64 = 300;
 
 /// Forms a cluster of the first three of `count` nodes, and stores all records on the first one.
 /// Also returns the records.
-fn filled(count: usize, flags: &[&str]) -> (Nodes, Vec<String>) {
-    let mut nodes = Nodes::new(count, &[&["-t", "1"], flags].concat());
+fn filled(count: usize, flags: &[&str]) -> (Cluster, Vec<String>) {
+    let mut nodes = Cluster::new(count, &[&["-t", "1"], flags].concat());
     nodes.form_first(3);
     move_all(&nodes, 0);
-    fill(&mut nodes.node(0).server.connect(), KEYS);
+    fill(&mut nodes.node(0).connect(), KEYS);
     let records = records(&nodes);
     (nodes, records)
 }
 
-fn move_all(nodes: &Nodes, to: usize) {
+fn move_all(nodes: &Cluster, to: usize) {
     let moved = nodes.node(0).ringctl(&["cluster", "move", "0-16383", &nodes.address(to)]);
     assert!(moved.status.success(), "{moved:?}");
 }
 
-fn records(nodes: &Nodes) -> Vec<String> {
-    read_filled(&mut nodes.node(0).server.connect(), KEYS)
+fn records(nodes: &Cluster) -> Vec<String> {
+    read_filled(&mut nodes.node(0).connect(), KEYS)
 }
 
 fn replace_files(from: &Path, to: &Path) {
@@ -40,13 +41,8 @@ fn replace_files(from: &Path, to: &Path) {
 }
 
 /// Runs a node that must exit with an error, possibly before it has answered any request.
-fn log_of_failed_start(nodes: &Nodes, at: usize) -> String {
-    let (list, port) = (nodes.list(nodes.ports.len()), nodes.ports[at].to_string());
-    let directory = nodes.voter_directory(at);
-    let mut flags = vec!["-l", "127.0.0.1", "-p", "-1", "--admin-socket", "off", "-t", "1"];
-    flags.extend(["--cluster", &list, "--replication-port", &port]);
-    flags.extend(["--cluster-dir", directory.to_str().expect("UTF-8")]);
-    let output = run_ringcached(&flags);
+fn log_of_failed_start(nodes: &Cluster, at: usize) -> String {
+    let output = run(&mut nodes.command_of(at, &["-t", "1"]));
     assert!(!output.status.success());
     text(&output.stderr)
 }
@@ -60,9 +56,7 @@ fn a_node_with_another_secret_stays_outside() {
     fs::write(&secret, "another secret altogether").expect("the file was just created");
     nodes.start_with(3, &nodes.list(3));
     let names_reason = |line: &str| line.contains(&nodes.address(0)) && line.contains("secret");
-    await_that("the node names the reason", || {
-        nodes.node(3).server.stderr().lines().any(names_reason)
-    });
+    await_that("the node names the reason", || nodes.node(3).stderr().lines().any(names_reason));
     assert!(status(nodes.node(3))["cluster"].is_null());
     assert_eq!(records(&nodes), before);
 }
@@ -87,7 +81,7 @@ fn a_node_with_an_old_voter_file_or_without_one_joins_again() {
 #[test]
 fn a_node_with_the_voter_file_of_another_cluster_names_both() {
     let (mut nodes, before) = filled(3, &[]);
-    let mut other = Nodes::formed(3, &["-t", "1"]);
+    let mut other = Cluster::formed(3, &["-t", "1"]);
     let ids = [&nodes, &other].map(|nodes| status(nodes.node(0))["cluster"].clone());
     (0..3).for_each(|at| other.kill(at));
     nodes.kill(2);
@@ -100,9 +94,9 @@ fn a_node_with_the_voter_file_of_another_cluster_names_both() {
 #[test]
 fn records_pass_through_nodes_whose_clocks_are_a_day_off() {
     let (nodes, before) = filled(3, &["-o", "relaxed_privileges"]);
-    let mut client = nodes.node(0).server.connect();
+    let mut client = nodes.node(0).connect();
     for (at, seconds) in [(1, 86_400), (2, -86_400), (0, 0)] {
-        assert_eq!(nodes.node(at).server.connect().ask(&format!("debugtime w{seconds}")), "OK");
+        assert_eq!(nodes.node(at).connect().ask(&format!("debugtime w{seconds}")), "OK");
         assert_eq!(client.ask(&format!("set latest {at} 600 1\r\nx")), "STORED");
         move_all(&nodes, at);
         assert_eq!(records(&nodes), before);
@@ -113,7 +107,7 @@ fn records_pass_through_nodes_whose_clocks_are_a_day_off() {
 /// Goal: a list with nodes of two clusters does not merge them, because that would lose keys.
 #[test]
 fn two_clusters_stay_apart() {
-    let mut nodes = Nodes::new(3, &[]);
+    let mut nodes = Cluster::new(3, &[]);
     let addresses: Vec<String> =
         nodes.ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
     (0..2).for_each(|at| nodes.start_with(at, &addresses[at]));

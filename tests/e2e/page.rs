@@ -9,10 +9,10 @@ use ringcache_monitor::{key_text, units};
 use ringcache_node::peer::PeerStream;
 use ringcache_node::peer::credentials::Credentials;
 use ringcache_replication::wire::greeting::{Hello, Purpose};
+use ringcache_test_support::cluster::Cluster;
+use ringcache_test_support::text;
 use serde_json::{Value, json};
 
-use crate::admin::{ServerWithAdmin, text};
-use crate::cluster::Nodes;
 use crate::http::get;
 use crate::server::{
     Directory, Server, peer_program, ringcached_path, ringctl_path, run_within, skip,
@@ -78,7 +78,7 @@ fn keys_are_hidden_if_clients_may_not_list_them() {
 /// Goal: the connection for reports, which needs no secret on loopback, cannot change a node.
 #[test]
 fn other_nodes_may_only_read() {
-    let nodes = Nodes::formed(1, &[]);
+    let nodes = Cluster::formed(1, &[]);
     let hello = Hello {
         node: 1,
         incarnation: 0,
@@ -100,10 +100,10 @@ fn other_nodes_may_only_read() {
 
 #[test]
 fn top_shows_all_nodes_without_http() {
-    let mut nodes = Nodes::formed(3, &["-t", "1"]);
+    let mut nodes = Cluster::formed(3, &["-t", "1"]);
     let (key, address) = (nodes.key_of(2), format!("127.0.0.1:{}", nodes.ports[2]));
-    let mut client = nodes.node(2).server.connect();
-    let top = |nodes: &Nodes| text(&nodes.node(0).ringctl(&["top"]).stdout);
+    let mut client = nodes.node(2).connect();
+    let top = |nodes: &Cluster| text(&nodes.node(0).ringctl(&["top"]).stdout);
     let top_under_load = || {
         client.ask(&format!("get{}", format!(" {key}").repeat(20_000)));
         top(&nodes)
@@ -117,11 +117,11 @@ fn top_shows_all_nodes_without_http() {
 #[test]
 fn top_survives_its_node_and_restores_the_terminal() {
     let Some(script) = peer_program("script") else { return };
-    let (node, directory) = (ServerWithAdmin::start(&[]), Directory::create());
+    let (node, directory) = (Server::ringcached(&[]), Directory::create());
     let line = format!(
         "'{}' --socket '{}' top && stty -a",
         ringctl_path().display(),
-        node.socket.display()
+        node.admin.socket().display()
     );
     let log = directory.path().join("screen");
     let mut command = Command::new(script);

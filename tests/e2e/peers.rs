@@ -1,11 +1,12 @@
 //! Several nodes that all accept writes: they end with the same records, and the last write to each
 //! key wins.
 
-use crate::admin::text;
+use ringcache_test_support::proxy::Proxy;
+use ringcache_test_support::records::{await_equal, records, write_some};
+use ringcache_test_support::text;
+
 use crate::ports::free_port;
-use crate::proxy::Proxy;
-use crate::replication::{Node, await_equal, write_some};
-use crate::server::Directory;
+use crate::server::{Directory, Server};
 use crate::wait::await_that;
 
 fn free_ports<const COUNT: usize>() -> [u16; COUNT] {
@@ -13,17 +14,17 @@ fn free_ports<const COUNT: usize>() -> [u16; COUNT] {
 }
 
 /// A node with that number and replication port, and the ports of its peers.
-fn start(number: usize, port: u16, peers: &[u16], more: &[&str]) -> Node {
+fn start(number: usize, port: u16, peers: &[u16], more: &[&str]) -> Server {
     let (number, port) = (number.to_string(), port.to_string());
     let peers: Vec<String> = peers.iter().map(|peer| format!("--peer=127.0.0.1:{peer}")).collect();
     let mut flags = vec!["--replication-port", &port, "--node-number", &number];
     flags.extend(peers.iter().map(String::as_str));
     flags.extend(more);
-    Node::started(&flags)
+    Server::verbose(&flags)
 }
 
 /// Two peers, each with a proxy in front of it.
-fn pair(more: [&[&str]; 2]) -> ([Node; 2], [Proxy; 2]) {
+fn pair(more: [&[&str]; 2]) -> ([Server; 2], [Proxy; 2]) {
     let ports = free_ports::<2>();
     let proxies = ports.map(Proxy::start);
     let first = start(1, ports[0], &[proxies[1].port()], more[0]);
@@ -31,8 +32,9 @@ fn pair(more: [&[&str]; 2]) -> ([Node; 2], [Proxy; 2]) {
     ([first, second], proxies)
 }
 
-fn assert_verified(node: &Node, other: &Node) {
-    let output = node.node.ringctl(&["verify", "--with", &format!("127.0.0.1:{}", other.port())]);
+fn assert_verified(node: &Server, other: &Server) {
+    let output =
+        node.ringctl(&["verify", "--with", &format!("127.0.0.1:{}", other.replication_port())]);
     assert_eq!(output.status.code(), Some(0), "{}{}", text(&output.stdout), text(&output.stderr));
 }
 
@@ -53,10 +55,10 @@ fn peers_with_concurrent_writes_converge() {
     });
     await_equal(&nodes[0], &nodes[1]);
     await_equal(&nodes[1], &nodes[2]);
-    assert!(nodes[0].records().len() > 500);
+    assert!(records(&nodes[0]).len() > 500);
     assert_verified(&nodes[0], &nodes[2]);
     assert_eq!(nodes[2].ask("flush_all"), "OK");
-    await_that("a flush reaches all", || nodes.iter().all(|node| node.records().is_empty()));
+    await_that("a flush reaches all", || nodes.iter().all(|node| records(node).is_empty()));
 }
 
 #[test]
@@ -67,7 +69,7 @@ fn after_a_partition_the_last_write_wins() {
     }
     await_equal(&first, &second);
     proxies.iter().for_each(|proxy| proxy.set_blocked(true));
-    let write = |node: &Node, line: &str, answer: &str| {
+    let write = |node: &Server, line: &str, answer: &str| {
         assert_eq!(node.ask(line), answer, "{line}");
         // The kernel's clock advances in ticks. Two writes within the same tick have no defined
         // order.
@@ -84,7 +86,7 @@ fn after_a_partition_the_last_write_wins() {
     write(&second, "set alone 0 0 1\r\nz", "STORED");
     proxies.iter().for_each(|proxy| proxy.set_blocked(false));
     await_that("both nodes have the same records", || {
-        first.records() == second.records() && first.records().contains_key("alone")
+        records(&first) == records(&second) && records(&first).contains_key("alone")
     });
     for node in [&first, &second] {
         assert_eq!(node.ask("get deleted"), "END");
@@ -115,16 +117,16 @@ fn a_restore_into_one_peer_reaches_the_other() {
         }
     }
     await_equal(&old[0], &old[1]);
-    old[0].ringctl(&["backup", file]);
+    old[0].control(&["backup", file]);
     for is_connected in [true, false] {
         let ([first, second], proxies) = pair([&["-t", "2"], &["-t", "3"]]);
         assert_eq!(second.ask("set key1:0 0 0 5\r\nlater"), "STORED");
         await_equal(&first, &second);
         proxies.iter().for_each(|proxy| proxy.set_blocked(!is_connected));
-        first.ringctl(&["restore", file]);
+        first.control(&["restore", file]);
         proxies.iter().for_each(|proxy| proxy.set_blocked(false));
         await_equal(&first, &second);
-        assert_eq!(second.records().len(), 100);
+        assert_eq!(records(&second).len(), 100);
         assert_eq!(second.ask("mg key1:0 s"), "HD s5");
     }
 }
@@ -134,8 +136,8 @@ fn incompatible_peers_report_the_reason() {
     let ports = free_ports::<3>();
     let first = start(1, ports[0], &ports[1..], &[]);
     let same_number = start(1, ports[1], &ports[..1], &[]);
-    let primary = Node::started(&["--replication-port", &ports[2].to_string()]);
-    let has_logged = |node: &Node, why: &str| node.node.server.stderr().contains(why);
+    let primary = Server::verbose(&["--replication-port", &ports[2].to_string()]);
+    let has_logged = |node: &Server, why: &str| node.stderr().contains(why);
     await_that("equal node numbers are reported", || {
         has_logged(&first, "both nodes have the number 1")
             && has_logged(&same_number, "both nodes have the number 1")
@@ -143,7 +145,7 @@ fn incompatible_peers_report_the_reason() {
     await_that("a primary is not accepted as a peer", || {
         has_logged(&first, "do not agree on who accepts writes")
     });
-    let refused = first.node.ringctl(&["promote"]);
+    let refused = first.ringctl(&["promote"]);
     assert!(
         text(&refused.stderr).contains("this node is already a peer"),
         "{}",
@@ -158,7 +160,7 @@ fn incompatible_peers_report_the_reason() {
 #[test]
 fn a_unique_that_was_rounded_to_a_double_never_matches_a_newer_value() {
     let ([peer, _other], _proxies) = pair([&[], &[]]);
-    let alone = Node::primary(&["--node-number", "5", "-t", "3"]);
+    let alone = Server::primary(&["--node-number", "5", "-t", "3"]);
     for (node, is_exact) in [(&peer, false), (&alone, true)] {
         let mut connection = node.connect();
         for key in 0..200 {

@@ -3,55 +3,26 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
-use serde_json::{Value, json};
+use ringcache_test_support::cluster::health::is_balanced;
+use ringcache_test_support::cluster::{CHANGE_TIMEOUT, Cluster, status};
+use ringcache_test_support::proxy::Proxy;
+use ringcache_test_support::records::{
+    await_received, await_records, fill, fill_megabytes, read_filled,
+};
+use ringcache_test_support::text;
+use ringcache_test_support::writers::Writers;
+use serde_json::json;
 
-use crate::admin::text;
-use crate::cluster::{CHANGE_TIMEOUT, Nodes, status};
-use crate::moves::{Client, await_records, fill, is_balanced, read_filled};
-use crate::proxy::Proxy;
-
-impl Nodes {
-    /// The output of `ringctl cluster` at the first node, or its error.
-    pub fn command(&self, words: &str) -> Result<String, String> {
-        let output =
-            self.node(0).ringctl(&format!("cluster {words}").split(' ').collect::<Vec<_>>());
-        if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
-    }
-
-    pub fn json(&self, words: &str) -> Value {
-        serde_json::from_str(&self.command(&format!("{words} --json")).expect(words)).expect("JSON")
-    }
-
-    fn assert_refuses(&self, words: &str, reason: &str) {
-        let error = self.command(words).expect_err(words);
-        assert!(error.contains(reason), "{words}: {error}");
-    }
-
-    /// Stores records of 10 kB.
-    pub fn fill_megabytes(&self, megabytes: u64) {
-        let (mut connection, value) = (self.node(0).server.connect(), "x".repeat(10_000));
-        for key in 0..100 * megabytes {
-            assert_eq!(connection.ask(&format!("set large{key} 0 0 10000\r\n{value}")), "STORED");
-        }
-        self.await_that("the nodes have reported their records", |status| {
-            let nodes = status["nodes"].as_array().expect("a list").iter();
-            nodes.filter_map(|node| node["load"]["record_bytes"].as_u64()).sum::<u64>()
-                >= megabytes * 1_000_000
-        });
-    }
-
-    pub fn await_received(&self, bytes: u64) {
-        self.await_that("records arrive", |status| {
-            status["handovers"][0]["received_bytes"].as_u64() >= Some(bytes)
-        });
-    }
+fn assert_refuses(nodes: &Cluster, words: &str, reason: &str) {
+    let error = nodes.command(words).expect_err(words);
+    assert!(error.contains(reason), "{words}: {error}");
 }
 
 /// Two nodes. The second one has all slots, and the first one reaches it through the proxy.
-fn source_behind_proxy() -> (Nodes, Proxy) {
-    let mut nodes = Nodes::new(2, &["-t", "2", "-m", "64"]);
+fn source_behind_proxy() -> (Cluster, Proxy) {
+    let mut nodes = Cluster::new(2, &["-t", "2", "-m", "64"]);
     let proxy = Proxy::start(nodes.ports[1]);
-    let source = format!("127.0.0.1:{}", proxy.port());
+    let source = proxy.address();
     nodes.form_first(1);
     nodes.flags.extend(["--advertise".to_owned(), source.clone()]);
     nodes.start_with(1, &nodes.list(1));
@@ -62,12 +33,12 @@ fn source_behind_proxy() -> (Nodes, Proxy) {
 
 #[test]
 fn an_operator_plans_and_moves_slots() {
-    let nodes = Nodes::formed(3, &["-t", "2", "-m", "64"]);
-    let mut connection = nodes.node(0).server.connect();
-    let client = Client::start(nodes.node(1).server.connect(), 'a');
+    let nodes = Cluster::formed(3, &["-t", "2", "-m", "64"]);
+    let mut connection = nodes.node(0).connect();
+    let writers = Writers::at(&[nodes.node(1)]);
     fill(&mut connection, 1_000);
     let before = read_filled(&mut connection, 1_000);
-    nodes.fill_megabytes(8);
+    fill_megabytes(&nodes, 8);
     let command = format!("move 0-4000,3000-8190,9000 {}", nodes.address(2));
     let plan = nodes.json(&format!("{command} --dry-run --move-rate 2"));
     assert_eq!(plan["slots"], 8192, "{plan}");
@@ -78,32 +49,33 @@ fn an_operator_plans_and_moves_slots() {
         nodes.json(&command)["groups"][2]["ranges"],
         json!(["0-8190", "9000", "10922-16383"])
     );
-    nodes.assert_refuses("move 5 127.0.0.1", "does not name one node");
-    nodes.assert_refuses(&format!("move 16384 {}", nodes.address(1)), "slots are 0 to 16383");
+    assert_refuses(&nodes, "move 5 127.0.0.1", "does not name one node");
+    assert_refuses(&nodes, &format!("move 16384 {}", nodes.address(1)), "slots are 0 to 16383");
     nodes.json("unpin");
     nodes.await_that("all groups have their share again", |status| is_balanced(status, 3));
-    let mut model = client.finish();
-    assert_eq!(model.errors, [""; 0]);
-    model.check_all(&mut connection);
+    let (_, failed) = writers.finish(nodes.node(0));
+    assert_eq!(failed, 0);
     assert_eq!(read_filled(&mut connection, 1_000), before);
 }
 
 /// Goal: conflicting commands get clear answers, and no record is lost or left over.
 #[test]
 fn operators_disagree_about_a_slow_move() {
-    let nodes = Nodes::formed(3, &["-t", "1", "-m", "128"]);
-    nodes.fill_megabytes(45);
+    let nodes = Cluster::formed(3, &["-t", "1", "-m", "128"]);
+    fill_megabytes(&nodes, 45);
     let [first, second, third] = [0, 1, 2].map(|at| nodes.address(at));
     for end in ["cancel".to_owned(), format!("drain {second} --move-rate 0")] {
         std::thread::scope(|scope| {
             scope.spawn(|| {
-                nodes.assert_refuses(
+                assert_refuses(
+                    &nodes,
                     &format!("move 0-5000 {second} --move-rate 1"),
                     "the move was cancelled",
                 )
             });
-            nodes.await_received(1);
-            nodes.assert_refuses(
+            await_received(&nodes, 1);
+            assert_refuses(
+                &nodes,
                 &format!("move 4000-6000 {third}"),
                 "slots 4000-5000 are already moving",
             );
@@ -111,22 +83,22 @@ fn operators_disagree_about_a_slow_move() {
         });
         await_records(&nodes.running().collect::<Vec<_>>(), 4_500);
     }
-    nodes.assert_refuses(&format!("move 1 {second}"), "is drained");
+    assert_refuses(&nodes, &format!("move 1 {second}"), "is drained");
     nodes.json(&format!("drain {third}"));
-    nodes.assert_refuses(&format!("drain {first}"), "no other node could take over");
+    assert_refuses(&nodes, &format!("drain {first}"), "no other node could take over");
     await_records(&[nodes.node(0)], 4_500);
 }
 
 #[test]
 fn a_small_node_gets_only_what_fits() {
-    let mut nodes = Nodes::new(2, &["-t", "1", "-m", "112"]);
+    let mut nodes = Cluster::new(2, &["-t", "1", "-m", "112"]);
     nodes.form_first(1);
-    nodes.fill_megabytes(50);
+    fill_megabytes(&nodes, 50);
     nodes.flags = ["-t", "1", "-m", "16"].map(str::to_owned).into();
     nodes.start_with(1, &nodes.list(1));
     nodes.await_that("it has its share", |status| status["groups"][1]["slots"] == 2048);
-    nodes.assert_refuses(&format!("move 0-9999 {}", nodes.address(1)), "but has room for");
-    nodes.assert_refuses("drain", "--evict");
+    assert_refuses(&nodes, &format!("move 0-9999 {}", nodes.address(1)), "but has room for");
+    assert_refuses(&nodes, "drain", "--evict");
     await_records(&nodes.running().collect::<Vec<_>>(), 5_000);
     assert_eq!(nodes.json("drain --evict")["groups"][0]["slots"], 16384);
 }
@@ -135,34 +107,29 @@ fn a_small_node_gets_only_what_fits() {
 #[test]
 fn an_interrupted_move_resumes() {
     let (nodes, proxy) = source_behind_proxy();
-    nodes.fill_megabytes(20);
-    let client = Client::start(nodes.node(1).server.connect(), 'a');
+    fill_megabytes(&nodes, 20);
+    let writers = Writers::at(&[nodes.node(1)]);
     std::thread::scope(|scope| {
         scope.spawn(|| nodes.json(&format!("move 0-16000 {} --move-rate 1", nodes.address(0))));
         for bytes in [500_000, 1_500_000] {
-            nodes.await_received(bytes);
+            await_received(&nodes, bytes);
             proxy.cut();
         }
-        nodes.await_received(2_500_000);
+        await_received(&nodes, 2_500_000);
         nodes.set("move-rate", "0");
     });
-    let mut model = client.finish();
-    model.check_all(&mut nodes.node(0).server.connect());
-    await_records(&nodes.running().collect::<Vec<_>>(), 2_000 + model.live_keys());
-    assert!(nodes.node(0).server.stderr().contains("a move resumes"));
-    assert_eq!(
-        nodes.node(1).server.stderr().matches("starting a full copy").count(),
-        2,
-        "one per shard"
-    );
+    let (records, _) = writers.finish(nodes.node(0));
+    await_records(&nodes.running().collect::<Vec<_>>(), 2_000 + records);
+    assert!(nodes.node(0).stderr().contains("a move resumes"));
+    assert_eq!(nodes.node(1).stderr().matches("starting a full copy").count(), 2, "one per shard");
 }
 
 #[test]
 fn a_move_ends_although_writes_are_faster_than_its_link() {
     let (nodes, proxy) = source_behind_proxy();
-    nodes.fill_megabytes(1);
+    fill_megabytes(&nodes, 1);
     proxy.limit(2_000_000);
-    let (mut connection, value) = (nodes.node(1).server.connect(), "x".repeat(10_000));
+    let (mut connection, value) = (nodes.node(1).connect(), "x".repeat(10_000));
     let (deadline, mut rounds) = (Instant::now() + CHANGE_TIMEOUT, 0);
     let mut stored = [0; 100];
     std::thread::scope(|scope| {
@@ -188,11 +155,11 @@ fn a_move_ends_although_writes_are_faster_than_its_link() {
 #[test]
 fn a_flush_removes_records_that_were_already_copied() {
     let (nodes, _proxy) = source_behind_proxy();
-    nodes.fill_megabytes(20);
-    let mut connection = nodes.node(1).server.connect();
+    fill_megabytes(&nodes, 20);
+    let mut connection = nodes.node(1).connect();
     std::thread::scope(|scope| {
         scope.spawn(|| nodes.json(&format!("move 0-16000 {} --move-rate 1", nodes.address(0))));
-        nodes.await_received(500_000);
+        await_received(&nodes, 500_000);
         assert_eq!(connection.ask("flush_all"), "OK");
     });
     (0..2_000).for_each(|key| assert_eq!(connection.ask(&format!("mg large{key}")), "EN"));
@@ -202,11 +169,11 @@ fn a_flush_removes_records_that_were_already_copied() {
 /// `ringctl cluster hot` reports that.
 #[test]
 fn hot_keys_are_separated_and_named() {
-    let nodes = Nodes::formed(3, &["-t", "1", "-m", "64"]);
+    let nodes = Cluster::formed(3, &["-t", "1", "-m", "64"]);
     let owner = |key: &String| nodes.json(&format!("explain {key}"))["node"].clone();
     let keys = (0..).map(|number| format!("hot{number}"));
     let keys: Vec<_> = keys.filter(|key| owner(key) == nodes.address(0)).take(2).collect();
-    let (mut connection, is_done) = (nodes.node(0).server.connect(), AtomicBool::new(false));
+    let (mut connection, is_done) = (nodes.node(0).connect(), AtomicBool::new(false));
     keys.iter()
         .for_each(|key| assert_eq!(connection.ask(&format!("set {key} 0 0 1\r\nx")), "STORED"));
     let request = format!("get{}\r\n", format!(" {}", keys.join(" ")).repeat(100));
@@ -237,18 +204,18 @@ fn hot_keys_are_separated_and_named() {
 /// away meanwhile.
 #[test]
 fn a_late_reply_finds_a_record_that_has_moved() {
-    let nodes = Nodes::formed(3, &["-t", "2", "-m", "64"]);
+    let nodes = Cluster::formed(3, &["-t", "2", "-m", "64"]);
     let (slow, own) = (nodes.key_of(2), nodes.key_of(0));
     // On one of the two workers, the touch is a write to the other one.
-    let mut clients = [(); 4].map(|()| nodes.node(0).server.connect());
+    let mut clients = [(); 4].map(|()| nodes.node(0).connect());
     assert_eq!(clients[0].ask(&format!("ms {own} 1\r\nx")), "HD");
-    nodes.node(2).server.signal("STOP");
+    nodes.node(2).signal("STOP");
     for client in &mut clients {
         client.send(format!("mg {slow}\r\ntouch {own} 0\r\nmg {own} s\r\n"));
     }
     nodes.json(&format!("move 0-5460 {}", nodes.address(1)));
     await_records(&[nodes.node(0)], 0);
-    nodes.node(2).server.signal("CONT");
+    nodes.node(2).signal("CONT");
     for client in &mut clients {
         assert_eq!([(); 3].map(|()| client.receive_line())[1..], ["TOUCHED", "HD s1"]);
     }

@@ -7,12 +7,13 @@ use std::process::{Command, Output, Stdio};
 use ringcache_node::peer::PeerStream;
 use ringcache_node::peer::credentials::Credentials;
 use ringcache_replication::wire::greeting::{Hello, Purpose};
+use ringcache_test_support::records::{await_equal, write_some};
+use ringcache_test_support::text;
 use serde_json::Value;
 
-use crate::admin::{admitted_operators, text};
+use crate::admin::admitted_operators;
 use crate::certificates::Authority;
 use crate::ports::free_port;
-use crate::replication::{Node, await_equal, write_some};
 use crate::server::{Directory, REPLY_TIMEOUT, Server, ringctl_path};
 use crate::wait::await_that;
 
@@ -48,11 +49,11 @@ fn remote_operators_can_use_all_commands_without_files() {
     let directory = Directory::create();
     let key = secret(&directory, "secret", "open sesame");
     let flags = ["--replication-secret", key.as_str(), "-t", "2"];
-    let old = Node::primary(&flags);
+    let old = Server::primary(&flags);
     write_some(&mut old.connect(), 0, 500);
-    let new = Node::replica_of(old.port(), &flags);
+    let new = Server::replica_of(old.replication_port(), &flags);
     await_equal(&old, &new);
-    let [old_port, new_port] = [&old, &new].map(Node::port);
+    let [old_port, new_port] = [&old, &new].map(Server::replication_port);
     let command = |port: u16, words: &[&str]| ask(port, &[words, &["--secret", &key]].concat());
 
     assert_eq!(command(old_port, &["status"])["replication"]["role"], "primary");
@@ -95,8 +96,8 @@ fn remote_operators_need_a_secret_or_certificate() {
     let directory = Directory::create();
     let (right, wrong) =
         (secret(&directory, "right", "open sesame"), secret(&directory, "wrong", "barley"));
-    let guarded = Node::primary(&["--replication-secret", &right]);
-    let port = guarded.port();
+    let guarded = Server::primary(&["--replication-secret", &right]);
+    let port = guarded.replication_port();
     let (code, error) = fail(port, &["promote", "--secret", &wrong]);
     assert!(code == Some(1) && error.contains("does not have the same secret"), "{error}");
     let (code, error) = fail(port, &["promote"]);
@@ -106,9 +107,9 @@ fn remote_operators_need_a_secret_or_certificate() {
         "{error}"
     );
 
-    let open = Node::primary(&[]);
+    let open = Server::primary(&[]);
     for arguments in [&["status"][..], &["demote", "--of", "127.0.0.1:1"]] {
-        let (code, error) = fail(open.port(), arguments);
+        let (code, error) = fail(open.replication_port(), arguments);
         assert!(
             code == Some(1) && error.contains("--replication-secret or --replication-tls-cert"),
             "{error}"
@@ -117,7 +118,7 @@ fn remote_operators_need_a_secret_or_certificate() {
     await_that("the log has the reason too", || {
         open.stderr().contains("link refused: commands from")
     });
-    let (code, error) = fail(open.port(), &["status", "--secret", &right]);
+    let (code, error) = fail(open.replication_port(), &["status", "--secret", &right]);
     assert!(code == Some(1) && error.contains("does not have the same secret"), "{error}");
 
     for arguments in [
@@ -139,8 +140,8 @@ fn remote_operators_need_a_secret_or_certificate() {
 fn a_certificate_admits_a_remote_operator() {
     let (authority, untrusted) = (Authority::create(), Authority::create());
     let tls = authority.link_flags();
-    let node = Node::primary(&tls.each_ref().map(String::as_str));
-    let port = node.port();
+    let node = Server::primary(&tls.each_ref().map(String::as_str));
+    let port = node.replication_port();
     let with = |flags: [String; 6], word: &str| {
         let flags = flags.each_ref().map(String::as_str);
         ringctl(port, &[&[word], &flags[..]].concat())
@@ -187,9 +188,9 @@ fn a_node_without_a_socket_for_operators_takes_no_commands() {
 fn invalid_remote_requests_get_an_error() {
     let directory = Directory::create();
     let key = secret(&directory, "secret", "open sesame");
-    let node = Node::primary(&["--replication-secret", &key]);
+    let node = Server::primary(&["--replication-secret", &key]);
     let credentials = Credentials { secret: Some(b"open sesame".to_vec()), tls: None };
-    let address = format!("127.0.0.1:{}", node.port());
+    let address = format!("127.0.0.1:{}", node.replication_port());
     let dial = |number: u8| {
         let hello = Hello {
             node: u128::from(number) + 1,
@@ -232,17 +233,17 @@ fn invalid_remote_requests_get_an_error() {
             && refused.contains("16 operators are already connected")
     });
     assert_eq!(
-        node.node.ringctl(&["status"]).status.code(),
+        node.ringctl(&["status"]).status.code(),
         Some(0),
         "operators on this machine have a separate limit"
     );
     drop(silent);
     await_that("their connections are released", is_served);
 
-    let closed = Node::primary(&["--replication-secret", &key]);
+    let closed = Server::primary(&["--replication-secret", &key]);
     let mut rest = Vec::new();
-    let mut stream =
-        std::net::TcpStream::connect(("127.0.0.1", closed.port())).expect("it is listening");
+    let mut stream = std::net::TcpStream::connect(("127.0.0.1", closed.replication_port()))
+        .expect("it is listening");
     stream.write_all(b"{\"command\":\"promote\"}\n").expect("the socket accepts a few bytes");
     stream.read_to_end(&mut rest).expect("the node closes the connection");
     assert!(rest.is_empty(), "a command without a handshake gets no reply");

@@ -1,138 +1,35 @@
 //! Replication between real processes: copies stay equal, roles change, replies wait for replicas,
 //! and invalid connections are refused.
 
-use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::time::Duration;
 
-use crate::admin::{ServerWithAdmin, text};
+use ringcache_test_support::proxy::Proxy;
+use ringcache_test_support::records::{await_equal, records, write_some};
+use ringcache_test_support::text;
+
 use crate::ports::free_port;
-use crate::proxy::Proxy;
-use crate::server::Connection;
+use crate::server::Server;
 use crate::wait::await_that;
 
 const REPLICA: &str = "SERVER_ERROR this node is a replica: write to its primary";
 
-/// A primary, replica or peer.
-pub struct Node {
-    /// The server with its admin socket.
-    pub node: ServerWithAdmin,
-}
-
-impl Node {
-    /// Starts a node that can be replicated.
-    pub fn primary(flags: &[&str]) -> Self {
-        Self::started(&[&["--replication-port", "-1"], flags].concat())
-    }
-
-    /// Starts a replica of the node with this replication port. It can be replicated too after a
-    /// promotion.
-    pub fn replica_of(port: u16, flags: &[&str]) -> Self {
-        let of = format!("127.0.0.1:{port}");
-        Self::primary(&[&["--replica-of", of.as_str()], flags].concat())
-    }
-
-    /// Starts a node with these flags.
-    pub fn started(flags: &[&str]) -> Self {
-        Self { node: ServerWithAdmin::start(&[&["-m", "64", "-v"], flags].concat()) }
-    }
-
-    /// The output of `ringctl status`.
-    pub fn status(&self) -> serde_json::Value {
-        let output = self.node.ringctl(&["status", "--json"]);
-        serde_json::from_slice(&output.stdout)
-            .unwrap_or_else(|_| panic!("{}", text(&output.stderr)))
-    }
-
-    /// Its log so far.
-    pub fn stderr(&self) -> String {
-        self.node.server.stderr()
-    }
-
-    /// Its replication port.
-    pub fn port(&self) -> u16 {
-        self.status()["replication"]["port"].as_u64().expect("a replication port") as u16
-    }
-
-    /// Opens a client connection.
-    pub fn connect(&self) -> Connection {
-        self.node.server.connect()
-    }
-
-    /// Sends a command on a new connection.
-    pub fn ask(&self, line: &str) -> String {
-        self.connect().ask(line)
-    }
-
-    /// Its links of one kind: `replica` or `primary`.
-    fn links(&self, kind: &str) -> Vec<serde_json::Value> {
-        let status = self.status();
-        let links = status["replication"]["links"].as_array().expect("links").clone();
-        links.into_iter().filter(|link| link["link"] == kind).collect()
-    }
-
-    /// Runs a command of `ringctl`, which must succeed.
-    pub fn ringctl(&self, arguments: &[&str]) {
-        let output = self.node.ringctl(arguments);
-        assert_eq!(output.status.code(), Some(0), "{arguments:?}: {}", text(&output.stderr));
-    }
-
-    /// Every key with its CAS unique, which is its version, and its expiry.
-    pub fn records(&self) -> BTreeMap<String, (String, String)> {
-        let mut connection = self.connect();
-        connection.send("lru_crawler metadump hash\r\n");
-        let dump = String::from_utf8(connection.receive_until(b"END\r\n")).expect("a dump is text");
-        let field = |line: &str, name: &str| {
-            let field =
-                line.split(' ').find_map(|field| field.strip_prefix(name)?.strip_prefix('='));
-            field.unwrap_or_else(|| panic!("no {name} in {line}")).to_owned()
-        };
-        let lines = dump.lines().filter(|line| line.starts_with("key="));
-        lines.map(|line| (field(line, "key"), (field(line, "cas"), field(line, "exp")))).collect()
-    }
-}
-
-/// Waits until both nodes have the same records. There must be no more writes.
-pub fn await_equal(one: &Node, other: &Node) {
-    await_that("both nodes have the same records", || one.records() == other.records());
-}
-
-/// Like [`await_equal`], and also waits for the message that ends each shard's full copy.
-pub fn await_complete_copy(primary: &Node, replica: &Node) {
-    await_equal(primary, replica);
-    await_that("the copy is complete", || {
-        replica.status()["replication"]["position"].as_str().is_some_and(|position| position != "0")
-    });
-}
-
-/// Writes, deletes, touches and increments keys, some of them repeatedly.
-pub fn write_some(connection: &mut Connection, from: usize, count: usize) {
-    let mut batch = String::new();
-    for number in from..from + count {
-        let value = "v".repeat(number * 7 % 900);
-        batch += &format!("set key{number} 3 0 {} noreply\r\n{value}\r\n", value.len());
-        match number % 7 {
-            0 => batch += &format!("delete key{} noreply\r\n", number / 2),
-            1 => batch += &format!("touch key{} 5000 noreply\r\n", number / 3),
-            2 => batch += "set count 0 0 1 noreply\r\n1\r\nincr count 41 noreply\r\n",
-            3 => batch += &format!("append key{} 0 0 3 noreply\r\nabc\r\n", number / 5),
-            _ => {}
-        }
-    }
-    connection.send(batch);
-    assert!(connection.ask("version").starts_with("VERSION"));
+/// A node's links of one kind: `replica` or `primary`.
+fn links(node: &Server, kind: &str) -> Vec<serde_json::Value> {
+    let links = node.status()["replication"]["links"].as_array().expect("links").clone();
+    links.into_iter().filter(|link| link["link"] == kind).collect()
 }
 
 #[test]
 fn replicas_are_equal_with_any_number_of_workers() {
     for (ours, theirs) in [("1", "1"), ("1", "3"), ("2", "1"), ("3", "2")] {
-        let primary = Node::primary(&["-t", ours, "-I", "2m"]);
+        let primary = Server::primary(&["-t", ours, "-I", "2m"]);
         let mut connection = primary.connect();
         write_some(&mut connection, 0, 2_000);
         let large = "x".repeat(1_500_000);
         assert_eq!(connection.ask(&format!("set large 0 0 {}\r\n{large}", large.len())), "STORED");
-        let replica = Node::replica_of(primary.port(), &["-t", theirs, "-I", "2m"]);
+        let replica = Server::replica_of(primary.replication_port(), &["-t", theirs, "-I", "2m"]);
         await_equal(&primary, &replica);
         write_some(&mut connection, 1_000, 3_000);
         assert_eq!(connection.ask("delete large"), "DELETED");
@@ -144,15 +41,15 @@ fn replicas_are_equal_with_any_number_of_workers() {
         assert_eq!(connection.ask("flush_all"), "OK");
         assert_eq!(connection.ask("set after 0 0 1\r\nx"), "STORED");
         await_equal(&primary, &replica);
-        assert_eq!(replica.records().len(), 1);
+        assert_eq!(records(&replica).len(), 1);
     }
 }
 
 #[test]
 fn a_replica_answers_reads_and_refuses_every_write() {
-    let primary = Node::primary(&[]);
+    let primary = Server::primary(&[]);
     assert_eq!(primary.ask("set k 0 0 1\r\n5"), "STORED");
-    let replica = Node::replica_of(primary.port(), &[]);
+    let replica = Server::replica_of(primary.replication_port(), &[]);
     await_equal(&primary, &replica);
     let mut connection = replica.connect();
     for write in [
@@ -175,7 +72,7 @@ fn a_replica_answers_reads_and_refuses_every_write() {
     }
     assert_eq!(connection.ask("mg k v"), "VA 1");
     assert_eq!(connection.receive(3), b"5\r\n");
-    assert_eq!(primary.records(), replica.records());
+    assert_eq!(records(&primary), records(&replica));
 }
 
 /// This must also work with different hash seeds, which assign keys to different shards.
@@ -187,10 +84,11 @@ fn after_a_promotion_siblings_resume_without_a_full_copy() {
 }
 
 fn assert_siblings_resume(seeds: [&str; 2]) {
-    let primary = Node::primary(&["-t", "2", "--hash-seed", "1"]);
+    let primary = Server::primary(&["-t", "2", "--hash-seed", "1"]);
     write_some(&mut primary.connect(), 0, 500);
-    let [first, second] =
-        seeds.map(|seed| Node::replica_of(primary.port(), &["-t", "2", "--hash-seed", seed]));
+    let [first, second] = seeds.map(|seed| {
+        Server::replica_of(primary.replication_port(), &["-t", "2", "--hash-seed", seed])
+    });
     await_equal(&primary, &first);
     await_equal(&primary, &second);
     // Full copies are not enough for the replicas to resume from each other. They need later writes
@@ -199,45 +97,48 @@ fn assert_siblings_resume(seeds: [&str; 2]) {
     await_equal(&primary, &first);
     await_equal(&primary, &second);
     drop(primary);
-    first.ringctl(&["promote"]);
+    first.control(&["promote"]);
     write_some(&mut first.connect(), 500, 200);
-    second.ringctl(&["replicate", &format!("127.0.0.1:{}", first.port())]);
+    second.control(&["replicate", &format!("127.0.0.1:{}", first.replication_port())]);
     await_equal(&first, &second);
     assert_eq!(second.ask("set x 0 0 1\r\nx"), REPLICA);
-    for link in first.links("replica") {
+    for link in links(&first, "replica") {
         assert_eq!(
             (link["resumes"].as_u64(), &link["full_copies"]),
             (Some(1), &serde_json::json!({})),
             "{link}"
         );
     }
-    assert!(first.node.server.stderr().contains("the role has changed role=\"primary\""));
+    assert!(first.stderr().contains("the role has changed role=\"primary\""));
 }
 
 #[test]
 fn status_shows_lag_and_traffic() {
-    let primary = Node::primary(&["-t", "2"]);
-    let number = |node: &Node, name: &str| -> f64 {
+    let primary = Server::primary(&["-t", "2"]);
+    let number = |node: &Server, name: &str| -> f64 {
         let value =
             node.connect().stat("stats replication", name).unwrap_or_else(|| panic!("no {name}"));
         value.parse().unwrap_or_else(|_| panic!("{name} is {value}"))
     };
-    let replica = Node::replica_of(primary.port(), &["-t", "1"]);
+    let replica = Server::replica_of(primary.replication_port(), &["-t", "1"]);
     write_some(&mut primary.connect(), 0, 500);
     await_equal(&primary, &replica);
     let lag = || {
-        primary.links("replica").iter().filter_map(|link| link["lag_records"].as_u64()).sum::<u64>()
+        links(&primary, "replica")
+            .iter()
+            .filter_map(|link| link["lag_records"].as_u64())
+            .sum::<u64>()
     };
     await_that("the lag is zero", || {
-        lag() == 0 && primary.links("replica").iter().all(|link| link["lag_ms"] == 0)
+        lag() == 0 && links(&primary, "replica").iter().all(|link| link["lag_ms"] == 0)
     });
-    replica.node.server.signal("STOP");
+    replica.signal("STOP");
     for key in 0..100 {
         assert_eq!(primary.ask(&format!("set lag{key} 0 0 1\r\nx")), "STORED");
     }
     await_that("the lag is 100 records", || lag() == 100 && number(&primary, "lag_ms") > 0.0);
     assert!(number(&primary, "lag_records") > 0.0);
-    replica.node.server.signal("CONT");
+    replica.signal("CONT");
     await_that("the replica has caught up", || lag() == 0);
     assert!(number(&primary, "sent_bytes") > number(&primary, "record_bytes"));
     let amplification = number(&primary, "amplification");
@@ -260,9 +161,9 @@ fn status_shows_lag_and_traffic() {
 /// Operators need the position to choose a replica for promotion, when all its links are closed.
 #[test]
 fn a_replica_reports_its_position_without_its_primary() {
-    let primary = Node::primary(&["-t", "2"]);
+    let primary = Server::primary(&["-t", "2"]);
     write_some(&mut primary.connect(), 0, 500);
-    let replica = Node::replica_of(primary.port(), &["-t", "1"]);
+    let replica = Server::replica_of(primary.replication_port(), &["-t", "1"]);
     await_equal(&primary, &replica);
     let number =
         |value: &serde_json::Value| value.as_str().and_then(|text| text.parse::<u64>().ok());
@@ -270,43 +171,43 @@ fn a_replica_reports_its_position_without_its_primary() {
     await_that("the copy of both shards is complete", || number(&status()["position"]).is_some());
     let before = number(&status()["position"]);
     drop(primary);
-    await_that("the links are closed", || replica.links("primary").is_empty());
+    await_that("the links are closed", || links(&replica, "primary").is_empty());
     let after = status();
     let positions = after["positions"].as_array().expect("by shard").iter().map(number);
     let positions: Vec<Option<u64>> = positions.collect();
     assert_eq!((positions.len(), positions.iter().min()), (2, Some(&number(&after["position"]))));
     assert!(number(&after["position"]) >= before, "{after} was {before:?}");
     assert!(after["follows"][0]["lag_ms"].is_u64(), "{after}");
-    replica.ringctl(&["promote"]);
+    replica.control(&["promote"]);
     assert!(status()["position"].is_null(), "a primary follows nobody");
 }
 
 #[test]
 fn a_demoted_primary_drops_writes_that_no_other_node_has() {
-    let old = Node::primary(&[]);
+    let old = Server::primary(&[]);
     write_some(&mut old.connect(), 0, 300);
-    let new = Node::replica_of(old.port(), &[]);
+    let new = Server::replica_of(old.replication_port(), &[]);
     await_equal(&old, &new);
-    new.ringctl(&["promote"]);
+    new.control(&["promote"]);
     assert_eq!(old.ask("set lost 0 0 1\r\nx"), "STORED", "it is not demoted yet");
     assert_eq!(new.ask("set kept 0 0 1\r\nx"), "STORED");
-    old.ringctl(&["demote", "--of", &format!("127.0.0.1:{}", new.port())]);
+    old.control(&["demote", "--of", &format!("127.0.0.1:{}", new.replication_port())]);
     await_equal(&new, &old);
-    assert!(!old.records().contains_key("lost"));
-    assert!(new.records().contains_key("kept"));
+    assert!(!records(&old).contains_key("lost"));
+    assert!(records(&new).contains_key("kept"));
 }
 
 #[test]
 fn an_interrupted_link_resumes_at_its_position() {
-    let primary = Node::primary(&["-t", "2"]);
+    let primary = Server::primary(&["-t", "2"]);
     let mut connection = primary.connect();
     write_some(&mut connection, 0, 3_000);
-    let proxy = Proxy::start(primary.port());
-    let replica = Node::replica_of(proxy.port(), &["-t", "2"]);
+    let proxy = Proxy::start(primary.replication_port());
+    let replica = Server::replica_of(proxy.port(), &["-t", "2"]);
     await_equal(&primary, &replica);
     await_that("the copy is complete", || !replica.status()["replication"]["position"].is_null());
     let sent = |kind: &str| -> u64 {
-        primary.links("replica").iter().map(|link| link[kind].as_u64().expect("a number")).sum()
+        links(&primary, "replica").iter().map(|link| link[kind].as_u64().expect("a number")).sum()
     };
     assert!(sent("record_bytes") > 500_000);
     proxy.cut();
@@ -318,17 +219,17 @@ fn an_interrupted_link_resumes_at_its_position() {
 
 #[test]
 fn data_damaged_on_a_link_is_detected_and_repeated() {
-    let primary = Node::primary(&["-t", "2"]);
-    let proxy = Proxy::start(primary.port());
+    let primary = Server::primary(&["-t", "2"]);
+    let proxy = Proxy::start(primary.replication_port());
     proxy.corrupt_every(40_000);
-    let replica = Node::replica_of(proxy.port(), &["-t", "1"]);
+    let replica = Server::replica_of(proxy.port(), &["-t", "1"]);
     let mut connection = primary.connect();
     for round in 0..20 {
         write_some(&mut connection, round * 500, 700);
     }
     let large = "y".repeat(600_000);
     assert_eq!(connection.ask(&format!("set large 0 0 {}\r\n{large}", large.len())), "STORED");
-    await_that("bits are flipped", || proxy.flips() > 20);
+    await_that("bits are flipped", || proxy.disturbed() > 20);
     proxy.corrupt_every(0);
     await_equal(&primary, &replica);
 }
@@ -336,13 +237,13 @@ fn data_damaged_on_a_link_is_detected_and_repeated() {
 #[test]
 fn semi_synchronous_replies_wait_for_a_replica_or_report_doubt() {
     let flags = ["--replication-mode", "semi-sync", "--sync-timeout-ms", "2000", "-t", "2"];
-    let primary = Node::primary(&flags);
+    let primary = Server::primary(&flags);
     let mut connection = primary.connect();
     let none = "SERVER_ERROR not enough replicas are connected: nothing was written";
     for key in 0..4 {
         assert_eq!(connection.ask(&format!("set k{key} 0 0 1\r\nx")), none);
     }
-    let replica = Node::replica_of(primary.port(), &["-t", "2"]);
+    let replica = Server::replica_of(primary.replication_port(), &["-t", "2"]);
     await_that("writes are acknowledged", || {
         (0..4).all(|key| primary.ask(&format!("set k{key} 0 0 1\r\nx")) == "STORED")
     });
@@ -354,8 +255,8 @@ fn semi_synchronous_replies_wait_for_a_replica_or_report_doubt() {
         let expected = each.replace("n0", &format!("n{key}"));
         assert_eq!(text(&connection.receive(expected.len())), expected);
     }
-    assert_eq!(primary.records(), replica.records(), "acknowledged writes are on the replica");
-    replica.node.server.signal("STOP");
+    assert_eq!(records(&primary), records(&replica), "acknowledged writes are on the replica");
+    replica.signal("STOP");
     let doubt = "SERVER_ERROR write in doubt: done here, not confirmed by enough replicas in time";
     assert_eq!(connection.ask("set k0 0 0 1\r\ny"), doubt);
     assert_eq!(
@@ -363,7 +264,7 @@ fn semi_synchronous_replies_wait_for_a_replica_or_report_doubt() {
         "NOT_FOUND",
         "nothing was changed, nothing is in doubt"
     );
-    replica.node.server.signal("CONT");
+    replica.signal("CONT");
     await_that("writes are acknowledged again", || primary.ask("set k1 0 0 1\r\nz") == "STORED");
     await_equal(&primary, &replica);
 }
@@ -371,15 +272,15 @@ fn semi_synchronous_replies_wait_for_a_replica_or_report_doubt() {
 #[test]
 fn no_acknowledged_write_is_lost_with_a_killed_primary() {
     for round in 0..5 {
-        let primary = Node::primary(&["--replication-mode", "semi-sync", "-t", "2"]);
-        let replica = Node::replica_of(primary.port(), &["-t", "2"]);
+        let primary = Server::primary(&["--replication-mode", "semi-sync", "-t", "2"]);
+        let replica = Server::replica_of(primary.replication_port(), &["-t", "2"]);
         await_that("writes are acknowledged", || {
             (0..8).all(|key| primary.ask(&format!("set k{key} 0 0 1\r\nx")) == "STORED")
         });
         let mut connection = primary.connect();
         connection.set_timeouts(Duration::from_secs(2));
         let killer = std::thread::spawn({
-            let pid = primary.node.server.pid().to_string();
+            let pid = primary.pid().to_string();
             move || {
                 std::thread::sleep(Duration::from_millis(20 + 13 * round));
                 std::process::Command::new("kill")
@@ -398,8 +299,8 @@ fn no_acknowledged_write_is_lost_with_a_killed_primary() {
             acknowledged.push(format!("n{number}"));
         }
         killer.join().expect("the thread does not panic");
-        replica.ringctl(&["promote"]);
-        let records = replica.records();
+        replica.control(&["promote"]);
+        let records = records(&replica);
         let lost: Vec<&String> =
             acknowledged.iter().filter(|key| !records.contains_key(*key)).collect();
         assert!(lost.is_empty(), "{} of {} are lost: {lost:?}", lost.len(), acknowledged.len());
@@ -415,9 +316,9 @@ fn invalid_replication_clients_are_refused() {
         path.to_str().expect("UTF-8").to_owned()
     };
     let (right, wrong) = (secret("right", "open sesame\n"), secret("wrong", "open barley"));
-    let primary = Node::primary(&["--replication-secret", &right]);
+    let primary = Server::primary(&["--replication-secret", &right]);
     assert_eq!(primary.ask("set k 0 0 1\r\nx"), "STORED");
-    let port = primary.port();
+    let port = primary.replication_port();
     for bytes in [&b"get k\r\n"[..], b"RINGLINK", &[0; 200], b""] {
         let mut stream =
             TcpStream::connect(("127.0.0.1", port)).expect("the server accepts connections");
@@ -427,24 +328,24 @@ fn invalid_replication_clients_are_refused() {
         let _ = stream.read_to_end(&mut answer);
         assert!(answer.is_empty(), "{answer:?}");
     }
-    let refused = Node::replica_of(port, &["--replication-secret", &wrong]);
+    let refused = Server::replica_of(port, &["--replication-secret", &wrong]);
     await_that("the log has the reason", || {
-        refused.node.server.stderr().contains("does not have the same secret")
+        refused.stderr().contains("does not have the same secret")
     });
-    let without = Node::replica_of(port, &[]);
+    let without = Server::replica_of(port, &[]);
     await_that("the other log has the reason too", || {
-        without.node.server.stderr().contains("does not have the same secret")
+        without.stderr().contains("does not have the same secret")
     });
-    let good = Node::replica_of(port, &["--replication-secret", &right]);
+    let good = Server::replica_of(port, &["--replication-secret", &right]);
     await_equal(&primary, &good);
     // A replica has no log to send, and says so to other replicas.
-    let second = Node::replica_of(good.port(), &["--replication-secret", &right]);
+    let second = Server::replica_of(good.replication_port(), &["--replication-secret", &right]);
     await_that("the log has the reason", || {
-        second.node.server.stderr().contains("the node is a replica itself")
+        second.stderr().contains("the node is a replica itself")
     });
     // A server that accepts connections, but never replies.
     let silent = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let waiting = Node::replica_of(silent.local_addr().expect("the socket is bound").port(), &[]);
+    let waiting = Server::replica_of(silent.local_addr().expect("the socket is bound").port(), &[]);
     assert_eq!(waiting.ask("get k"), "END");
     assert_eq!(primary.ask("set k 0 0 1\r\ny"), "STORED");
 }
@@ -454,7 +355,7 @@ fn nodes_that_follow_each_other_report_it_and_serve() {
     let ports = [free_port(), free_port()];
     let start = |own: usize| {
         let (port, of) = (ports[own].to_string(), format!("127.0.0.1:{}", ports[1 - own]));
-        Node::started(&["--replication-port", &port, "--replica-of", &of])
+        Server::verbose(&["--replication-port", &port, "--replica-of", &of])
     };
     let [one, other] = [start(0), start(1)];
     for node in [&one, &other] {
@@ -464,15 +365,15 @@ fn nodes_that_follow_each_other_report_it_and_serve() {
         assert_eq!(node.ask("mg k"), "EN");
         assert_eq!(node.ask("set k 0 0 1\r\ny"), REPLICA);
     }
-    other.ringctl(&["promote", "--force"]);
+    other.control(&["promote", "--force"]);
     assert_eq!(other.ask("set k 0 0 1\r\ny"), "STORED");
     await_equal(&other, &one);
 }
 
 #[test]
 fn a_replica_with_less_memory_evicts_and_reports_it() {
-    let primary = Node::primary(&["-t", "1"]);
-    let replica = Node::replica_of(primary.port(), &["-t", "1", "-m", "8"]);
+    let primary = Server::primary(&["-t", "1"]);
+    let replica = Server::replica_of(primary.replication_port(), &["-t", "1", "-m", "8"]);
     let value = "v".repeat(1_000);
     let sets: String =
         (0..20_000).map(|key| format!("set key{key} 0 0 1000 noreply\r\n{value}\r\n")).collect();
@@ -480,7 +381,7 @@ fn a_replica_with_less_memory_evicts_and_reports_it() {
     connection.send(sets + "mn\r\n");
     assert_eq!(connection.receive_line(), "MN");
     await_that("the log reports evictions", || replica.stderr().contains("replica is evicting"));
-    assert_eq!(primary.records().len(), 20_000);
-    let kept = replica.records().len();
+    assert_eq!(records(&primary).len(), 20_000);
+    let kept = records(&replica).len();
     assert!((1_000..10_000).contains(&kept), "{kept} records in 8 MiB");
 }

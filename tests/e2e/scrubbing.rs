@@ -5,8 +5,9 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use crate::admin::{ServerWithAdmin, text};
-use crate::replication::{Node, await_equal, write_some};
+use ringcache_test_support::records::{await_equal, records, write_some};
+use ringcache_test_support::text;
+
 use crate::server::{Directory, Server};
 use crate::wait::await_that;
 
@@ -61,41 +62,41 @@ fn a_corrupted_record_is_a_miss_and_is_logged() {
 fn a_replica_requests_its_corrupted_records_again() {
     let directory = Directory::create();
     let memory = directory.path().join("memory");
-    let primary = Node::primary(&["-t", "2"]);
+    let primary = Server::primary(&["-t", "2"]);
     let mut connection = primary.connect();
     write_some(&mut connection, 0, 500);
     assert_eq!(connection.ask(&format!("set victim 0 0 {}\r\n{VALUE}", VALUE.len())), "STORED");
-    let replica = Node::replica_of(primary.port(), &in_file(&memory));
+    let replica = Server::replica_of(primary.replication_port(), &in_file(&memory));
     for (number, before) in [0, 1].into_iter().enumerate() {
         await_equal(&primary, &replica);
         damage(&memory, before);
-        let server = &replica.node.server;
+        let server = &replica;
         await_that("the corruption is detected", || {
             server.stat_number("ringcache_damaged_records") == number as u64 + 1
         });
-        await_that("the record is restored", || replica.records().contains_key("victim"));
+        await_that("the record is restored", || records(&replica).contains_key("victim"));
     }
     await_equal(&primary, &replica);
-    assert_eq!(replica.node.ringctl(&["verify"]).status.code(), Some(0));
+    assert_eq!(replica.ringctl(&["verify"]).status.code(), Some(0));
 }
 
 #[test]
 fn replicas_delete_records_that_their_primary_has_lost() {
     let directory = Directory::create();
     let memory = directory.path().join("memory");
-    let primary = Node::primary(&in_file(&memory));
+    let primary = Server::primary(&in_file(&memory));
     let mut connection = primary.connect();
     write_some(&mut connection, 0, 500);
-    let replica = Node::replica_of(primary.port(), &["-t", "2"]);
+    let replica = Server::replica_of(primary.replication_port(), &["-t", "2"]);
     for before in [0, 1] {
         assert_eq!(connection.ask(&format!("set victim 0 0 {}\r\n{VALUE}", VALUE.len())), "STORED");
         await_equal(&primary, &replica);
         damage(&memory, before);
-        await_that("the record is removed", || !primary.records().contains_key("victim"));
-        await_that("the replica removes it too", || !replica.records().contains_key("victim"));
+        await_that("the record is removed", || !records(&primary).contains_key("victim"));
+        await_that("the replica removes it too", || !records(&replica).contains_key("victim"));
     }
     await_equal(&primary, &replica);
-    assert_eq!(replica.node.ringctl(&["verify"]).status.code(), Some(0));
+    assert_eq!(replica.ringctl(&["verify"]).status.code(), Some(0));
 }
 
 /// A replica requests a corrupted large record again, because the link may have damaged it. In this
@@ -104,17 +105,17 @@ fn replicas_delete_records_that_their_primary_has_lost() {
 fn a_corrupted_large_record_does_not_stop_replication() {
     let directory = Directory::create();
     let memory = directory.path().join("memory");
-    let primary = Node::primary(&[&in_file(&memory)[..6], &["--scrub-seconds", "0"]].concat());
+    let primary = Server::primary(&[&in_file(&memory)[..6], &["--scrub-seconds", "0"]].concat());
     let mut connection = primary.connect();
     write_some(&mut connection, 0, 500);
     let large = format!("{VALUE}{}", "x".repeat(100_000));
     assert_eq!(connection.ask(&format!("set victim 0 0 {}\r\n{large}", large.len())), "STORED");
     damage(&memory, 0);
-    let replica = Node::replica_of(primary.port(), &["-t", "2"]);
-    await_that("the record is removed", || !primary.records().contains_key("victim"));
+    let replica = Server::replica_of(primary.replication_port(), &["-t", "2"]);
+    await_that("the record is removed", || !records(&primary).contains_key("victim"));
     write_some(&mut connection, 500, 100);
     await_equal(&primary, &replica);
-    assert!(replica.records().len() > 400);
+    assert!(records(&replica).len() > 400);
 }
 
 #[test]
@@ -122,9 +123,8 @@ fn a_backup_reports_a_corrupted_record_and_the_next_succeeds() {
     let directory = Directory::create();
     let (memory, backup) = (directory.path().join("memory"), directory.path().join("backup"));
     let backup = backup.to_str().expect("UTF-8");
-    let node =
-        ServerWithAdmin::start(&[&in_file(&memory)[..6], &["--scrub-seconds", "0"]].concat());
-    let mut connection = node.server.connect();
+    let node = Server::ringcached(&[&in_file(&memory)[..6], &["--scrub-seconds", "0"]].concat());
+    let mut connection = node.connect();
     write_some(&mut connection, 0, 500);
     for length in [0, 100_000] {
         let value = format!("{VALUE}{}", "x".repeat(length));

@@ -101,7 +101,7 @@ fn the_shutdown_command_needs_its_flag() {
 #[test]
 fn a_unix_socket_is_removed_at_exit() {
     let mut server = Server::ringcached_on(crate::server::Transport::Unix, &[]);
-    let crate::server::Address::Unix(path) = server.address().clone() else {
+    let crate::server::ServerAddress::Unix(path) = server.address().clone() else {
         unreachable!("the server has a Unix socket")
     };
     server.signal("TERM");

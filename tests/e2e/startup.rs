@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use crate::frames::{Frame, code};
 use crate::server::{
-    Address, Connection, Directory, Server, Transport, is_root, ringcached_command, run,
+    Connection, Directory, Server, ServerAddress, Transport, is_root, ringcached_command, run,
     run_ringcached,
 };
 
@@ -80,7 +80,7 @@ fn a_unix_socket_has_the_requested_mode() {
         [(&[][..], 0o700), (&["-a", "0777"][..], 0o777), (&["-a", "660"][..], 0o660)]
     {
         let server = Server::ringcached_on(Transport::Unix, flags);
-        let Address::Unix(path) = server.address() else {
+        let ServerAddress::Unix(path) = server.address() else {
             unreachable!("the server has a Unix socket")
         };
         let actual =
@@ -148,8 +148,10 @@ fn a_closed_log_pipe_does_not_end_the_server() {
     let mut command = ringcached_command();
     command.arg("-v").arg("-s").arg(&socket).stderr(Stdio::piped());
     let mut child = command.spawn().expect("the program was built");
-    let answers =
-        || Connection::open(&Address::Unix(socket.clone())).is_ok_and(|mut c| c.ask("mn") == "MN");
+    let answers = || {
+        Connection::open(&ServerAddress::Unix(socket.clone()))
+            .is_ok_and(|mut c| c.ask("mn") == "MN")
+    };
     let starts = wait_for(answers);
     drop(child.stderr.take());
     let hangup = run(Command::new("kill").args(["-s", "HUP", &child.id().to_string()]));
@@ -201,8 +203,8 @@ fn several_addresses_are_listened_on() {
     let ports = server.ports();
     assert_eq!(ports.len(), 3, "{ports:?}");
     for (host, port) in [[127, 0, 0, 1], [127, 0, 0, 2], [127, 0, 0, 3]].into_iter().zip(ports) {
-        let mut connection =
-            Connection::open(&Address::Tcp((host, port).into())).expect("the server listens there");
+        let mut connection = Connection::open(&ServerAddress::Tcp((host, port).into()))
+            .expect("the server listens there");
         assert_eq!(connection.ask("mn"), "MN", "{host:?}");
     }
 }
@@ -216,7 +218,7 @@ fn a_listener_can_have_its_own_protocol() {
     let request = Frame::request(code::VERSION);
     let mut answers = Vec::new();
     for (host, port) in [2, 3, 4].into_iter().zip(&server.ports()[1..]) {
-        let address = Address::Tcp(([127, 0, 0, host], *port).into());
+        let address = ServerAddress::Tcp(([127, 0, 0, host], *port).into());
         let mut connection = Connection::open(&address).expect("the server listens there");
         connection.send([&request.bytes(), &b"\r\n"[..]].concat());
         answers.push(connection.receive(1));

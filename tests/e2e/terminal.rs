@@ -4,12 +4,12 @@
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
+use ringcache_test_support::cluster::Cluster;
+use ringcache_test_support::records::await_complete_copy;
+use ringcache_test_support::text;
 use serde_json::Value;
 
-use crate::admin::{ServerWithAdmin, text};
-use crate::cluster::Nodes;
-use crate::replication::{Node, await_complete_copy};
-use crate::server::{Directory, peer_program, ringctl_path, run};
+use crate::server::{Directory, Server, peer_program, ringctl_path, run};
 use crate::wait::await_value;
 
 /// Sets the title of the window, and starts a control sequence with a character outside ASCII.
@@ -26,8 +26,8 @@ impl Terminal {
     /// The exit code, and the output to both streams. `TERM=dumb` turns progress bars and colors
     /// off, so every control character is a fault.
     #[track_caller]
-    fn run(&self, prefix: &str, node: &ServerWithAdmin, arguments: &[&str]) -> (i32, String) {
-        let (program, socket) = (ringctl_path(), node.socket.display().to_string());
+    fn run(&self, prefix: &str, node: &Server, arguments: &[&str]) -> (i32, String) {
+        let (program, socket) = (ringctl_path(), node.admin.socket().display().to_string());
         let words = [&[program.to_str().expect("UTF-8"), "--socket", &socket], arguments].concat();
         let mut command = Command::new(&self.0);
         let line = format!("{prefix} '{}'", words.join("' '"));
@@ -40,7 +40,7 @@ impl Terminal {
 
     /// Runs a command that succeeds with a short answer, which has this start.
     #[track_caller]
-    pub fn expect(&self, node: &ServerWithAdmin, arguments: &[&str], start: &str) -> String {
+    pub fn expect(&self, node: &Server, arguments: &[&str], start: &str) -> String {
         let (code, screen) = self.run("", node, arguments);
         let lines = screen.lines().filter(|line| !line.starts_with("waiting: "));
         let answer = lines.collect::<Vec<_>>().join("\n");
@@ -49,7 +49,7 @@ impl Terminal {
         answer
     }
 
-    pub fn await_status(&self, node: &ServerWithAdmin, start: &str) -> String {
+    pub fn await_status(&self, node: &Server, start: &str) -> String {
         await_value(|| self.run("", node, &["status"]).1, |screen| screen.starts_with(start))
     }
 }
@@ -57,14 +57,14 @@ impl Terminal {
 #[test]
 fn a_single_node_answers_in_sentences_and_pipes_get_all_fields() {
     let Some(terminal) = Terminal::open() else { return };
-    let (node, directory) = (ServerWithAdmin::start(&[]), Directory::create());
-    assert_eq!(node.server.connect().ask("set k 0 0 1\r\nx"), "STORED");
+    let (node, directory) = (Server::ringcached(&[]), Directory::create());
+    assert_eq!(node.connect().ask("set k 0 0 1\r\nx"), "STORED");
     assert!(terminal.expect(&node, &["status"], "healthy: ").contains(" of 64.0 MiB"));
     terminal.expect(&node, &["status", "--json"], "{\"");
     let file = format!("{}/é{CONTROLS}", directory.path().display());
     let answer = terminal.expect(&node, &["backup", &file], "Backed up 1 record to /");
     assert!(answer.contains(&format!("/é{SHOWN_CONTROLS}")), "{answer}");
-    terminal.expect(&ServerWithAdmin::start(&[]), &["restore", &file], "Restored 1 record from /");
+    terminal.expect(&Server::ringcached(&[]), &["restore", &file], "Restored 1 record from /");
     assert!(terminal.expect(&node, &["status"], "healthy: ").contains("last backup"));
     terminal.expect(&node, &["status", "--json"], "{\"");
     let piped = text(&node.ringctl(&["status"]).stdout);
@@ -74,10 +74,10 @@ fn a_single_node_answers_in_sentences_and_pipes_get_all_fields() {
 #[test]
 fn keys_are_text_and_are_accepted_as_they_are_printed() {
     let Some(terminal) = Terminal::open() else { return };
-    let (node, key) = (ServerWithAdmin::start(&[]), format!("größe:{CONTROLS}"));
+    let (node, key) = (Server::ringcached(&[]), format!("größe:{CONTROLS}"));
     let (shown, piped) =
         (format!("größe:{SHOWN_CONTROLS}"), format!(r"gr\xc3\xb6\xc3\x9fe:{SHOWN_CONTROLS}"));
-    assert_eq!(node.server.connect().ask(&format!("set {key} 0 0 1\r\nx")), "STORED");
+    assert_eq!(node.connect().ask(&format!("set {key} 0 0 1\r\nx")), "STORED");
     for form in [&key, &shown, &piped] {
         terminal.expect(&node, &["explain-miss", form], &format!("{shown} is in the cache"));
         assert!(terminal.expect(&node, &["keys", "--prefix", form], " ").ends_with(&shown));
@@ -85,7 +85,7 @@ fn keys_are_text_and_are_accepted_as_they_are_printed() {
     assert!(text(&node.ringctl(&["keys"]).stdout).contains(&piped));
     for arguments in [&["hot"][..], &["top", "--once"]] {
         let under_load = || {
-            let mut client = node.server.connect();
+            let mut client = node.connect();
             (0..50).for_each(|_| drop(client.ask(&format!("mg {key}"))));
             terminal.run("", &node, arguments).1
         };
@@ -96,7 +96,7 @@ fn keys_are_text_and_are_accepted_as_they_are_printed() {
 #[test]
 fn help_works_and_errors_echo_no_control_characters() {
     let Some(terminal) = Terminal::open() else { return };
-    let node = ServerWithAdmin::start(&[]);
+    let node = Server::ringcached(&[]);
     for (arguments, code, part) in [
         (&["help"][..], 0, "Commands:"),
         (&["help", "backup"], 0, "--since"),
@@ -113,7 +113,7 @@ fn help_works_and_errors_echo_no_control_characters() {
 #[test]
 fn watch_repeats_the_short_status() {
     let Some(terminal) = Terminal::open() else { return };
-    let (node, arguments) = (ServerWithAdmin::start(&[]), ["watch", "--every", "0.1"]);
+    let (node, arguments) = (Server::ringcached(&[]), ["watch", "--every", "0.1"]);
     let watch = || terminal.run("timeout --foreground 0.5", &node, &arguments).1;
     await_value(watch, |screen| screen.matches("healthy: ").count() >= 2);
 }
@@ -121,25 +121,25 @@ fn watch_repeats_the_short_status() {
 #[test]
 fn a_replica_names_the_next_step_when_its_primary_fails() {
     let Some(terminal) = Terminal::open() else { return };
-    let primary = Node::primary(&["-t", "2"]);
-    terminal.expect(&primary.node, &["status"], "exposed: ");
-    let replica = Node::replica_of(primary.port(), &[]);
+    let primary = Server::primary(&["-t", "2"]);
+    terminal.expect(&primary, &["status"], "exposed: ");
+    let replica = Server::replica_of(primary.replication_port(), &[]);
     assert_eq!(primary.ask("set k 0 0 1\r\nx"), "STORED");
     await_complete_copy(&primary, &replica);
-    terminal.await_status(&primary.node, "healthy: This primary has 1 replica.");
-    terminal.expect(&replica.node, &["verify", "--with", "localhost"], "Equal: ");
-    terminal.expect(&replica.node, &["replicate", "localhost"], "This node is a replica of 127.");
-    terminal.await_status(&replica.node, "healthy: ");
+    terminal.await_status(&primary, "healthy: This primary has 1 replica.");
+    terminal.expect(&replica, &["verify", "--with", "localhost"], "Equal: ");
+    terminal.expect(&replica, &["replicate", "localhost"], "This node is a replica of 127.");
+    terminal.await_status(&replica, "healthy: ");
     drop(primary);
-    assert!(terminal.await_status(&replica.node, "degraded: ").contains(" promote`"));
-    terminal.expect(&replica.node, &["promote", "--force"], "Promoted: ");
+    assert!(terminal.await_status(&replica, "degraded: ").contains(" promote`"));
+    terminal.expect(&replica, &["promote", "--force"], "Promoted: ");
 }
 
 #[test]
 fn a_cluster_accepts_any_form_of_keys_and_names() {
     let Some(terminal) = Terminal::open() else { return };
     // One node is a spare, which is drained much sooner than a node with slots.
-    let mut nodes = Nodes::formed(3, &["--replicas", "1"]);
+    let mut nodes = Cluster::formed(3, &["--replicas", "1"]);
     let node = nodes.node(0);
     terminal.await_status(node, "exposed: All keys are served.");
     let json = |arguments: &[&str]| -> Value {

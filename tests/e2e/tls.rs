@@ -10,7 +10,7 @@ use rustls::version;
 
 use crate::certificates::{Authority, TlsSettings};
 use crate::frames::{Frame, code};
-use crate::server::{Address, Connection, Server, run_ringcached};
+use crate::server::{Connection, Server, ServerAddress, run_ringcached};
 use crate::wait::{await_some, await_that, await_value};
 
 #[test]
@@ -124,7 +124,8 @@ fn listeners_of_every_kind() {
     assert!(works(authority.client(), flags) && works(authority.client(), server_only));
     assert!(!works(authority.client(), mutual));
     assert!(works(authority.client().identity(&good), mutual));
-    let mut connection = Connection::open(&Address::Tcp(([127, 0, 0, 1], plain).into())).unwrap();
+    let mut connection =
+        Connection::open(&ServerAddress::Tcp(([127, 0, 0, 1], plain).into())).unwrap();
     assert_eq!(connection.ask("mn"), "MN");
     assert!(!works(authority.client(), plain), "no TLS on a port without TLS");
 }
@@ -202,7 +203,8 @@ fn plain_text_and_tls_on_the_wrong_port_are_refused() {
     let mut established = authority.client().connect(encrypted);
     assert_eq!(established.ask("mn"), "MN");
 
-    let mut text = Connection::open(&Address::Tcp(([127, 0, 0, 1], encrypted).into())).unwrap();
+    let mut text =
+        Connection::open(&ServerAddress::Tcp(([127, 0, 0, 1], encrypted).into())).unwrap();
     text.send("get a\r\n");
     assert_eq!(text.receive_to_end(), b"", "plain text gets no reply");
     await_that("plain text is reported", || {

@@ -326,7 +326,7 @@ fn both_families_are_served() {
         return ringcache_test_support::report_skipped("this machine has no IPv6");
     }
     let server = Server::ringcached(&[&FLAGS[..], &["-l", "::1"]].concat());
-    let mut client = Client::at("::1", server.listed_ports("UDP INET6: ")[0]);
+    let mut client = Client::at("::1", server.launch.listed_ports("UDP INET6: ")[0]);
     assert_eq!(client.ask("set k 0 0 1\r\nv\r\n"), "STORED\r\n");
     assert_eq!(Client::of(&server).ask("get k\r\n"), "VALUE k 0 1\r\nv\r\nEND\r\n");
 }
@@ -344,7 +344,8 @@ fn a_reply_leaves_from_the_address_that_was_asked() {
         return assert!(text.contains("ok. 1 passed"), "{text}");
     }
     let server = Server::ringcached(&[&FLAGS[..], &["-t", "2", "-l", "*"]].concat());
-    let (v4, v6) = (server.listed_ports("UDP INET: ")[1], server.listed_ports("UDP INET6: ")[0]);
+    let (v4, v6) =
+        (server.launch.listed_ports("UDP INET: ")[1], server.launch.listed_ports("UDP INET6: ")[0]);
     let value = "v".repeat(3 * PART_BYTES);
     for (own, host, port) in [
         ("127.0.0.1", "127.0.0.2", v4),

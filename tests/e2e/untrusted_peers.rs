@@ -11,10 +11,10 @@ use ringcache_replication::history::HistoryId;
 use ringcache_replication::wire::frame::{self, FrameKind};
 use ringcache_replication::wire::greeting::{Hello, Purpose};
 use ringcache_replication::wire::message::{FollowRequest, Welcome};
+use ringcache_test_support::records::{await_equal, write_some};
+use ringcache_test_support::text;
 
-use crate::admin::text;
 use crate::ports::free_port;
-use crate::replication::{Node, await_equal, write_some};
 use crate::server::{Directory, Server, ringcached_command, run_ringcached};
 use crate::wait::await_that;
 
@@ -76,9 +76,9 @@ fn a_public_replication_port_needs_a_secret() {
 /// descriptors for clients, and do not fill the log.
 #[test]
 fn unfinished_handshakes_do_not_block_others() {
-    let primary = Node::primary(&["-t", "2", "-c", "64"]);
+    let primary = Server::primary(&["-t", "2", "-c", "64"]);
     write_some(&mut primary.connect(), 0, 300);
-    let port = primary.port();
+    let port = primary.replication_port();
     let connect = || TcpStream::connect(("127.0.0.1", port)).expect("it is listening");
     let mut stalled: Vec<TcpStream> = (0..400).map(|_| connect()).collect();
     // Half of these stall within the handshake. Those in `idle` complete it and stay silent.
@@ -92,7 +92,7 @@ fn unfinished_handshakes_do_not_block_others() {
                 .0
         })
         .collect();
-    let replica = Node::replica_of(port, &["-t", "2"]);
+    let replica = Server::replica_of(port, &["-t", "2"]);
     await_equal(&primary, &replica);
     let clients: Vec<_> = (0..60).map(|_| primary.connect()).collect();
     assert_eq!(primary.ask("mn"), "MN");
@@ -123,9 +123,9 @@ fn flood(stream: &mut impl Write, bytes: &[u8]) {
 /// primary.
 #[test]
 fn a_hostile_replica_uses_little_memory() {
-    let primary = Node::primary(&["-t", "1"]);
-    let address = format!("127.0.0.1:{}", primary.port());
-    let before = primary.node.server.resident_bytes();
+    let primary = Server::primary(&["-t", "1"]);
+    let address = format!("127.0.0.1:{}", primary.replication_port());
+    let before = primary.resident_bytes();
     for kind in FrameKind::ALL {
         for payload_bytes in [0, 8, 16, 1 << 20] {
             let (mut stream, _) = PeerStream::dial(&address, hello(7), &Credentials::default())
@@ -136,11 +136,7 @@ fn a_hostile_replica_uses_little_memory() {
             // The sequence number is one that the primary expects.
             frame::push(&mut bytes, kind, 0, 1, &vec![0; payload_bytes]);
             flood(&mut stream, &bytes);
-            assert_bounded(
-                &primary.node.server,
-                before,
-                &format!("{kind:?} of {payload_bytes} bytes"),
-            );
+            assert_bounded(&primary, before, &format!("{kind:?} of {payload_bytes} bytes"));
         }
     }
     assert_eq!(primary.ask("mn"), "MN");
@@ -152,8 +148,8 @@ fn a_hostile_primary_uses_little_memory() {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let port = listener.local_addr().expect("the socket is bound").port();
     // With this seed, the replica does not have to ask for one before it follows.
-    let replica = Node::replica_of(port, &["-t", "2", "--hash-seed", "0"]);
-    let before = replica.node.server.resident_bytes();
+    let replica = Server::replica_of(port, &["-t", "2", "--hash-seed", "0"]);
+    let before = replica.resident_bytes();
     let welcome = Welcome { history: HistoryId(9), ..Welcome::default() };
     for kind in FrameKind::ALL {
         let (socket, _) = listener.accept().expect("the replica connects again");
@@ -178,7 +174,7 @@ fn a_hostile_primary_uses_little_memory() {
                 break;
             }
         }
-        assert_bounded(&replica.node.server, before, &format!("{kind:?}"));
+        assert_bounded(&replica, before, &format!("{kind:?}"));
     }
     assert_eq!(replica.ask("get k"), "END");
 }
@@ -187,7 +183,7 @@ fn a_hostile_primary_uses_little_memory() {
 /// which it has memory. A record that it can't store still replaces the key's older value.
 #[test]
 fn a_record_above_the_replicas_limit_does_not_stop_replication() {
-    let primary = Node::primary(&["-t", "1", "-m", "256", "-I", "64m"]);
+    let primary = Server::primary(&["-t", "1", "-m", "256", "-I", "64m"]);
     let mut connection = primary.connect();
     let mut store = |key: &str, bytes: usize| {
         connection.send(
@@ -198,7 +194,7 @@ fn a_record_above_the_replicas_limit_does_not_stop_replication() {
     for key in ["old", "replaced", "last"] {
         store(key, 1);
     }
-    let replica = Node::replica_of(primary.port(), &["-t", "2", "-m", "32"]);
+    let replica = Server::replica_of(primary.replication_port(), &["-t", "2", "-m", "32"]);
     await_equal(&primary, &replica);
     store("large", 3_000_000);
     store("replaced", 40_000_000);
@@ -224,8 +220,9 @@ fn a_record_above_the_replicas_limit_does_not_stop_replication() {
 /// A refused connection gets no reply.
 #[test]
 fn unauthenticated_connections_get_no_reply() {
-    let primary = Node::primary(&[]);
-    let mut stream = TcpStream::connect(("127.0.0.1", primary.port())).expect("it is listening");
+    let primary = Server::primary(&[]);
+    let mut stream =
+        TcpStream::connect(("127.0.0.1", primary.replication_port())).expect("it is listening");
     stream.write_all(b"stats\r\n").expect("the connection is open");
     let mut answer = Vec::new();
     let _ = stream.read_to_end(&mut answer);

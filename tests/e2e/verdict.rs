@@ -3,14 +3,15 @@
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 
-use crate::admin::{ServerWithAdmin, text};
-use crate::cluster::{Nodes, status};
+use ringcache_test_support::cluster::{Cluster, status};
+use ringcache_test_support::text;
+
 use crate::http::get;
-use crate::server::{Directory, ringctl_path};
+use crate::server::{Directory, Server, ringctl_path};
 use crate::wait::await_value;
 
 /// The exit code, stdout and stderr of `ringctl cluster`.
-fn ringctl(node: &ServerWithAdmin, words: &str) -> (i32, String, String) {
+fn ringctl(node: &Server, words: &str) -> (i32, String, String) {
     let output = node.ringctl(&["cluster"].into_iter().chain(words.split(' ')).collect::<Vec<_>>());
     (output.status.code().expect("no signal"), text(&output.stdout), text(&output.stderr))
 }
@@ -18,9 +19,9 @@ fn ringctl(node: &ServerWithAdmin, words: &str) -> (i32, String, String) {
 /// Goal: without a majority the topology has dead primaries as up, but nothing shows them so.
 #[test]
 fn all_views_agree_on_the_keys_that_fail() {
-    let mut nodes = Nodes::formed(5, &["--http", "-1", "-t", "1"]);
+    let mut nodes = Cluster::formed(5, &["--http", "-1", "-t", "1"]);
     nodes.await_that("all is well", |status| status["verdict"]["health"] == "healthy");
-    (2..5).for_each(|at| nodes.node(at).server.signal("STOP"));
+    (2..5).for_each(|at| nodes.node(at).signal("STOP"));
     (2..5).for_each(|at| nodes.kill(at));
     nodes.await_that("the failures are known", |status| {
         status["verdict"]["summary"] == "Commands for 60 % of the keys fail."
@@ -33,16 +34,16 @@ fn all_views_agree_on_the_keys_that_fail() {
     assert_eq!(ringctl(node, "status --json").2, "");
 
     let unready = format!("commands for the keys of {slots} of 16384 slots fail at this node\n");
-    assert_eq!(get(&node.server, "/readyz", &[]), (503, unready));
-    assert_eq!(get(&node.server, "/readyz?scope=node", &[]).0, 200);
-    assert_eq!(get(&node.server, "/readyz?scope=nod", &[]).0, 400);
-    let metrics = get(&node.server, "/metrics", &[]).1;
+    assert_eq!(get(node, "/readyz", &[]), (503, unready));
+    assert_eq!(get(node, "/readyz?scope=node", &[]).0, 200);
+    assert_eq!(get(node, "/readyz?scope=nod", &[]).0, 400);
+    let metrics = get(node, "/metrics", &[]).1;
     for series in ["health{state=\"failing\"} 1", "nodes{state=\"up\"} 2", "has_majority 0"] {
         assert!(metrics.contains(&format!("\nringcache_cluster_{series}\n")), "{series}");
     }
     assert!(metrics.contains(&format!("\nringcache_cluster_unserved_slots {slots}\n")));
-    assert!(get(&node.server, "/api/overview", &[]).1.contains("60 % of the keys fail"));
-    await_value(|| node.server.stderr(), |log| log.contains("the cluster is failing"));
+    assert!(get(node, "/api/overview", &[]).1.contains("60 % of the keys fail"));
+    await_value(|| node.stderr(), |log| log.contains("the cluster is failing"));
 
     let (code, _, reason) = ringctl(node, "wait --timeout 0");
     assert!(code == 1 && reason.contains("there is no majority"), "{reason}");
@@ -50,13 +51,13 @@ fn all_views_agree_on_the_keys_that_fail() {
     assert!(code == 1 && reasons.starts_with("waiting: there is no majority"), "{reasons}");
 
     nodes.kill(1);
-    await_value(|| get(&nodes.node(0).server, "/readyz?scope=node", &[]).0, |code| *code == 503);
+    await_value(|| get(nodes.node(0), "/readyz?scope=node", &[]).0, |code| *code == 503);
 }
 
 #[test]
 fn wait_outlasts_the_start_of_a_node_and_of_its_cluster() {
     let (mut nodes, directory) =
-        (Nodes::new(2, &["--replicas", "1", "-t", "1"]), Directory::create());
+        (Cluster::new(2, &["--replicas", "1", "-t", "1"]), Directory::create());
     let socket = directory.path().join("socket");
     let mut command = Command::new(ringctl_path());
     command.arg("--socket").arg(&socket).args(["cluster", "wait", "--timeout", "60"]);
@@ -65,7 +66,7 @@ fn wait_outlasts_the_start_of_a_node_and_of_its_cluster() {
         BufReader::new(wait.stderr.take().expect("a pipe")).lines().map_while(Result::ok);
     assert!(reasons.any(|reason| reason.starts_with("waiting: cannot connect")));
     nodes.start(0);
-    std::os::unix::fs::symlink(&nodes.node(0).socket, &socket).expect("a writable folder");
+    std::os::unix::fs::symlink(nodes.node(0).admin.socket(), &socket).expect("a writable folder");
     assert!(reasons.any(|reason| reason.contains("no cluster yet")));
     let (code, table, _) = ringctl(nodes.node(0), "status");
     assert!(code == 5 && table.starts_with("failing: ") && table.contains("waits_for"), "{table}");
@@ -83,13 +84,13 @@ fn wait_outlasts_the_start_of_a_node_and_of_its_cluster() {
 
 #[test]
 fn wait_fails_at_once_without_a_cluster() {
-    let (code, _, reason) = ringctl(&ServerWithAdmin::start(&[]), "wait");
+    let (code, _, reason) = ringctl(&Server::ringcached(&[]), "wait");
     assert!(code == 1 && reason.contains("without --cluster"), "{reason}");
 }
 
 #[test]
 fn a_voter_can_be_drained_while_another_node_is_down() {
-    let mut nodes = Nodes::formed(4, &["-t", "1"]);
+    let mut nodes = Cluster::formed(4, &["-t", "1"]);
     nodes.kill(3);
     let (code, _, reasons) = ringctl(nodes.node(2), "drain");
     assert_eq!(code, 0, "{reasons}");
@@ -97,7 +98,7 @@ fn a_voter_can_be_drained_while_another_node_is_down() {
 
 #[test]
 fn repair_spreads_groups_over_machines_that_were_added() {
-    let mut nodes = Nodes::new(4, &["--replicas", "1", "-t", "1", "--machine", "old"]);
+    let mut nodes = Cluster::new(4, &["--replicas", "1", "-t", "1", "--machine", "old"]);
     nodes.form_first(2);
     assert_eq!(ringctl(nodes.node(0), "set balance off").0, 0);
     assert_eq!(ringctl(nodes.node(0), "wait").0, 0);

@@ -8,17 +8,18 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use crate::cluster::{Nodes, status};
+use ringcache_test_support::cluster::{Cluster, status};
+use ringcache_test_support::records::{await_received, fill, fill_megabytes, read_filled};
+
 use crate::http::get;
-use crate::moves::{fill, read_filled};
 use crate::scrubbing::VALUE;
 use crate::server::{Connection, Server};
 use crate::verify::SetOnDrop;
 use crate::wait::await_that;
 
 /// Two nodes with these flags each. The first one has all slots.
-fn pair(flags: [&str; 2]) -> Nodes {
-    let mut nodes = Nodes::new(2, &[]);
+fn pair(flags: [&str; 2]) -> Cluster {
+    let mut nodes = Cluster::new(2, &[]);
     for (at, own) in flags.into_iter().enumerate() {
         let all = format!("{own} --http -1 --scrub-seconds 0 --balance off");
         nodes.flags = all.split(' ').map(str::to_owned).collect();
@@ -34,13 +35,13 @@ fn pair(flags: [&str; 2]) -> Nodes {
 }
 
 /// Moves the first half of the slots, in one hand-over.
-fn move_half(nodes: &Nodes, to: usize, options: &str) -> Result<String, String> {
+fn move_half(nodes: &Cluster, to: usize, options: &str) -> Result<String, String> {
     nodes.command(format!("move 0-8191 {} --evict {options}", nodes.address(to)).trim_end())
 }
 
 /// The moves to a node that were found equal, and those that differed.
-fn counters(nodes: &Nodes, at: usize) -> [u64; 2] {
-    let (_, metrics) = get(&nodes.node(at).server, "/metrics", &[]);
+fn counters(nodes: &Cluster, at: usize) -> [u64; 2] {
+    let (_, metrics) = get(nodes.node(at), "/metrics", &[]);
     ["ringcache_validated_moves_total ", "ringcache_differing_moves_total "].map(|name| {
         let value = metrics.lines().find_map(|line| line.strip_prefix(name));
         value.and_then(|value| value.parse().ok()).expect(name)
@@ -75,13 +76,13 @@ fn damage(server: &Server, text: &str, before: u64) -> bool {
 }
 
 /// Moves the slots to the second node, and damages its copy of the value that `store` returns.
-fn move_damaged(nodes: &Nodes, store: impl Fn() -> String, before: u64) -> (String, String) {
+fn move_damaged(nodes: &Cluster, store: impl Fn() -> String, before: u64) -> (String, String) {
     thread::scope(|scope| {
         let moving = scope.spawn(|| move_half(nodes, 1, "--move-rate 1"));
         // A write during the copy overtakes the existing records.
-        nodes.await_received(1);
+        await_received(nodes, 1);
         let value = store();
-        await_that("the record has arrived", || damage(&nodes.node(1).server, &value, before));
+        await_that("the record has arrived", || damage(nodes.node(1), &value, before));
         nodes.set("move-rate", "0");
         (value, moving.join().expect("ringctl has run").expect_err("the copy differs"))
     })
@@ -90,18 +91,18 @@ fn move_damaged(nodes: &Nodes, store: impl Fn() -> String, before: u64) -> (Stri
 #[test]
 fn a_damaged_copy_cancels_its_move_and_a_damaged_source_does_not() {
     let nodes = pair(["-t 2 -m 64", "-t 1 -m 64"]);
-    let (mut connection, target) = (nodes.node(0).server.connect(), &nodes.node(1).server);
+    let (mut connection, target) = (nodes.node(0).connect(), &nodes.node(1));
     let is_moved =
         |key: &String| nodes.json(&format!("explain {key}"))["slot"].as_u64() < Some(8192);
     let keys: Vec<_> = (0..).map(|key| format!("victim{key}")).filter(is_moved).take(4).collect();
     let store = |at: usize, padding: usize| {
         let value = format!("#{at}{VALUE}{}", "x".repeat(padding));
         let set = format!("set {} 0 0 {}\r\n{value}", keys[at], value.len());
-        assert_eq!(nodes.node(0).server.connect().ask(&set), "STORED");
+        assert_eq!(nodes.node(0).connect().ask(&set), "STORED");
         value
     };
     fill(&mut connection, 1_000);
-    nodes.fill_megabytes(16);
+    fill_megabytes(&nodes, 16);
     let (filled, [validated, _]) = (read_filled(&mut connection, 1_000), counters(&nodes, 1));
 
     // With a damaged key, the record is lost.
@@ -122,7 +123,7 @@ fn a_damaged_copy_cancels_its_move_and_a_damaged_source_does_not() {
     await_that("it is an event", || get(target, "/api/overview", &[]).1.contains("copy differed"));
 
     for value in [store(2, 0), store(3, 100_000)] {
-        assert!(damage(&nodes.node(0).server, &value, 0));
+        assert!(damage(nodes.node(0), &value, 0));
     }
     move_half(&nodes, 1, "").expect("no copy can repair the source");
     await_that("it is counted", || counters(&nodes, 1) == [validated + 1, 2]);
@@ -131,7 +132,7 @@ fn a_damaged_copy_cancels_its_move_and_a_damaged_source_does_not() {
 
     nodes.set("verify-moves", "off");
     assert_eq!(status(nodes.node(0))["settings"]["verify-moves"], "off");
-    let comparisons = || nodes.node(0).server.stderr().matches("equals its source").count();
+    let comparisons = || nodes.node(0).stderr().matches("equals its source").count();
     let before = comparisons();
     move_half(&nodes, 0, "").expect("nothing is compared");
     assert_eq!(comparisons(), before);
@@ -159,7 +160,7 @@ fn churn(connection: &mut Connection, round: u64) {
 #[test]
 fn writes_evictions_and_flushes_are_no_difference() {
     let nodes = pair(["-t 3 -m 32", "-t 2 -m 8"]);
-    let mut connection = nodes.node(0).server.connect();
+    let mut connection = nodes.node(0).connect();
     (0..800).for_each(|round| churn(&mut connection, round));
     let (should_stop, before) = (AtomicBool::new(false), [0, 1].map(|at| counters(&nodes, at)[0]));
     thread::scope(|scope| {
@@ -177,13 +178,13 @@ fn writes_evictions_and_flushes_are_no_difference() {
             });
             if round > 5 {
                 thread::sleep(Duration::from_millis(20 * (round as u64 - 5)));
-                nodes.node(0).server.connect().ask("flush_all");
+                nodes.node(0).connect().ask("flush_all");
             }
             moving.join().expect("ringctl has run").expect("the copy is equal");
         }
     });
     for at in [0, 1] {
         await_that("each move is counted", || counters(&nodes, at) == [before[at] + 4, 0]);
-        assert!(nodes.node(at).server.stat_number("evictions") > 0, "node {at} was never full");
+        assert!(nodes.node(at).stat_number("evictions") > 0, "node {at} was never full");
     }
 }

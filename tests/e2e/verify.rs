@@ -4,16 +4,16 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use ringcache_test_support::records::{await_equal, records, write_some};
+use ringcache_test_support::text;
 use serde_json::Value;
 
-use crate::admin::text;
-use crate::replication::{Node, await_equal, write_some};
 use crate::scrubbing::{VALUE, damage};
-use crate::server::Directory;
+use crate::server::{Directory, Server};
 
 /// Runs `ringctl verify`. Returns its exit code and its output.
-fn verify(node: &Node, arguments: &[&str]) -> (i32, Value) {
-    let output = node.node.ringctl(&[&["verify", "--json"], arguments].concat());
+fn verify(node: &Server, arguments: &[&str]) -> (i32, Value) {
+    let output = node.ringctl(&[&["verify", "--json"], arguments].concat());
     let report = serde_json::from_slice(&output.stdout)
         .unwrap_or_else(|_| panic!("{}", text(&output.stderr)));
     (output.status.code().expect("it was not killed by a signal"), report)
@@ -22,9 +22,10 @@ fn verify(node: &Node, arguments: &[&str]) -> (i32, Value) {
 #[test]
 fn equal_nodes_are_found_equal_from_both_sides_while_they_are_written() {
     for (ours, theirs, seed) in [("1", "2", "7"), ("3", "1", "7"), ("2", "2", "8")] {
-        let primary = Node::primary(&["-t", ours, "--hash-seed", "7"]);
+        let primary = Server::primary(&["-t", ours, "--hash-seed", "7"]);
         write_some(&mut primary.connect(), 0, 3_000);
-        let replica = Node::replica_of(primary.port(), &["-t", theirs, "--hash-seed", seed]);
+        let replica =
+            Server::replica_of(primary.replication_port(), &["-t", theirs, "--hash-seed", seed]);
         await_equal(&primary, &replica);
         let (should_stop, writers) = (AtomicBool::new(false), [0, 1]);
         std::thread::scope(|scope| {
@@ -47,7 +48,7 @@ fn equal_nodes_are_found_equal_from_both_sides_while_they_are_written() {
                     }
                 });
             }
-            let address = format!("127.0.0.1:{}", replica.port());
+            let address = format!("127.0.0.1:{}", replica.replication_port());
             for _ in 0..2 {
                 for (node, arguments) in
                     [(&replica, vec![]), (&primary, vec!["--with", address.as_str()])]
@@ -62,7 +63,7 @@ fn equal_nodes_are_found_equal_from_both_sides_while_they_are_written() {
         let (code, report) = verify(&replica, &[]);
         assert_eq!((code, &report["slots_listed"]), (0, &Value::from(0)), "{report:#}");
         assert_eq!(report["primary_records"], report["replica_records"]);
-        assert_eq!(report["primary_records"], primary.records().len());
+        assert_eq!(report["primary_records"], records(&primary).len());
     }
 }
 
@@ -70,13 +71,15 @@ fn equal_nodes_are_found_equal_from_both_sides_while_they_are_written() {
 fn a_byte_that_changes_in_the_memory_of_a_replica_is_found() {
     let directory = Directory::create();
     let memory = directory.path().join("memory");
-    let primary = Node::primary(&[]);
+    let primary = Server::primary(&[]);
     let mut connection = primary.connect();
     write_some(&mut connection, 0, 500);
     assert_eq!(connection.ask(&format!("set victim 0 0 {}\r\n{VALUE}", VALUE.len())), "STORED");
     let memory_flags = ["-m", "4", "-t", "1", "-e", memory.to_str().expect("UTF-8")];
-    let replica =
-        Node::replica_of(primary.port(), &[&memory_flags[..], &["--scrub-seconds", "0"]].concat());
+    let replica = Server::replica_of(
+        primary.replication_port(),
+        &[&memory_flags[..], &["--scrub-seconds", "0"]].concat(),
+    );
     await_equal(&primary, &replica);
     assert_eq!(verify(&replica, &[]).0, 0);
     damage(&memory, 0);
@@ -96,25 +99,25 @@ fn a_node_without_a_primary_needs_an_address_to_compare() {
     let directory = Directory::create();
     let secret = directory.path().join("secret");
     std::fs::write(&secret, "open sesame").expect("the directory is writable");
-    let primary = Node::primary(&["--replication-secret", secret.to_str().expect("UTF-8")]);
-    let unrelated = Node::primary(&[]);
-    let failed = |node: &Node, arguments: &[&str], reason: &str| {
+    let primary = Server::primary(&["--replication-secret", secret.to_str().expect("UTF-8")]);
+    let unrelated = Server::primary(&[]);
+    let failed = |node: &Server, arguments: &[&str], reason: &str| {
         let (code, report) = verify(node, arguments);
         assert_eq!(code, 1, "{report:#}");
         let error = report["error"].as_str().expect("a reason");
         assert!(error.contains(reason), "{error}");
     };
     failed(&unrelated, &[], "--with HOST:PORT");
-    failed(&unrelated, &["--with", &format!("127.0.0.1:{}", primary.port())], "secret");
-    let third = Node::primary(&[]);
+    failed(&unrelated, &["--with", &format!("127.0.0.1:{}", primary.replication_port())], "secret");
+    let third = Server::primary(&[]);
     failed(
         &unrelated,
-        &["--with", &format!("127.0.0.1:{}", third.port())],
+        &["--with", &format!("127.0.0.1:{}", third.replication_port())],
         "neither node follows the other",
     );
     failed(
         &unrelated,
-        &["--with", &format!("127.0.0.1:{}", unrelated.port())],
+        &["--with", &format!("127.0.0.1:{}", unrelated.replication_port())],
         "this node connected to itself",
     );
     assert_eq!(unrelated.ask("set k 0 0 1\r\nx"), "STORED");

@@ -356,7 +356,7 @@ fn a_daemon_keeps_its_records_too() {
         let ports = fs::read_to_string(&port_file).expect("written");
         let port: u16 =
             ports.trim().rsplit(' ').next().expect("a number").parse().expect("a number");
-        Connection::open(&crate::server::Address::Tcp(([127, 0, 0, 1], port).into()))
+        Connection::open(&crate::server::ServerAddress::Tcp(([127, 0, 0, 1], port).into()))
             .expect("the server runs")
     };
     let mut connection = start();

@@ -4,11 +4,11 @@
 use std::io::Write;
 use std::ops::Range;
 
+use ringcache_test_support::cluster::{Cluster, status};
 use ringcache_test_support::random::Random;
+use ringcache_test_support::text;
 use serde_json::Value;
 
-use crate::admin::text;
-use crate::cluster::{Nodes, status};
 use crate::frames::{Frame, code};
 use crate::server::{Connection, Server};
 use crate::upstream::{Stub, exchange};
@@ -36,26 +36,26 @@ fn list_of(servers: &[Server]) -> String {
 }
 
 /// Runs `ringctl cluster` on the first running node, and returns its result.
-fn command(nodes: &Nodes, words: &[&str]) -> Result<Value, String> {
+fn command(nodes: &Cluster, words: &[&str]) -> Result<Value, String> {
     let node = nodes.running().next().expect("a node is running");
     let output = node.ringctl(&[&["cluster"], words, &["--json"]].concat());
     let result = serde_json::from_slice(&output.stdout).ok().filter(|_| output.status.success());
     result.ok_or_else(|| text(&output.stdout) + &text(&output.stderr))
 }
 
-fn warm_from(nodes: &Nodes, list: &str) -> Value {
+fn warm_from(nodes: &Cluster, list: &str) -> Value {
     nodes.await_that("the format has risen", |status| status["format"] == 3);
     command(nodes, &["set", "warm-from", list]).expect("the list is valid")["warming"].take()
 }
 
-fn await_warmed(nodes: &Nodes, slots: u64, paused: u64) {
+fn await_warmed(nodes: &Cluster, slots: u64, paused: u64) {
     nodes.await_that(&format!("{slots} slots are warmed and {paused} paused"), |status| {
         status["warming"]["slots"] == slots && status["warming"]["paused_slots"] == paused
     });
 }
 
-fn sum(nodes: &Nodes, name: &str) -> u64 {
-    nodes.running().map(|node| node.server.stat_number(&format!("ringcache_warm_{name}"))).sum()
+fn sum(nodes: &Cluster, name: &str) -> u64 {
+    nodes.running().map(|node| node.stat_number(&format!("ringcache_warm_{name}"))).sum()
 }
 
 /// The keys of the range that are hits, with their values.
@@ -92,20 +92,20 @@ fn read_as_text(client: &mut Connection, first: usize) {
 fn a_cluster_reads_through_to_an_old_fleet() {
     let Some((fleet, list)) = old_fleet(3_000) else { return };
     let semi_sync = ["--replicas", "1", "--replication-mode", "semi-sync"];
-    let nodes = Nodes::formed(4, &[&FLAGS[..], &semi_sync].concat());
-    let mut client = nodes.node(3).server.connect();
+    let nodes = Cluster::formed(4, &[&FLAGS[..], &semi_sync].concat());
+    let mut client = nodes.node(3).connect();
     delete(&mut client, 0..20);
     assert_eq!(status(nodes.node(0))["warming"], Value::Null);
     assert_eq!(warm_from(&nodes, &list)["slots"], 16384);
     await_warmed(&nodes, 16384, 0);
     assert_eq!(sum(&nodes, "slots"), 16384);
     assert_eq!(hits(&mut client, 0..50).len(), 30, "20 were deleted before the setting");
-    let primary = nodes.running().find(|it| it.server.stat_number("ringcache_warm_slots") > 0);
-    let mut mixed = primary.expect("two nodes have slots").server.connect();
+    let primary = nodes.running().find(|it| it.stat_number("ringcache_warm_slots") > 0);
+    let mut mixed = primary.expect("two nodes have slots").connect();
     assert_eq!(hits(&mut mixed, 1_000..3_000).len(), 2_000, "local and forwarded reads together");
     for (at, node) in nodes.running().enumerate() {
-        read_as_text(&mut node.server.connect(), 100 + 50 * at);
-        let mut binary = node.server.connect();
+        read_as_text(&mut node.connect(), 100 + 50 * at);
+        let mut binary = node.connect();
         for key in (100 + 50 * at..).step_by(5).take(10) {
             let gat = Frame::request(code::GAT).extras(99_u32.to_be_bytes());
             for (key, frame) in [(key + 3, Frame::request(code::GET)), (key + 4, gat)] {
@@ -138,7 +138,7 @@ fn a_cluster_reads_through_to_an_old_fleet() {
     await_warmed(&nodes, 16384, 0);
     assert_eq!(hits(&mut client, 330..360).len(), 20);
 
-    let own = format!("localhost:{}", nodes.node(2).server.port());
+    let own = format!("localhost:{}", nodes.node(2).port());
     let many: Vec<String> = (1..=33).map(|port| format!("127.0.0.1:{port}")).collect();
     for (list, advice) in [(own, "leads to this cluster"), (many.join(","), "name one proxy")] {
         let refusal = command(&nodes, &["set", "warm-from", &list]).expect_err("it is refused");
@@ -157,13 +157,12 @@ fn a_cluster_reads_through_to_an_old_fleet() {
 #[test]
 fn a_fetch_does_not_outlast_a_move() {
     let stub = Stub::start(Stub::SPEAKS_META);
-    let nodes = Nodes::formed(2, &FLAGS);
+    let nodes = Cluster::formed(2, &FLAGS);
     let key = nodes.key_of(0);
     let slot = command(&nodes, &["explain", &key]).expect("it has a slot")["slot"].to_string();
     warm_from(&nodes, &format!("127.0.0.1:{}", stub.port));
     await_warmed(&nodes, 16384, 0);
-    let (mut waiting, mut client) =
-        (nodes.node(0).server.connect(), nodes.node(1).server.connect());
+    let (mut waiting, mut client) = (nodes.node(0).connect(), nodes.node(1).connect());
     waiting.send(format!("get {key}\r\n"));
     let mut asked = stub.await_request(&format!("mg {key} v f t k\r\n"));
     command(&nodes, &["move", &slot, &nodes.address(1)]).expect("the slot moves");
@@ -172,7 +171,7 @@ fn a_fetch_does_not_outlast_a_move() {
     let _ = asked.write_all(format!("VA 3 f0 t-1 k{key}\r\nold\r\n").as_bytes());
     assert_eq!(waiting.receive_line(), "END");
     await_that("the fetch has ended", || sum(&nodes, "hits") + sum(&nodes, "errors") > 0);
-    assert_eq!(nodes.node(0).server.stat_number("total_items"), 0);
+    assert_eq!(nodes.node(0).stat_number("total_items"), 0);
     await_warmed(&nodes, 16384, 0);
     command(&nodes, &["move", &slot, &nodes.address(0)]).expect("the slot moves back");
     await_warmed(&nodes, 16383, 0);
@@ -217,7 +216,7 @@ fn check(client: &mut Connection, ledger: &[LedgerEntry], keys: Range<usize>) ->
 }
 
 /// Moves slots, switches the setting, or ends a node and starts it again.
-fn disturb(nodes: &mut Nodes, list: &str, kind: usize, random: &mut Random) {
+fn disturb(nodes: &mut Cluster, list: &str, kind: usize, random: &mut Random) {
     let at = 1 + random.index(nodes.nodes.len() - 1);
     let first = random.index(15_000);
     match kind {
@@ -226,7 +225,7 @@ fn disturb(nodes: &mut Nodes, list: &str, kind: usize, random: &mut Random) {
         1 => _ = command(nodes, &["set", "warm-from", "off"]),
         _ => {
             if kind == 2 {
-                let server = &mut nodes.nodes[at].as_mut().expect("it runs").server;
+                let server = &mut nodes.nodes[at];
                 server.signal("TERM");
                 server.wait();
             }
@@ -252,7 +251,7 @@ fn no_old_value_returns_after_moves_and_kills() {
         let (count, replicas) = if seed % 2 == 1 { (4, "1") } else { (3, "0") };
         let mode = ["--replication-mode", "semi-sync"];
         let own = ["--replicas", replicas, "--warm-from", &list];
-        let mut nodes = Nodes::formed(count, &[&FLAGS[..], &mode, &own].concat());
+        let mut nodes = Cluster::formed(count, &[&FLAGS[..], &mode, &own].concat());
         await_warmed(&nodes, 16384, 0);
         let (mut ledger, mut fetched) = (vec![LedgerEntry::default(); KEYS], 0);
         for kind in [0, random.index(4), 3, 0, random.index(4)] {
@@ -260,7 +259,7 @@ fn no_old_value_returns_after_moves_and_kills() {
                 status["verdict"]["health"] != "failing" && status["has_majority"] == true
             });
             let mut own = Random(random.next());
-            let mut client = nodes.node(0).server.connect();
+            let mut client = nodes.node(0).connect();
             std::thread::scope(|scope| {
                 let faults = scope.spawn(|| disturb(&mut nodes, &list, kind, &mut own));
                 for _ in (0..).take_while(|step| *step < 20 || !faults.is_finished()).take(200) {
@@ -271,7 +270,7 @@ fn no_old_value_returns_after_moves_and_kills() {
             });
         }
         nodes.await_that("all slots are served", |it| it["verdict"]["health"] != "failing");
-        let mut client = nodes.node(0).server.connect();
+        let mut client = nodes.node(0).connect();
         (0..KEYS)
             .step_by(100)
             .for_each(|key| fetched += check(&mut client, &ledger, key..key + 100));

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use crate::certificates::Authority;
 use crate::frames::{Frame, code};
-use crate::server::{Address, Connection, REPLY_TIMEOUT, Server};
+use crate::server::{Connection, REPLY_TIMEOUT, Server, ServerAddress};
 use crate::wait::await_that;
 
 /// The next event without its time and number.
@@ -206,7 +206,7 @@ fn failures_of_tls_are_streamed() {
     let options = authority.options("");
     let server = Server::ringcached(&["-Z", "-t", "2", "-l", "notls:127.0.0.1:0", "-o", &options]);
     let [encrypted, plain] = server.ports()[..] else { panic!("{:?}", server.ports()) };
-    let at = |port: u16| Address::Tcp(([127, 0, 0, 1], port).into());
+    let at = |port: u16| ServerAddress::Tcp(([127, 0, 0, 1], port).into());
     let mut watcher = Connection::open(&at(plain)).expect("it is listening");
     assert_eq!(watcher.ask("watch connevents"), "OK");
     let mut next_failure = || loop {

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::server::{Address, Connection, Directory, Server, peer_program};
+use crate::server::{Connection, Directory, Server, ServerAddress, peer_program};
 
 const KEYS: usize = 200;
 const WAIT: Duration = Duration::from_secs(20);
@@ -102,7 +102,7 @@ fn installed_for_root() -> Option<PathBuf> {
 /// A running nutcracker; dropping it kills the process.
 struct Proxy {
     child: Child,
-    address: Address,
+    address: ServerAddress,
 }
 
 impl Proxy {
@@ -121,7 +121,7 @@ impl Proxy {
         command.arg("-c").arg(&file).args(["-a", "127.0.0.1", "-s", &free_port().to_string()]);
         command.arg("-o").arg(directory.join("log")).arg("-p").arg(directory.join("pid"));
         let child = command.stdin(Stdio::null()).spawn().expect("it is installed");
-        let proxy = Proxy { child, address: Address::Unix(socket) };
+        let proxy = Proxy { child, address: ServerAddress::Unix(socket) };
         wait_for("the proxy to listen", || Connection::open(&proxy.address).is_ok());
         proxy
     }

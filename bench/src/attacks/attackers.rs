@@ -6,9 +6,10 @@ use std::net::TcpStream;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use ringcache_test_support::server::ServerAddress;
+
 use crate::error::BenchError;
 use crate::process::lower_priority;
-use crate::target::ServerAddress;
 
 /// An attack: the number of connections, their requests and their pace.
 #[derive(Clone, Copy)]

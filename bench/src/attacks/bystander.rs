@@ -5,12 +5,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
+use ringcache_test_support::server::ServerAddress;
 
 use crate::client::{BlockingClient, append_set};
 use crate::error::BenchError;
 use crate::process::minimize_timer_slack;
 use crate::reply::ReplyPart;
-use crate::target::ServerAddress;
 
 /// The client's measurements.
 pub struct BystanderResult {

@@ -88,7 +88,7 @@ fn round(
     let connections = ["-c".to_string(), (attack.connections as u64 + OTHER_FILES).to_string()];
     let launch = Launch { memory_mib, server_arguments: connections.to_vec(), ..setup.launch() };
     let server = setup.start(program, &launch)?;
-    let target = server.target();
+    let target = server.address();
     prepare(&mut BlockingClient::connect(target)?, stored)?;
     let should_stop = AtomicBool::new(false);
     let on_client_cpu = || pin_thread(&[setup.client_cpu]);

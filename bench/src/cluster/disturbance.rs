@@ -3,13 +3,14 @@
 use std::time::Duration;
 
 use clap::ValueEnum;
+use ringcache_test_support::cluster::Cluster;
+use ringcache_test_support::error::KitError;
+use ringcache_test_support::network::VirtualNetwork;
+use ringcache_test_support::server::Server;
 use rustix::process::{Pid, Resource, Rlimit, Signal, prlimit};
 
-use super::nodes::ClusterNodes;
 use crate::client::{BlockingClient, unexpected_reply};
 use crate::error::BenchError;
-use crate::faults::network::VirtualNetwork;
-use crate::faults::nodes::NodeProcess;
 use crate::random::Random;
 use crate::reply::ReplyPart;
 
@@ -63,7 +64,7 @@ impl Disturbance {
 
     /// Injects the fault into a random group, waits, and repairs it. Call this only from the main
     /// thread.
-    pub fn apply(self, nodes: &mut ClusterNodes, random: &mut Random) -> Result<(), BenchError> {
+    pub fn apply(self, nodes: &mut Cluster, random: &mut Random) -> Result<(), BenchError> {
         let leader = nodes.leader()?;
         let groups = nodes.groups()?;
         // A group must not lose both of its nodes.
@@ -93,13 +94,14 @@ impl Disturbance {
                 step_clock(&nodes.nodes[primary], -seconds)
             }
             Disturbance::Restart => {
-                nodes.nodes[primary].terminate()?;
-                nodes.nodes[primary].restart(None)
+                nodes.nodes[primary].stop_with(Signal::TERM)?;
+                Ok(nodes.nodes[primary].try_restart()?)
             }
             Disturbance::Suspend => {
-                nodes.nodes[primary].stop()?;
+                nodes.nodes[primary].set_suspended(true);
                 std::thread::sleep(time);
-                nodes.nodes[primary].resume()
+                nodes.nodes[primary].set_suspended(false);
+                Ok(())
             }
             Disturbance::Cut => {
                 break_link(nodes, time, |network, works| network.set_connected(primary, works))
@@ -122,24 +124,24 @@ impl Disturbance {
 }
 
 /// Kills several nodes at the same moment, and starts them again after `time`.
-pub fn kill(nodes: &mut ClusterNodes, indexes: &[usize], time: Duration) -> Result<(), BenchError> {
-    indexes.iter().try_for_each(|index| nodes.nodes[*index].signal(Signal::KILL))?;
+pub fn kill(nodes: &mut Cluster, indexes: &[usize], time: Duration) -> Result<(), BenchError> {
+    indexes.iter().for_each(|index| nodes.nodes[*index].signal("KILL"));
     std::thread::sleep(time);
     restart_all(nodes, indexes)
 }
 
 /// Restarts the killed nodes with these indexes.
-pub fn restart_all(nodes: &mut ClusterNodes, indexes: &[usize]) -> Result<(), BenchError> {
+pub fn restart_all(nodes: &mut Cluster, indexes: &[usize]) -> Result<(), BenchError> {
     for index in indexes {
         nodes.nodes[*index].kill();
-        nodes.nodes[*index].restart(None)?;
+        nodes.nodes[*index].try_restart()?;
     }
     Ok(())
 }
 
 /// Makes the node's file writes fail beyond `bytes`; `None` removes the limit. A voter file does
 /// not grow, so this is harsher than a full disk.
-fn limit_file_size(node: &NodeProcess, bytes: Option<u64>) -> Result<(), BenchError> {
+fn limit_file_size(node: &Server, bytes: Option<u64>) -> Result<(), BenchError> {
     let (pid, limit) =
         (Pid::from_raw(node.pid().cast_signed()), Rlimit { current: bytes, maximum: None });
     prlimit(pid, Resource::Fsize, limit)
@@ -148,9 +150,9 @@ fn limit_file_size(node: &NodeProcess, bytes: Option<u64>) -> Result<(), BenchEr
 }
 
 /// Changes the system clock for this node only.
-pub fn step_clock(node: &NodeProcess, seconds: i32) -> Result<(), BenchError> {
+pub fn step_clock(node: &Server, seconds: i32) -> Result<(), BenchError> {
     let command = format!("debugtime w{seconds}\r\n");
-    BlockingClient::connect(&node.target())?.exchange(command.as_bytes(), 1, |part| match part {
+    BlockingClient::connect(node.address())?.exchange(command.as_bytes(), 1, |part| match part {
         ReplyPart::Line(b"OK") => Ok(true),
         _ => Err(unexpected_reply("debugtime", part)),
     })
@@ -159,14 +161,14 @@ pub fn step_clock(node: &NodeProcess, seconds: i32) -> Result<(), BenchError> {
 /// Breaks a link for `time`. `set` is called with false to break the link, and with true to repair
 /// it.
 pub fn break_link(
-    nodes: &ClusterNodes,
+    nodes: &Cluster,
     time: Duration,
-    set: impl Fn(&VirtualNetwork, bool) -> Result<(), BenchError>,
+    set: impl Fn(&VirtualNetwork, bool) -> Result<(), KitError>,
 ) -> Result<(), BenchError> {
     let network = nodes.network.as_ref().expect("the disturbance needs a network");
     set(network, false)?;
     std::thread::sleep(time);
-    set(network, true)
+    Ok(set(network, true)?)
 }
 
 /// The cluster needs 500 ms to detect a failure, so it does not notice the shortest disturbances.

@@ -2,16 +2,17 @@
 
 use std::time::{Duration, Instant};
 
-use rustix::process::Signal;
+use ringcache_test_support::cluster::Cluster;
+use ringcache_test_support::error::KitError;
+use ringcache_test_support::writers::client::OperationClient;
+use ringcache_test_support::writers::ledger::{ClientOperation, StoredValue};
 
 use super::ClusterSetup;
 use super::disturbance::restart_all;
-use super::nodes::{ClusterNodes, ClusterPlan, REPLY_TIME_MAX};
+use super::nodes::{ClusterPlan, key_number_of, start_cluster};
 use crate::compare::rounds::median;
 use crate::compare::row::{Goal, Ratio, Row, RowOutcome, RowResult, Table};
 use crate::error::BenchError;
-use crate::faults::client::OperationClient;
-use crate::faults::ledger::{ClientOperation, StoredValue};
 use crate::progress::print_status;
 use crate::random::Random;
 
@@ -32,7 +33,7 @@ fn measure(setup: &ClusterSetup) -> Result<RowOutcome, BenchError> {
         RowResult { table: Table { columns, lines: Vec::new() }, ..RowResult::default() };
     for (mode, goal) in MODES {
         let plan = ClusterPlan::replicated(&format!("--without-majority {mode}"));
-        let mut nodes = ClusterNodes::start(setup, plan)?;
+        let mut nodes = start_cluster(setup, plan)?;
         let mut random = Random::new(setup.seed);
         // Index 1 has the runs in which the leader is killed too.
         let mut waits = [Vec::new(), Vec::new()];
@@ -45,7 +46,9 @@ fn measure(setup: &ClusterSetup) -> Result<RowOutcome, BenchError> {
         let longest = waits.iter().flatten().copied().fold(0.0, f64::max);
         if longest > goal * 1000.0 {
             let log_folder = setup.log_folder.join(mode);
-            nodes.folder().save_logs(&log_folder, &format!("a failover took {longest:.0} ms"))?;
+            nodes
+                .directory()
+                .save_logs(&log_folder, &format!("a failover took {longest:.0} ms"))?;
             row_result.notes.push(format!("the logs of the nodes are in {}", log_folder.display()));
         }
         row_result.ratios.push(Ratio {
@@ -72,7 +75,7 @@ pub fn figures(waits: Vec<f64>) -> Vec<f64> {
 /// client's last reply before the failover and its first reply afterwards. Restarts the killed
 /// nodes before it returns.
 fn kill_primary(
-    nodes: &mut ClusterNodes,
+    nodes: &mut Cluster,
     also_leader: bool,
     random: &mut Random,
 ) -> Result<Duration, BenchError> {
@@ -84,13 +87,13 @@ fn kill_primary(
     let killed = if also_leader { vec![primary, leader] } else { vec![primary] };
     let survivor = (0..nodes.nodes.len()).find(|index| !killed.contains(index));
     let survivor = survivor.expect("at least one node survives");
-    let number = nodes.key_of(primary)?;
-    let target = nodes.nodes[survivor].target();
-    let mut client = OperationClient::connect(&target, REPLY_TIME_MAX)?;
+    let number = key_number_of(nodes, primary)?;
+    let target = nodes.nodes[survivor].address();
+    let mut client = OperationClient::connect(target)?;
     // A node closes the connection if its own lease expires, which only adds to the wait.
     let mut is_served = || match client.execute(number, &WRITE_AND_READ) {
-        Err(BenchError::Disconnected { .. }) => {
-            client = OperationClient::connect(&target, REPLY_TIME_MAX)?;
+        Err(KitError::Failed(_)) => {
+            client = OperationClient::connect(target)?;
             Ok(false)
         }
         result => result,
@@ -102,7 +105,7 @@ fn kill_primary(
         check_deadline(started)?;
     }
     let last_reply = Instant::now();
-    killed.iter().try_for_each(|index| nodes.nodes[*index].signal(Signal::KILL))?;
+    killed.iter().for_each(|index| nodes.nodes[*index].signal("KILL"));
     while !is_served()? {
         check_deadline(last_reply)?;
         std::thread::sleep(RETRY_PAUSE);

@@ -1,14 +1,17 @@
 //! The row for false failovers: clients saturate all CPUs, and the cluster must not mistake a node
 //! that waits for a CPU for a failed one.
 
+use ringcache_test_support::cluster::Cluster;
+use ringcache_test_support::server::ServerAddress;
+
 use super::ClusterSetup;
-use super::nodes::{ClusterNodes, ClusterPlan};
+use super::nodes::{ClusterPlan, start_cluster};
 use crate::compare::row::{Goal, Ratio, Row, RowOutcome, RowResult, Table};
 use crate::error::BenchError;
+use crate::faults::log::NodeLog;
 use crate::figures::LoadResult;
 use crate::load::{LoadPlan, measure as measure_load, preload};
 use crate::process::MachineTime;
-use crate::target::ServerAddress;
 
 /// The rows that this module measures.
 pub const ROWS: &[Row<ClusterSetup>] = &[Row {
@@ -19,10 +22,10 @@ pub const ROWS: &[Row<ClusterSetup>] = &[Row {
 }];
 
 fn measure(setup: &ClusterSetup) -> Result<RowOutcome, BenchError> {
-    let nodes = ClusterNodes::start(setup, ClusterPlan::replicated(""))?;
+    let nodes = start_cluster(setup, ClusterPlan::replicated(""))?;
     // Each node is loaded by its own client thread.
     let plan = LoadPlan { depth: DEPTH, duration: setup.saturation_time, ..LoadPlan::default() };
-    preload(&nodes.nodes[0].target(), &plan)?;
+    preload(nodes.nodes[0].address(), &plan)?;
     let (before, started) = (nodes.topology()?, MachineTime::now()?);
     let load = |target: ServerAddress| measure_load(&target, &plan, None);
     let load = &load;
@@ -58,9 +61,9 @@ fn measure(setup: &ClusterSetup) -> Result<RowOutcome, BenchError> {
 }
 
 /// How often a node was marked as down after this epoch.
-fn replaced(nodes: &ClusterNodes, epoch: u64) -> f64 {
+fn replaced(nodes: &Cluster, epoch: u64) -> f64 {
     let mut known = std::collections::BTreeMap::new();
-    nodes.nodes.iter().for_each(|node| known.extend(node.log().nodes_down()));
+    nodes.nodes.iter().for_each(|node| known.extend(NodeLog::of(node).nodes_down()));
     let down: Vec<u64> = known.range(epoch..).map(|(_, down)| *down).collect();
     down.windows(2).map(|pair| pair[1].saturating_sub(pair[0])).sum::<u64>() as f64
 }

@@ -4,8 +4,10 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use ringcache_test_support::server::ServerAddress;
+
 use super::ClusterSetup;
-use super::nodes::{ClusterNodes, ClusterPlan};
+use super::nodes::{ClusterPlan, start_cluster};
 use crate::client::{BlockingClient, unexpected_reply};
 use crate::compare::rounds::median;
 use crate::compare::row::{Goal, Ratio, Row, RowOutcome, RowResult, Table};
@@ -13,7 +15,6 @@ use crate::error::BenchError;
 use crate::process::pin_thread;
 use crate::remote::{RemotePlan, RemoteRun, measure_gets, store};
 use crate::reply::ReplyPart;
-use crate::target::ServerAddress;
 
 /// The rows that this module measures.
 pub const ROWS: &[Row<ClusterSetup>] = &[Row {
@@ -34,7 +35,7 @@ fn measure(setup: &ClusterSetup) -> Result<RowOutcome, BenchError> {
     }
     let plan =
         ClusterPlan { count: 2, has_ports: true, cpus: vec![NODES_CPU], ..ClusterPlan::default() };
-    let nodes = ClusterNodes::start(setup, plan)?;
+    let nodes = start_cluster(setup, plan)?;
     let targets = nodes.targets();
     store(&targets[0])?;
     // Index 0 has the keys of the node that the client connects to.

@@ -3,9 +3,12 @@
 
 use std::time::{Duration, Instant};
 
+use ringcache_test_support::server::ServerAddress;
+use ringcache_test_support::wait::await_condition;
+
 use super::ClusterSetup;
 use super::moves::percentile;
-use super::nodes::{ClusterNodes, ClusterPlan, await_condition};
+use super::nodes::{ClusterPlan, start_cluster};
 use super::probes::{Probe, ProbeSample, latencies, probe_during};
 use crate::client::{BlockingClient, unexpected_reply};
 use crate::compare::row::{Goal, Ratio, Row, RowOutcome, RowResult, Table};
@@ -15,7 +18,6 @@ use crate::load::{LoadPlan, preload};
 use crate::plot::{Curve, PlotKind};
 use crate::random::Random;
 use crate::reply::ReplyPart;
-use crate::target::ServerAddress;
 use crate::values::Sizes;
 use crate::workload::Workload;
 
@@ -28,14 +30,14 @@ pub const ROWS: &[Row<ClusterSetup>] = &[Row {
 
 fn measure(setup: &ClusterSetup) -> Result<RowOutcome, BenchError> {
     let plan = ClusterPlan { flags: "-m 1024".to_string(), ..ClusterPlan::default() };
-    let mut nodes = ClusterNodes::start(setup, plan)?;
+    let mut nodes = start_cluster(setup, plan)?;
     let workload = Workload { keys: KEYS, sizes: Sizes::fixed(1024), ..Workload::default() };
     let targets = nodes.targets();
     preload(&targets[0], &LoadPlan { workload, ..LoadPlan::default() })?;
     let readers =
         (0..READERS).zip(targets.iter().cycle()).map(|(seed, target)| reader(target, seed));
     let (time, mut samples) = probe_during(readers.collect::<Result<_, _>>()?, RATE, || {
-        nodes.add(setup)?;
+        nodes.add()?;
         let is_moving =
             || nodes.nodes[0].admin.cluster().is_ok_and(|known| known["handovers"][0].is_object());
         await_condition(|| (!is_moving()).then(|| "no slots move".to_string()))?;

@@ -3,13 +3,16 @@
 
 use std::time::Duration;
 
+use ringcache_test_support::cluster::Cluster;
+
 use super::ClusterSetup;
 use super::disturbance::Disturbance;
 use super::moves::failed_attempts;
-use super::nodes::{ClusterNodes, ClusterPlan};
+use super::nodes::{ClusterPlan, start_cluster};
 use super::random_moves::move_during;
 use crate::compare::row::{Goal, Ratio, RowOutcome, RowResult, Table};
 use crate::error::BenchError;
+use crate::faults::log::NodeLog;
 use crate::progress::print_status;
 use crate::random::Random;
 
@@ -21,10 +24,10 @@ pub trait CheckedClients: Sized {
     const FORBIDDEN: &'static [&'static str];
 
     /// Starts the clients.
-    fn start(nodes: &ClusterNodes, seed: u64) -> Result<Self, BenchError>;
+    fn start(nodes: &Cluster, seed: u64) -> Result<Self, BenchError>;
 
     /// Checks the operations since the last call. Call this only while the cluster is healthy.
-    fn check(&mut self, nodes: &ClusterNodes) -> Result<CheckResult, BenchError>;
+    fn check(&mut self, nodes: &Cluster) -> Result<CheckResult, BenchError>;
 }
 
 /// The results of the clients for one disturbance.
@@ -53,7 +56,7 @@ pub fn check<C: CheckedClients>(
         "--replication-mode semi-sync -o relaxed_privileges --balance {balance} {flags}"
     ));
     plan.has_network = disturbances.iter().any(|disturbance| disturbance.needs_network());
-    let mut nodes = ClusterNodes::start(setup, plan)?;
+    let mut nodes = start_cluster(setup, plan)?;
     let mut random = Random::new(setup.seed);
     let mut clients = C::start(&nodes, setup.seed)?;
     let mut lines: Vec<DisturbanceTotals> = Vec::new();
@@ -70,8 +73,9 @@ pub fn check<C: CheckedClients>(
             }),
             false => disturbance.apply(&mut nodes, &mut random),
         };
-        let checked =
-            disturbed.and_then(|()| nodes.await_healthy()).and_then(|()| clients.check(&nodes));
+        let checked = disturbed
+            .and_then(|()| Ok(nodes.await_healthy()?))
+            .and_then(|()| clients.check(&nodes));
         let checked = checked.unwrap_or_else(|error| CheckResult {
             figures: vec![0.0; C::FIGURES.len()],
             violations: vec![error.to_string()],
@@ -89,11 +93,12 @@ pub fn check<C: CheckedClients>(
     // The first failure ends the run.
     let failed = if violations.is_empty() { 0.0 } else { 1.0 };
     if !violations.is_empty() {
-        nodes.folder().save_logs(&setup.log_folder, &violations.join("\n"))?;
+        nodes.directory().save_logs(&setup.log_folder, &violations.join("\n"))?;
         violations.push(format!("the logs of the nodes are in {}", setup.log_folder.display()));
     }
     let mut row_result = row_result::<C>(&lines, failed, violations);
-    let moves: usize = nodes.nodes.iter().map(|node| node.log().received_slots().len()).sum();
+    let moves: usize =
+        nodes.nodes.iter().map(|node| NodeLog::of(node).received_slots().len()).sum();
     row_result.ratios.push(("completed moves", moves as f64, None).into());
     row_result.notes.extend(failed_attempts(&nodes));
     Ok(row_result)

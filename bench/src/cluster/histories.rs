@@ -12,17 +12,20 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use ringcache_test_support::cluster::Cluster;
+use ringcache_test_support::server::ServerAddress;
+use ringcache_test_support::writers::client::{OperationClient, append};
+use ringcache_test_support::writers::ledger::{
+    ClientOperation, ModelState, OperationOutcome, Reply, StoredValue,
+};
+use ringcache_test_support::writers::records::{key, value_key_number};
+
 use super::ClusterSetup;
 use super::guarantees::{CheckResult, CheckedClients, check, merge_results};
-use super::nodes::ClusterNodes;
 use super::registers::{RegisterAction, RegisterOperation, find_contradiction};
 use crate::compare::row::{Row, RowOutcome};
 use crate::error::BenchError;
-use crate::faults::client::{OperationClient, append};
-use crate::faults::ledger::{ClientOperation, ModelState, OperationOutcome, Reply, StoredValue};
-use crate::faults::records::{key, value_key_number};
 use crate::random::Random;
-use crate::target::ServerAddress;
 
 /// The rows that this module measures.
 pub const ROWS: &[Row<ClusterSetup>] = &[Row {
@@ -65,7 +68,7 @@ impl CheckedClients for RegisterClients {
     const FIGURES: &'static [&'static str] = &["operations", "in doubt", "broken histories"];
     const FORBIDDEN: &'static [&'static str] = &["broken histories"];
 
-    fn start(nodes: &ClusterNodes, seed: u64) -> Result<RegisterClients, BenchError> {
+    fn start(nodes: &Cluster, seed: u64) -> Result<RegisterClients, BenchError> {
         let mut clients = RegisterClients {
             threads: Vec::new(),
             should_stop: Arc::default(),
@@ -77,7 +80,7 @@ impl CheckedClients for RegisterClients {
         Ok(clients)
     }
 
-    fn check(&mut self, nodes: &ClusterNodes) -> Result<CheckResult, BenchError> {
+    fn check(&mut self, nodes: &Cluster) -> Result<CheckResult, BenchError> {
         self.should_stop.store(true, Ordering::Relaxed);
         let mut histories = BTreeMap::<u32, Vec<RegisterOperation>>::new();
         let mut violations = Vec::new();
@@ -104,7 +107,7 @@ impl CheckedClients for RegisterClients {
 
 impl RegisterClients {
     /// Writes all keys once, so that no value of earlier histories is left, and starts the clients.
-    fn begin(&mut self, nodes: &ClusterNodes) -> Result<(), BenchError> {
+    fn begin(&mut self, nodes: &Cluster) -> Result<(), BenchError> {
         self.should_stop = Arc::default();
         self.seed += 1;
         let clients = nodes.targets().into_iter().zip(1..).map(|(target, index)| RegisterClient {
@@ -189,7 +192,7 @@ impl RegisterClient {
     fn execute(&mut self, number: u32, operation: ClientOperation) -> Option<OperationOutcome> {
         let mut connection = match self.connection.take() {
             Some(connection) => connection,
-            None => OperationClient::connect(&self.target, REPLY_TIME_MAX).ok()?,
+            None => OperationClient::connect_with(&self.target, REPLY_TIME_MAX).ok()?,
         };
         let mut request = Vec::new();
         append(&mut request, number, operation);

@@ -3,6 +3,9 @@
 
 use std::time::{Duration, Instant};
 
+use ringcache_test_support::admin::Admin;
+use ringcache_test_support::network::VirtualNetwork;
+
 use super::ClusterSetup;
 use super::failover::figures;
 use super::site::ClusterSite;
@@ -10,10 +13,8 @@ use super::site::healing::{SiteRoles, items};
 use super::site::plan::SitePlan;
 use super::site::recovery::{RECOVERY_TIME_MAX, key_of_each_group, time_until_writable};
 use super::site::timed_rounds::TimedRounds;
-use crate::admin::Admin;
 use crate::compare::row::{Row, RowOutcome, Table};
 use crate::error::BenchError;
-use crate::faults::network::VirtualNetwork;
 
 /// The rows that this module measures.
 pub const ROWS: &[Row<ClusterSetup>] = &[Row {

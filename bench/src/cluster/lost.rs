@@ -1,13 +1,14 @@
 //! The row for acknowledged writes: clients continuously set, delete, increment and touch records.
 //! After each disturbance, every record must match the clients' ledgers.
 
+use ringcache_test_support::cluster::Cluster;
+use ringcache_test_support::writers::{OutcomeCounts, WriterPlan, Writers};
+
 use super::ClusterSetup;
 use super::disturbance::Disturbance;
 use super::guarantees::{CheckResult, CheckedClients, check, merge_results};
-use super::nodes::ClusterNodes;
 use crate::compare::row::{Row, RowOutcome};
 use crate::error::BenchError;
-use crate::faults::writers::{OutcomeCounts, Writers};
 
 /// The rows that this module measures.
 pub const ROWS: &[Row<ClusterSetup>] = &[Row {
@@ -41,24 +42,22 @@ impl CheckedClients for Writers {
         &["acknowledged", "in doubt", "refused", "lost writes", "wrong replies"];
     const FORBIDDEN: &'static [&'static str] = &["lost writes", "wrong replies"];
 
-    fn start(nodes: &ClusterNodes, seed: u64) -> Result<Writers, BenchError> {
-        Ok(Writers::start_in_cluster(WRITERS, nodes.targets(), seed))
+    fn start(nodes: &Cluster, seed: u64) -> Result<Writers, BenchError> {
+        Ok(Writers::start(WriterPlan::busy(WRITERS, seed), nodes.targets()))
     }
 
-    fn check(&mut self, nodes: &ClusterNodes) -> Result<CheckResult, BenchError> {
-        let mut paused = self.pause();
-        let discrepancies = paused.check_records(&nodes.read(self.keys())?);
-        let (count, mut violations) = paused.take();
-        let OutcomeCounts { acked, in_doubt, refused, unanswered } = count;
-        violations.extend(discrepancies.violations);
+    fn check(&mut self, nodes: &Cluster) -> Result<CheckResult, BenchError> {
+        let (discrepancies, report) = Writers::check(self, nodes.node(0))?;
+        let OutcomeCounts { acked, in_doubt, refused, no_memory, unanswered } = report.count;
+        let mut violations = [report.violations, discrepancies.violations].concat();
         let figures = [
             acked,
             in_doubt + unanswered,
-            refused,
+            refused + no_memory,
             discrepancies.lost.len() as u64,
             violations.len() as u64,
         ];
-        violations.extend(discrepancies.lost_histories);
+        violations.extend(discrepancies.old.into_iter().chain(discrepancies.gone));
         violations.truncate(REPORTED_MAX);
         Ok(CheckResult { figures: figures.map(|figure| figure as f64).to_vec(), violations })
     }

@@ -209,8 +209,8 @@ fn storm(setup: &ClusterSetup) -> Result<RowOutcome, BenchError> {
         Workload { keys: 200_000, mix: Mix::only(Operation::Set), ..Workload::default() };
     let pair = RingcachePair::start(setup, workload.clone())?;
     let plan = LoadPlan { workload, depth: 16, ..LoadPlan::default() };
-    let (target, is_done) = (pair.nodes.nodes[0].target(), AtomicBool::new(false));
-    let write = || (!is_done.load(Ordering::Relaxed)).then(|| measure(&target, &plan, None));
+    let (target, is_done) = (pair.nodes.nodes[0].address(), AtomicBool::new(false));
+    let write = || (!is_done.load(Ordering::Relaxed)).then(|| measure(target, &plan, None));
     let mut notes = Vec::new();
     let (seconds, loads) = std::thread::scope(|scope| {
         let writers = scope.spawn(|| std::iter::from_fn(write).collect::<Result<Vec<_>, _>>());

@@ -7,14 +7,16 @@ use std::iter::once;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
+use ringcache_test_support::cluster::Cluster;
+
 use super::ClusterSetup;
-use super::nodes::{ClusterNodes, ClusterPlan};
+use super::nodes::{ClusterPlan, start_cluster};
 use super::timed_clients::{ClientResults, TimedClients, TimedRequest, keys};
 use crate::client::BlockingClient;
 use crate::compare::rounds::median;
 use crate::compare::row::{Goal, Ratio, Row, RowOutcome, RowResult, Table};
 use crate::error::BenchError;
-use crate::faults::nodes::ReceivedSlots;
+use crate::faults::log::{NodeLog, ReceivedSlots};
 use crate::load::{LoadPlan, preload};
 use crate::progress::print_status;
 use crate::values::Sizes;
@@ -51,14 +53,14 @@ struct Latencies {
 }
 
 fn measure(setup: &ClusterSetup) -> Result<RowOutcome, BenchError> {
-    let mut nodes = ClusterNodes::start(setup, ClusterPlan::default())?;
+    let mut nodes = start_cluster(setup, ClusterPlan::default())?;
     let sizes = Sizes::fixed(VALUE_BYTES);
     let workload = Workload { keys: UNCHANGED_KEYS, sizes, ..Workload::default() };
-    preload(&nodes.nodes[0].target(), &LoadPlan { workload, ..LoadPlan::default() })?;
+    preload(nodes.nodes[0].address(), &LoadPlan { workload, ..LoadPlan::default() })?;
     let slots = nodes.nodes[0].admin.slots(keys())?;
     let clients = TimedClients::start(&nodes.targets(), setup.seed)?;
     let started_at = clients.started_at;
-    nodes.add(setup)?;
+    nodes.add()?;
     let added = &nodes.nodes[nodes.nodes.len() - 1].admin;
     for run in 1..=setup.runs {
         if run > 1 {
@@ -80,7 +82,7 @@ fn measure(setup: &ClusterSetup) -> Result<RowOutcome, BenchError> {
     row_result.notes.extend(failed_attempts(&nodes));
     results.violations.extend(nodes.failures()?);
     if !results.violations.is_empty() || row_result.missed_goals().next().is_some() {
-        nodes.folder().save_logs(&setup.log_folder, &results.violations.join("\n"))?;
+        nodes.directory().save_logs(&setup.log_folder, &results.violations.join("\n"))?;
         results.violations.truncate(REPORTED_MAX);
         row_result.notes.extend(results.violations);
         row_result
@@ -92,7 +94,7 @@ fn measure(setup: &ClusterSetup) -> Result<RowOutcome, BenchError> {
 
 /// Compares the number of records on all nodes with the expected one. Waits until the nodes have
 /// cleared the slots that they have handed over.
-fn check_records(nodes: &ClusterNodes, results: &mut ClientResults) -> Result<(), BenchError> {
+fn check_records(nodes: &Cluster, results: &mut ClientResults) -> Result<(), BenchError> {
     let (started, expected) = (Instant::now(), u64::from(UNCHANGED_KEYS) + results.records);
     loop {
         let mut records = 0;
@@ -116,8 +118,8 @@ fn check_records(nodes: &ClusterNodes, results: &mut ClientResults) -> Result<()
 
 /// The hand-overs in the logs of the nodes. `started_at` is the start of the clients, in Unix
 /// milliseconds.
-fn logged_moves(nodes: &ClusterNodes, started_at: u64) -> Vec<SlotMove> {
-    let received = nodes.nodes.iter().flat_map(|node| node.log().received_slots());
+fn logged_moves(nodes: &Cluster, started_at: u64) -> Vec<SlotMove> {
+    let received = nodes.nodes.iter().flat_map(|node| NodeLog::of(node).received_slots());
     let moves = received.map(|received| {
         // The run may span midnight.
         let ended = (received.ended - started_at as f64 / 1000.0).rem_euclid(DAY_SECONDS);
@@ -143,9 +145,11 @@ fn slowest(moves: &[SlotMove]) -> Vec<String> {
 }
 
 /// One note for each cause that made a node restart a move.
-pub fn failed_attempts(nodes: &ClusterNodes) -> Vec<String> {
+pub fn failed_attempts(nodes: &Cluster) -> Vec<String> {
     let mut causes = BTreeMap::<String, u64>::new();
-    for (cause, count) in nodes.nodes.iter().flat_map(|node| node.log().failed_move_attempts()) {
+    for (cause, count) in
+        nodes.nodes.iter().flat_map(|node| NodeLog::of(node).failed_move_attempts())
+    {
         *causes.entry(cause).or_default() += count;
     }
     let describe =

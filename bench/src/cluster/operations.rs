@@ -14,6 +14,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use clap::{Args, ValueEnum};
+use ringcache_test_support::network::VirtualNetwork;
 
 use super::ClusterSetup;
 use super::site::ClusterSite;
@@ -25,7 +26,6 @@ use super::site::plan::{Naming, SitePlan};
 use crate::compare::row::{Goal, Ratio, Row, RowOutcome, RowResult, Table};
 use crate::compare::setup::{find_program, program};
 use crate::error::BenchError;
-use crate::faults::network::VirtualNetwork;
 use crate::progress::print_status;
 use crate::random::Random;
 use incident::{Incident, IncidentKind};

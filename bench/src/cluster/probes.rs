@@ -1,16 +1,12 @@
 //! Clients that send requests of any protocol at a constant rate, and record the latency of each.
 
-use std::io::{BufRead, BufReader, Write};
-use std::net::TcpStream;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use super::nodes::REPLY_TIME_MAX;
 use crate::error::BenchError;
 use crate::process::minimize_timer_slack;
 use crate::schedule::Schedule;
-use crate::target::ServerAddress;
 
 /// Sends one request and waits for the reply. Returns whether it was a hit or was stored.
 pub type Probe<'a> = Box<dyn FnMut() -> Result<bool, BenchError> + Send + 'a>;
@@ -72,29 +68,4 @@ pub fn latencies<'a>(samples: impl IntoIterator<Item = &'a ProbeSample>) -> Vec<
     let mut latencies: Vec<u64> = samples.into_iter().map(wait).collect();
     latencies.sort_unstable();
     latencies
-}
-
-/// A TCP connection for requests whose reply is one line.
-pub struct LineConnection(BufReader<TcpStream>);
-
-impl LineConnection {
-    /// Connects to the server at `target`.
-    pub fn open(target: &ServerAddress) -> Result<Self, BenchError> {
-        let stream = TcpStream::from(target.connect()?);
-        stream
-            .set_read_timeout(Some(REPLY_TIME_MAX))
-            .map_err(BenchError::os_error("cannot set the timeout of a socket"))?;
-        Ok(Self(BufReader::new(stream)))
-    }
-
-    /// Sends a request, and returns the reply. Neither includes the line terminator.
-    pub fn call(&mut self, request: &str) -> Result<String, BenchError> {
-        let disconnected = |source| BenchError::Disconnected { source: Some(source) };
-        self.0.get_mut().write_all(format!("{request}\r\n").as_bytes()).map_err(disconnected)?;
-        let mut reply = String::new();
-        match self.0.read_line(&mut reply).map_err(disconnected)? {
-            0 => Err(BenchError::Disconnected { source: None }),
-            _ => Ok(reply.trim_end().to_string()),
-        }
-    }
 }

@@ -4,8 +4,10 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use super::nodes::{ClusterNodes, await_condition};
-use crate::admin::Admin;
+use ringcache_test_support::admin::Admin;
+use ringcache_test_support::cluster::Cluster;
+use ringcache_test_support::wait::await_condition;
+
 use crate::error::BenchError;
 use crate::random::Random;
 
@@ -17,12 +19,15 @@ const MOVES_MAX: usize = 12;
 
 /// Moves random slots to random nodes while `disturb` runs.
 pub fn move_during(
-    nodes: &mut ClusterNodes,
+    nodes: &mut Cluster,
     seed: u64,
-    disturb: impl FnOnce(&mut ClusterNodes) -> Result<(), BenchError>,
+    disturb: impl FnOnce(&mut Cluster) -> Result<(), BenchError>,
 ) -> Result<(), BenchError> {
     let admins: Vec<Admin> = nodes.nodes.iter().map(|node| node.admin.clone()).collect();
-    let (addresses, is_done) = (nodes.addresses.clone(), AtomicBool::new(false));
+    let (addresses, is_done) = (
+        Vec::from_iter((0..nodes.nodes.len()).map(|at| nodes.address(at))),
+        AtomicBool::new(false),
+    );
     let mut random = Random::new(seed);
     let delay = Duration::from_micros(10_000 + u64::from(random.below(50_000)));
     std::thread::scope(|scope| {
@@ -36,7 +41,7 @@ pub fn move_during(
         is_done.store(true, Ordering::Relaxed);
         result
     })?;
-    await_condition(|| admins[0].unpin().err().map(|error| error.to_string()))
+    Ok(await_condition(|| admins[0].unpin().err().map(|error| error.to_string()))?)
 }
 
 fn move_once(admins: &[Admin], addresses: &[String], random: &mut Random) {

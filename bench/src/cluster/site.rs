@@ -16,27 +16,26 @@ use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use ringcache_test_support::network::VirtualNetwork;
+use ringcache_test_support::server::{Directory, Server, ServerAddress};
+use ringcache_test_support::writers::client::unix_millis;
 use rustix::process::{Pid, Signal, setpriority_process};
 use serde_json::Value;
 
 use super::ClusterSetup;
+use crate::child::campaign_node;
 use crate::error::BenchError;
-use crate::faults::client::unix_millis;
-use crate::faults::network::VirtualNetwork;
-use crate::faults::nodes::{NodeLaunch, NodeProcess};
-use crate::folder::TempFolder;
-use crate::target::ServerAddress;
 use plan::{Naming, SitePlan};
 
 /// The machines and their nodes. The kernel kills a node when the thread that started it ends, so
 /// one thread must own a site.
 pub struct ClusterSite {
     /// The nodes. They are dropped before the network.
-    pub nodes: Vec<NodeProcess>,
+    pub nodes: Vec<Server>,
     /// The shape of the cluster.
     pub plan: SitePlan,
     network: VirtualNetwork,
-    folder: TempFolder,
+    folder: Directory,
     ringcached: PathBuf,
     /// The machine whose name does not resolve.
     nameless: Option<usize>,
@@ -45,13 +44,13 @@ pub struct ClusterSite {
 }
 
 impl ClusterSite {
-    /// Creates the machines, but starts no node. `name` must be unique in this process.
+    /// Creates the machines, but starts no node. `name` is the folder for saved logs.
     pub fn new(
         setup: &ClusterSetup,
         name: &str,
         plan: SitePlan,
     ) -> Result<ClusterSite, BenchError> {
-        let (folder, mut network) = (TempFolder::new(name)?, VirtualNetwork::new(plan.machines)?);
+        let (folder, mut network) = (Directory::try_create()?, VirtualNetwork::new(plan.machines)?);
         network.resolve_in(folder.path())?;
         let (ringcached, log_folder) = (setup.ringcached.clone(), setup.log_folder.join(name));
         let site = ClusterSite {
@@ -94,17 +93,11 @@ impl ClusterSite {
         if self.plan.zones > 0 {
             flags += &format!(" --zone z{}", self.plan.domain_of(node));
         }
-        let launch = NodeLaunch {
-            ringcached: &self.ringcached,
-            folder: self.folder.path(),
-            name: format!("node{node}"),
-            workers: 1,
-            flags: flags.split(' ').map(str::to_string).collect(),
-            port: None,
-            cpus: &[],
-            network: Some((&self.network, machine)),
-        };
-        let process = NodeProcess::start(launch, None, None)?;
+        flags += &format!(" -l {}", self.network.host(machine));
+        let mut launch = campaign_node(&self.ringcached, &self.folder, &flags)?;
+        launch.name = format!("node{node}");
+        launch.wrapper.extend(self.network.wrapper(machine));
+        let process = Server::try_start(launch)?;
         // With its low priority, this thread would answer after seconds on a busy machine.
         if let Some(admin) = holds::find_thread(process.pid(), "admin").and_then(Pid::from_raw) {
             let _ = setpriority_process(Some(admin), 0);
@@ -129,7 +122,7 @@ impl ClusterSite {
     ) -> Result<T, BenchError> {
         self.note(&format!("nodes {nodes:?} get SIGKILL"));
         self.check_processes()?;
-        nodes.iter().try_for_each(|node| self.nodes[*node].signal(Signal::KILL))?;
+        nodes.iter().for_each(|node| self.nodes[*node].signal("KILL"));
         let result = watch();
         nodes.iter().for_each(|node| self.nodes[*node].kill());
         result
@@ -138,7 +131,7 @@ impl ClusterSite {
     /// Stops a node with SIGTERM.
     pub fn terminate(&mut self, node: usize) -> Result<(), BenchError> {
         self.note(&format!("node{node} gets SIGTERM"));
-        self.nodes[node].terminate()
+        Ok(self.nodes[node].stop_with(Signal::TERM)?)
     }
 
     /// Removes the directory of a node that does not run.
@@ -165,12 +158,12 @@ impl ClusterSite {
     pub fn set_link(&self, machines: [usize; 2], works: bool) -> Result<(), BenchError> {
         let state = if works { "is repaired" } else { "breaks" };
         self.note(&format!("the link between machines {machines:?} {state}"));
-        self.network.set_link(machines, works)
+        Ok(self.network.set_link(machines, works)?)
     }
 
     /// The addresses for clients. They reach every node that runs.
     pub fn targets(&self) -> Vec<ServerAddress> {
-        self.nodes.iter().map(NodeProcess::target).collect()
+        self.nodes.iter().map(|node| node.address().clone()).collect()
     }
 
     /// The node that has this address of a status now.
@@ -180,10 +173,10 @@ impl ClusterSite {
 
     /// Errors: a node has panicked, or has exited by itself.
     pub fn check_processes(&mut self) -> Result<(), BenchError> {
-        let Some(node) = self.nodes.iter_mut().position(NodeProcess::has_failed) else {
+        let Some(node) = self.nodes.iter_mut().position(Server::has_failed) else {
             return Ok(());
         };
-        let panic = self.nodes[node].log().panic().unwrap_or_default();
+        let panic = self.nodes[node].panic().unwrap_or_default();
         Err(BenchError::Violation(format!("node{node} has exited {panic}")))
     }
 

@@ -4,16 +4,19 @@ use std::ops::RangeInclusive;
 use std::path::Path;
 use std::time::Duration;
 
+use ringcache_test_support::cluster::Cluster;
+use ringcache_test_support::ports::free_port;
+use ringcache_test_support::server::{Connection, Directory, Server, ServerAddress};
+use ringcache_test_support::wait::await_condition;
+
 use super::ClusterSetup;
-use super::nodes::{ClusterNodes, ClusterPlan, await_condition};
-use super::probes::{LineConnection, Probe};
-use crate::child::{ServerProcess, free_ports};
+use super::nodes::{ClusterPlan, start_cluster};
+use super::probes::Probe;
+use crate::child::start_server;
 use crate::encoder::value_key;
 use crate::error::BenchError;
-use crate::folder::TempFolder;
 use crate::load::{LoadPlan, preload};
 use crate::protocol::Protocol;
-use crate::target::ServerAddress;
 use crate::workload::Workload;
 
 /// The slots that move. Both systems have 16,384.
@@ -49,7 +52,7 @@ fn moving_keys(slots: Vec<u16>) -> Vec<String> {
 /// Two nodes of Ringcache.
 pub struct RingcachePair {
     /// The nodes.
-    pub nodes: ClusterNodes,
+    pub nodes: Cluster,
     keys: Vec<String>,
 }
 
@@ -58,25 +61,30 @@ impl RingcachePair {
     pub fn start(setup: &ClusterSetup, workload: Workload) -> Result<Self, BenchError> {
         let flags = "-m 1024 --balance off".to_string();
         let plan = ClusterPlan { count: 2, flags, has_ports: true, ..ClusterPlan::default() };
-        let nodes = ClusterNodes::start(setup, plan)?;
+        let nodes = start_cluster(setup, plan)?;
         let first = &nodes.nodes[0];
-        first.admin.move_slots(0..=16383, &nodes.addresses[0], MOVE_TIME_MAX)?;
-        preload(&first.target(), &LoadPlan { workload, ..LoadPlan::default() })?;
+        first.admin.move_slots(0..=16383, &nodes.address(0), MOVE_TIME_MAX)?;
+        preload(first.address(), &LoadPlan { workload, ..LoadPlan::default() })?;
         Ok(Self { keys: moving_keys(first.admin.slots(written_keys())?), nodes })
     }
 }
 
 impl SlotPair for RingcachePair {
     fn move_to(&self, node: usize) -> Result<(), BenchError> {
-        self.nodes.nodes[node].admin.move_slots(MOVING, &self.nodes.addresses[node], MOVE_TIME_MAX)
+        Ok(self.nodes.nodes[node].admin.move_slots(
+            MOVING,
+            &self.nodes.address(node),
+            MOVE_TIME_MAX,
+        )?)
     }
 
     fn writer<'a>(&'a self, first: usize, value: &'a str) -> Result<Probe<'a>, BenchError> {
-        let mut connection = LineConnection::open(&self.nodes.nodes[0].target())?;
+        let mut connection = Connection::open(self.nodes.nodes[0].address())?;
         let mut keys = self.keys.iter().cycle().skip(first);
         Ok(Box::new(move || {
             let key = keys.next().expect("some keys move");
-            Ok(connection.call(&format!("set {key} 0 0 {}\r\n{value}", value.len()))? == "STORED")
+            Ok(connection.try_ask(&format!("set {key} 0 0 {}\r\n{value}", value.len()))?
+                == "STORED")
         }))
     }
 
@@ -87,15 +95,15 @@ impl SlotPair for RingcachePair {
 
 /// Two nodes of Valkey 9 or later, which move slots with `CLUSTER MIGRATESLOTS`.
 pub struct ValkeyPair {
-    servers: Vec<ServerProcess>,
+    servers: Vec<Server>,
     keys: Vec<String>,
-    _folder: TempFolder,
+    _folder: Directory,
 }
 
 impl ValkeyPair {
     /// Starts the nodes, and stores the keys of the workload.
     pub fn start(program: &Path, workload: Workload) -> Result<Self, BenchError> {
-        let (folder, bus_ports) = (TempFolder::new("valkey")?, free_ports(2)?);
+        let (folder, bus_ports) = (Directory::try_create()?, [free_port(), free_port()]);
         let start = |bus_port| {
             let flags = format!(
                 "--port {{port}} --bind 127.0.0.1 --dir {} --cluster-enabled yes \
@@ -104,11 +112,11 @@ impl ValkeyPair {
                 folder.path().display()
             );
             // The last argument is empty: no snapshots.
-            ServerProcess::start(program, &flags.split(' ').collect::<Vec<_>>(), &[])
+            start_server(program, &flags.split(' ').collect::<Vec<_>>(), &[])
         };
         let servers = bus_ports.iter().map(start).collect::<Result<_, _>>()?;
         let mut pair = Self { servers, keys: Vec::new(), _folder: folder };
-        let ServerAddress::Tcp(second) = pair.servers[1].target() else {
+        let ServerAddress::Tcp(second) = pair.servers[1].address() else {
             unreachable!("Valkey listens on TCP")
         };
         pair.command(0, "CLUSTER ADDSLOTSRANGE 0 16383")?;
@@ -116,10 +124,10 @@ impl ValkeyPair {
         pair.await_reply(0, "EXISTS key", ":0")?;
         pair.await_reply(1, "EXISTS key", "-MOVED")?;
         let workload = Workload { protocol: Protocol::Resp, ..workload };
-        preload(pair.servers[0].target(), &LoadPlan { workload, ..LoadPlan::default() })?;
+        preload(pair.servers[0].address(), &LoadPlan { workload, ..LoadPlan::default() })?;
         let mut first = pair.connect(0)?;
         let slots = written_keys().map(|key| {
-            let reply = first.call(&format!("CLUSTER KEYSLOT {key}"))?;
+            let reply = first.try_ask(&format!("CLUSTER KEYSLOT {key}"))?;
             reply
                 .trim_start_matches(':')
                 .parse()
@@ -129,12 +137,12 @@ impl ValkeyPair {
         Ok(pair)
     }
 
-    fn connect(&self, node: usize) -> Result<LineConnection, BenchError> {
-        LineConnection::open(self.servers[node].target())
+    fn connect(&self, node: usize) -> Result<Connection, BenchError> {
+        Ok(Connection::open(self.servers[node].address())?)
     }
 
     fn command(&self, node: usize, command: &str) -> Result<(), BenchError> {
-        let reply = self.connect(node)?.call(command)?;
+        let reply = self.connect(node)?.try_ask(command)?;
         if reply == "+OK" {
             Ok(())
         } else {
@@ -144,11 +152,12 @@ impl ValkeyPair {
 
     fn await_reply(&self, node: usize, request: &str, start: &str) -> Result<(), BenchError> {
         await_condition(|| {
-            match self.connect(node).and_then(|mut connection| connection.call(request)) {
+            match self.connect(node).and_then(|mut connection| Ok(connection.try_ask(request)?)) {
                 Ok(reply) => (!reply.starts_with(start)).then_some(reply),
                 Err(error) => Some(error.to_string()),
             }
-        })
+        })?;
+        Ok(())
     }
 }
 
@@ -156,7 +165,7 @@ impl SlotPair for ValkeyPair {
     fn move_to(&self, node: usize) -> Result<(), BenchError> {
         let mut target = self.connect(node)?;
         // The reply has two lines, and Valkey ignores an empty request.
-        let id = target.call("CLUSTER MYID").and_then(|_length| target.call(""))?;
+        let id = target.try_ask("CLUSTER MYID").and_then(|_length| target.try_ask(""))?;
         let (first, last) = MOVING.into_inner();
         self.command(
             1 - node,
@@ -171,7 +180,7 @@ impl SlotPair for ValkeyPair {
         Ok(Box::new(move || {
             let request = format!("SET {} {value}", keys.next().expect("some keys move"));
             loop {
-                match connections[0].call(&request)? {
+                match connections[0].try_ask(&request)? {
                     reply if reply.starts_with("-MOVED") => connections.swap(0, 1),
                     reply => return Ok(reply == "+OK"),
                 }

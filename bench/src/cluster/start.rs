@@ -2,14 +2,15 @@
 
 use std::time::{Duration, Instant};
 
+use ringcache_test_support::writers::client::OperationClient;
+use ringcache_test_support::writers::ledger::{ClientOperation, StoredValue};
+use ringcache_test_support::writers::records::is_counter;
+
 use super::ClusterSetup;
-use super::nodes::{ClusterNodes, ClusterPlan, REPLY_TIME_MAX};
+use super::nodes::ClusterPlan;
 use crate::compare::rounds::median;
 use crate::compare::row::{Goal, Ratio, Row, RowOutcome, RowResult, Table};
 use crate::error::BenchError;
-use crate::faults::client::OperationClient;
-use crate::faults::ledger::{ClientOperation, StoredValue};
-use crate::faults::records::is_counter;
 use crate::progress::print_status;
 
 /// The rows that this module measures.
@@ -44,12 +45,13 @@ fn measure(setup: &ClusterSetup) -> Result<RowOutcome, BenchError> {
 fn start_once(setup: &ClusterSetup) -> Result<Duration, BenchError> {
     let plan = ClusterPlan::default();
     let count = plan.count;
-    let mut nodes = ClusterNodes::new(plan)?;
-    (1..count).try_for_each(|_| nodes.start_next(setup))?;
+    let mut nodes = plan.prepare(setup)?;
+    let list = nodes.list(count);
+    (0..count - 1).try_for_each(|at| nodes.try_start(at, &list))?;
     let started = Instant::now();
-    nodes.start_next(setup)?;
+    nodes.try_start(count - 1, &list)?;
     for target in nodes.targets() {
-        let mut client = OperationClient::connect(&target, REPLY_TIME_MAX)?;
+        let mut client = OperationClient::connect(&target)?;
         // Each node owns at least one of these keys.
         for number in (0..KEYS).filter(|number| !is_counter(*number)) {
             while !client.execute(number, &[ClientOperation::Set(StoredValue::Value(1), 0)])? {

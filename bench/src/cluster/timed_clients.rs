@@ -9,15 +9,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use super::nodes::REPLY_TIME_MAX;
+use ringcache_test_support::server::ServerAddress;
+use ringcache_test_support::writers::client::{OperationClient, append, unix_millis};
+use ringcache_test_support::writers::ledger::{
+    ClientOperation, History, ModelState, OperationOutcome, StoredValue,
+};
+use ringcache_test_support::writers::records::{key, value_key_number};
+
 use crate::error::BenchError;
-use crate::faults::client::{OperationClient, append, unix_millis};
-use crate::faults::ledger::{ClientOperation, History, ModelState, OperationOutcome, StoredValue};
-use crate::faults::records::{key, value_key_number};
 use crate::process::minimize_timer_slack;
 use crate::random::Random;
 use crate::schedule::Schedule;
-use crate::target::ServerAddress;
 
 /// The running clients.
 pub struct TimedClients {
@@ -108,7 +110,7 @@ impl Drop for TimedClients {
 impl TimedClient {
     fn new(client: u32, target: &ServerAddress, seed: u64) -> Result<TimedClient, BenchError> {
         let mut new = TimedClient {
-            connection: OperationClient::connect(target, REPLY_TIME_MAX)?,
+            connection: OperationClient::connect(target)?,
             schedule: Schedule::new(RATE, client as usize, CLIENTS as usize, RUN_TIME_MAX),
             random: Random::new(seed << 32 | u64::from(client)),
             first_key: client * KEYS,
@@ -213,7 +215,7 @@ const RUN_TIME_MAX: Duration = Duration::from_secs(86_400);
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::faults::ledger::Reply;
+    use ringcache_test_support::writers::ledger::Reply;
 
     #[test]
     fn lost_values_and_returned_keys_are_counted() {

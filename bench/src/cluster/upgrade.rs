@@ -2,17 +2,21 @@
 //! and to this one again, node by node, while clients write. No write may be lost, no client may
 //! get an error, and the format may rise only at the very end.
 
-mod clients;
 mod earlier;
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
+use ringcache_test_support::cluster::Cluster;
+use ringcache_test_support::etcd::EtcdCluster;
+use ringcache_test_support::process::Signal;
+use ringcache_test_support::wait::await_condition;
+use ringcache_test_support::writers::records::ValueSizes;
+use ringcache_test_support::writers::{OutcomeCounts, WriterPlan, WriterReport, Writers};
 use serde_json::Value;
 
-use super::etcd::EtcdCluster;
-use super::nodes::{ClusterNodes, ClusterPlan, await_condition};
+use super::nodes::{ClusterPlan, start_etcd};
 use super::{ClusterSetup, ringcached_or_own, version};
 use crate::compare::row::{Goal, Ratio, Row, RowOutcome, RowResult, Table};
 use crate::compare::rows::{FormatArgs, choose, measure_in};
@@ -20,7 +24,6 @@ use crate::compare::setup::program;
 use crate::error::BenchError;
 use crate::progress::print_status;
 use crate::random::Random;
-use clients::{RollingClients, Tally};
 
 /// Options of `ringbench upgrade`.
 #[derive(Args, Debug)]
@@ -55,6 +58,37 @@ struct UpgradeSetup {
     etcd: PathBuf,
 }
 
+/// What the clients have observed.
+#[derive(Default)]
+struct Tally {
+    writes: usize,
+    /// Connections that a stopping node has closed.
+    reconnections: usize,
+    /// Replies that contradict an acknowledged write.
+    lost: Vec<String>,
+    /// Error replies, and connections that have failed without a restart.
+    errors: Vec<String>,
+    longest_wait: Duration,
+}
+
+impl Tally {
+    /// Adds a report from a time in which only the node `restarted` may have closed connections.
+    fn add(&mut self, report: WriterReport, restarted: Option<usize>, step: &str) {
+        let OutcomeCounts { in_doubt, refused, no_memory, .. } = report.count;
+        let replies = (0..in_doubt + refused + no_memory).map(|_| format!("{:?}", report.count));
+        let others = report.failed_targets.iter().filter(|node| Some(**node) != restarted);
+        let errors = replies.chain(others.map(|node| format!("node{node} closed a connection")));
+        self.errors.extend(errors.map(|error| format!("{step}: {error}")));
+        self.lost.extend(report.violations);
+        self.reconnections += report.reconnections as usize;
+        self.longest_wait = self.longest_wait.max(report.longest_wait);
+    }
+
+    fn problems(&self) -> Vec<String> {
+        [&self.lost[..], &self.errors].concat()
+    }
+}
+
 const ROWS: &[Row<UpgradeSetup>] = &[
     Row {
         name: "voters",
@@ -65,7 +99,7 @@ const ROWS: &[Row<UpgradeSetup>] = &[
         name: "etcd",
         title: "6 nodes with etcd: upgraded, rolled back and upgraded again, under writes",
         measure: |setup| {
-            let etcd = EtcdCluster::start(&program(&setup.etcd)?, 1, &std::env::temp_dir())?;
+            let etcd = start_etcd(&program(&setup.etcd)?, 1, &std::env::temp_dir())?;
             measure(setup, "etcd", Some(&etcd))
         },
     },
@@ -96,13 +130,13 @@ fn measure(
     for mode in ["async", "semi-sync"] {
         let plan = ClusterPlan::replicated(&format!("--replication-mode {mode}"));
         let plan = ClusterPlan { etcd: etcd.map(|etcd| etcd.cluster_url(mode)), ..plan };
-        let mut nodes = ClusterNodes::new(plan)?;
+        let mut nodes = plan.prepare(&setup.earlier)?;
         let outcome = roll(setup, &mut nodes);
         let problems =
             outcome.as_ref().map_or_else(|error| vec![error.to_string()], Tally::problems);
         if !problems.is_empty() {
             let logs = setup.earlier.log_folder.join(format!("upgrade-{row}-{mode}"));
-            nodes.folder().save_logs(&logs, &problems.join("\n"))?;
+            nodes.directory().save_logs(&logs, &problems.join("\n"))?;
             eprintln!("ringbench: the logs are in {}", logs.display());
             notes.push(format!("{mode}: {}", problems[0]));
         }
@@ -125,20 +159,34 @@ fn measure(
 
 /// Forms a cluster of the earlier version, upgrades it at its format, rolls it back, and upgrades
 /// it for good.
-fn roll(setup: &UpgradeSetup, nodes: &mut ClusterNodes) -> Result<Tally, BenchError> {
-    let (earlier, count) = (&setup.earlier, nodes.addresses.len());
-    (0..count).try_for_each(|_| nodes.start_next(earlier))?;
+fn roll(setup: &UpgradeSetup, nodes: &mut Cluster) -> Result<Tally, BenchError> {
+    let (earlier, count) = (&setup.earlier, nodes.nodes.len());
+    (0..count).try_for_each(|at| nodes.try_start(at, &nodes.list(count)))?;
     nodes.await_healthy()?;
     let format = format_of(&nodes.topology()?);
-    let hold = ["--cluster-format".to_string(), format.to_string()];
-    let clients = RollingClients::start(nodes.targets(), earlier.seed);
+    let hold = [format!("--cluster-format={format}")];
+    let plan = WriterPlan {
+        sizes: ValueSizes::Small,
+        batch_max: 1,
+        ..WriterPlan::busy(count as u32, earlier.seed)
+    };
+    // Nothing may be undone, although nodes replace each other.
+    let plan = WriterPlan { may_fail_over: false, ..plan };
+    let (mut writers, mut tally) = (Writers::start(plan, nodes.targets()), Tally::default());
     let mut random = Random::new(earlier.seed);
-    let restart = |nodes: &mut ClusterNodes, index: usize, program, flags| {
-        clients.set_restarting(Some(index));
-        nodes.nodes[index].terminate()?;
-        nodes.nodes[index].restart_as(program, flags)?;
+    let mut restart = |nodes: &mut Cluster, index: usize, program: &PathBuf, flags: &[String]| {
+        let node = &mut nodes.nodes[index];
+        node.stop_with(Signal::TERM)?;
+        node.launch.program.clone_from(program);
+        node.launch.flags.retain(|flag| !hold.contains(flag));
+        node.launch.flags.extend_from_slice(flags);
+        node.try_restart()?;
         nodes.await_healthy()?;
-        clients.set_restarting(None);
+        let mut paused = writers.pause();
+        tally.add(paused.take(), Some(index), &format!("restart of node{index}"));
+        // Each node has a client again.
+        paused.redirect(nodes.targets());
+        drop(paused);
         std::thread::sleep(STEP_PAUSE);
         Ok::<(), BenchError>(())
     };
@@ -159,13 +207,17 @@ fn roll(setup: &UpgradeSetup, nodes: &mut ClusterNodes) -> Result<Tally, BenchEr
     // This node opens a voter file of the new format.
     restart(nodes, nodes.leader()?, &setup.newer, &[])?;
     await_format(nodes, NEWEST_FORMAT, "restart of the leader")?;
-    let mut tally = clients.finish();
+    writers.stop();
+    let (discrepancies, report) = writers.check(nodes.node(0))?;
+    tally.add(report, None, "the end");
+    tally.lost.extend(discrepancies.problems());
+    tally.writes = writers.changes() as usize;
     tally.errors.extend(nodes.failures()?);
     Ok(tally)
 }
 
 /// Waits until all nodes have this format. A format never falls, so a higher one fails at once.
-fn await_format(nodes: &ClusterNodes, expected: u64, step: &str) -> Result<(), BenchError> {
+fn await_format(nodes: &Cluster, expected: u64, step: &str) -> Result<(), BenchError> {
     let wrong = |format| format!("format {format} instead of {expected} after the {step}");
     let newest = format_of(&nodes.topology()?);
     if newest > expected {
@@ -176,7 +228,8 @@ fn await_format(nodes: &ClusterNodes, expected: u64, step: &str) -> Result<(), B
             Ok(status) => Some(format_of(&status)).filter(|format| *format != expected).map(wrong),
             Err(error) => Some(error.to_string()),
         })
-    })
+    })?;
+    Ok(())
 }
 
 fn format_of(status: &Value) -> u64 {
@@ -189,3 +242,21 @@ const NEWEST_FORMAT: u64 = 3;
 const FORMAT_WITHOUT_STATUS: u64 = 2;
 /// How long clients use each mix of versions.
 const STEP_PAUSE: Duration = Duration::from_millis(500);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_restarted_node_may_fail_its_clients() {
+        let mut tally = Tally::default();
+        let closed = WriterReport { failed_targets: [2].into(), ..WriterReport::default() };
+        tally.add(closed.clone(), Some(2), "");
+        assert!(tally.problems().is_empty());
+        tally.add(closed, Some(1), "");
+        let count = OutcomeCounts { in_doubt: 1, refused: 1, ..OutcomeCounts::default() };
+        let violations = vec!["an old value".to_owned()];
+        tally.add(WriterReport { count, violations, ..WriterReport::default() }, Some(2), "");
+        assert_eq!((tally.lost.len(), tally.errors.len()), (1, 3));
+    }
+}

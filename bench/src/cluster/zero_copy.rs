@@ -11,6 +11,7 @@ use std::os::fd::AsFd;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use ringcache_test_support::network::VirtualNetwork;
 use ringcache_uring::connection::ConnectionId;
 use ringcache_uring::driver::{Completion, Driver, IoInterface, Outgoing, Wait, ZeroCopy};
 use ringcache_uring::limits::ZERO_COPY_SENDS_MAX;
@@ -20,7 +21,6 @@ use super::ClusterSetup;
 use crate::compare::rounds::median;
 use crate::compare::row::{Ratio, Row, RowOutcome, RowResult, Table};
 use crate::error::BenchError;
-use crate::faults::network::VirtualNetwork;
 use crate::process::{CpuTime, pin_thread};
 
 /// The rows that this module measures.

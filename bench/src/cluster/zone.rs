@@ -3,6 +3,8 @@
 
 use std::time::{Duration, Instant};
 
+use ringcache_test_support::network::VirtualNetwork;
+
 use super::ClusterSetup;
 use super::failover::figures;
 use super::site::ClusterSite;
@@ -13,7 +15,6 @@ use super::site::recovery::{key_of_each_group, time_until_writable};
 use super::site::timed_rounds::TimedRounds;
 use crate::compare::row::{Row, RowOutcome};
 use crate::error::BenchError;
-use crate::faults::network::VirtualNetwork;
 
 /// The rows that this module measures.
 pub const ROWS: &[Row<ClusterSetup>] = &[Row {

@@ -182,8 +182,8 @@ fn measure_meta(
     let base = if load.sets_to_gets.0 == 0 { gets(setup) } else { sets(setup) };
     let mut plan = LoadPlan { depth: load.depth, connections: load.connections, ..base };
     plan.workload.protocol = Protocol::Meta;
-    preload(peer.server.target(), &plan)?;
-    let run = measure(peer.server.target(), &plan, Some(peer.server.pid()))?;
+    preload(peer.server.address(), &plan)?;
+    let run = measure(peer.server.address(), &plan, Some(peer.server.pid()))?;
     let (cpu, figures) = (run.server.expect("the server's process is known"), &run.figures);
     let counts = peers::RequestCounts {
         requests: figures.requests,

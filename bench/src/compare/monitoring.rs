@@ -7,11 +7,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
+use ringcache_test_support::ports::free_port;
+
 use super::requests::gets;
 use super::rounds::{Contender, ContenderResult, Figure, table};
 use super::row::{Goal, Ratio, Row, RowOutcome, RowResult};
 use super::setup::{Program, Setup};
-use crate::child::free_ports;
 use crate::error::BenchError;
 use crate::load::measure;
 
@@ -45,11 +46,11 @@ fn cost(
     pause: Duration,
     goal: Option<Goal>,
 ) -> Result<RowOutcome, BenchError> {
-    let (port, mut launch) = (free_ports(1)?[0], setup.launch());
+    let (port, mut launch) = (free_port(), setup.launch());
     launch.ringcached_arguments.push(format!("--http={port}"));
     let Contender { server, plan, .. } =
         Contender::start(setup, Program::Ringcached, &launch, &gets(setup))?;
-    let load = || measure(server.target(), &plan, Some(server.pid()));
+    let load = || measure(server.address(), &plan, Some(server.pid()));
     let (mut results, mut responses) = (["with", "without"].map(ContenderResult::new), 0);
     for _ in 0..setup.rounds {
         let is_done = AtomicBool::new(false);

@@ -59,7 +59,7 @@ fn orders(setup: &Setup, keys: u32, memory_mib: usize) -> Result<RowOutcome, Ben
         let (mut seconds, mut missing) = (ORDERS.map(|_| Vec::new()), ORDERS.map(|_| 0));
         for at in (0..setup.rounds).flat_map(|_| 0..ORDERS.len()) {
             let server = setup.start(Program::Ringcached, &launch)?;
-            let mut client = BlockingClient::connect(server.target())?;
+            let mut client = BlockingClient::connect(server.address())?;
             let started = Instant::now();
             requests[at].iter().try_for_each(|batch| batch.store(&mut client))?;
             seconds[at].push(started.elapsed().as_secs_f64());

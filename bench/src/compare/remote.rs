@@ -24,13 +24,13 @@ fn remote(setup: &Setup) -> Result<RowOutcome, BenchError> {
     launch.ringcached_arguments.extend(["--hash-seed", "0"].map(String::from));
     launch.cpus = vec![setup.server_cpu, setup.client_cpu];
     let server = setup.start(Program::Ringcached, &launch)?;
-    store(server.target())?;
+    store(server.address())?;
     let plan =
         RemotePlan { connections: 50, depth: 16, duration: setup.duration.max(DURATION_MIN) };
     let (mut own, mut other) = (Vec::new(), Vec::new());
     for _ in 0..setup.rounds {
-        own.push(measure(server.target(), server.pid(), Owner::Own, plan)?);
-        other.push(measure(server.target(), server.pid(), Owner::Other, plan)?);
+        own.push(measure(server.address(), server.pid(), Owner::Own, plan)?);
+        other.push(measure(server.address(), server.pid(), Owner::Other, plan)?);
     }
     let (own, other) = (line("own keys", &own), line("other worker's keys", &other));
     let value = other.1[CPU] / own.1[CPU];

@@ -1,9 +1,10 @@
 //! Measures servers in alternating rounds (A B C A B C ...), so that noise on the machine affects
 //! all of them, and computes the medians.
 
+use ringcache_test_support::server::Server;
+
 use super::row::{Goal, Ratio, Table};
 use super::setup::{Launch, Program, Setup};
-use crate::child::ServerProcess;
 use crate::error::BenchError;
 use crate::figures::LoadResult;
 use crate::load::{LoadPlan, measure, preload};
@@ -14,7 +15,7 @@ pub struct Contender {
     /// Name in the report.
     pub name: String,
     /// The process, which is killed when dropped.
-    pub server: ServerProcess,
+    pub server: Server,
     /// The load.
     pub plan: LoadPlan,
 }
@@ -28,7 +29,7 @@ impl Contender {
         plan: &LoadPlan,
     ) -> Result<Contender, BenchError> {
         let server = setup.start(program, launch)?;
-        preload(server.target(), plan)?;
+        preload(server.address(), plan)?;
         Ok(Contender { name: program.name().to_string(), server, plan: plan.clone() })
     }
 }
@@ -52,7 +53,7 @@ pub fn measure_alternately(
     for _ in 0..rounds {
         for (contender, result) in contenders.iter().zip(&mut results) {
             let server = &contender.server;
-            result.runs.push(measure(server.target(), &contender.plan, Some(server.pid()))?);
+            result.runs.push(measure(server.address(), &contender.plan, Some(server.pid()))?);
         }
     }
     Ok(results)

@@ -12,7 +12,7 @@ pub struct Row<S = Setup> {
     /// Description of the load in one line.
     pub title: &'static str,
     /// Starts the servers, measures and stops them. Call it only from the main thread (see
-    /// `ServerProcess::start`).
+    /// `start_server`).
     pub measure: fn(&S) -> Result<RowOutcome, BenchError>,
 }
 

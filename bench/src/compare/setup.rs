@@ -6,8 +6,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
+use ringcache_test_support::server::Server;
 
-use crate::child::ServerProcess;
+use crate::child::start_server;
 use crate::error::BenchError;
 
 /// Options for the measured programs and their CPUs.
@@ -152,7 +153,7 @@ impl Setup {
 
     /// Starts a server and waits until it listens. Dropping it stops the process. Call this only
     /// from the main thread.
-    pub fn start(&self, program: Program, launch: &Launch) -> Result<ServerProcess, BenchError> {
+    pub fn start(&self, program: Program, launch: &Launch) -> Result<Server, BenchError> {
         let path = match program {
             Program::Ringcached => &self.ringcached,
             Program::Memcached => &self.memcached,
@@ -168,7 +169,7 @@ impl Setup {
             arguments.extend(self.extra_arguments.iter().cloned());
         }
         let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
-        ServerProcess::start(path, &arguments, &launch.cpus)
+        start_server(path, &arguments, &launch.cpus)
     }
 
     /// Starts and stops every program once, and returns their names and versions. So a missing
@@ -221,13 +222,13 @@ impl Launch {
 }
 
 /// The name and the reported version of a server.
-fn version(program: Program, server: &ServerProcess) -> Result<String, BenchError> {
+fn version(program: Program, server: &Server) -> Result<String, BenchError> {
     let disconnected = |source| BenchError::Disconnected { source: Some(source) };
     let (request, prefix): (&[u8], _) = match program {
         Program::Redis => (b"INFO server\r\n", "redis_version:"),
         _ => (b"version\r\n", "VERSION "),
     };
-    let mut stream = File::from(server.target().connect()?);
+    let mut stream = File::from(server.address().connect()?);
     stream.write_all(request).map_err(disconnected)?;
     let lines = BufReader::new(stream.take(REPLY_BYTES_MAX)).lines().take(REPLY_LINES_MAX);
     for line in lines {

@@ -3,11 +3,12 @@
 
 use std::time::{Duration, Instant};
 
+use ringcache_test_support::server::Server;
+
 use super::requests;
 use super::rounds::{ContenderResult, Figure, table};
 use super::row::{Goal, Row, RowOutcome, RowResult};
 use super::setup::{Launch, Program, Setup};
-use crate::child::ServerProcess;
 use crate::client::BlockingClient;
 use crate::error::BenchError;
 use crate::load::{LoadPlan, measure};
@@ -62,16 +63,13 @@ fn sets(setup: &Setup) -> LoadPlan {
     plan
 }
 
-fn round(
-    server: &ServerProcess,
-    plan: &LoadPlan,
-) -> Result<crate::figures::LoadResult, BenchError> {
-    measure(server.target(), plan, Some(server.pid()))
+fn round(server: &Server, plan: &LoadPlan) -> Result<crate::figures::LoadResult, BenchError> {
+    measure(server.address(), plan, Some(server.pid()))
 }
 
 /// Stores new keys until the server evicts records.
-fn fill(server: &ServerProcess, plan: &mut LoadPlan) -> Result<(), BenchError> {
-    let mut client = BlockingClient::connect(server.target())?;
+fn fill(server: &Server, plan: &mut LoadPlan) -> Result<(), BenchError> {
+    let mut client = BlockingClient::connect(server.address())?;
     let start = Instant::now();
     if client.stat("evictions")? > 0 {
         return Err(BenchError::Usage(
@@ -86,7 +84,7 @@ fn fill(server: &ServerProcess, plan: &mut LoadPlan) -> Result<(), BenchError> {
             )));
         }
         plan.workload.seed += 1;
-        measure(server.target(), plan, None)?;
+        measure(server.address(), plan, None)?;
     }
     plan.workload.seed += 1;
     Ok(())

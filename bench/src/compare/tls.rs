@@ -60,7 +60,7 @@ fn handshakes(setup: &Setup) -> Result<RowOutcome, BenchError> {
         for (contender, pair) in contenders.iter().zip(results.chunks_mut(2)) {
             for (plan, result) in [&alone, &with_handshakes].into_iter().zip(pair) {
                 result.runs.push(measure(
-                    contender.server.target(),
+                    contender.server.address(),
                     plan,
                     Some(contender.server.pid()),
                 )?);

@@ -86,7 +86,7 @@ fn refused(setup: &Setup) -> Result<RowOutcome, BenchError> {
             plan.workload.keys = u32::MAX;
             let (mut sets, mut refused, mut p99_us) = (0, 0, 0_f64);
             while sets < SETS {
-                let measured = measure(server.target(), &plan, None)?;
+                let measured = measure(server.address(), &plan, None)?;
                 sets += measured.figures.requests;
                 refused += measured.figures.errors;
                 p99_us = p99_us.max(measured.percentile_us(99.0));

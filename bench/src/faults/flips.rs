@@ -9,13 +9,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use ringcache_replication::wire::frame::{FLAG_REWOUND, FrameKind, HEADER_BYTES};
+use ringcache_test_support::proxy::{DataHandler, FrameSizes, HandlerFactory, ProxyChunk};
+use ringcache_test_support::server::Directory;
 
-use super::group::ReplicationGroup;
+use super::group::{FRAME_SIZES, ReplicationGroup};
 use super::plan::{FaultKind, FaultPlan, WriteMode};
-use super::writers::Writers;
 use crate::error::BenchError;
 use crate::progress::print_status;
-use crate::proxy::{DataHandler, HandlerFactory, ProxyChunk};
 use crate::random::Random;
 
 /// The part of a link's data in which a bit is flipped.
@@ -143,8 +143,8 @@ impl BitFlipper {
 }
 
 impl DataHandler for BitFlipper {
-    fn is_framed(&self) -> bool {
-        true
+    fn frames(&self) -> Option<FrameSizes> {
+        Some(FRAME_SIZES)
     }
 
     fn handle(&mut self, chunk: ProxyChunk) -> Vec<u8> {
@@ -235,7 +235,7 @@ impl FlipState {
 
 /// Flips `goal` bits, half of them with compression, and prints the outcomes. Exit code 1 if a flip
 /// was not detected, or if records are wrong afterwards.
-pub fn run(goal: u64, seed: u64, ringcached: &Path, folder: &Path) -> Result<(), BenchError> {
+pub fn run(goal: u64, seed: u64, ringcached: &Path, folder: &Directory) -> Result<(), BenchError> {
     let counters = Arc::new(FlipCounters {
         goal: AtomicU64::new(0),
         flips: AtomicU64::new(0),
@@ -257,7 +257,7 @@ pub fn run(goal: u64, seed: u64, ringcached: &Path, folder: &Path) -> Result<(),
         };
         let mut group = ReplicationGroup::start(&plan, ringcached, folder, Some(&counters))?;
         time += flip_bits(&counters, &plan, &mut group, &mut violations)?;
-        violations.extend(group.nodes.iter().filter_map(|node| node.log().panic()));
+        violations.extend(group.nodes.iter().filter_map(|node| node.panic()));
     }
     let flips = counters.flips.load(Ordering::Relaxed);
     let rate = flips as f64 / time.as_secs_f64();
@@ -285,7 +285,7 @@ fn flip_bits(
     group: &mut ReplicationGroup,
     violations: &mut Vec<String>,
 ) -> Result<Duration, BenchError> {
-    let mut writers = Writers::start(plan.writers, group.primary().target(), plan.seed);
+    let mut writers = group.start_writers(plan);
     let keys = writers.keys().end;
     let goal = counters.goal.load(Ordering::Relaxed);
     let started = Instant::now();
@@ -309,13 +309,7 @@ fn flip_bits(
     let observed = group.read(group.primary, 0..keys)?;
     let mut paused = writers.pause();
     let discrepancies = paused.check_records(&observed);
-    violations.extend(
-        discrepancies
-            .lost_histories
-            .into_iter()
-            .chain(discrepancies.violations)
-            .chain(paused.take().1),
-    );
+    violations.extend(discrepancies.problems().into_iter().chain(paused.take().violations));
     Ok(time)
 }
 

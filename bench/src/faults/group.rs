@@ -7,23 +7,31 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ringcache_engine::Version;
+use ringcache_replication::wire::frame::HEADER_BYTES;
+use ringcache_replication::wire::greeting::GREETING_BYTES;
+use ringcache_test_support::admin::number;
+use ringcache_test_support::network::VirtualNetwork;
+use ringcache_test_support::proxy::{FrameSizes, Proxy};
+use ringcache_test_support::server::{Directory, Server};
+use ringcache_test_support::writers::client::OperationClient;
+use ringcache_test_support::writers::records::{FetchedRecord, identify};
+use ringcache_test_support::writers::{WriterPlan, Writers};
 use serde_json::Value;
 
-use super::client::OperationClient;
 use super::flips::{self, FlipCounters};
-use super::network::VirtualNetwork;
-use super::nodes::{NodeLaunch, NodeProcess};
 use super::plan::{FaultKind, FaultPlan};
-use super::records::{FetchedRecord, identify};
-use crate::admin::number;
+use crate::child::campaign_node;
 use crate::error::BenchError;
-use crate::proxy::FaultProxy;
+use crate::faults::log::NodeLog;
 use crate::random::Random;
 
 /// The node processes of one run.
 pub struct ReplicationGroup {
     /// All nodes, including killed ones.
-    pub nodes: Vec<NodeProcess>,
+    pub nodes: Vec<Server>,
+    /// The proxy through which each node connects to its primary. Empty in a network.
+    pub proxies: Vec<Proxy>,
+    workers: Vec<u32>,
     /// Index of the primary.
     pub primary: usize,
     /// The network between the nodes, if they have one. It must be dropped after the nodes.
@@ -38,7 +46,7 @@ impl ReplicationGroup {
     pub fn start(
         plan: &FaultPlan,
         ringcached: &Path,
-        folder: &Path,
+        folder: &Directory,
         flips: Option<&Arc<FlipCounters>>,
     ) -> Result<ReplicationGroup, BenchError> {
         let network = match plan.kind {
@@ -52,39 +60,67 @@ impl ReplicationGroup {
             LINK_TIMEOUT.as_millis(),
             if plan.compress { " --replication-compress" } else { "" }
         );
-        let mut nodes: Vec<NodeProcess> = Vec::new();
+        let (mut nodes, mut proxies) = (Vec::new(), Vec::new());
         for (index, workers) in plan.workers.iter().enumerate() {
-            let name = format!("node{index}");
-            let file = folder.join(format!("{name}.name"));
-            let mut flags: Vec<String> = flags_of_all.split(' ').map(str::to_string).collect();
-            flags.extend(["--node-file".to_string(), file.display().to_string()]);
-            let network_index = network.as_ref().map(|network| (network, index));
-            let start = NodeLaunch {
-                ringcached,
-                folder,
-                name,
-                workers: *workers,
-                flags,
-                port: None,
-                cpus: &[],
-                network: network_index,
-            };
-            let proxy = match (&network, flips) {
-                (Some(_), _) => None,
-                (None, Some(flips)) => Some(FaultProxy::start_with("", flips::handlers(flips))?),
-                (None, None) => {
-                    Some(FaultProxy::start_seeded("", plan.seed.wrapping_mul(8) + index as u64)?)
+            let flags = format!("{flags_of_all} -t {workers} --node-file {{node}}.name");
+            let mut launch = campaign_node(ringcached, folder, &flags)?;
+            launch.name = format!("node{index}");
+            let seed = plan.seed.wrapping_mul(8) + index as u64;
+            match (&network, flips) {
+                (Some(network), _) => {
+                    launch.flags.extend(["-l".to_owned(), network.host(index)]);
+                    launch.wrapper.extend(network.wrapper(index));
                 }
-            };
-            let source = nodes.first().map(NodeProcess::address).transpose()?;
-            nodes.push(NodeProcess::start(start, proxy, source.as_deref())?);
+                (None, Some(flips)) => proxies.push(Proxy::start_with(0, flips::handlers(flips))?),
+                (None, None) => proxies.push(Proxy::start_seeded(0, seed, Some(FRAME_SIZES))?),
+            }
+            nodes.push(Server::prepare(launch));
         }
-        let random = Random::new(plan.seed);
-        Ok(ReplicationGroup { nodes, primary: 0, network, nacks: HashMap::new(), random })
+        let (workers, nacks, random) =
+            (plan.workers.clone(), HashMap::new(), Random::new(plan.seed));
+        let mut group =
+            ReplicationGroup { nodes, proxies, workers, primary: 0, network, nacks, random };
+        group.primary().try_restart()?;
+        group.replicas().into_iter().try_for_each(|index| group.restart(index))?;
+        Ok(group)
+    }
+
+    /// Starts a node without records, as a replica of the primary. Call this only from the main
+    /// thread.
+    pub fn restart(&mut self, index: usize) -> Result<(), BenchError> {
+        let source = format!("--replica-of={}", self.source_for(index)?);
+        let node = &mut self.nodes[index];
+        node.launch.flags.retain(|flag| !flag.starts_with("--replica-of"));
+        node.launch.flags.push(source);
+        Ok(node.try_restart()?)
+    }
+
+    /// Tells a node to replicate the primary.
+    pub fn follow(&self, index: usize) -> Result<(), BenchError> {
+        Ok(self.nodes[index].admin.replicate(&self.source_for(index)?)?)
+    }
+
+    /// The address at which a node reaches the primary.
+    fn source_for(&self, index: usize) -> Result<String, BenchError> {
+        let Some(proxy) = self.proxies.get(index) else { return self.primary_address() };
+        proxy.set_target(self.nodes[self.primary].admin.replication_port()?);
+        Ok(proxy.address())
+    }
+
+    /// The primary's replication port, without a proxy.
+    fn primary_address(&self) -> Result<String, BenchError> {
+        let host = self.network.as_ref().map_or("127.0.0.1".into(), |it| it.host(self.primary));
+        Ok(format!("{host}:{}", self.nodes[self.primary].admin.replication_port()?))
+    }
+
+    /// Starts writers at the primary.
+    pub fn start_writers(&mut self, plan: &FaultPlan) -> Writers {
+        let plan = WriterPlan { may_fail_over: false, ..WriterPlan::busy(plan.writers, plan.seed) };
+        Writers::start(plan, vec![self.primary().address().clone()])
     }
 
     /// The primary.
-    pub fn primary(&mut self) -> &mut NodeProcess {
+    pub fn primary(&mut self) -> &mut Server {
         &mut self.nodes[self.primary]
     }
 
@@ -99,15 +135,10 @@ impl ReplicationGroup {
         replicas[self.random.below(replicas.len() as u32) as usize]
     }
 
-    /// The proxies between the nodes.
-    pub fn proxies(&self) -> impl Iterator<Item = &FaultProxy> {
-        self.nodes.iter().filter_map(|node| node.proxy.as_ref())
-    }
-
     /// Reads the primary's link status, and updates the counts of corrupted batches. Returns the
     /// number of links that have caught up.
     pub fn poll_links(&mut self) -> Result<usize, BenchError> {
-        let replication = self.primary().replication()?;
+        let replication = self.primary().admin.replication()?;
         let links = replication["links"].as_array().cloned().unwrap_or_default();
         for link in links.iter().filter(|link| link["link"] == "replica") {
             let address = link["address"].as_str().unwrap_or_default().to_string();
@@ -118,7 +149,7 @@ impl ReplicationGroup {
 
     /// Waits until every replica follows the primary.
     pub fn await_followed(&mut self) -> Result<(), BenchError> {
-        let wanted = self.primary().workers as usize * self.replicas().len();
+        let wanted = self.workers[self.primary] as usize * self.replicas().len();
         let started = Instant::now();
         while self.poll_links()? < wanted {
             if started.elapsed() > RECOVERY_TIME_MAX {
@@ -140,7 +171,7 @@ impl ReplicationGroup {
     pub fn most_advanced(&self) -> Result<(usize, u64), BenchError> {
         let mut best = None;
         for index in self.replicas() {
-            let replication = self.nodes[index].replication()?;
+            let replication = self.nodes[index].admin.replication()?;
             let positions = replication["positions"].as_array().into_iter().flatten();
             let parse = |position: &Value| position.as_str().and_then(|text| text.parse().ok());
             let mut positions: Vec<Version> =
@@ -193,8 +224,7 @@ impl ReplicationGroup {
         index: usize,
         keys: impl Iterator<Item = u32>,
     ) -> Result<Vec<(u32, Option<FetchedRecord>)>, BenchError> {
-        let mut connection = OperationClient::connect(&self.nodes[index].target(), REPLY_TIME_MAX)?;
-        connection.read(keys).map_err(|source| BenchError::Disconnected { source: Some(source) })
+        Ok(OperationClient::connect(self.nodes[index].address())?.read(keys)?)
     }
 
     /// Waits until all nodes have the same values and versions. After a timeout, returns a
@@ -216,7 +246,7 @@ impl ReplicationGroup {
 
     /// A difference that `ringctl verify` finds on a replica, if there is one.
     pub fn verify(&mut self) -> Result<Option<String>, BenchError> {
-        let address = self.primary().address()?;
+        let address = self.primary_address()?;
         for index in self.replicas() {
             // On a busy machine, a link may just have timed out. It reconnects, so one retry is
             // enough.
@@ -239,9 +269,7 @@ impl ReplicationGroup {
     fn compare(&self, index: usize, keys: u32) -> Result<Option<String>, BenchError> {
         let disconnected = |source| BenchError::Disconnected { source: Some(source) };
         let listed = |index: usize| {
-            OperationClient::connect(&self.nodes[index].target(), REPLY_TIME_MAX)?
-                .list()
-                .map_err(disconnected)
+            OperationClient::connect(self.nodes[index].address())?.list().map_err(disconnected)
         };
         let (on_primary, on_replica) = (listed(self.primary)?, listed(index)?);
         let names: Vec<&String> = on_primary
@@ -283,7 +311,7 @@ impl ReplicationGroup {
     pub fn copies_and_resumes(&self) -> (BTreeMap<String, u64>, u64) {
         let mut copies = BTreeMap::<String, u64>::new();
         let mut resumes = 0;
-        for log in self.nodes.iter().map(NodeProcess::log) {
+        for log in self.nodes.iter().map(NodeLog::of) {
             log.full_copies()
                 .into_iter()
                 .for_each(|(cause, count)| *copies.entry(cause).or_default() += count);
@@ -297,7 +325,8 @@ impl ReplicationGroup {
 pub const LINK_TIMEOUT: Duration = Duration::from_millis(400);
 /// `--sync-timeout-ms`.
 pub const SYNC_MILLIS: u64 = 300;
-const REPLY_TIME_MAX: Duration = Duration::from_secs(8);
+/// The format of a link, for proxies that disturb whole frames.
+pub const FRAME_SIZES: FrameSizes = FrameSizes { greeting: GREETING_BYTES, header: HEADER_BYTES };
 /// Nodes wait for up to two seconds before they connect a link again.
 const RECOVERY_TIME_MAX: Duration = Duration::from_secs(20);
 const EQUAL_TIME_MAX: Duration = Duration::from_secs(10);

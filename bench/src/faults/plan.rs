@@ -3,8 +3,8 @@
 use std::fmt;
 
 use clap::ValueEnum;
+use ringcache_test_support::proxy::LinkFault;
 
-use crate::proxy::LinkFault;
 use crate::random::Random;
 
 /// A kind of fault.

@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use super::client::{OperationClient, append, unix_millis};
+use ringcache_test_support::server::Directory;
+use ringcache_test_support::writers::client::{OperationClient, unix_millis};
+use ringcache_test_support::writers::ledger::{ClientOperation, OperationOutcome, Reply};
+use ringcache_test_support::writers::{Discrepancies, OutcomeCounts, WriterReport, Writers};
+
 use super::group::{LINK_TIMEOUT, ReplicationGroup, SYNC_MILLIS};
-use super::ledger::{ClientOperation, OperationOutcome, Reply};
 use super::plan::{FaultKind, FaultPlan, WriteMode};
-use super::writers::{Discrepancies, OutcomeCounts, Writers};
 use crate::error::BenchError;
-use crate::proxy::FaultProxy;
 use crate::random::Random;
 
 /// The results of a run.
@@ -43,7 +44,7 @@ pub struct ScenarioResult {
 }
 
 /// Runs `plan`, with the files in `folder`. If a node fails, that is a result, not an error.
-pub fn run(plan: &FaultPlan, ringcached: &Path, folder: &Path) -> ScenarioResult {
+pub fn run(plan: &FaultPlan, ringcached: &Path, folder: &Directory) -> ScenarioResult {
     let mut result = ScenarioResult::default();
     match ReplicationGroup::start(plan, ringcached, folder, None) {
         Err(error) => result.violations.push(format!("cannot start the nodes: {error}")),
@@ -63,8 +64,8 @@ impl ScenarioResult {
             if node.has_failed() {
                 self.violations.push(format!("node{index} ended unexpectedly"));
             }
-            self.violations.extend(node.log().panic().map(|panic| format!("node{index}: {panic}")));
-            let status = if node.can_reply() { node.replication().ok() } else { None };
+            self.violations.extend(node.panic().map(|panic| format!("node{index}: {panic}")));
+            let status = if node.can_reply() { node.admin.replication().ok() } else { None };
             self.statuses.push(format!("node{index}: {:#}", status.unwrap_or_default()));
         }
         (self.full_copies, self.resumes) = group.copies_and_resumes();
@@ -95,7 +96,7 @@ impl<'r> Scenario<'r> {
         result: &'r mut ScenarioResult,
     ) -> Result<Scenario<'r>, BenchError> {
         group.await_followed()?;
-        let writers = Writers::start(plan.writers, group.primary().target(), plan.seed);
+        let writers = group.start_writers(plan);
         let keys = writers.keys().end;
         Ok(Scenario { plan, group, result, writers, keys, random: plan.random() })
     }
@@ -103,10 +104,10 @@ impl<'r> Scenario<'r> {
     fn run(mut self) -> Result<(), BenchError> {
         self.wait_and_sample(100, 400)?;
         for _ in 0..self.plan.faults {
-            let before = self.group.proxies().map(|proxy| proxy.disturbed()).sum::<u64>();
+            let before = self.group.proxies.iter().map(|proxy| proxy.disturbed()).sum::<u64>();
             self.inject(self.plan.kind)?;
             self.result.disturbed +=
-                self.group.proxies().map(|proxy| proxy.disturbed()).sum::<u64>() - before;
+                self.group.proxies.iter().map(|proxy| proxy.disturbed()).sum::<u64>() - before;
             self.result.faults += 1;
             if self.random.below(3) == 0 {
                 self.flush()?;
@@ -170,19 +171,18 @@ impl<'r> Scenario<'r> {
         let former = self.group.primary;
         if self.random.below(2) == 0 {
             // Writes that are acknowledged while no replica is connected can be lost.
-            self.group.proxies().for_each(FaultProxy::cut);
+            self.group.proxies.iter().for_each(|proxy| proxy.set_blocked(true));
             self.wait_and_sample(0, 150)?;
         }
         self.group.nodes[former].kill();
         let killed = unix_millis();
-        self.group.proxies().for_each(FaultProxy::reconnect);
+        self.group.proxies.iter().for_each(|proxy| proxy.set_blocked(false));
         let (best, since) = self.group.most_advanced()?;
         self.result.lag_millis = self.result.lag_millis.max(killed.saturating_sub(since));
         self.group.promote(best)?;
         self.take_over(best, Some(since))?;
         self.wait_and_sample(0, 300)?;
-        let address = self.group.primary().address()?;
-        self.group.nodes[former].restart(Some(&address))
+        self.group.restart(former)
     }
 
     /// Checks the records of the promoted node at `best`, directs the clients to it, and makes the
@@ -193,7 +193,7 @@ impl<'r> Scenario<'r> {
         let mut paused = self.writers.pause();
         let observed = self.group.read(best, 0..self.keys)?;
         let mut discrepancies = paused.check_records(&observed);
-        paused.redirect(self.group.primary().target());
+        paused.redirect(vec![self.group.primary().address().clone()]);
         drop(paused);
         if let (WriteMode::Async, Some(since)) = (self.plan.mode, lag) {
             let first = discrepancies.lost.iter().copied().min().unwrap_or(killed);
@@ -201,14 +201,14 @@ impl<'r> Scenario<'r> {
             self.result.lost_millis = self.result.lost_millis.max(killed.saturating_sub(first));
             if first + CLOCK_MILLIS >= since {
                 discrepancies.lost.clear();
-                discrepancies.lost_histories.clear();
+                discrepancies.gone.clear();
+                discrepancies.old.clear();
             }
         }
         self.report(discrepancies, &format!("after node{best} was promoted (its lag: {lag:?})"));
-        let address = self.group.primary().address()?;
         for index in self.group.replicas() {
             if self.group.nodes[index].can_reply() {
-                self.group.nodes[index].follow(&address)?;
+                self.group.follow(index)?;
             }
         }
         Ok(())
@@ -218,8 +218,7 @@ impl<'r> Scenario<'r> {
         let index = self.group.any_replica();
         self.group.nodes[index].kill();
         self.wait_and_sample(0, 600)?;
-        let address = self.group.primary().address()?;
-        self.group.nodes[index].restart(Some(&address))
+        self.group.restart(index)
     }
 
     fn stop(&mut self) -> Result<(), BenchError> {
@@ -227,21 +226,22 @@ impl<'r> Scenario<'r> {
             0 => self.group.primary,
             _ => self.group.any_replica(),
         };
-        self.group.nodes[index].stop()?;
+        self.group.nodes[index].set_suspended(true);
         let timeout = LINK_TIMEOUT.as_millis() as u32;
         self.wait_and_sample(timeout, 4 * timeout)?;
-        self.group.nodes[index].resume()
+        self.group.nodes[index].set_suspended(false);
+        Ok(())
     }
 
     fn depose(&mut self) -> Result<(), BenchError> {
         let former = self.group.primary;
-        self.group.nodes[former].stop()?;
+        self.group.nodes[former].set_suspended(true);
         self.wait_and_sample(0, 2 * LINK_TIMEOUT.as_millis() as u32)?;
         let (best, _) = self.group.most_advanced()?;
         self.group.promote(best)?;
         // The former primary and its clients do not know about the promotion. Writes that it
         // acknowledges now must still not be lost.
-        self.group.nodes[former].resume()?;
+        self.group.nodes[former].set_suspended(false);
         self.wait_and_sample(0, 2 * SYNC_MILLIS as u32)?;
         self.take_over(best, None)
     }
@@ -249,10 +249,8 @@ impl<'r> Scenario<'r> {
     fn cut(&mut self) -> Result<(), BenchError> {
         for _ in 0..1 + self.random.below(3) {
             let index = self.group.any_replica();
-            let set_cut = |group: &ReplicationGroup, is_cut: bool| match &group.nodes[index].proxy {
-                Some(proxy) if is_cut => proxy.cut(),
-                Some(proxy) => proxy.reconnect(),
-                None => {}
+            let set_cut = |group: &ReplicationGroup, is_cut: bool| {
+                group.proxies.get(index).inspect(|proxy| proxy.set_blocked(is_cut));
             };
             set_cut(self.group, true);
             self.wait_and_sample(10, 700)?;
@@ -269,31 +267,26 @@ impl<'r> Scenario<'r> {
         };
         connect(self.group, false)?;
         self.wait_and_sample(50, 1_500)?;
-        connect(self.group, true)
+        Ok(connect(self.group, true)?)
     }
 
     fn start_disturbance(&mut self, kind: FaultKind) {
         let one_in = 5 + self.random.below(40);
         self.group
-            .proxies()
+            .proxies
+            .iter()
             .for_each(|proxy| proxy.disturb(kind.disturbance().map(|kind| (kind, one_in))));
     }
 
     fn end_disturbance(&mut self) {
-        self.group.proxies().for_each(|proxy| proxy.disturb(None));
+        self.group.proxies.iter().for_each(|proxy| proxy.disturb(None));
     }
 
     fn flush(&mut self) -> Result<(), BenchError> {
         let mut paused = self.writers.pause();
-        let mut connection =
-            OperationClient::connect(&self.group.primary().target(), FLUSH_TIME_MAX)?;
-        let mut request = Vec::new();
-        append(&mut request, 0, ClientOperation::Flush);
+        let mut connection = OperationClient::connect(self.group.primary().address())?;
         let asked = Instant::now();
-        let reply =
-            connection.send(&request).and_then(|()| connection.receive(0, ClientOperation::Flush));
-        let reply = reply.map_err(|source| BenchError::Disconnected { source: Some(source) })?;
-        let mut outcome = reply.map_err(BenchError::Violation)?;
+        let mut outcome = connection.exchange(0, ClientOperation::Flush)?;
         // A flush is acknowledged even if the replicas did not confirm it in time.
         let is_late = asked.elapsed() >= Duration::from_millis(SYNC_MILLIS / 2);
         if self.plan.mode != WriteMode::Async
@@ -326,15 +319,13 @@ impl<'r> Scenario<'r> {
         let observed = self.group.read(self.group.primary, 0..self.keys)?;
         let mut paused = self.writers.pause();
         let discrepancies = paused.check_records(&observed);
-        let (count, violations) = paused.take();
+        let WriterReport { count, violations, .. } = paused.take();
         drop(paused);
         self.result.count = count;
         self.result.violations.extend(violations);
         self.report(discrepancies, "at the end");
         for (index, node) in self.group.nodes.iter().enumerate() {
-            let evictions =
-                OperationClient::connect(&node.target(), FLUSH_TIME_MAX)?.stat("evictions");
-            if evictions.map_err(|source| BenchError::Disconnected { source: Some(source) })? > 0 {
+            if OperationClient::connect(node.address())?.stat("evictions")? > 0 {
                 self.result
                     .violations
                     .push(format!("node{index} has evicted records, so this run proves nothing"));
@@ -344,12 +335,12 @@ impl<'r> Scenario<'r> {
     }
 
     fn report(&mut self, discrepancies: Discrepancies, when: &str) {
-        let Discrepancies { lost, lost_histories, violations } = discrepancies;
+        let Discrepancies { lost, gone, old, violations, .. } = discrepancies;
         if !lost.is_empty() {
             self.result
                 .violations
                 .push(format!("{} acknowledged operations are lost {when}", lost.len()));
-            self.result.violations.extend(lost_histories.into_iter().take(REPORTED_MAX));
+            self.result.violations.extend(old.into_iter().chain(gone).take(REPORTED_MAX));
         }
         self.result.violations.extend(
             violations
@@ -361,6 +352,5 @@ impl<'r> Scenario<'r> {
 }
 
 const REPORTED_MAX: usize = 5;
-const FLUSH_TIME_MAX: Duration = Duration::from_secs(8);
 /// Tolerance for two clock readings on the same machine.
 const CLOCK_MILLIS: u64 = 2;

@@ -8,7 +8,8 @@
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
-use crate::child::ServerProcess;
+use ringcache_test_support::server::Server;
+
 use crate::client::{BlockingClient, append_set, unexpected_reply};
 use crate::error::BenchError;
 use crate::hits::ReplayResult;
@@ -17,12 +18,8 @@ use crate::reply::ReplyPart;
 use crate::trace::{Replay, TraceAction, TraceRequest};
 
 /// Replays against a server that was just started. `speed` is relative to the recorded rate.
-pub fn replay(
-    server: &ServerProcess,
-    replay: &Replay,
-    speed: f64,
-) -> Result<ReplayResult, BenchError> {
-    let mut client = BlockingClient::connect(server.target())?;
+pub fn replay(server: &Server, replay: &Replay, speed: f64) -> Result<ReplayResult, BenchError> {
+    let mut client = BlockingClient::connect(server.address())?;
     let mut batches = Batches { replay, at: 0, speed };
     let mut batch = Batch::default();
     let mut result = ReplayResult::default();

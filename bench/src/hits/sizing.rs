@@ -3,12 +3,12 @@
 
 use std::collections::HashMap;
 
+use ringcache_test_support::admin::Admin;
+use ringcache_test_support::server::Directory;
 use serde_json::{Value, json};
 
 use super::{HitsArgs, server};
-use crate::admin::Admin;
 use crate::error::BenchError;
-use crate::folder::TempFolder;
 use crate::process::pin_thread;
 use crate::report;
 use crate::trace::Replay;
@@ -54,7 +54,7 @@ impl Runs<'_> {
         if let Some(run) = self.done.get(&megabytes) {
             return Ok(run.clone());
         }
-        let folder = TempFolder::new("sizing")?;
+        let folder = Directory::try_create()?;
         let socket = folder.path().join("admin");
         let node = self.args.servers.start_with_admin(self.args.threads, megabytes, &socket)?;
         let result = server::replay(&node, self.replay, self.args.speed)?;

@@ -5,16 +5,17 @@ use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
-use super::nodes::{COPY_TIME_MAX, PinnedNode};
-use crate::admin::number;
+use ringcache_test_support::admin::number;
+use ringcache_test_support::server::Server;
+
+use super::nodes::{COPY_TIME_MAX, start_empty, start_primary};
 use crate::compare::requests::sets;
 use crate::compare::rounds::median;
 use crate::compare::row::{Goal, Ratio, Row, RowOutcome, RowResult, Table};
 use crate::compare::setup::Setup;
 use crate::driver::IdleStrategy;
 use crate::error::BenchError;
-use crate::folder::TempFolder;
-use crate::load::{LoadPlan, measure};
+use crate::load::{LoadPlan, measure, preload};
 use crate::mix::{Mix, Operation};
 use crate::process::{pin_thread, prefault_memory};
 use crate::values::Sizes;
@@ -42,13 +43,12 @@ struct CopyResult {
 }
 
 fn copy(setup: &Setup, value_bytes: usize) -> Result<RowOutcome, BenchError> {
-    let folder = TempFolder::new("replicate")?;
-    let primary = PinnedNode::primary(setup, &folder, "primary", MEMORY_MIB, &[])?;
+    let primary = start_primary(setup, MEMORY_MIB, &[])?;
     let mut plan = LoadPlan { rate: Some(RATE), idle: IdleStrategy::Sleep, ..sets(setup) };
     plan.workload.sizes = Sizes::fixed(value_bytes);
     plan.workload.keys = u32::try_from(COPY_BYTES / (value_bytes + OVERHEAD_BYTES))
         .expect("the number of keys fits 32 bits");
-    primary.fill(&plan)?;
+    preload(primary.address(), &plan)?;
     plan.workload.mix = Mix::only(Operation::Get);
     let live_bytes = number(&primary.admin.status()?, "record_bytes") as f64;
 
@@ -58,9 +58,9 @@ fn copy(setup: &Setup, value_bytes: usize) -> Result<RowOutcome, BenchError> {
         reused.push(tcp_copy([setup.server_cpu, setup.client_cpu], live_bytes as usize, false)?);
         prefault_memory(live_bytes as usize * 3 / 2)?;
         fresh.push(tcp_copy([setup.server_cpu, setup.client_cpu], live_bytes as usize, true)?);
-        let copied = timed_copy(setup, &folder, &primary)?;
+        let copied = timed_copy(setup, &primary)?;
         plan.duration = Duration::from_secs_f64(copied.seconds.max(0.1) * LOADED_SHARE);
-        let loaded = loaded_copy(setup, &folder, &primary, &plan)?;
+        let loaded = loaded_copy(setup, &primary, &plan)?;
         before.push(loaded.before);
         during.push(loaded.during);
         copies.push(copied);
@@ -97,12 +97,8 @@ fn copy(setup: &Setup, value_bytes: usize) -> Result<RowOutcome, BenchError> {
 }
 
 /// Starts an empty replica and measures its full copy, without other load.
-fn timed_copy(
-    setup: &Setup,
-    folder: &TempFolder,
-    primary: &PinnedNode,
-) -> Result<CopyResult, BenchError> {
-    let replica = PinnedNode::empty(setup, folder, MEMORY_MIB, false)?;
+fn timed_copy(setup: &Setup, primary: &Server) -> Result<CopyResult, BenchError> {
+    let replica = start_empty(setup, MEMORY_MIB, false)?;
     let address = primary.admin.replication_address()?;
     prefault_memory(COPY_BYTES * 3 / 2)?;
     let start = Instant::now();
@@ -124,20 +120,19 @@ struct CopyLatency {
 /// Measures the load before and during a copy. Fails if the copy ends before the load.
 fn loaded_copy(
     setup: &Setup,
-    folder: &TempFolder,
-    primary: &PinnedNode,
+    primary: &Server,
     plan: &LoadPlan,
 ) -> Result<CopyLatency, BenchError> {
     // The client shares a CPU with the replica, so the replica runs at low priority. Otherwise, the
     // client's waiting would look like latency of the primary.
-    let replica = PinnedNode::empty(setup, folder, MEMORY_MIB, true)?;
+    let replica = start_empty(setup, MEMORY_MIB, true)?;
     let address = primary.admin.replication_address()?;
     std::thread::sleep(QUIET_TIME);
     // A warm-up run, because the host may have lent unused memory and CPU time to others.
-    measure(primary.target(), plan, None)?;
-    let before = measure(primary.target(), plan, None)?.percentile_us(99.0);
+    measure(primary.address(), plan, None)?;
+    let before = measure(primary.address(), plan, None)?.percentile_us(99.0);
     std::thread::scope(|scope| {
-        let load = scope.spawn(|| measure(primary.target(), plan, None));
+        let load = scope.spawn(|| measure(primary.address(), plan, None));
         std::thread::sleep(WARM_UP);
         replica.admin.replicate(&address)?;
         let measured = load.join().expect("the load does not panic")?;

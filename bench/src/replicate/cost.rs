@@ -1,8 +1,9 @@
 //! Rows for the cost of a connected replica: the primary's CPU per SET, and the latency of a SET
 //! that waits for the replica.
 
-use super::nodes::{COPY_TIME_MAX, PinnedNode};
-use crate::child::ServerProcess;
+use ringcache_test_support::server::Server;
+
+use super::nodes::{COPY_TIME_MAX, applied_records, start_empty, start_primary, start_replica};
 use crate::client::BlockingClient;
 use crate::compare::requests::sets;
 use crate::compare::rounds::{Contender, ContenderResult, Figure, measure_alternately, table};
@@ -10,7 +11,6 @@ use crate::compare::row::{Goal, Ratio, Row, RowOutcome, RowResult};
 use crate::compare::setup::{Program, Setup};
 use crate::driver::IdleStrategy;
 use crate::error::BenchError;
-use crate::folder::TempFolder;
 use crate::load::{LoadPlan, measure, preload};
 
 /// The rows that this module measures.
@@ -33,25 +33,24 @@ pub const ROWS: &[Row] = &[
 /// client's CPU, the primary would receive fewer requests per turn, which affects the cost per
 /// request more than replication does.
 fn cpu(setup: &Setup) -> Result<RowOutcome, BenchError> {
-    let folder = TempFolder::new("replicate")?;
     let plan = LoadPlan { depth: 16, ..sets(setup) };
     let plain = Contender::start(setup, Program::Ringcached, &setup.launch(), &plan)?;
-    let primary = PinnedNode::primary(setup, &folder, "primary", MEMORY_MIB, &[])?;
-    preload(primary.target(), &plan)?;
+    let primary = start_primary(setup, MEMORY_MIB, &[])?;
+    preload(primary.address(), &plan)?;
     let address = primary.admin.replication_address()?;
-    let replica = PinnedNode::empty(setup, &folder, MEMORY_MIB, true)?;
-    let load = |server: &ServerProcess| measure(server.target(), &plan, Some(server.pid()));
+    let replica = start_empty(setup, MEMORY_MIB, true)?;
+    let load = |server: &Server| measure(server.address(), &plan, Some(server.pid()));
     let mut results = ["replica", "no replica", "replication off"].map(ContenderResult::new);
     let (mut applied, mut written) = (0, 0);
     for _ in 0..setup.rounds {
         replica.admin.replicate(&address)?;
         replica.admin.await_copy(COPY_TIME_MAX)?;
-        let before = (replica.applied()?, written_to(&primary)?);
-        let followed = load(&primary.server)?;
-        applied += replica.applied()? - before.0;
+        let before = (applied_records(&replica)?, written_to(&primary)?);
+        let followed = load(&primary)?;
+        applied += applied_records(&replica)? - before.0;
         written += written_to(&primary)? - before.1;
         replica.admin.promote()?;
-        let runs = [followed, load(&primary.server)?, load(&plain.server)?];
+        let runs = [followed, load(&primary)?, load(&plain.server)?];
         results.iter_mut().zip(runs).for_each(|(result, run)| result.runs.push(run));
     }
     let ratios = vec![
@@ -69,25 +68,13 @@ fn cpu(setup: &Setup) -> Result<RowOutcome, BenchError> {
 }
 
 fn latency(setup: &Setup) -> Result<RowOutcome, BenchError> {
-    let folder = TempFolder::new("replicate")?;
     let plan = LoadPlan { rate: Some(RATE), idle: IdleStrategy::Sleep, ..sets(setup) };
-    let pair = |name: &str, mode: &str| -> Result<(Contender, PinnedNode), BenchError> {
-        let primary =
-            PinnedNode::primary(setup, &folder, name, MEMORY_MIB, &["--replication-mode", mode])?;
+    let pair = |name: &str, mode: &str| -> Result<(Contender, Server), BenchError> {
+        let primary = start_primary(setup, MEMORY_MIB, &["--replication-mode", mode])?;
         let address = primary.admin.replication_address()?;
-        let replica = PinnedNode::replica(
-            setup,
-            &folder,
-            &format!("{name}-replica"),
-            &address,
-            MEMORY_MIB,
-            &[],
-        )?;
-        preload(primary.target(), &plan)?;
-        Ok((
-            Contender { name: name.to_string(), server: primary.server, plan: plan.clone() },
-            replica,
-        ))
+        let replica = start_replica(setup, &address, MEMORY_MIB, &[])?;
+        preload(primary.address(), &plan)?;
+        Ok((Contender { name: name.to_string(), server: primary, plan: plan.clone() }, replica))
     };
     let (sync, _its_replica) = pair("semi-sync", "semi-sync")?;
     let (asynchronous, _other_replica) = pair("async", "async")?;
@@ -107,8 +94,8 @@ fn latency(setup: &Setup) -> Result<RowOutcome, BenchError> {
 }
 
 /// Number of records that clients have stored, including the warm-up.
-fn written_to(primary: &PinnedNode) -> Result<u64, BenchError> {
-    BlockingClient::connect(primary.target())?.stat("cmd_set")
+fn written_to(primary: &Server) -> Result<u64, BenchError> {
+    BlockingClient::connect(primary.address())?.stat("cmd_set")
 }
 
 fn ratio(results: &[ContenderResult], figure: Figure, other: usize, goal: Option<Goal>) -> Ratio {

@@ -3,16 +3,18 @@
 
 use std::time::{Duration, Instant};
 
-use super::nodes::PinnedNode;
-use crate::admin::{POLL_INTERVAL, number};
+use ringcache_test_support::admin::{POLL_INTERVAL, number};
+use ringcache_test_support::proxy::Proxy;
+use ringcache_test_support::server::Server;
+
+use super::nodes::{start_primary, start_replica};
 use crate::client::{BlockingClient, append_set, unexpected_reply};
 use crate::compare::requests::sets;
 use crate::compare::row::{Goal, Ratio, Row, RowOutcome, RowResult, Table};
 use crate::compare::setup::Setup;
 use crate::encoder::value_key;
 use crate::error::BenchError;
-use crate::folder::TempFolder;
-use crate::proxy::FaultProxy;
+use crate::load::preload;
 use crate::reply::ReplyPart;
 
 /// The rows that this module measures.
@@ -23,22 +25,21 @@ pub const ROWS: &[Row] = &[Row {
 }];
 
 fn resync(setup: &Setup) -> Result<RowOutcome, BenchError> {
-    let folder = TempFolder::new("replicate")?;
-    let primary = PinnedNode::primary(setup, &folder, "primary", MEMORY_MIB, &[])?;
+    let primary = start_primary(setup, MEMORY_MIB, &[])?;
     let mut plan = sets(setup);
     plan.workload.keys = KEYS;
-    primary.fill(&plan)?;
-    let proxy = FaultProxy::start(&primary.admin.replication_address()?)?;
-    let replica = PinnedNode::replica(setup, &folder, "replica", proxy.address(), MEMORY_MIB, &[])?;
+    preload(primary.address(), &plan)?;
+    let proxy = Proxy::start_seeded(primary.admin.replication_port()?, 0, None)?;
+    let replica = start_replica(setup, &proxy.address(), MEMORY_MIB, &[])?;
 
     let mut lines = Vec::new();
     for round in 0..setup.rounds {
         let cut = Instant::now();
-        proxy.cut();
+        proxy.set_blocked(true);
         let values = [2 * round, 2 * round + 1].map(|write| format!("{write:0VALUE_BYTES$}"));
         values.iter().try_for_each(|value| write(&primary, value))?;
         std::thread::sleep(CUT_TIME.saturating_sub(cut.elapsed()));
-        proxy.reconnect();
+        proxy.set_blocked(false);
         let healed = Instant::now();
         let [_, last] = &values;
         while !has_value(&replica, last)? {
@@ -73,8 +74,8 @@ fn resync(setup: &Setup) -> Result<RowOutcome, BenchError> {
 }
 
 /// Stores `value` under the keys that change.
-fn write(node: &PinnedNode, value: &str) -> Result<(), BenchError> {
-    let mut client = BlockingClient::connect(node.target())?;
+fn write(node: &Server, value: &str) -> Result<(), BenchError> {
+    let mut client = BlockingClient::connect(node.address())?;
     let keys: Vec<u32> = (0..CHANGED).collect();
     for keys in keys.chunks(BATCH_KEYS) {
         let mut requests = Vec::new();
@@ -89,8 +90,8 @@ fn write(node: &PinnedNode, value: &str) -> Result<(), BenchError> {
 }
 
 /// Whether every key that changes has `value`.
-fn has_value(node: &PinnedNode, value: &str) -> Result<bool, BenchError> {
-    let mut client = BlockingClient::connect(node.target())?;
+fn has_value(node: &Server, value: &str) -> Result<bool, BenchError> {
+    let mut client = BlockingClient::connect(node.address())?;
     let mut matching = 0;
     let keys: Vec<u32> = (0..CHANGED).collect();
     // Starts at the end, because the last keys are the last to arrive.

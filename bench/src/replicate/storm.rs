@@ -3,15 +3,16 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use super::nodes::PinnedNode;
-use crate::admin::number;
+use ringcache_test_support::admin::number;
+use ringcache_test_support::server::Server;
+
+use super::nodes::{start_primary, start_replica};
 use crate::compare::requests::sets;
 use crate::compare::row::{Goal, Ratio, Row, RowOutcome, RowResult, Table};
 use crate::compare::setup::Setup;
 use crate::driver::ReplyMode;
 use crate::error::BenchError;
-use crate::folder::TempFolder;
-use crate::load::{LoadPlan, measure};
+use crate::load::{LoadPlan, measure, preload};
 
 /// The rows that this module measures.
 pub const ROWS: &[Row] = &[Row {
@@ -22,11 +23,10 @@ pub const ROWS: &[Row] = &[Row {
 }];
 
 fn storm(setup: &Setup) -> Result<RowOutcome, BenchError> {
-    let folder = TempFolder::new("replicate")?;
-    let primary = PinnedNode::primary(setup, &folder, "primary", MEMORY_MIB, &[])?;
+    let primary = start_primary(setup, MEMORY_MIB, &[])?;
     let mut plan = LoadPlan { depth: 64, reply_mode: ReplyMode::Blind, ..sets(setup) };
     plan.workload.keys = KEYS;
-    primary.fill(&plan)?;
+    preload(primary.address(), &plan)?;
     let address = primary.admin.replication_address()?;
     let mut lines = Vec::new();
     for round in 0..setup.rounds {
@@ -34,7 +34,7 @@ fn storm(setup: &Setup) -> Result<RowOutcome, BenchError> {
         let figures = std::thread::scope(|scope| {
             let load = scope.spawn(|| load_until(&should_stop, &primary, &plan));
             std::thread::sleep(WARM_UP);
-            let copied = copy(setup, &folder, &primary, &address);
+            let copied = copy(setup, &primary, &address);
             should_stop.store(true, Ordering::Relaxed);
             let rate = load.join().expect("the load does not panic")?;
             let (seconds, copies, sent_bytes) = copied?;
@@ -59,26 +59,21 @@ fn storm(setup: &Setup) -> Result<RowOutcome, BenchError> {
 /// Repeats the load until `should_stop` is set. Returns the lowest rate.
 fn load_until(
     should_stop: &AtomicBool,
-    primary: &PinnedNode,
+    primary: &Server,
     plan: &LoadPlan,
 ) -> Result<f64, BenchError> {
     let mut lowest = f64::INFINITY;
     while !should_stop.load(Ordering::Relaxed) {
-        lowest = lowest.min(measure(primary.target(), plan, None)?.rate());
+        lowest = lowest.min(measure(primary.address(), plan, None)?.rate());
     }
     Ok(lowest)
 }
 
 /// Starts a replica and waits for its full copy. Returns the seconds, the number of copies, and the
 /// bytes sent.
-fn copy(
-    setup: &Setup,
-    folder: &TempFolder,
-    primary: &PinnedNode,
-    address: &str,
-) -> Result<(f64, f64, f64), BenchError> {
+fn copy(setup: &Setup, primary: &Server, address: &str) -> Result<(f64, f64, f64), BenchError> {
     let started = Instant::now();
-    let replica = PinnedNode::replica(setup, folder, "replica", address, MEMORY_MIB, &[])?;
+    let replica = start_replica(setup, address, MEMORY_MIB, &[])?;
     let seconds = started.elapsed().as_secs_f64();
     let link = primary.admin.link()?.unwrap_or_default();
     let copies = replica.admin.link()?.map_or(0, |link| number(&link, "copies"));

@@ -3,16 +3,16 @@
 
 use std::fs;
 
+use ringcache_test_support::admin::number;
+use ringcache_test_support::server::Server;
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::nodes::{COPY_TIME_MAX, PinnedNode};
-use crate::admin::number;
+use super::nodes::{COPY_TIME_MAX, start_primary, start_replica};
 use crate::compare::requests::sets;
 use crate::compare::row::{Goal, Ratio, Row, RowOutcome, RowResult, Table};
 use crate::compare::setup::Setup;
 use crate::error::BenchError;
-use crate::folder::TempFolder;
-use crate::load::{LoadPlan, measure};
+use crate::load::{LoadPlan, measure, preload};
 use crate::process::resident_bytes;
 
 /// The rows that this module measures.
@@ -24,28 +24,26 @@ pub const ROWS: &[Row] = &[Row {
 }];
 
 fn window(setup: &Setup) -> Result<RowOutcome, BenchError> {
-    let folder = TempFolder::new("replicate")?;
     // The primary must not close the link during the measurement.
     let timeout_flags = ["--replication-timeout-ms", "600000"];
-    let primary = PinnedNode::primary(setup, &folder, "primary", MEMORY_MIB, &timeout_flags)?;
+    let primary = start_primary(setup, MEMORY_MIB, &timeout_flags)?;
     let mut plan = LoadPlan { depth: 16, ..sets(setup) };
     plan.workload.keys = KEYS;
-    primary.fill(&plan)?;
+    preload(primary.address(), &plan)?;
     let address = primary.admin.replication_address()?;
-    let replica =
-        PinnedNode::replica(setup, &folder, "replica", &address, MEMORY_MIB, &timeout_flags)?;
-    let load = || measure(primary.target(), &plan, None).map(drop);
+    let replica = start_replica(setup, &address, MEMORY_MIB, &timeout_flags)?;
+    let load = || measure(primary.address(), &plan, None).map(drop);
     // Afterwards, the primary has allocated all memory that the load itself needs.
     load()?;
 
     let mut lines = Vec::new();
     for round in 0..setup.rounds {
-        let before = resident_bytes(primary.server.pid())?;
+        let before = resident_bytes(primary.pid())?;
         load()?;
-        let running = resident_bytes(primary.server.pid())?;
+        let running = resident_bytes(primary.pid())?;
         signal(&replica, Signal::STOP)?;
         load()?;
-        let stopped = resident_bytes(primary.server.pid())?;
+        let stopped = resident_bytes(primary.pid())?;
         let in_kernel = queued_bytes(&address)?;
         signal(&replica, Signal::CONT)?;
         let growth = |before: u64, after: u64| after.saturating_sub(before) as f64;
@@ -80,11 +78,9 @@ fn window(setup: &Setup) -> Result<RowOutcome, BenchError> {
     }))
 }
 
-fn signal(node: &PinnedNode, signal: Signal) -> Result<(), BenchError> {
-    let pid = i32::try_from(node.server.pid())
-        .ok()
-        .and_then(Pid::from_raw)
-        .expect("a process id is positive");
+fn signal(node: &Server, signal: Signal) -> Result<(), BenchError> {
+    let pid =
+        i32::try_from(node.pid()).ok().and_then(Pid::from_raw).expect("a process id is positive");
     kill_process(pid, signal).map_err(BenchError::os_error("cannot signal a replica"))
 }
 

@@ -5,13 +5,13 @@ use std::fs;
 use std::process::{Child, Command};
 use std::time::Duration;
 
+use ringcache_test_support::text;
 use serde_json::Value;
 
 use super::{assert_filled, discover, fill};
-use crate::admin::text;
 use crate::certificates::Authority;
 use crate::server::{
-    Address, Connection, Directory, ringcached_command, ringctl_path, run, run_within,
+    Connection, Directory, ServerAddress, ringcached_command, ringctl_path, run, run_within,
 };
 use crate::startup::machine::in_namespace;
 use crate::wait::await_that;
@@ -97,7 +97,7 @@ impl Drop for NamedNode {
 }
 
 fn connect() -> Connection {
-    Connection::open(&Address::Tcp(([127, 0, 0, 1], 11211).into())).expect("the node listens")
+    Connection::open(&ServerAddress::Tcp(([127, 0, 0, 1], 11211).into())).expect("the node listens")
 }
 
 #[test]

@@ -1,9 +1,10 @@
 //! A restore into a node that clients have changed since the backup: it keeps their changes, or
 //! says that it could not.
 
+use ringcache_test_support::text;
+
 use super::{BackupTest, fetch};
-use crate::admin::{ServerWithAdmin, text};
-use crate::replication::Node;
+use crate::server::Server;
 
 /// Backs up ten keys, sends `command`, and restores. Returns whether `key1` exists, the exit code,
 /// and what `ringctl` wrote to stderr.
@@ -11,7 +12,7 @@ fn restore_after(flags: &[&str], command: &str) -> (bool, Option<i32>, String) {
     let mut test = BackupTest::start(flags);
     test.fill(0..10, 1);
     test.backup("whole", &[]);
-    let mut connection = test.node.server.connect();
+    let mut connection = test.node.connect();
     connection.ask(command);
     // A write removes an expired record.
     connection.ask("touch key1 0");
@@ -45,7 +46,7 @@ fn a_restore_without_room_fails() {
     let mut test = BackupTest::start(&[]);
     test.fill(0..6_000, 1);
     test.backup("whole", &[]);
-    test.node = ServerWithAdmin::start(&["-m", "2", "-t", "1", "-M"]);
+    test.node = Server::ringcached(&["-m", "2", "-t", "1", "-M"]);
     let output = test.restore(&["whole"]);
     assert_eq!(output.status.code(), Some(1));
     assert!(text(&output.stderr).contains("found no memory"), "{}", text(&output.stderr));
@@ -56,10 +57,10 @@ fn records_that_a_restore_removes_are_reported() {
     let mut test = BackupTest::start(&["--log-changes"]);
     test.fill(0..6_000, 1);
     test.backup("whole", &[]);
-    let target = ServerWithAdmin::start(&["-m", "2", "-t", "1"]);
-    assert_eq!(target.server.connect().ask("set own 0 0 1\r\nx"), "STORED");
+    let target = Server::ringcached(&["-m", "2", "-t", "1"]);
+    assert_eq!(target.connect().ask("set own 0 0 1\r\nx"), "STORED");
     std::thread::sleep(std::time::Duration::from_millis(20));
-    assert_eq!(test.node.server.connect().ask("flush_all"), "OK");
+    assert_eq!(test.node.connect().ask("flush_all"), "OK");
     test.backup("changes", &["--since", test.path("whole").to_str().expect("UTF-8")]);
     test.node = target;
     let output = test.restore(&["whole", "changes"]);
@@ -73,9 +74,9 @@ fn a_replica_refuses_a_restore() {
     let mut test = BackupTest::start(&[]);
     test.fill(0..10, 1);
     test.backup("whole", &[]);
-    let primary = Node::primary(&[]);
-    test.node = Node::replica_of(primary.port(), &[]).node;
+    let primary = Server::primary(&[]);
+    test.node = Server::replica_of(primary.replication_port(), &[]);
     let output = test.restore(&["whole"]);
     assert!(text(&output.stderr).contains("restore into the primary"), "{}", text(&output.stderr));
-    assert_eq!((output.status.code(), test.node.server.stat_number("curr_items")), (Some(1), 0));
+    assert_eq!((output.status.code(), test.node.stat_number("curr_items")), (Some(1), 0));
 }

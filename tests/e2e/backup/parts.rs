@@ -10,14 +10,14 @@ use ringcache_backup::{BackupReader, records};
 use ringcache_monitor::admin::{
     AdminReply, AdminRequest, BackupLayout, PartOutcome, PartSummary, Piece,
 };
+use ringcache_test_support::cluster::{Cluster, status};
+use ringcache_test_support::records::fill;
+use ringcache_test_support::text;
 use serde_json::Value;
 
 use super::BackupTest;
-use crate::admin::{ServerWithAdmin, text};
-use crate::cluster::{Nodes, status};
-use crate::moves::fill;
 use crate::ports::free_port;
-use crate::server::Directory;
+use crate::server::{Directory, Server};
 use crate::wait::{await_some, await_that};
 
 const ALL: &[(u16, u16)] = &[(0, 16_383)];
@@ -31,19 +31,19 @@ struct Operator {
 }
 
 impl Operator {
-    fn ask(node: &ServerWithAdmin, request: &AdminRequest) -> Self {
-        let mut stream = UnixStream::connect(&node.socket).unwrap();
+    fn ask(node: &Server, request: &AdminRequest) -> Self {
+        let mut stream = UnixStream::connect(node.admin.socket()).unwrap();
         stream.write_all(&request.encode().unwrap()).unwrap();
         Self { stream: BufReader::new(stream), file: Vec::new() }
     }
 
-    fn part(node: &ServerWithAdmin, slots: &[(u16, u16)], piece: Piece) -> Self {
+    fn part(node: &Server, slots: &[(u16, u16)], piece: Piece) -> Self {
         let compress = piece.number % 2 == 1;
         Self::ask(node, &AdminRequest::BackupPart { slots: slots.to_vec(), piece, compress })
     }
 
     /// Returns when the node has begun to send the part.
-    fn stalled(node: &ServerWithAdmin, slots: &[(u16, u16)]) -> Self {
+    fn stalled(node: &Server, slots: &[(u16, u16)]) -> Self {
         let mut operator = Self::part(node, slots, Piece::WHOLE);
         assert_eq!(operator.receive(), None);
         operator
@@ -98,18 +98,18 @@ fn keys_in(file: &[u8]) -> Option<Vec<String>> {
     Some(keys)
 }
 
-fn layout(node: &ServerWithAdmin) -> BackupLayout {
+fn layout(node: &Server) -> BackupLayout {
     let result = Operator::ask(node, &AdminRequest::BackupLayout {}).result();
     serde_json::from_value(result.unwrap()).unwrap()
 }
 
-fn slots_of(nodes: &Nodes, at: usize) -> Vec<(u16, u16)> {
+fn slots_of(nodes: &Cluster, at: usize) -> Vec<(u16, u16)> {
     let mut owners = layout(nodes.node(at)).owners.into_iter();
     owners.find(|owner| owner.address == Some(nodes.address(at))).expect("a primary").slots
 }
 
 /// Returns the exit code and the output of `ringctl backup`.
-fn back_up(node: &ServerWithAdmin, file: &std::path::Path) -> (Option<i32>, String) {
+fn back_up(node: &Server, file: &std::path::Path) -> (Option<i32>, String) {
     let output = node.ringctl(&["backup", file.to_str().unwrap()]);
     (output.status.code(), text(&output.stdout) + &text(&output.stderr))
 }
@@ -150,17 +150,18 @@ fn the_parts_of_a_single_node_have_each_record_once() {
     await_some("a place", || has_begun(node)).complete();
 }
 
-fn has_begun(node: &ServerWithAdmin) -> Option<Operator> {
+fn has_begun(node: &Server) -> Option<Operator> {
     let mut operator = Operator::part(node, ALL, Piece::WHOLE);
     operator.receive().is_none().then_some(operator)
 }
 
 #[test]
 fn a_part_fails_unless_its_primary_has_kept_all_slots() {
-    let mut nodes = Nodes::formed(3, &["-t", "1", "-m", "64", "--balance", "off"]);
-    fill(&mut nodes.node(0).server.connect(), KEYS);
+    let mut nodes = Cluster::formed(3, &["-t", "1", "-m", "64", "--balance", "off"]);
+    fill(&mut nodes.node(0).connect(), KEYS);
     let slots = [0, 1, 2].map(|at| slots_of(&nodes, at));
-    let part = |nodes: &Nodes, at: usize| Operator::part(nodes.node(at), &slots[at], Piece::WHOLE);
+    let part =
+        |nodes: &Cluster, at: usize| Operator::part(nodes.node(at), &slots[at], Piece::WHOLE);
     let parts = [0, 1, 2].map(|at| part(&nodes, at).complete());
     assert_eq!(parts.iter().map(|(summary, _)| summary.records).sum::<u64>(), KEYS);
     assert_eq!(parts[0].0.origin.seed, parts[1].0.origin.seed);
@@ -189,7 +190,7 @@ fn a_part_fails_unless_its_primary_has_kept_all_slots() {
     };
     let mover = Operator::ask(nodes.node(0), &request);
     await_that("records have arrived", || {
-        nodes.node(2).server.stat_number("curr_items") > parts[2].0.records
+        nodes.node(2).stat_number("curr_items") > parts[2].0.records
     });
     let (code, answer) = back_up(nodes.node(2), &file);
     assert!(code == Some(0) && answer.contains("only a part of the cluster"), "{answer}");
@@ -206,8 +207,8 @@ fn a_part_fails_unless_its_primary_has_kept_all_slots() {
 }
 
 /// Makes the records of these keys so large that moving them takes many seconds.
-fn fill_large(nodes: &Nodes, keys: &[String]) {
-    let (mut connection, value) = (nodes.node(0).server.connect(), "x".repeat(400_000));
+fn fill_large(nodes: &Cluster, keys: &[String]) {
+    let (mut connection, value) = (nodes.node(0).connect(), "x".repeat(400_000));
     for key in keys {
         assert_eq!(connection.ask(&format!("set {key} 0 0 {}\r\n{value}", value.len())), "STORED");
     }
@@ -215,14 +216,14 @@ fn fill_large(nodes: &Nodes, keys: &[String]) {
 
 #[test]
 fn a_node_that_lacks_records_replaces_no_backup() {
-    let mut nodes = Nodes::new(4, &["-t", "1", "-m", "64", "--replicas", "1"]);
+    let mut nodes = Cluster::new(4, &["-t", "1", "-m", "64", "--replicas", "1"]);
     nodes.form_first(3);
     nodes.flags.push("--witness".to_owned());
     nodes.start_with(3, &nodes.list(3));
     nodes.await_that("the replica is in sync, and the witness has joined", |status| {
         status["groups"][0]["is_degraded"] == false && status["nodes"][3].is_object()
     });
-    fill(&mut nodes.node(0).server.connect(), KEYS);
+    fill(&mut nodes.node(0).connect(), KEYS);
     let group = &status(nodes.node(0))["groups"][0];
     let index = |address: &Value| (0..3).find(|at| *address == nodes.address(*at)).unwrap();
     let (primary, replica) = (index(&group["primary"]), index(&group["replicas"][0]));
@@ -231,7 +232,7 @@ fn a_node_that_lacks_records_replaces_no_backup() {
     await_that("the replica is backed up", || back_up(nodes.node(replica), &file).0 == Some(0));
     let good = fs::read(&file).unwrap();
 
-    let unlinked = ServerWithAdmin::start(&["--replica-of", &format!("127.0.0.1:{}", free_port())]);
+    let unlinked = Server::ringcached(&["--replica-of", &format!("127.0.0.1:{}", free_port())]);
     for (node, cause) in [
         (nodes.node(3 - primary - replica), "is a spare"),
         (nodes.node(3), "is a witness"),
@@ -248,10 +249,10 @@ fn a_node_that_lacks_records_replaces_no_backup() {
 
     // The primary is deposed while its part waits for the reader.
     let stalled = Operator::stalled(nodes.node(primary), ALL);
-    nodes.node(primary).server.signal("STOP");
+    nodes.node(primary).signal("STOP");
     await_that("the replica has taken over", || {
         status(nodes.node(replica))["groups"][0]["primary"] == nodes.address(replica)
     });
-    nodes.node(primary).server.signal("CONT");
+    nodes.node(primary).signal("CONT");
     stalled.assert_not_served("");
 }

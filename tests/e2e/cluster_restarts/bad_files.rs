@@ -24,14 +24,13 @@ fn utf8(path: &Path) -> &str {
 #[test]
 fn files_of_others_and_of_older_stops_are_refused_and_kept() {
     let (mut warm, mut foreign) = (WarmNodes::formed(3, &[]), WarmNodes::formed(1, &[]));
-    let (mut ledger, foreign_ledger) = (warm.fill(), foreign.fill());
-    let [older, single, secret] =
-        ["older", "single", "secret"].map(|it| warm.files.path().join(it));
+    let (writers, foreign_writers) = (warm.fill(), foreign.fill());
+    let [older, single, secret] = ["older", "single", "secret"].map(|it| warm.path(it));
     warm.suspend(1);
     copy(&warm.file(1), &older);
     warm.start(1);
     warm.await_settled();
-    warm.change(0, &mut ledger);
+    warm.change(0, &writers);
     warm.suspend(1);
     foreign.suspend(0);
     let mut server = Server::ringcached(&["-e", utf8(&single)]);
@@ -40,7 +39,7 @@ fn files_of_others_and_of_older_stops_are_refused_and_kept() {
     assert!(server.wait().success());
     fs::write(&secret, "a secret that this cluster has never had").expect("a new file");
 
-    let (foreign_file, no_votes) = (foreign.file(0), warm.files.path().join("votes"));
+    let (foreign_file, no_votes) = (foreign.file(0), warm.path("votes"));
     for (flags, reason) in [
         (&["-e", utf8(&older)][..], "from an older stop"),
         (&["-e", utf8(&single)], "a node outside a cluster"),
@@ -58,7 +57,7 @@ fn files_of_others_and_of_older_stops_are_refused_and_kept() {
     foreign.start(0);
     warm.await_settled();
     foreign.await_settled();
-    assert_eq!((warm.count_lost(0, &ledger), foreign.count_lost(0, &foreign_ledger)), (0, 0));
+    assert_eq!((warm.count_lost(0, &writers), foreign.count_lost(0, &foreign_writers)), (0, 0));
     assert_eq!(Server::ringcached(&["-e", utf8(&single)]).connect().ask("mg own"), "HD");
 }
 
@@ -66,19 +65,19 @@ fn files_of_others_and_of_older_stops_are_refused_and_kept() {
 #[test]
 fn outdated_and_copied_records_are_dropped() {
     let mut warm = WarmNodes::formed(3, &[]);
-    warm.ringctl(0, &["cluster", "set", "balance", "off"]);
-    let mut ledger = warm.fill();
+    warm.nodes.node(0).control(&["cluster", "set", "balance", "off"]);
+    let writers = warm.fill();
     let expect_drop = |warm: &WarmNodes, at: usize| {
         warm.await_log(at, "the saved records are dropped");
         warm.await_log(at, "cleared slots");
-        assert_eq!(warm.nodes.node(at).server.stat_number("curr_items"), 0);
+        assert_eq!(warm.nodes.node(at).stat_number("curr_items"), 0);
     };
     warm.suspend(1);
-    let kept = warm.files.path().join("copy");
+    let kept = warm.path("copy");
     copy(&warm.file(1), &kept);
     warm.start(1);
     warm.await_settled();
-    warm.change(0, &mut ledger);
+    warm.change(0, &writers);
 
     // A crash leaves no metadata, so nothing shows that the copy is older.
     warm.nodes.kill(1);
@@ -86,26 +85,24 @@ fn outdated_and_copied_records_are_dropped() {
     warm.start(1);
     expect_drop(&warm, 1);
     warm.await_replacement(1);
-    assert!(warm.count_lost(1, &ledger) > 0);
+    assert!(warm.count_lost(1, &writers) > 0);
 
-    ledger.allow_loss();
-    warm.change(0, &mut ledger);
+    warm.change(0, &writers);
     warm.suspend(2);
-    warm.ringctl(0, &["cluster", "set", "restart-wait", "0"]);
+    warm.nodes.node(0).control(&["cluster", "set", "restart-wait", "0"]);
     warm.await_replacement(2);
-    assert!(warm.count_lost(0, &ledger) > 0);
-    ledger.allow_loss();
-    warm.change(0, &mut ledger);
+    assert!(warm.count_lost(0, &writers) > 0);
+    warm.change(0, &writers);
     warm.start(2);
     expect_drop(&warm, 2);
-    assert_eq!(warm.count_lost(2, &ledger), 0);
+    assert_eq!(warm.count_lost(2, &writers), 0);
 }
 
 /// Goal: if a primary returns without its records, its replica's are used.
 #[test]
 fn a_replica_replaces_a_primary_whose_file_is_unusable() {
     let mut warm = WarmNodes::formed(2, &["--replicas", "1", "--replication-mode", "semi-sync"]);
-    let mut ledger = warm.fill();
+    let writers = warm.fill();
     let truncate = |path: &Path, bytes: u64| {
         let file = fs::File::options().write(true).open(path).expect("the node has saved it");
         file.set_len(bytes).expect("a file can shrink");
@@ -125,8 +122,8 @@ fn a_replica_replaces_a_primary_whose_file_is_unusable() {
         warm.await_log(primary, "the cache starts empty");
         warm.start(1 - primary);
         warm.await_settled();
-        assert_eq!(warm.count_lost(primary, &ledger), 0, "{damage}");
-        warm.change(primary, &mut ledger);
+        assert_eq!(warm.count_lost(primary, &writers), 0, "{damage}");
+        warm.change(primary, &writers);
     }
 }
 
@@ -134,9 +131,8 @@ fn a_replica_replaces_a_primary_whose_file_is_unusable() {
 #[test]
 fn an_old_file_with_an_old_directory_is_refused() {
     let mut warm = WarmNodes::formed(3, &[]);
-    let mut ledger = warm.fill();
-    let [older, newer, old_votes] =
-        ["older", "newer", "votes"].map(|it| warm.files.path().join(it));
+    let writers = warm.fill();
+    let [older, newer, old_votes] = ["older", "newer", "votes"].map(|it| warm.path(it));
     let votes = warm.nodes.voter_directory(0);
     let copy_directory = |from: &Path, to: &Path| {
         assert!(run(Command::new("cp").arg("-aT").args([from, to])).status.success());
@@ -146,7 +142,7 @@ fn an_old_file_with_an_old_directory_is_refused() {
     copy_directory(&votes, &old_votes);
     (0..3).for_each(|at| warm.start(at));
     warm.await_settled();
-    warm.change(0, &mut ledger);
+    warm.change(0, &writers);
     warm.stop_all(0);
     copy(&warm.file(0), &newer);
     copy(&older, &warm.file(0));
@@ -158,5 +154,5 @@ fn an_old_file_with_an_old_directory_is_refused() {
     copy(&newer, &warm.file(0));
     warm.start(0);
     warm.await_settled();
-    assert_eq!(warm.count_lost(0, &ledger), 0);
+    assert_eq!(warm.count_lost(0, &writers), 0);
 }

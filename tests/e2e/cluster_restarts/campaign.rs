@@ -2,74 +2,14 @@
 //! `RINGCACHE_RESTART_ROUNDS` sets their number for each test, and `RINGCACHE_RESTART_SEED` their
 //! order.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
-use std::thread::{self, JoinHandle};
-use std::time::Duration;
-
 use ringcache_test_support::random::Random;
+use ringcache_test_support::writers::Writers;
 
 use super::WarmNodes;
-use super::ledger::Ledger;
-use crate::server::{Address, Connection};
-use crate::wait::await_that;
+use crate::server::ServerAddress;
 
-/// Keeps the client from using up the processors.
-const BATCH_PAUSE: Duration = Duration::from_millis(2);
-
-#[derive(Default)]
-struct ClientState {
-    /// The node to use after the connection has ended. No stopped node is named here, because
-    /// another test may get its port.
-    address: Mutex<Option<Address>>,
-    acknowledged: AtomicU64,
-    is_finished: AtomicBool,
-}
-
-/// A thread that runs a ledger's commands.
-struct LedgerClient {
-    state: Arc<ClientState>,
-    thread: JoinHandle<Ledger>,
-}
-
-impl LedgerClient {
-    fn start(mut ledger: Ledger, address: Address) -> Self {
-        let state = Arc::new(ClientState { address: Some(address).into(), ..Default::default() });
-        let shared = Arc::clone(&state);
-        let thread = thread::spawn(move || {
-            let connect =
-                || Connection::open(shared.address.lock().expect("no panic").as_ref()?).ok();
-            let mut connection = None;
-            // The test drops its handle when it fails.
-            while !shared.is_finished.load(Ordering::Relaxed) && Arc::strong_count(&shared) > 1 {
-                connection = connection.or_else(connect);
-                connection.take_if(|connection| ledger.run_batch(connection).is_err());
-                shared.acknowledged.store(ledger.acknowledged, Ordering::Relaxed);
-                thread::sleep(BATCH_PAUSE);
-            }
-            ledger
-        });
-        Self { state, thread }
-    }
-
-    fn use_next(&self, address: Option<&Address>) {
-        *self.state.address.lock().expect("no panic") = address.cloned();
-    }
-
-    fn await_changes(&self) {
-        let acknowledged = || self.state.acknowledged.load(Ordering::Relaxed);
-        let wanted = acknowledged() + 300;
-        await_that("changes are acknowledged", || {
-            assert!(!self.thread.is_finished(), "the client has found a wrong value");
-            acknowledged() >= wanted
-        });
-    }
-
-    fn finish(self) -> Ledger {
-        self.state.is_finished.store(true, Ordering::Relaxed);
-        self.thread.join().expect("the client has found no wrong value")
-    }
-}
+/// Changes that must be acknowledged between two steps.
+const CHANGES: u64 = 300;
 
 struct RestartCampaign {
     warm: WarmNodes,
@@ -85,44 +25,41 @@ impl RestartCampaign {
         let seed = variable("RINGCACHE_RESTART_SEED", 1);
         let (warm, has_replicas) = (WarmNodes::formed(count, flags), flags.contains(&"--replicas"));
         let mut campaign = Self { warm, has_replicas, random: Random(seed) };
-        let mut ledger = Ledger::new(seed);
-        campaign.warm.change(0, &mut ledger);
+        let writers = campaign.warm.fill();
         for round in 0..variable("RINGCACHE_RESTART_ROUNDS", 3) {
-            ledger = campaign.round(round % 3 == 1, ledger);
-            let lost = campaign.warm.count_lost(campaign.random.index(count), &ledger);
+            campaign.round(round % 3 == 1, &writers);
+            let lost = campaign.warm.count_lost(campaign.random.index(count), &writers);
             assert_eq!(lost, 0, "round {round} of seed {seed}");
         }
-        eprintln!("{} changes were acknowledged; none was lost or undone", ledger.acknowledged);
+        eprintln!("{} changes were acknowledged; none was lost or undone", writers.changes());
     }
 
-    fn round(&mut self, stops_all: bool, ledger: Ledger) -> Ledger {
+    fn round(&mut self, stops_all: bool, writers: &Writers) {
         let count = self.warm.count();
         let (victim, first) = (self.random.index(count), self.random.index(count));
         let other = (victim + 1) % count;
-        let client = LedgerClient::start(ledger, self.address(first).clone());
-        client.await_changes();
+        writers.redirect(self.addresses(&[first, other]));
+        writers.await_changes(CHANGES);
         self.move_slots(other);
         if stops_all {
-            client.use_next(None);
             self.warm.stop_all(victim);
             (first..first + count).for_each(|at| self.start(at % count));
-            client.use_next(Some(self.address(other)));
+            writers.redirect(self.addresses(&[other]));
         } else {
-            client.use_next(Some(self.address(other)));
             self.warm.suspend(victim);
             if self.has_replicas {
-                client.await_changes();
+                writers.await_changes(CHANGES);
                 self.move_slots(other);
             }
             self.start(victim);
         }
         self.warm.await_settled();
-        client.await_changes();
-        client.finish()
+        writers.await_changes(CHANGES);
+        writers.redirect(Vec::new());
     }
 
-    fn address(&self, at: usize) -> &Address {
-        self.warm.nodes.node(at).server.address()
+    fn addresses(&self, nodes: &[usize]) -> Vec<ServerAddress> {
+        nodes.iter().map(|at| self.warm.nodes.node(*at).address().clone()).collect()
     }
 
     fn start(&mut self, at: usize) {
@@ -135,7 +72,12 @@ impl RestartCampaign {
     fn move_slots(&mut self, to: usize) {
         if self.random.one_in(3) {
             let slots = *self.random.pick(&["0-999", "9000-9999", "15000-15999"]);
-            self.warm.ringctl(to, &["cluster", "move", slots, &self.warm.nodes.address(to)]);
+            self.warm.nodes.node(to).control(&[
+                "cluster",
+                "move",
+                slots,
+                &self.warm.nodes.address(to),
+            ]);
         }
     }
 }

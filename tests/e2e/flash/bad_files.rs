@@ -3,9 +3,10 @@
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 
+use ringcache_test_support::text;
+
 use super::ledger::{FlashFile, Ledger, RECORDS, borrowed};
 use super::restarts::{assert_starts_empty, stop, with_all_on_flash};
-use crate::admin::text;
 use crate::server::{Server, ringcached_path, run, run_ringcached};
 use crate::startup::machine::in_namespace;
 use crate::terminal::Terminal;
@@ -53,7 +54,7 @@ fn a_file_that_another_process_uses_is_refused() {
     let Some(stock) = Server::memcached(&["-o", &option]) else { return };
     assert_refused(&["-o", &option], "another process");
     stop(stock, "TERM");
-    Ledger::filled(&file.start(&[]).server);
+    Ledger::filled(&file.start(&[]));
 }
 
 #[test]
@@ -67,7 +68,7 @@ fn a_newer_format_and_a_backup_are_left_untouched() {
     assert!(contents() == before);
 
     fs::remove_file(&file.path).unwrap();
-    let node = crate::admin::ServerWithAdmin::start(&[]);
+    let node = Server::ringcached(&[]);
     assert!(node.ringctl(&["backup", &file.beside("flash")]).status.success());
     let before = contents();
     assert_refused(&borrowed(&file.flags(&[])), "such as a backup");
@@ -102,33 +103,33 @@ fn a_file_that_changes_under_a_node_causes_only_misses() {
     for (change, counter, message) in cases {
         let file = FlashFile::new();
         let node = file.start(&[]);
-        let mut ledger = Ledger::filled(&node.server);
-        await_that("the disk is idle", || node.server.stat_number("extstore_io_queue") == 0);
+        let mut ledger = Ledger::filled(&node);
+        await_that("the disk is idle", || node.stat_number("extstore_io_queue") == 0);
         change(&File::options().write(true).open(&file.path).unwrap());
-        let held = ledger.count_held(&node.server);
+        let held = ledger.count_held(&node);
         assert!((RECORDS / 4..RECORDS).contains(&held), "{counter}: {held}");
-        assert!(node.server.stat_number(counter) > 0, "{counter}");
-        await_that(message, || node.server.stderr().contains(message));
+        assert!(node.stat_number(counter) > 0, "{counter}");
+        await_that(message, || node.stderr().contains(message));
         if let Some(terminal) = Terminal::open() {
             let status = terminal.await_status(&node, "degraded: ");
             assert!(status.contains("flash") || status.contains("Flash"), "{status}");
         }
-        ledger.fill(&node.server, 0..100);
-        Ledger::of(0..100).check_values(&node.server);
+        ledger.fill(&node, 0..100);
+        Ledger::of(0..100).check_values(&node);
     }
 }
 
 #[test]
 fn a_crash_during_writes_starts_empty() {
     let file = FlashFile::new();
-    let server = file.start(&[]).server;
+    let server = file.start(&[]);
     let ledger = Ledger::filled(&server);
     let value = "v".repeat(100_000);
     server
         .connect()
         .send(format!("set key1 0 0 {} noreply\r\n{value}\r\n", value.len()).repeat(50));
     stop(server, "KILL");
-    let server = file.start(&[]).server;
+    let server = file.start(&[]);
     assert_starts_empty(&server, &ledger, "saved no index");
     Ledger::filled(&server).check(&server);
 }

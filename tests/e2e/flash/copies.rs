@@ -2,33 +2,34 @@
 
 use std::time::Duration;
 
+use ringcache_test_support::cluster::{Cluster, status};
+use ringcache_test_support::records::{await_complete_copy, await_equal, await_records};
+
 use super::ledger::{FlashFile, Ledger, RECORDS};
 use super::restarts::stop;
 use super::result;
-use crate::admin::ServerWithAdmin;
-use crate::cluster::{Nodes, status};
-use crate::moves::await_records;
-use crate::replication::{Node, await_complete_copy, await_equal};
+use crate::server::Server;
 use crate::wait::await_that;
 
 #[test]
 fn replicas_with_and_without_flash_are_equal() {
     let files = [FlashFile::new(), FlashFile::new()];
-    let primary = Node { node: files[0].start(&["--replication-port", "-1"]) };
-    let mut ledger = Ledger::filled(&primary.node.server);
-    let (of, memory) = (format!("127.0.0.1:{}", primary.port()), files[1].beside("memory"));
-    let start = || Node { node: files[1].start(&["--replica-of", &of, "-t", "3", "-e", &memory]) };
-    let (on_flash, in_memory) = (start(), Node::replica_of(primary.port(), &[]));
-    ledger.change(&primary.node.server, 0);
+    let primary = files[0].start(&["--replication-port", "-1"]);
+    let mut ledger = Ledger::filled(&primary);
+    let (of, memory) =
+        (format!("127.0.0.1:{}", primary.replication_port()), files[1].beside("memory"));
+    let start = || files[1].start(&["--replica-of", &of, "-t", "3", "-e", &memory]);
+    let (on_flash, in_memory) = (start(), Server::replica_of(primary.replication_port(), &[]));
+    ledger.change(&primary, 0);
     await_complete_copy(&primary, &on_flash);
-    stop(on_flash.node.server, "USR1");
-    ledger.change(&primary.node.server, 1);
+    stop(on_flash, "USR1");
+    ledger.change(&primary, 1);
     let on_flash = start();
     assert!(on_flash.stderr().contains("kept the records on flash"), "{}", on_flash.stderr());
     for replica in [&on_flash, &in_memory] {
         await_equal(&primary, replica);
-        ledger.check_values(&replica.node.server);
-        assert_eq!(result(&replica.node, &["verify"])["equal"], true);
+        ledger.check_values(replica);
+        assert_eq!(result(replica, &["verify"])["equal"], true);
     }
 }
 
@@ -36,27 +37,27 @@ fn replicas_with_and_without_flash_are_equal() {
 fn a_backup_has_the_records_on_flash_and_restores_into_flash() {
     let files = [FlashFile::new(), FlashFile::new(), FlashFile::new()];
     let (node, backup) = (files[0].start(&[]), files[0].beside("backup"));
-    let mut ledger = Ledger::filled(&node.server);
-    ledger.change(&node.server, 0);
+    let mut ledger = Ledger::filled(&node);
+    ledger.change(&node, 0);
     result(&node, &["backup", &backup]);
-    ledger.check(&ServerWithAdmin::start(&["--restore", &backup]).server);
-    ledger.check(&files[1].start(&["--restore", &backup]).server);
+    ledger.check(&Server::ringcached(&["--restore", &backup]));
+    ledger.check(&files[1].start(&["--restore", &backup]));
     let running = files[2].start(&["-t", "1"]);
     result(&running, &["restore", &backup]);
-    ledger.check(&running.server);
+    ledger.check(&running);
 }
 
 /// The node with the largest file gets three fifths of the slots, while clients write.
 #[test]
 fn slots_move_with_their_records_on_flash() {
     let files = ["24m", "24m", "88m"].map(FlashFile::of_size);
-    let mut nodes = Nodes::new(3, &[]);
+    let mut nodes = Cluster::new(3, &[]);
     for (at, file) in files.iter().enumerate() {
         nodes.flags = file.flags(&[]);
         nodes.start(at);
     }
     nodes.await_that("the cluster is formed", |status| status["slots_without_group"] == 0);
-    let (mut ledger, server) = (Ledger::default(), &nodes.node(0).server);
+    let (mut ledger, server) = (Ledger::default(), &nodes.node(0));
     ledger.fill(server, 0..5 * RECORDS / 2);
     assert!(server.stat_number("extstore_objects_used") > RECORDS / 8);
     let slots_of_last = || {
@@ -71,5 +72,5 @@ fn slots_move_with_their_records_on_flash() {
         slots_of_last().is_some_and(|slots| slots.abs_diff(16384 * 3 / 5) < 200)
     });
     await_records(&nodes.running().collect::<Vec<_>>(), ledger.len());
-    ledger.check_values(&nodes.node(1).server);
+    ledger.check_values(nodes.node(1));
 }

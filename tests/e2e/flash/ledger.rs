@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::PathBuf;
 
-use crate::admin::{ServerWithAdmin, text};
+use ringcache_test_support::text;
+
 use crate::server::{Directory, Server};
 
 /// Twice as many as fit into the memory of a node.
@@ -40,8 +41,8 @@ impl FlashFile {
         own.iter().chain(more).map(|flag| (*flag).to_owned()).collect()
     }
 
-    pub fn start(&self, more: &[&str]) -> ServerWithAdmin {
-        ServerWithAdmin::start(&borrowed(&self.flags(more)))
+    pub fn start(&self, more: &[&str]) -> Server {
+        Server::ringcached(&borrowed(&self.flags(more)))
     }
 }
 

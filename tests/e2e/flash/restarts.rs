@@ -28,33 +28,33 @@ pub fn assert_starts_empty(server: &Server, ledger: &Ledger, reason: &str) {
 fn with_a_memory_file_every_record_is_kept() {
     let file = FlashFile::new();
     let flags = ["-e", &file.beside("memory")];
-    let mut server = file.start(&flags).server;
+    let mut server = file.start(&flags);
     let mut ledger = Ledger::filled(&server);
     for round in 0..2 {
         ledger.change(&server, round);
         stop(server, "USR1");
-        server = file.start(&flags).server;
+        server = file.start(&flags);
         ledger.check(&server);
     }
     stop(server, "KILL");
-    assert_starts_empty(&file.start(&flags).server, &ledger, "saved no index");
+    assert_starts_empty(&file.start(&flags), &ledger, "saved no index");
 }
 
 #[test]
 fn without_a_memory_file_the_records_on_flash_are_kept() {
     let file = FlashFile::new();
-    let server = file.start(&[]).server;
+    let server = file.start(&[]);
     let mut ledger = Ledger::filled(&server);
     ledger.change(&server, 0);
     let on_flash = server.stat_number("extstore_objects_used");
     stop(server, "USR1");
-    let server = file.start(&[]).server;
+    let server = file.start(&[]);
     assert!(ledger.count_held(&server) >= on_flash, "{}", server.stderr());
     ledger.fill(&server, 0..RECORDS);
     ledger.check(&server);
     assert_eq!(server.connect().ask("flush_all"), "OK");
     stop(server, "USR1");
-    assert_eq!(ledger.count_held(&file.start(&[]).server), 0);
+    assert_eq!(ledger.count_held(&file.start(&[])), 0);
 }
 
 #[test]
@@ -77,13 +77,13 @@ fn files_that_do_not_belong_together_start_empty() {
         let (server, ledger) = with_all_on_flash(&file);
         stop(server, "USR1");
         change(&mut file);
-        assert_starts_empty(&file.start(flags).server, &ledger, reason);
+        assert_starts_empty(&file.start(flags), &ledger, reason);
     }
 }
 
 fn use_with_old_index(file: &mut FlashFile) {
     let index = fs::read(file.beside("flash.meta")).unwrap();
-    stop(file.start(&[]).server, "USR1");
+    stop(file.start(&[]), "USR1");
     fs::write(file.beside("flash.meta"), index).unwrap();
 }
 
@@ -92,14 +92,14 @@ fn use_with_old_index(file: &mut FlashFile) {
 fn a_memory_file_of_a_later_stop_discards_the_flash() {
     let file = FlashFile::new();
     let flags = ["-e", &file.beside("memory"), "-m", "8", "-t", "2"];
-    let server = file.start(&flags).server;
+    let server = file.start(&flags);
     Ledger::filled(&server);
     stop(server, "USR1");
     let server = Server::ringcached(&flags);
     let mut ledger = Ledger::of(0..RECORDS);
     ledger.change(&server, 0);
     stop(server, "USR1");
-    let server = file.start(&flags).server;
+    let server = file.start(&flags);
     assert!(server.stderr().contains("memory file of the same stop"), "{}", server.stderr());
     // The full memory may have moved a few records there since the start.
     assert!(server.stat_number("extstore_objects_used") < RECORDS / 10);
@@ -137,5 +137,5 @@ fn the_files_of_each_format_open_with_all_records() {
         GzDecoder::new(File::open(packed(name)).unwrap()).read_to_end(&mut bytes).unwrap();
         fs::write(file.beside(name), bytes).unwrap();
     }
-    Ledger::of(0..FEW_RECORDS).check(&file.start(&[]).server);
+    Ledger::of(0..FEW_RECORDS).check(&file.start(&[]));
 }

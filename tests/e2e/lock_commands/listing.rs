@@ -5,26 +5,26 @@ use std::os::unix::net::UnixListener;
 use std::process::Command;
 use std::thread;
 
+use ringcache_test_support::cluster::Cluster;
+use ringcache_test_support::text;
 use serde_json::{Value, json};
 
 use super::{assert_ends, cluster, lock_at};
-use crate::admin::{ServerWithAdmin, text};
-use crate::cluster::Nodes;
 use crate::metrics::scrape;
-use crate::server::{Directory, ringctl_path, run};
+use crate::server::{Directory, Server, ringctl_path, run};
 use crate::terminal::Terminal;
 use crate::wait::await_value;
 
 const LOCKS: usize = 20;
 
-fn list(node: &ServerWithAdmin, arguments: &[&str]) -> (Option<i32>, Value) {
+fn list(node: &Server, arguments: &[&str]) -> (Option<i32>, Value) {
     let output = node.ringctl(&[&["locks", "--json"], arguments].concat());
     (output.status.code(), serde_json::from_slice(&output.stdout).expect("JSON"))
 }
 
 /// Acquires [`LOCKS`] locks, and returns their tokens.
-fn acquire_all(nodes: &Nodes) -> Vec<u64> {
-    let mut client = nodes.node(0).server.connect();
+fn acquire_all(nodes: &Cluster) -> Vec<u64> {
+    let mut client = nodes.node(0).connect();
     assert_eq!(client.ask("set plain 0 0 1\r\nx"), "STORED");
     let acquire = |number| {
         let reply = client.ask(&format!("ms lock:é{number:02} 6 ME T30 c\r\n\x1b[2J a"));
@@ -52,16 +52,16 @@ fn locks_are_listed_and_counted_once() {
     let node = nodes.node(0);
     let (_, part) = list(node, &["--limit", "15"]);
     assert_eq!((&part["listed"], &part["has_more"]), (&json!(15), &json!(true)));
-    assert_eq!(node.server.connect().ask("add lock:é00 0 5 1\r\nx"), "NOT_STORED");
+    assert_eq!(node.connect().ask("add lock:é00 0 5 1\r\nx"), "NOT_STORED");
 
-    let sum = |series: &str| nodes.running().map(|it| scrape(&it.server)[series]).sum::<f64>();
+    let sum = |series: &str| nodes.running().map(|it| scrape(it)[series]).sum::<f64>();
     await_value(|| sum("ringcache_locks"), |copies| *copies == 2.0 * LOCKS as f64);
     assert!(sum("ringcache_lock_bytes") > 20.0 * LOCKS as f64);
     let results = ["granted", "renewed", "released", "conflict", "quiet"];
     let counts =
         results.map(|it| sum(&format!("ringcache_lock_commands_total{{result=\"{it}\"}}")));
     assert_eq!(counts, [LOCKS as f64 + 1.0, 1.0, 1.0, 1.0, 0.0]);
-    let setting = |name| node.server.connect().stat("stats settings", name).expect(name);
+    let setting = |name| node.connect().stat("stats settings", name).expect(name);
     assert_eq!(["lock_prefix", "lock_ttl_max"].map(setting), ["lock:,job/", "30"]);
     let top = || text(&node.ringctl(&["top"]).stdout);
     await_value(top, |top| top.contains("Locks: 20 held, 0 slots quiet"));
@@ -73,7 +73,7 @@ fn locks_are_listed_and_counted_once() {
     assert!(set.contains("to 60 s") && set.contains("Locks pause for about 6"), "{set}");
     assert_ends(&node.ringctl(&["locks"]), 0, "in 16384 slots (0-16383)");
     assert_ends(&run(&mut lock_at(node, "a --wait 0", "true")), 75, "quiet");
-    assert_eq!(scrape(&node.server)["ringcache_cluster_quiet_slots"], 16384.0);
+    assert_eq!(scrape(node)["ringcache_cluster_quiet_slots"], 16384.0);
     assert!(sum(r#"ringcache_lock_commands_total{result="quiet"}"#) > 0.0);
 }
 
@@ -81,7 +81,7 @@ fn locks_are_listed_and_counted_once() {
 fn the_list_names_what_it_lacks() {
     let mut nodes = cluster(3, &[]);
     acquire_all(&nodes);
-    let lost = nodes.node(1).server.stat_number("ringcache_locks");
+    let lost = nodes.node(1).stat_number("ringcache_locks");
     assert!(lost > 0, "the keys are spread over all nodes");
     nodes.kill(1);
     let (code, listed) = list(nodes.node(0), &[]);
@@ -92,7 +92,7 @@ fn the_list_names_what_it_lacks() {
     nodes.kill(2);
     let output = nodes.node(0).ringctl(&["locks"]);
     assert_ends(&output, 1, &nodes.address(2));
-    let own = nodes.node(0).server.stat_number("ringcache_locks") as usize;
+    let own = nodes.node(0).stat_number("ringcache_locks") as usize;
     assert_eq!(text(&output.stdout).lines().count(), 1 + own);
 }
 

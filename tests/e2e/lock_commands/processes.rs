@@ -4,8 +4,7 @@ use std::process::Command;
 use std::thread;
 
 use super::{HOLD, Job, client_address, cluster, is_alive, lock_at};
-use crate::admin::ServerWithAdmin;
-use crate::server::{peer_program, ringctl_path};
+use crate::server::{Server, peer_program, ringctl_path};
 use crate::wait::{await_that, await_value};
 
 /// Leaves a daemon behind that ignores SIGTERM, and prints its ID.
@@ -18,7 +17,7 @@ fn signal(name: &str, process: impl ToString) {
 
 /// Starts a command with a daemon. Returns the job, and the IDs of the daemon, the command and the
 /// command's parent.
-fn start_stubborn(node: &ServerWithAdmin, words: &str) -> (Job, [u64; 3]) {
+fn start_stubborn(node: &Server, words: &str) -> (Job, [u64; 3]) {
     let script = format!(
         "trap 'echo terminated' TERM; {DAEMON}; read go; echo $$; echo $PPID; \
          for second in $(seq 100); do sleep 1; done"
@@ -32,8 +31,8 @@ fn start_stubborn(node: &ServerWithAdmin, words: &str) -> (Job, [u64; 3]) {
 
 /// Takes the lock as soon as it is free, when none of `processes` may be left.
 #[track_caller]
-fn assert_dead_when_free(node: &ServerWithAdmin, key: &str, processes: &[u64]) {
-    let mut client = node.server.connect();
+fn assert_dead_when_free(node: &Server, key: &str, processes: &[u64]) {
+    let mut client = node.connect();
     await_value(|| client.ask(&format!("add {key} 0 5 1\r\nx")), |reply| reply == "STORED");
     assert!(!processes.iter().copied().any(is_alive), "{key} has two owners");
 }
@@ -80,7 +79,7 @@ fn no_process_outlasts_the_lock() {
         });
         cases.spawn(|| {
             let (mut job, processes) = start_stubborn(node, "deleted --ttl 6");
-            assert_eq!(node.server.connect().ask("delete lock:deleted"), "DELETED");
+            assert_eq!(node.connect().ask("delete lock:deleted"), "DELETED");
             assert_eq!(job.line(), "terminated");
             job.ends(76, "was lost while the command ran");
             assert!(!processes[..2].iter().copied().any(is_alive));
@@ -88,7 +87,7 @@ fn no_process_outlasts_the_lock() {
         cases.spawn(|| {
             let mut job = Job::start(&mut lock_at(node, "unnoticed --ttl 30", HOLD));
             job.line();
-            assert_eq!(node.server.connect().ask("delete lock:unnoticed"), "DELETED");
+            assert_eq!(node.connect().ask("delete lock:unnoticed"), "DELETED");
             job.process.stdin = None;
             job.ends(76, "was lost while the command ran");
         });

@@ -1,10 +1,10 @@
 //! What moves, failovers, restarts and settings do to locks.
 
+use ringcache_test_support::cluster::{Cluster, status};
+use ringcache_test_support::text;
 use serde_json::Value;
 
 use super::{acquire, await_granted, formed, keys, look, renew};
-use crate::admin::text;
-use crate::cluster::{Nodes, status};
 use crate::server::Connection;
 use crate::wait::{await_that, await_value};
 
@@ -13,7 +13,7 @@ fn is_in_sync(status: &Value) -> bool {
 }
 
 /// The index of the primary that has the key.
-fn primary_of(nodes: &Nodes, key: &str) -> usize {
+fn primary_of(nodes: &Cluster, key: &str) -> usize {
     let primary = nodes.json(&format!("explain {key}"))["node"].take();
     (0..nodes.ports.len()).find(|at| primary == nodes.address(*at)).expect("it has one")
 }
@@ -28,7 +28,7 @@ fn moves_and_a_semi_sync_failover_keep_locks() {
     let flags = ["--replicas", "1", "--replication-mode", "semi-sync", "--balance", "off"];
     let mut nodes = formed(4, &flags);
     nodes.await_that("the replicas are in sync", is_in_sync);
-    let (mut client, keys) = (nodes.node(0).server.connect(), keys("job"));
+    let (mut client, keys) = (nodes.node(0).connect(), keys("job"));
     let tokens: Vec<u64> = keys.iter().map(|key| await_granted(&mut client, key, 30)).collect();
     let target = keys.iter().map(|key| primary_of(&nodes, key)).find(|at| *at != 0).expect("two");
     nodes.command(&format!("move 0-16383 {}", nodes.address(target))).expect("it has a group");
@@ -46,7 +46,7 @@ fn moves_and_a_semi_sync_failover_keep_locks() {
     }
 }
 
-fn replica_of(nodes: &Nodes, key: &str) -> String {
+fn replica_of(nodes: &Cluster, key: &str) -> String {
     nodes.json(&format!("explain {key}"))["replicas"][0].as_str().expect("it has one").to_owned()
 }
 
@@ -56,9 +56,9 @@ fn an_async_failover_and_a_missing_majority_grant_nothing() {
     nodes.await_that("the replica is in sync", is_in_sync);
     let (key, primary) = ("lock:job", primary_of(&nodes, "lock:job"));
     let heir = (0..3).find(|at| nodes.address(*at) == replica_of(&nodes, key)).expect("a node");
-    let mut client = nodes.node(heir).server.connect();
+    let mut client = nodes.node(heir).connect();
     let [token, brief] = [key, "lock:brief"].map(|key| await_granted(&mut client, key, 3600));
-    await_that("the replica has both", || nodes.node(heir).server.stat_number("curr_items") == 2);
+    await_that("the replica has both", || nodes.node(heir).stat_number("curr_items") == 2);
     nodes.kill(primary);
     nodes.await_that("all slots are quiet", |status| status["locks"]["quiet_slots"] == 16384);
     assert_eq!(renew_patiently(&mut client, key, token), "NF");
@@ -80,7 +80,7 @@ fn an_async_failover_and_a_missing_majority_grant_nothing() {
 #[test]
 fn a_single_node_is_quiet_after_a_crash_and_its_tokens_grow() {
     let mut nodes = formed(1, &["--lock-ttl-max", "1"]);
-    let mut client = nodes.node(0).server.connect();
+    let mut client = nodes.node(0).connect();
     let floor = await_granted(&mut client, "lock:job", 1) + (1 << 40);
     nodes.set("lock-floor", &floor.to_string());
     let first = await_granted(&mut client, "lock:job", 1);
@@ -88,17 +88,17 @@ fn a_single_node_is_quiet_after_a_crash_and_its_tokens_grow() {
     nodes.set("lock-floor", "0");
     nodes.kill(0);
     nodes.start(0);
-    assert!(await_granted(&mut nodes.node(0).server.connect(), "lock:job", 1) > first);
-    assert!(nodes.node(0).server.stat_number("ringcache_lock_quiet_refusals") > 0);
+    assert!(await_granted(&mut nodes.node(0).connect(), "lock:job", 1) > first);
+    assert!(nodes.node(0).stat_number("ringcache_lock_quiet_refusals") > 0);
 }
 
 #[test]
 fn a_running_cluster_gets_locks_when_no_node_holds_its_format_back() {
-    let mut nodes = Nodes::new(3, &["--cluster-format", "2", "-t", "1"]);
+    let mut nodes = Cluster::new(3, &["--cluster-format", "2", "-t", "1"]);
     nodes.form();
     let refusal = nodes.command("set lock-prefix lock:").expect_err("the format is too old");
     assert!(refusal.contains("format 3") && refusal.contains(&nodes.address(1)), "{refusal}");
-    let mut client = nodes.node(0).server.connect();
+    let mut client = nodes.node(0).connect();
     assert_eq!(client.ask("set lock:job 0 0 1\r\nx"), "STORED", "it is an ordinary key");
     nodes.flags.drain(..2);
     (0..3).for_each(|at| nodes.kill(at));
@@ -106,7 +106,7 @@ fn a_running_cluster_gets_locks_when_no_node_holds_its_format_back() {
     nodes.await_that("the format has risen", |it| {
         it["format"] == 3 && it["slots_without_group"] == 0
     });
-    let mut client = nodes.node(0).server.connect();
+    let mut client = nodes.node(0).connect();
     await_that("a value is stored", || client.ask("set lock:job 0 0 1\r\nx") == "STORED");
     nodes.set("lock-ttl-max", "1");
     nodes.set("lock-prefix", "lock:");

@@ -4,15 +4,15 @@
 use std::fs::{self, File};
 use std::io::{Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::{Path, PathBuf};
-use std::process::{Command, Output};
+use std::path::Path;
+use std::process::Output;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use flate2::read::GzDecoder;
+use ringcache_test_support::text;
 use serde_json::Value;
 
-use crate::admin::text;
-use crate::server::{Directory, Server, ringctl_path};
+use crate::server::{Directory, Launch, Server};
 
 pub const RELEASES: [&str; 3] = ["15589c2", "52dbbb8b", "b6559c46"];
 /// The length of a memory file before the hole at its end was cut off.
@@ -124,28 +124,20 @@ pub struct PastNode {
     time: u64,
     /// When the clock of the first node on these files showed `time`.
     pub started: Instant,
-    socket: PathBuf,
-    _directory: Directory,
 }
 
 impl PastNode {
     /// Starts a node whose clock shows this Unix time.
     pub fn start(time: u64, flags: &[&str]) -> Self {
-        let (directory, started) = (Directory::create(), Instant::now());
-        let socket = directory.path().join("admin");
+        let started = Instant::now();
         let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_secs();
-        let ahead = (time.cast_signed() - now.cast_signed()).to_string();
-        let own = ["-v", "-o", "relaxed_privileges", "--admin-socket"];
-        let flags = [&own[..], &[socket.to_str().expect("UTF-8")], flags].concat();
-        let server =
-            Server::ringcached_with_file("RINGCACHE_CLOCK_AHEAD", Path::new(&ahead), &flags);
-        Self { server, time, started, socket, _directory: directory }
+        let launch = Launch::ringcached(&[&["-v", "-o", "relaxed_privileges"], flags].concat());
+        let clock_ahead = time.cast_signed() - now.cast_signed();
+        Self { server: Server::start(Launch { clock_ahead, ..launch }), time, started }
     }
 
     pub fn ringctl(&self, arguments: &[&str]) -> Output {
-        let mut command = Command::new(ringctl_path());
-        command.arg("--socket").arg(&self.socket).arg("--json").args(arguments);
-        command.output().expect("ringctl was built")
+        self.server.ringctl(&[&["--json"], arguments].concat())
     }
 
     /// The result of a command of `ringctl`, which must succeed.

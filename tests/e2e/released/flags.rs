@@ -1,7 +1,8 @@
 //! No released flag, `-o` option or command of `ringcached` and `ringctl` disappears.
 
+use ringcache_test_support::text;
+
 use super::list::NameList;
-use crate::admin::text;
 use crate::server::{ringcached_path, ringctl_path, run_ringcached};
 
 const OPTIONS: &str = "ringcached -o";

@@ -8,16 +8,16 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use ringcache_test_support::cluster::{Cluster, status};
+use ringcache_test_support::records::{await_complete_copy, write_some};
+use ringcache_test_support::text;
 use serde_json::{Map, Value};
 
 use super::list::NameList;
-use crate::admin::{ServerWithAdmin, text};
 use crate::certificates::Authority;
-use crate::cluster::{Nodes, status};
 use crate::http::exchange;
 use crate::ports::free_port;
-use crate::replication::{Node, await_complete_copy, write_some};
-use crate::server::{Address, Connection, Directory, Server, ringctl_path};
+use crate::server::{Connection, Directory, Server, ServerAddress, ringctl_path};
 use crate::wait::await_that;
 
 const ROUTES: [&str; 5] = ["/", "/api/overview", "/healthz", "/metrics", "/readyz"];
@@ -25,7 +25,7 @@ const ROUTES: [&str; 5] = ["/", "/api/overview", "/healthz", "/metrics", "/ready
 /// Collects the names that one node shows. `role` starts the context of each name.
 struct Observer<'a> {
     list: &'a mut NameList,
-    node: &'a ServerWithAdmin,
+    node: &'a Server,
     role: &'a str,
 }
 
@@ -48,14 +48,14 @@ impl Observer<'_> {
     /// Repeats a command without effects until it has shown all its fields.
     fn poll(&mut self, command: &str) {
         self.list.await_all(&format!("{} ringctl {command}", self.role), |list| {
-            send_requests(&self.node.server);
+            send_requests(self.node);
             Observer { list, ..*self }.run(command, &[]);
         });
     }
 
     fn watch(&mut self) {
         let mut command = Command::new(ringctl_path());
-        command.arg("--socket").arg(&self.node.socket).args(["--json", "watch"]);
+        command.arg("--socket").arg(self.node.admin.socket()).args(["--json", "watch"]);
         let mut child = command.stdout(Stdio::piped()).spawn().expect("ringctl was built");
         let first = BufReader::new(child.stdout.take().expect("a pipe")).lines().next();
         child.kill().expect("a child process");
@@ -65,7 +65,7 @@ impl Observer<'_> {
     }
 
     fn stats(&mut self, command: &str) {
-        add_stats(self.list, self.role, self.node.server.connect(), command);
+        add_stats(self.list, self.role, self.node.connect(), command);
     }
 
     /// Looks at everything that all kinds of nodes have.
@@ -74,8 +74,8 @@ impl Observer<'_> {
         self.poll("top");
         self.stats("stats");
         self.stats("stats replication");
-        let (server, role) = (&self.node.server, self.role);
-        let Some(&port) = server.listed_ports("HTTP INET: ").first() else { return };
+        let (server, role) = (&self.node, self.role);
+        let Some(&port) = server.launch.listed_ports("HTTP INET: ").first() else { return };
         let get = |path: &str| exchange(port, &format!("GET {path} HTTP/1.0\r\n\r\n"));
         let routes = format!("{role} HTTP");
         self.list.await_all(&routes, |list| {
@@ -102,7 +102,7 @@ fn add_stats(list: &mut NameList, role: &str, mut connection: Connection, comman
     }
 }
 
-fn json(node: &ServerWithAdmin, command: &str, arguments: &[&str]) -> String {
+fn json(node: &Server, command: &str, arguments: &[&str]) -> String {
     let words = ["--json"].into_iter().chain(command.split(' ')).chain(arguments.iter().copied());
     text(&node.ringctl(&words.collect::<Vec<_>>()).stdout)
 }
@@ -133,8 +133,8 @@ fn no_name_of_a_single_node_disappears() {
     let upstream = Server::ringcached(&["-t", "1"]);
     let from = format!("127.0.0.1:{}", upstream.port());
     let flags = ["--http", "-1", "--log-changes", "-o", "track_sizes", "--warm-from", &from];
-    let node = ServerWithAdmin::start(&[&flags[..], &["-t", "2", "-U", "-1"]].concat());
-    let mut client = node.server.connect();
+    let node = Server::ringcached(&[&flags[..], &["-t", "2", "-U", "-1"]].concat());
+    let mut client = node.connect();
     write_some(&mut client, 0, 100);
     assert_eq!(client.ask("delete key99"), "DELETED");
     let mut observer = Observer { list: &mut list, node: &node, role: "node" };
@@ -169,7 +169,7 @@ fn no_name_of_a_node_with_tls_disappears() {
     authority.install(&authority.sign());
     let _server =
         authority.server("ssl_session_cache", &["-l", &format!("notls:127.0.0.1:{port}")]);
-    let plain = Address::Tcp(([127, 0, 0, 1], port).into());
+    let plain = ServerAddress::Tcp(([127, 0, 0, 1], port).into());
     for command in ["stats", "stats settings"] {
         add_stats(&mut list, "node", Connection::open(&plain).expect("an open port"), command);
     }
@@ -179,25 +179,25 @@ fn no_name_of_a_node_with_tls_disappears() {
 #[test]
 fn no_name_of_a_primary_or_replica_disappears() {
     let mut list = NameList::read("replication.txt");
-    let primary = Node::primary(&["--http", "-1", "-t", "2"]);
+    let primary = Server::primary(&["--http", "-1", "-t", "2"]);
     write_some(&mut primary.connect(), 0, 100);
     let directory = Directory::create();
     let memory = directory.path().join("memory");
     let flags = ["--http", "-1", "-t", "2", "-e", memory.to_str().expect("UTF-8")];
-    let replica = Node::replica_of(primary.port(), &flags);
+    let replica = Server::replica_of(primary.replication_port(), &flags);
     await_complete_copy(&primary, &replica);
-    Observer { list: &mut list, node: &primary.node, role: "primary" }.look();
-    let mut observer = Observer { list: &mut list, node: &replica.node, role: "replica" };
+    Observer { list: &mut list, node: &primary, role: "primary" }.look();
+    let mut observer = Observer { list: &mut list, node: &replica, role: "replica" };
     observer.look();
 
     // The replica repairs the record as soon as it notices the change.
     observer.list.await_all("replica ringctl verify", |list| {
         change_version(&memory, b"key98");
-        Observer { list, node: &replica.node, role: "replica" }.run("verify", &[]);
+        Observer { list, node: &replica, role: "replica" }.run("verify", &[]);
     });
     observer.run("promote", &[]);
-    let of = format!("127.0.0.1:{}", replica.port());
-    let mut observer = Observer { list: &mut list, node: &primary.node, role: "primary" };
+    let of = format!("127.0.0.1:{}", replica.replication_port());
+    let mut observer = Observer { list: &mut list, node: &primary, role: "primary" };
     observer.run("demote", &["--of", &of]);
     observer.run("replicate", &[&of]);
     list.finish();
@@ -206,13 +206,13 @@ fn no_name_of_a_primary_or_replica_disappears() {
 #[test]
 fn no_name_of_a_cluster_disappears() {
     let mut list = NameList::read("cluster.txt");
-    let nodes = Nodes::formed(4, &["--http", "-1", "--replicas", "1", "-t", "1"]);
-    nodes.running().for_each(|node| crate::http::await_ready(&node.server));
+    let nodes = Cluster::formed(4, &["--http", "-1", "--replicas", "1", "-t", "1"]);
+    nodes.running().for_each(|node| crate::http::await_ready(node));
     let groups = status(nodes.node(0))["groups"].take();
     let [from, to] = [0, 1].map(|at| groups[at]["primary"].as_str().expect("an address"));
     let at = (0..4).find(|at| nodes.address(*at) == to).expect("a node of the cluster");
     let node = nodes.node(at);
-    let mut client = node.server.connect();
+    let mut client = node.connect();
     for key in 0..160 {
         let set = format!("set key{key} 0 0 200000\r\n{}", "v".repeat(200_000));
         await_that("the key is stored", || client.ask(&set) == "STORED");
@@ -248,7 +248,7 @@ fn no_name_of_a_cluster_disappears() {
 #[test]
 fn no_name_of_a_cluster_without_a_majority_disappears() {
     let mut list = NameList::read("broken-cluster.txt");
-    let mut nodes = Nodes::new(3, &["-t", "1"]);
+    let mut nodes = Cluster::new(3, &["-t", "1"]);
     nodes.start(0);
     Observer { list: &mut list, node: nodes.node(0), role: "forming" }.run("cluster status", &[]);
     (1..3).for_each(|at| nodes.start(at));

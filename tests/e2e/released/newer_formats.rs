@@ -4,8 +4,9 @@ use std::fs::{self, File, Permissions};
 use std::io::Read;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 
+use ringcache_test_support::text;
+
 use super::fixture::{Fixture, PastNode, RELEASES};
-use crate::admin::text;
 use crate::server::run_ringcached;
 
 const READABLE: &str = "this version reads formats 1.1, 4.1 and 8.1";

@@ -1,63 +1,13 @@
 //! Starts on machines that lack something: descriptors, memory, CPU time, IPv6, system calls or a
 //! recent kernel. Other programs imitate these machines.
 
-use std::fs::{self, File};
-use std::path::PathBuf;
-use std::process::{Child, Command};
+use std::fs;
+use std::process::Command;
 
 use crate::server::{
-    Address, Connection, Directory, io_flags, is_root, peer_program, ringcached_path, run, skip,
+    Connection, Server, io_flags, is_root, peer_program, ringcached_path, run, skip,
 };
 use crate::wait::await_some;
-
-/// A node that another program has started in its own process. Dropping it kills the process.
-pub struct WrappedNode {
-    child: Child,
-    directory: Directory,
-}
-
-impl WrappedNode {
-    /// Runs `wrapper` with the node's command line as further arguments, and waits for the start.
-    pub fn start(mut wrapper: Command, flags: &[&str]) -> Self {
-        let directory = Directory::create();
-        let path = |name| directory.path().join(name);
-        wrapper.arg(ringcached_path()).args(io_flags());
-        wrapper.args(["-p", "-1", "-l", "127.0.0.1"]).args(flags);
-        wrapper.arg("--admin-socket").arg(path("admin"));
-        wrapper.env("MEMCACHED_PORT_FILENAME", path("ports"));
-        wrapper.stderr(File::create(path("log")).expect("the directory was just created"));
-        let mut node = Self { child: wrapper.spawn().expect("it is installed"), directory };
-        await_some("the node starts", || {
-            let status = node.child.try_wait().expect("it is a child process");
-            assert!(status.is_none(), "{wrapper:?}: {}", node.file("log"));
-            (!node.file("ports").is_empty()).then_some(())
-        });
-        node
-    }
-
-    pub fn file(&self, name: &str) -> String {
-        fs::read_to_string(self.path(name)).unwrap_or_default()
-    }
-
-    /// The path of a file in the node's directory, such as `admin` for its admin socket.
-    pub fn path(&self, name: &str) -> PathBuf {
-        self.directory.path().join(name)
-    }
-
-    pub fn connect(&self) -> Connection {
-        let ports = self.file("ports");
-        let port = ports.lines().find_map(|line| line.strip_prefix("TCP INET: ")?.parse().ok());
-        let address = Address::Tcp(([127, 0, 0, 1], port.expect("a port is listed")).into());
-        Connection::open(&address).expect("the node listens there")
-    }
-}
-
-impl Drop for WrappedNode {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-}
 
 /// A command that runs the shell script `setup` in a new namespace, such as `--net`, and then its
 /// further arguments. Returns `None` if this machine does not allow that.
@@ -88,11 +38,11 @@ fn a_low_limit_of_open_files_lowers_the_connection_limit() {
         if is_root() {
             prlimit.args(["setpriv", "--bounding-set=-sys_resource", "--inh-caps=-sys_resource"]);
         }
-        let node = WrappedNode::start(prlimit, &[&["-t", "2"], flags].concat());
+        let node = Server::wrapped(&prlimit, &[&["-t", "2"], flags].concat());
         let mut first = node.connect();
         let accepted = first.stat("stats", "max_connections").expect("it is listed");
         let warning = format!("open files is {limit}, so the node accepts {accepted} connections");
-        assert!(node.file("log").contains(&warning), "{}", node.file("log"));
+        assert!(node.stderr().contains(&warning), "{}", node.stderr());
         let count: usize = accepted.parse().expect("a number");
         let mut others: Vec<Connection> = (1..count).map(|_| node.connect()).collect();
         others.iter_mut().for_each(|connection| assert_eq!(connection.ask("mn"), "MN"));
@@ -108,8 +58,8 @@ fn the_addresses_of_the_package_work_without_ipv6() {
         configuration.trim_end_matches(['"', '\n']).rsplit_once("-l ").expect("-l");
     let Some(wrapper) = in_namespace("--net", setup) else { return };
     let flags = ["-l", addresses, "-U", "-1", "--replication-port", "-1", "--http", "-1"];
-    let node = WrappedNode::start(wrapper, &flags);
-    assert!(node.file("log").contains("not listening on ::1"), "{}", node.file("log"));
+    let node = Server::wrapped(&wrapper, &flags);
+    assert!(node.stderr().contains("not listening on ::1"), "{}", node.stderr());
     for addresses in ["::1", "127.0.0.1,2001:db8::1"] {
         let Some(mut wrapper) = in_namespace("--net", setup) else { return };
         wrapper.arg(ringcached_path()).args(io_flags());
@@ -151,7 +101,7 @@ fn an_old_kernel_version_only_explains_a_failure() {
     const OLD_VERSION: [&str; 2] = ["setarch", "--uname-2.6"];
     let mut setarch = Command::new(OLD_VERSION[0]);
     setarch.arg(OLD_VERSION[1]);
-    assert_eq!(WrappedNode::start(setarch, &["--io", "uring"]).connect().ask("mn"), "MN");
+    assert_eq!(Server::wrapped(&setarch, &["--io", "uring"]).connect().ask("mn"), "MN");
     let Some(text) = refusal(&OLD_VERSION, "io_uring_setup", "EINVAL") else { return };
     assert!(text.contains("the kernel is 2.6.") && text.contains("6.1 or later"), "{text}");
     let Some(text) = refusal(&OLD_VERSION, "io_uring_setup", "EPERM") else { return };
@@ -169,7 +119,7 @@ fn a_sleeping_worker_does_not_count_as_waiting_for_io() {
     let Some(strace) = peer_program("strace") else { return };
     let mut strace = Command::new(strace);
     strace.args(["-Df", "--trace=io_uring_enter", "--raw=io_uring_enter"]);
-    let node = WrappedNode::start(strace, &["--io", "uring", "-t", "1"]);
+    let node = Server::wrapped(&strace, &["--io", "uring", "-t", "1"]);
     assert_eq!(node.connect().ask("mn"), "MN");
     let sleep_flags = |line: &str| {
         let arguments = line.split_once("io_uring_enter(")?.1.split(", ");
@@ -179,7 +129,7 @@ fn a_sleeping_worker_does_not_count_as_waiting_for_io() {
         (awaited > 0).then_some(flags)
     };
     let sleeps = await_some("the worker sleeps", || {
-        let sleeps: Vec<u64> = node.file("log").lines().filter_map(sleep_flags).collect();
+        let sleeps: Vec<u64> = node.stderr().lines().filter_map(sleep_flags).collect();
         (sleeps.len() > 1).then_some(sleeps)
     });
     assert!(sleeps.iter().all(|flags| flags & NO_IOWAIT != 0), "{sleeps:x?}");
@@ -196,7 +146,7 @@ fn flags_above_the_limits_of_a_container_cause_warnings() {
                  done";
     for (flags, warns) in [(["-m", "1024", "-t", "4"], true), (["-m", "64", "-t", "1"], false)] {
         let Some(wrapper) = in_namespace("--mount", setup) else { return };
-        let log = WrappedNode::start(wrapper, &flags).file("log");
+        let log = Server::wrapped(&wrapper, &flags).stderr();
         assert_eq!(log.contains("limit of this container or cgroup, 128 MiB"), warns, "{log}");
         assert_eq!(log.contains("quota of this container or cgroup, 1.00 cores"), warns, "{log}");
     }

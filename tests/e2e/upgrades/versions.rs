@@ -11,11 +11,10 @@ use ringcache_node::cluster::peers;
 use ringcache_node::peer::PeerStream;
 use ringcache_node::peer::credentials::Credentials;
 use ringcache_replication::wire::greeting::{Hello, Purpose};
+use ringcache_test_support::cluster::{Cluster, status};
+use ringcache_test_support::text;
 
-use crate::admin::text;
-use crate::cluster::{Nodes, status};
-use crate::replication::Node;
-use crate::server::{Directory, ringctl_path, run_ringcached};
+use crate::server::{Server, ringctl_path, run};
 use crate::wait::await_that;
 
 /// The length of a hello in the versions 2 and 4.
@@ -54,7 +53,7 @@ fn replicas_and_ringctl_name_the_version_of_the_other_end() {
              {step}"
         );
         let port = port_of_version(version);
-        let replica = Node::replica_of(port, &[]);
+        let replica = Server::replica_of(port, &[]);
         await_that("the replica logs both versions", || replica.stderr().contains(&expected));
         let arguments = ["--host", &format!("127.0.0.1:{port}"), "status"];
         let output = Command::new(ringctl_path()).args(arguments).output();
@@ -65,9 +64,10 @@ fn replicas_and_ringctl_name_the_version_of_the_other_end() {
 
 #[test]
 fn a_node_answers_another_version_with_its_own_and_logs_that_once() {
-    let node = Node::primary(&[]);
+    let node = Server::primary(&[]);
     let greet = |version| {
-        let mut stream = TcpStream::connect(("127.0.0.1", node.port())).expect("it listens");
+        let mut stream =
+            TcpStream::connect(("127.0.0.1", node.replication_port())).expect("it listens");
         let mut answer = vec![];
         stream.write_all(&hello_of_version(version)).expect("it is connected");
         stream.read_to_end(&mut answer).expect("the node closes the connection");
@@ -89,7 +89,7 @@ fn a_node_answers_another_version_with_its_own_and_logs_that_once() {
 
 #[test]
 fn a_node_refuses_messages_of_a_newer_format_and_names_its_own() {
-    let nodes = Nodes::formed(1, &["--cluster-format", "2"]);
+    let nodes = Cluster::formed(1, &["--cluster-format", "2"]);
     let credentials = Credentials::read(None, None).expect("it reads no file");
     let dialled = PeerStream::dial(&nodes.address(0), cluster_hello(), &credentials);
     let (mut stream, mut refusal) = (dialled.expect("it listens").0, [0; REFUSAL_BYTES]);
@@ -99,7 +99,7 @@ fn a_node_refuses_messages_of_a_newer_format_and_names_its_own() {
     assert_eq!(FormatRange::decode_refusal(&refusal), Ok(FormatRange::RELEASED));
     let expected =
         "writes cluster format 4, but this node reads only formats 2 to 3: upgrade this node";
-    await_that("the node logs both formats", || nodes.node(0).server.stderr().contains(expected));
+    await_that("the node logs both formats", || nodes.node(0).stderr().contains(expected));
     nodes.await_that("the node has heard itself", |status| {
         status["format"] == 2 && status["node_formats"][nodes.address(0)] == 2
     });
@@ -107,7 +107,7 @@ fn a_node_refuses_messages_of_a_newer_format_and_names_its_own() {
 
 #[test]
 fn a_node_whose_messages_are_refused_logs_that_once() {
-    let mut nodes = Nodes::new(2, &[]);
+    let mut nodes = Cluster::new(2, &[]);
     let listener = TcpListener::bind(nodes.address(1)).expect("the port was free");
     nodes.start(0);
     let credentials = Credentials::read(None, None).expect("it reads no file");
@@ -117,7 +117,7 @@ fn a_node_whose_messages_are_refused_logs_that_once() {
         let refused = peers::receive(&mut stream, FormatRange { oldest: 3, newest: 4 }, |_| true);
         assert!(refused.is_err());
     }
-    let log = nodes.node(0).server.stderr();
+    let log = nodes.node(0).stderr();
     let expected = "writes cluster format 2, but the other node reads only formats 3 to 4: first";
     assert_eq!(log.matches(expected).count(), 1, "{log}");
     assert!(status(nodes.node(0))["cluster"].is_null());
@@ -125,16 +125,12 @@ fn a_node_whose_messages_are_refused_logs_that_once() {
 
 #[test]
 fn a_newer_voter_file_is_refused_and_kept() {
-    let directory = Directory::create();
+    let nodes = Cluster::new(1, &[]);
     // A frame whose payload is the version 3, with its length and its checksum.
     let label = [&[2, 0, 0, 0][..], &crc32c::crc32c(&[3, 0]).to_le_bytes(), &[3, 0]].concat();
-    let (file, port) = (directory.path().join("voter"), crate::ports::free_port().to_string());
-    fs::write(&file, &label).expect("the folder was just created");
-    let list = format!("127.0.0.1:{port}");
-    let mut flags = vec!["-l", "127.0.0.1", "-p", "-1", "--admin-socket", "off", "-t", "1"];
-    flags.extend(["--cluster", &list, "--replication-port", &port]);
-    flags.extend(["--cluster-dir", directory.path().to_str().expect("UTF-8")]);
-    let output = run_ringcached(&flags);
+    let file = nodes.voter_directory(0).join("voter");
+    fs::create_dir(nodes.voter_directory(0)).and_then(|()| fs::write(&file, &label)).expect("new");
+    let output = run(&mut nodes.command_of(0, &["-t", "1"]));
     let expected =
         "voter file format 3, but this node reads only formats 1 to 2: upgrade this node";
     assert!(!output.status.success() && text(&output.stderr).contains(expected), "{output:?}");

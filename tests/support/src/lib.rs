@@ -1,17 +1,36 @@
-//! Code that several test programs share: it starts servers and talks to them over real sockets.
+//! The test kit: it starts servers and clusters, writes to them, disturbs them and checks their
+//! replies. The tests of the node and of the bridge use it, and so does `ringbench`.
 //!
 //! It uses no other crate of Ringcache, so a mistake in the server is not repeated in its tests.
 //! Functions panic on errors, unless they return a `Result`.
+//!
+//! ```text
+//! error random wait ports frames     errors, and modules that use no others
+//! process network proxy admin        child processes, links between them, the admin socket
+//! server certificates etcd           one server, and connections to it
+//! writers                            clients that check each reply against a model
+//! cluster                            several nodes, and when they are ready
+//! records                            fixed records, and waits until nodes have them
+//! ```
 
 #![forbid(unsafe_code)]
 
+pub mod admin;
 #[cfg(feature = "tls")]
 pub mod certificates;
+pub mod cluster;
+pub mod error;
+pub mod etcd;
 pub mod frames;
+pub mod network;
 pub mod ports;
+pub mod process;
+pub mod proxy;
 pub mod random;
+pub mod records;
 pub mod server;
 pub mod wait;
+pub mod writers;
 
 /// Prints that a part of the tests is skipped. Use [`server::skip`] unless CI lacks the requirement
 /// too.
@@ -20,4 +39,14 @@ pub fn report_skipped(reason: &str) {
 
     // The test harness would hide the output of `eprintln!` for a test that passes.
     let _ = writeln!(std::io::stderr(), "skipped: {reason}");
+}
+
+/// The output of a program as text.
+pub fn text(bytes: &[u8]) -> String {
+    String::from_utf8(bytes.to_vec()).expect("text")
+}
+
+/// Locks a mutex. If a thread has panicked with it, the test reports that elsewhere.
+fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }

@@ -8,6 +8,7 @@
 //!
 //! Clients use Unix sockets, so they reach every node all the time.
 
+use std::ffi::OsString;
 use std::fmt::Write as _;
 use std::fs::File;
 use std::io::{self, Write as _};
@@ -19,7 +20,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use rustix::process::{Pid, test_kill_process};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-use crate::error::BenchError;
+use crate::error::KitError;
 
 /// The network. Its namespaces are removed when it is dropped.
 pub struct VirtualNetwork {
@@ -32,7 +33,7 @@ pub struct VirtualNetwork {
 
 impl VirtualNetwork {
     /// Creates the namespaces of `count` nodes. Requires root.
-    pub fn new(count: usize) -> Result<VirtualNetwork, BenchError> {
+    pub fn new(count: usize) -> Result<VirtualNetwork, KitError> {
         remove_leftovers();
         static CREATED: AtomicUsize = AtomicUsize::new(0);
         let number = CREATED.fetch_add(1, Ordering::Relaxed);
@@ -59,31 +60,30 @@ impl VirtualNetwork {
     }
 
     /// Checks whether this process may create networks. The error has the reason.
-    pub fn check() -> Result<(), BenchError> {
+    pub fn check() -> Result<(), KitError> {
         if !rustix::process::geteuid().is_root() {
-            return Err(BenchError::Usage("network namespaces need root".to_string()));
+            return Err(KitError::Failed("network namespaces need root".to_string()));
         }
         VirtualNetwork::new(1).map(drop)
     }
 
     /// Makes programs that start from now on resolve names only with the file `hosts` in `folder`.
-    pub fn resolve_in(&mut self, folder: &Path) -> Result<(), BenchError> {
+    pub fn resolve_in(&mut self, folder: &Path) -> Result<(), KitError> {
         self.resolver = Some(folder.to_owned());
         std::fs::write(folder.join("nsswitch.conf"), "passwd: files\ngroup: files\nhosts: files\n")
-            .map_err(BenchError::os_error("cannot configure the resolver of a network"))
+            .map_err(KitError::because("cannot configure the resolver of a network"))
     }
 
-    /// The arguments with which `ip` runs `program` in a node's namespace.
-    pub fn arguments_for(&self, index: usize, program: &Path) -> Vec<String> {
-        let mut arguments = vec!["netns".to_string(), "exec".to_string(), self.name(index)];
+    /// A command that runs its further arguments in a node's namespace.
+    pub fn wrapper(&self, index: usize) -> Vec<OsString> {
+        let mut words = ["ip", "netns", "exec", &self.name(index)].map(OsString::from).to_vec();
         if let Some(folder) = &self.resolver {
             // `ip netns exec` creates a mount namespace, so only the program sees these mounts.
             let script = r#"mount --bind "$0/hosts" /etc/hosts &&
                 mount --bind "$0/nsswitch.conf" /etc/nsswitch.conf && exec "$@""#;
-            arguments.extend(["sh", "-c", script, &folder.display().to_string()].map(String::from));
+            words.extend(["sh".into(), "-c".into(), script.into(), folder.into()]);
         }
-        arguments.push(program.display().to_string());
-        arguments
+        words
     }
 
     /// Runs `open` in a node's namespace. A socket that it returns stays in that namespace.
@@ -91,7 +91,7 @@ impl VirtualNetwork {
         &self,
         index: usize,
         open: impl FnOnce() -> io::Result<T> + Send,
-    ) -> Result<T, BenchError> {
+    ) -> Result<T, KitError> {
         let enter = || {
             let namespace = File::open(Path::new(NAMESPACES).join(self.name(index)))?;
             move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?;
@@ -99,7 +99,7 @@ impl VirtualNetwork {
         };
         // Only this thread enters the namespace.
         std::thread::scope(|scope| scope.spawn(enter).join().expect("`open` does not panic"))
-            .map_err(BenchError::os_error("cannot open a socket in a network namespace"))
+            .map_err(KitError::because("cannot open a socket in a network namespace"))
     }
 
     /// Name of a node's namespace for `ip netns`.
@@ -115,7 +115,7 @@ impl VirtualNetwork {
 
     /// Gives a node an IP address that none has had, and repairs its links. Packets to the old
     /// address get no answer.
-    pub fn change_address(&mut self, index: usize) -> Result<(), BenchError> {
+    pub fn change_address(&mut self, index: usize) -> Result<(), KitError> {
         let old = self.host(index);
         self.hosts[index] = self.hosts.iter().max().expect("the node has an address") + 1;
         let new = self.host(index);
@@ -126,25 +126,25 @@ impl VirtualNetwork {
     }
 
     /// Sets whether packets arrive between two nodes, in both directions.
-    pub fn set_link(&self, [first, second]: [usize; 2], works: bool) -> Result<(), BenchError> {
+    pub fn set_link(&self, [first, second]: [usize; 2], works: bool) -> Result<(), KitError> {
         self.set_neighbours(first, [(second, works)])?;
         self.set_neighbours(second, [(first, works)])
     }
 
     /// Sets a node's port on the switch up or down, like plugging or pulling its cable.
-    pub fn set_connected(&self, index: usize, is_connected: bool) -> Result<(), BenchError> {
+    pub fn set_connected(&self, index: usize, is_connected: bool) -> Result<(), KitError> {
         let state = if is_connected { "up" } else { "down" };
         ip(&["-n", &self.switch], &format!("link set port{index} {state}"))
     }
 
     /// Sets whether the packets that a node sends arrive. It receives packets in any case.
-    pub fn set_sending(&self, index: usize, is_sending: bool) -> Result<(), BenchError> {
+    pub fn set_sending(&self, index: usize, is_sending: bool) -> Result<(), KitError> {
         let others = (0..self.hosts.len()).filter(|other| *other != index);
         self.set_neighbours(index, others.map(|other| (other, is_sending)))
     }
 
     /// Sets whether a node receives packets. The packets that it sends arrive in any case.
-    pub fn set_receiving(&self, index: usize, is_receiving: bool) -> Result<(), BenchError> {
+    pub fn set_receiving(&self, index: usize, is_receiving: bool) -> Result<(), KitError> {
         let mut others = (0..self.hosts.len()).filter(|other| *other != index);
         others.try_for_each(|other| self.set_neighbours(other, [(index, is_receiving)]))
     }
@@ -155,7 +155,7 @@ impl VirtualNetwork {
         &self,
         index: usize,
         others: impl IntoIterator<Item = (usize, bool)>,
-    ) -> Result<(), BenchError> {
+    ) -> Result<(), KitError> {
         let mut lines = String::new();
         for (other, is_reachable) in others {
             let mac = mac(if is_reachable { other } else { UNUSED_INDEX });
@@ -204,8 +204,8 @@ fn namespaces() -> impl Iterator<Item = String> {
 }
 
 /// Runs several commands of `ip`, one per line.
-fn ip(options: &[&str], lines: &str) -> Result<(), BenchError> {
-    let failed = || BenchError::os_error("cannot run ip");
+fn ip(options: &[&str], lines: &str) -> Result<(), KitError> {
+    let failed = || KitError::because("cannot run ip");
     let mut child = Command::new("ip")
         .args(options)
         .args(["-batch", "-"])
@@ -222,11 +222,11 @@ fn ip(options: &[&str], lines: &str) -> Result<(), BenchError> {
         return Ok(());
     }
     let stderr = String::from_utf8_lossy(&output.stderr).trim().replace('\n', "; ");
-    Err(BenchError::Usage(format!("`ip {}` failed: {stderr}", lines.trim().replace('\n', "; "))))
+    Err(KitError::Failed(format!("`ip {}` failed: {stderr}", lines.trim().replace('\n', "; "))))
 }
 
 /// The prefix of the names of all namespaces.
-const PREFIX: &str = "ringbench";
+const PREFIX: &str = "ringcache";
 /// Where `ip` keeps the names of network namespaces.
 const NAMESPACES: &str = "/run/netns";
 /// An index that no node has.
@@ -234,7 +234,6 @@ const UNUSED_INDEX: usize = 0xff;
 
 #[cfg(test)]
 mod tests {
-    use std::io::Write as _;
     use std::net::UdpSocket;
     use std::time::Duration;
 
@@ -257,9 +256,7 @@ mod tests {
     #[test]
     fn links_can_be_cut_in_each_direction() {
         if let Err(error) = VirtualNetwork::check() {
-            assert!(std::env::var_os("CI").is_none(), "{error}, and CI must have it");
-            // The test harness would hide the output of `eprintln!`.
-            return drop(writeln!(std::io::stderr(), "skipped: {error}"));
+            return crate::server::skip(&error.to_string());
         }
         let mut network = VirtualNetwork::new(3).unwrap();
         let [first, second] = [0, 1].map(|index| socket(&network, index));

@@ -1,25 +1,79 @@
 //! Ports that a test must know before its server starts.
 
-use std::net::TcpListener;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::net::SocketAddr;
+use std::ops::Range;
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{self, UnixListener};
+use std::sync::Mutex;
 
-use crate::server::forced_io;
+use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, socket_with, sockopt};
 
 /// Below the ports that Linux chooses itself, so that no other connection takes one of them while
 /// its server is not running.
-const PORTS: std::ops::Range<u32> = 20_000..32_000;
-/// A run with `RINGCACHE_TEST_IO` has its own ports, so that it can overlap with an ordinary one.
-const FORCED_IO_PORTS: std::ops::Range<u32> = 13_000..20_000;
+const PORTS: Range<u16> = 13_000..32_000;
+const BLOCK_PORTS: usize = 100;
+/// A process with this number of blocks uses their ports again.
+const BLOCKS_MAX: usize = 40;
 
-/// A free port on loopback that no other test of this process gets.
+/// The blocks of ports that this process has reserved.
+struct PortBlocks {
+    /// The first port of each block, and an abstract socket that keeps other processes from it.
+    blocks: Vec<(u16, UnixListener)>,
+    /// Index of the next port in all blocks.
+    next: usize,
+}
+
+impl PortBlocks {
+    fn next_port(&mut self) -> u16 {
+        if self.next == self.blocks.len() * BLOCK_PORTS {
+            let reserve = |first| {
+                let name = net::SocketAddr::from_abstract_name(format!("ringcache-ports-{first}"));
+                Some((first, UnixListener::bind_addr(&name.ok()?).ok()?))
+            };
+            let may_grow = self.blocks.len() < BLOCKS_MAX;
+            match PORTS.step_by(BLOCK_PORTS).filter(|_| may_grow).find_map(reserve) {
+                Some(block) => self.blocks.push(block),
+                None => self.next = 0,
+            }
+        }
+        let (first, _) = self.blocks.get(self.next / BLOCK_PORTS).expect("a block is free");
+        let port = first + (self.next % BLOCK_PORTS) as u16;
+        self.next += 1;
+        port
+    }
+}
+
+/// A free port on loopback that no other user of the kit gets, also in other processes.
 pub fn free_port() -> u16 {
-    static NEXT: AtomicU32 = AtomicU32::new(0);
-    let range = if forced_io().is_some() { FORCED_IO_PORTS } else { PORTS };
-    // Test processes that run at the same time begin at different ports.
-    let start = std::process::id().wrapping_mul(1013) % range.len() as u32;
-    let next = || range.start + (start + NEXT.fetch_add(1, Ordering::Relaxed)) % range.len() as u32;
-    let mut ports = std::iter::repeat_with(next).take(range.len()).map(|port| port as u16);
-    ports
-        .find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok())
-        .expect("loopback has free ports")
+    static OWN: Mutex<PortBlocks> = Mutex::new(PortBlocks { blocks: Vec::new(), next: 0 });
+    let mut own = crate::lock(&OWN);
+    let mut ports = std::iter::repeat_with(|| own.next_port()).take(PORTS.len());
+    ports.find(|port| is_free(*port)).expect("loopback has free ports")
+}
+
+/// Whether a server could listen on this port of loopback. The probe does not listen itself,
+/// because a concurrent fork would keep it open.
+pub fn is_free(port: u16) -> bool {
+    let probe = socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None);
+    let bound = probe.and_then(|probe| {
+        sockopt::set_socket_reuseaddr(&probe, true)?;
+        bind(&probe, &SocketAddr::from(([127, 0, 0, 1], port)))
+    });
+    bound.is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn two_processes_get_different_ports() {
+        let mut both = [(); 2].map(|()| PortBlocks { blocks: Vec::new(), next: 0 });
+        let ports: BTreeSet<u16> = (0..500).map(|turn| both[turn % 2].next_port()).collect();
+        assert_eq!(ports.len(), 500);
+        let listener = std::net::TcpListener::bind(("127.0.0.1", free_port())).unwrap();
+        assert!(!is_free(listener.local_addr().unwrap().port()));
+    }
 }

@@ -1,29 +1,36 @@
-//! A proxy between two nodes that can cut connections, and delay, reorder, duplicate, truncate or
-//! corrupt their data.
+//! A proxy between two nodes that can cut or throttle connections, and delay, reorder, duplicate,
+//! truncate or corrupt their data.
 
 use std::collections::HashMap;
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use clap::ValueEnum;
-use ringcache_replication::wire::frame::HEADER_BYTES;
-use ringcache_replication::wire::greeting::GREETING_BYTES;
-
-use crate::error::BenchError;
+use crate::error::{KitError, or_panic};
+use crate::lock;
 use crate::random::Random;
 
 /// A TCP proxy. Its threads end with the process.
-pub struct FaultProxy {
-    address: String,
+pub struct Proxy {
+    port: u16,
     state: Arc<ProxyState>,
+}
+
+/// The format of a link, which the proxy needs to disturb whole frames. A frame's header begins
+/// with the length of its payload, in 4 bytes.
+#[derive(Clone, Copy, Debug)]
+pub struct FrameSizes {
+    /// The bytes before the first frame.
+    pub greeting: usize,
+    /// The bytes before each payload.
+    pub header: usize,
 }
 
 /// A fault that the proxy injects into a chunk of data. A chunk is a whole frame, or the bytes of
 /// one read.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LinkFault {
     /// The chunk is delayed by up to [`DELAY_MILLIS_MAX`].
     Delay,
@@ -39,8 +46,8 @@ pub enum LinkFault {
 
 /// Handles the data of one direction of a connection.
 pub trait DataHandler: Send {
-    /// Whether chunks are whole frames instead of the bytes of one read.
-    fn is_framed(&self) -> bool;
+    /// The format if chunks are whole frames, or `None` for the bytes of each read.
+    fn frames(&self) -> Option<FrameSizes>;
 
     /// Returns the bytes to send instead of `chunk`.
     fn handle(&mut self, chunk: ProxyChunk) -> Vec<u8>;
@@ -64,8 +71,9 @@ pub struct ProxyChunk {
 }
 
 struct ProxyState {
-    upstream: Mutex<String>,
-    is_cut: AtomicBool,
+    /// The port to which connections are forwarded.
+    target: AtomicU16,
+    is_blocked: AtomicBool,
     /// Connections by number.
     open: Mutex<HashMap<u64, [TcpStream; 2]>>,
     next_connection: AtomicU64,
@@ -73,46 +81,46 @@ struct ProxyState {
     settings: Arc<DisturbanceSettings>,
 }
 
-impl FaultProxy {
-    /// Listens on a free port, and forwards each connection to `upstream`.
-    pub fn start(upstream: &str) -> Result<FaultProxy, BenchError> {
-        FaultProxy::start_seeded(upstream, 0)
+impl Proxy {
+    /// Listens on a free port, and forwards each connection to the port `target` of loopback.
+    pub fn start(target: u16) -> Proxy {
+        or_panic(Proxy::start_seeded(target, 0, None))
     }
 
-    /// Like [`FaultProxy::start`], with a seed that determines the disturbances.
-    pub fn start_seeded(upstream: &str, seed: u64) -> Result<FaultProxy, BenchError> {
-        let settings = Arc::new(DisturbanceSettings {
-            seed: AtomicU64::new(seed << 16),
-            ..DisturbanceSettings::default()
-        });
+    /// Like [`Proxy::start`], with a seed that determines the disturbances. With `frames`, half of
+    /// the connections are disturbed frame by frame.
+    pub fn start_seeded(
+        target: u16,
+        seed: u64,
+        frames: Option<FrameSizes>,
+    ) -> Result<Proxy, KitError> {
+        let seed = AtomicU64::new(seed << 16);
+        let settings = Arc::new(DisturbanceSettings { seed, frames, ..Default::default() });
         let shared = Arc::clone(&settings);
         let handlers = move || {
             [(); 2].map(|()| {
                 Box::new(DisturbingHandler::new(Arc::clone(&shared))) as Box<dyn DataHandler>
             })
         };
-        FaultProxy::listen(upstream, Box::new(handlers), settings)
+        Proxy::listen(target, Box::new(handlers), settings)
     }
 
     /// Starts a proxy whose data is handled by `handlers`.
-    pub fn start_with(
-        upstream: &str,
-        handlers: Box<HandlerFactory>,
-    ) -> Result<FaultProxy, BenchError> {
-        FaultProxy::listen(upstream, handlers, Arc::default())
+    pub fn start_with(target: u16, handlers: Box<HandlerFactory>) -> Result<Proxy, KitError> {
+        Proxy::listen(target, handlers, Arc::default())
     }
 
     fn listen(
-        upstream: &str,
+        target: u16,
         handlers: Box<HandlerFactory>,
         settings: Arc<DisturbanceSettings>,
-    ) -> Result<FaultProxy, BenchError> {
-        let failed = || BenchError::os_error("cannot start a proxy");
+    ) -> Result<Proxy, KitError> {
+        let failed = || KitError::because("cannot start a proxy");
         let listener = TcpListener::bind("127.0.0.1:0").map_err(failed())?;
-        let address = listener.local_addr().map_err(failed())?.to_string();
+        let port = listener.local_addr().map_err(failed())?.port();
         let state = Arc::new(ProxyState {
-            upstream: Mutex::new(upstream.to_string()),
-            is_cut: AtomicBool::new(false),
+            target: target.into(),
+            is_blocked: AtomicBool::new(false),
             open: Mutex::default(),
             next_connection: AtomicU64::new(0),
             handlers,
@@ -121,37 +129,54 @@ impl FaultProxy {
         let shared = Arc::clone(&state);
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
-                if !shared.is_cut.load(Ordering::SeqCst) {
+                if !shared.is_blocked.load(Ordering::SeqCst) {
                     // If this fails, the connection is closed, and the node connects again.
                     let _ = shared.forward(stream);
                 }
             }
         });
-        Ok(FaultProxy { address, state })
+        Ok(Proxy { port, state })
     }
 
-    /// The address on which the proxy listens.
-    pub fn address(&self) -> &str {
-        &self.address
+    /// The port on which the proxy listens.
+    pub fn port(&self) -> u16 {
+        self.port
     }
 
-    /// Forwards new connections to `upstream`. Existing ones remain.
-    pub fn set_upstream(&self, upstream: &str) {
-        *lock(&self.state.upstream) = upstream.to_string();
+    /// That port as `HOST:PORT`.
+    pub fn address(&self) -> String {
+        format!("127.0.0.1:{}", self.port)
     }
 
-    /// Closes all connections, and accepts no new ones.
+    /// Forwards new connections to this port. Existing ones remain.
+    pub fn set_target(&self, target: u16) {
+        self.state.target.store(target, Ordering::SeqCst);
+    }
+
+    /// Closes all connections.
     pub fn cut(&self) {
-        self.state.is_cut.store(true, Ordering::SeqCst);
         for (_, streams) in lock(&self.state.open).drain() {
             // This fails if the connection has already ended.
             streams.iter().for_each(|stream| drop(stream.shutdown(Shutdown::Both)));
         }
     }
 
-    /// Accepts connections again.
-    pub fn reconnect(&self) {
-        self.state.is_cut.store(false, Ordering::SeqCst);
+    /// With true, closes all connections and refuses new ones. False accepts them again.
+    pub fn set_blocked(&self, is_blocked: bool) {
+        self.state.is_blocked.store(is_blocked, Ordering::SeqCst);
+        if is_blocked {
+            self.cut();
+        }
+    }
+
+    /// Limits the speed of each connection; 0 removes the limit.
+    pub fn limit(&self, bytes_per_second: u64) {
+        self.state.settings.bytes_per_second.store(bytes_per_second, Ordering::Relaxed);
+    }
+
+    /// Flips a bit about once in this number of bytes, in both directions; 0 stops that.
+    pub fn corrupt_every(&self, bytes: u64) {
+        self.state.settings.corrupt_every.store(bytes, Ordering::Relaxed);
     }
 
     /// With `Some((fault, n))`, injects the fault into one in `n` chunks, in both directions.
@@ -168,8 +193,7 @@ impl FaultProxy {
 
 impl ProxyState {
     fn forward(self: &Arc<ProxyState>, client: TcpStream) -> std::io::Result<()> {
-        let upstream = lock(&self.upstream).clone();
-        let server = TcpStream::connect(upstream)?;
+        let server = TcpStream::connect(("127.0.0.1", self.target.load(Ordering::SeqCst)))?;
         for stream in [&client, &server] {
             stream.set_nodelay(true)?;
             stream.set_read_timeout(Some(HOLD_TIME_MAX))?;
@@ -191,8 +215,8 @@ impl ProxyState {
 }
 
 fn relay(mut handler: Box<dyn DataHandler>, mut from: TcpStream, mut to: TcpStream) {
-    let mut chunker = Chunker::new(handler.is_framed());
-    let mut buffer = vec![0; 64 << 10];
+    let mut chunker = Chunker::new(handler.frames());
+    let mut buffer = vec![0; 16 << 10];
     loop {
         let sent = match from.read(&mut buffer) {
             Ok(0) => break,
@@ -219,6 +243,11 @@ fn relay(mut handler: Box<dyn DataHandler>, mut from: TcpStream, mut to: TcpStre
 struct DisturbanceSettings {
     /// The fault, and the `n` of "one in `n` chunks".
     current: Mutex<Option<(LinkFault, u32)>>,
+    /// A bit is flipped about once in this number of bytes; 0: never.
+    corrupt_every: AtomicU64,
+    /// The limit of each direction of each connection; 0: none.
+    bytes_per_second: AtomicU64,
+    frames: Option<FrameSizes>,
     /// The seed for the next direction of a connection.
     seed: AtomicU64,
     done: AtomicU64,
@@ -228,36 +257,41 @@ struct DisturbanceSettings {
 struct DisturbingHandler {
     settings: Arc<DisturbanceSettings>,
     random: Random,
-    is_framed: bool,
+    frames: Option<FrameSizes>,
     /// A reordered chunk, which is sent after the next one.
     held: Vec<u8>,
 }
 
 impl DisturbingHandler {
     fn new(settings: Arc<DisturbanceSettings>) -> DisturbingHandler {
-        let mut random = Random::new(settings.seed.fetch_add(1, Ordering::Relaxed));
-        let is_framed = random.below(2) == 0;
-        DisturbingHandler { settings, random, is_framed, held: Vec::new() }
+        let mut random = Random(settings.seed.fetch_add(1, Ordering::Relaxed));
+        let frames = settings.frames.filter(|_| random.one_in(2));
+        DisturbingHandler { settings, random, frames, held: Vec::new() }
     }
 }
 
 impl DataHandler for DisturbingHandler {
-    fn is_framed(&self) -> bool {
-        self.is_framed
+    fn frames(&self) -> Option<FrameSizes> {
+        self.frames
     }
 
     fn handle(&mut self, chunk: ProxyChunk) -> Vec<u8> {
         let mut chunk = chunk.bytes;
-        let disturbance = *lock(&self.settings.current);
-        let disturbance = disturbance
-            .filter(|(_, one_in)| self.random.below(*one_in) == 0)
-            .map(|(disturbance, _)| disturbance);
+        let (bytes, current) = (chunk.len() as u64, *lock(&self.settings.current));
+        let rate = self.settings.bytes_per_second.load(Ordering::Relaxed);
+        if let Some(micros) = (bytes * 1_000_000).checked_div(rate) {
+            std::thread::sleep(Duration::from_micros(micros));
+        }
+        let disturbance = match self.settings.corrupt_every.load(Ordering::Relaxed) {
+            0 => current.filter(|(_, one_in)| self.random.one_in((*one_in).into())).map(|it| it.0),
+            every => (self.random.below(every) < bytes).then_some(LinkFault::Flip),
+        };
         self.settings.done.fetch_add(u64::from(disturbance.is_some()), Ordering::Relaxed);
-        let bit = self.random.below(chunk.len() as u32 * 8) as usize;
+        let bit = self.random.index(chunk.len() * 8);
         match disturbance {
             None => {}
             Some(LinkFault::Delay) => {
-                std::thread::sleep(Duration::from_millis(self.random.bits() % DELAY_MILLIS_MAX));
+                std::thread::sleep(Duration::from_millis(self.random.below(DELAY_MILLIS_MAX)));
             }
             Some(LinkFault::Reorder) if self.held.is_empty() => {
                 self.held = chunk;
@@ -281,20 +315,19 @@ impl DataHandler for DisturbingHandler {
 /// Splits a stream into chunks, which are never empty.
 struct Chunker {
     buffered: Vec<u8>,
-    /// Whether chunks are frames.
-    is_framed: bool,
+    frames: Option<FrameSizes>,
     greeting_left: usize,
 }
 
 impl Chunker {
-    fn new(is_framed: bool) -> Chunker {
-        Chunker { buffered: Vec::new(), is_framed, greeting_left: GREETING_BYTES }
+    fn new(frames: Option<FrameSizes>) -> Chunker {
+        Chunker { buffered: Vec::new(), frames, greeting_left: frames.map_or(0, |it| it.greeting) }
     }
 
     fn take(&mut self, bytes: &[u8]) -> Vec<ProxyChunk> {
-        if !self.is_framed {
+        let Some(FrameSizes { header, .. }) = self.frames else {
             return vec![ProxyChunk { bytes: bytes.to_vec(), is_frame: false }];
-        }
+        };
         self.buffered.extend_from_slice(bytes);
         let mut chunks = Vec::new();
         let mut at = 0;
@@ -303,7 +336,7 @@ impl Chunker {
             self.greeting_left -= at;
             chunks.push(ProxyChunk { bytes: self.buffered[..at].to_vec(), is_frame: false });
         }
-        while let Some(frame) = frame(&self.buffered[at..]) {
+        while let Some(frame) = frame(&self.buffered[at..], header) {
             chunks.push(ProxyChunk { bytes: frame.to_vec(), is_frame: true });
             at += frame.len();
         }
@@ -313,14 +346,9 @@ impl Chunker {
 }
 
 /// The first frame, if it is complete.
-fn frame(bytes: &[u8]) -> Option<&[u8]> {
+fn frame(bytes: &[u8], header_bytes: usize) -> Option<&[u8]> {
     let payload_bytes = u32::from_le_bytes(*bytes.first_chunk::<4>()?) as usize;
-    bytes.get(..HEADER_BYTES + payload_bytes)
-}
-
-/// A mutex is never poisoned, because no thread panics while it holds one.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    bytes.get(..header_bytes + payload_bytes)
 }
 
 /// The longest delay of a chunk.
@@ -330,17 +358,14 @@ const HOLD_TIME_MAX: Duration = Duration::from_millis(30);
 
 #[cfg(test)]
 mod tests {
-    use ringcache_replication::wire::frame::{FrameKind, push};
-
     use super::*;
 
     #[test]
     fn a_stream_is_split_into_its_frames() {
-        let mut stream = vec![1; GREETING_BYTES];
-        push(&mut stream, FrameKind::Ping, 0, 0, b"12345678");
-        push(&mut stream, FrameKind::Records, 0, 1, &[7; 1000]);
+        let frame = |bytes: u32| [&bytes.to_le_bytes()[..], &vec![7; 12 + bytes as usize]].concat();
+        let stream = [vec![1; 40], frame(8), frame(1000)].concat();
         for step in [stream.len(), 200, 7] {
-            let mut chunker = Chunker::new(true);
+            let mut chunker = Chunker::new(Some(FrameSizes { greeting: 40, header: 16 }));
             let taken: Vec<ProxyChunk> =
                 stream.chunks(step).flat_map(|bytes| chunker.take(bytes)).collect();
             let bytes: Vec<&[u8]> = taken.iter().map(|chunk| &chunk.bytes[..]).collect();
@@ -350,7 +375,7 @@ mod tests {
                 .filter(|chunk| chunk.is_frame)
                 .map(|frame| frame.bytes.len())
                 .collect();
-            assert_eq!(frames, [HEADER_BYTES + 8, HEADER_BYTES + 1000]);
+            assert_eq!(frames, [16 + 8, 16 + 1000]);
         }
     }
 

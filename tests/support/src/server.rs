@@ -1,41 +1,39 @@
-//! Starts a server for a test and stops it afterwards: the built `ringcached`, or a stock
-//! `memcached` for comparison.
+//! Starts a server and stops it afterwards: the built `ringcached`, another version of it, or a
+//! peer such as a stock `memcached`.
 //!
-//! Each server listens on loopback, on a port that the kernel chose or on a Unix socket in its own
-//! directory, so tests run in parallel. Dropping the value stops the server by its process id.
+//! Each server listens on loopback, on a port of its own or on a Unix socket in its own directory,
+//! so tests run in parallel. Dropping the value stops the server by its process id.
 
+mod address;
+mod connection;
 mod directory;
+mod launch;
 mod programs;
-mod stream;
 
 use std::fs;
-use std::io::{self, BufRead, BufReader, Read, Write};
-use std::net::{Shutdown, SocketAddr, TcpStream};
-use std::os::unix::fs::MetadataExt;
-use std::os::unix::net::UnixStream;
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Output, Stdio};
-use std::time::{Duration, Instant};
+use std::path::Path;
+use std::process::{Command, ExitStatus, Output};
+use std::time::Duration;
 
+use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
+use serde_json::Value;
+
+use crate::admin::Admin;
+use crate::error::{KitError, or_panic};
+use crate::ports::is_free;
+use crate::process::{PROCESS_TIMEOUT, Process, Signal, read_log};
+use crate::text;
+use crate::wait::poll;
+pub use address::ServerAddress;
+pub use connection::{Connection, REPLY_TIMEOUT};
 pub use directory::Directory;
-pub use programs::{forced_io, io_flags, ringcached_command, ringcached_path, ringctl_path};
-use stream::Stream;
+pub use launch::{Launch, Listen, Readiness};
+pub use programs::{
+    built, forced_io, io_flags, is_root, peer_program, ringcached_command, ringcached_path,
+    ringctl_path, run, run_limited, run_ringcached, run_within, skip,
+};
 
-/// Longest wait for a reply. A failing test waits this long once; a passing one never does.
-pub const REPLY_TIMEOUT: Duration = Duration::from_secs(20);
-
-/// Long enough to compile and run a client in Java on a busy machine.
-const RUN_TIMEOUT: Duration = Duration::from_secs(120);
 const START_TIMEOUT: Duration = Duration::from_secs(20);
-
-/// The address of a server.
-#[derive(Clone, Debug)]
-pub enum Address {
-    /// A port on loopback.
-    Tcp(SocketAddr),
-    /// A Unix socket.
-    Unix(PathBuf),
-}
 
 /// The kind of socket on which a server listens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,151 +44,274 @@ pub enum Transport {
     Unix,
 }
 
-/// A running server; dropping it kills the process.
+/// A server that can be killed and started again. Dropping it kills the process.
 pub struct Server {
-    child: Child,
-    address: Address,
-    directory: Directory,
+    /// `None` before the first start and after a kill. It is dropped before its directory.
+    process: Option<Process>,
+    /// How it is started the next time.
+    pub launch: Launch,
+    /// Its admin socket.
+    pub admin: Admin,
+    address: Option<ServerAddress>,
+    /// The length of the log at the last start.
+    earlier_log_bytes: usize,
+    is_suspended: bool,
 }
 
 impl Server {
     /// Starts `ringcached` with `flags` on a free port.
     pub fn ringcached(flags: &[&str]) -> Server {
-        Server::ringcached_on(Transport::Tcp, flags)
+        Server::start(Launch::ringcached(flags))
     }
 
     /// Starts `ringcached` with `flags`, listening on `transport`.
     pub fn ringcached_on(transport: Transport, flags: &[&str]) -> Server {
-        Server::start(ringcached_command(), transport, None, flags)
+        let listen = if transport == Transport::Tcp { Listen::AnyPort } else { Listen::Socket };
+        Server::start(Launch { listen, ..Launch::ringcached(flags) })
     }
 
     /// Starts `ringcached` with `flags` and an environment variable with a file's path.
     pub fn ringcached_with_file(variable: &str, file: &Path, flags: &[&str]) -> Server {
-        let mut command = ringcached_command();
-        command.env(variable, file);
-        Server::start(command, Transport::Tcp, None, flags)
+        let environment = vec![(variable.to_owned(), file.into())];
+        Server::start(Launch { environment, ..Launch::ringcached(flags) })
     }
 
     /// Starts `ringcached` with `flags` and a flash file, to which it moves every record at the end
     /// of each turn.
     pub fn ringcached_on_flash(file: &Path, flags: &[&str]) -> Server {
-        let mut command = ringcached_command();
         let options = "ext_item_size=0,ext_recache_rate=0,relaxed_privileges";
-        command.env("RINGCACHE_FLASH_EVERYTHING", "1").args(["--flash-wait-ms", "10000", "-o"]);
-        command.arg(format!("ext_path={}:256m,{options}", file.display()));
-        Server::start(command, Transport::Tcp, None, flags)
+        let options = format!("ext_path={}:256m,{options}", file.display());
+        let flags = [&["--flash-wait-ms", "10000", "-o", &options], flags].concat();
+        Server::ringcached_with_file("RINGCACHE_FLASH_EVERYTHING", Path::new("1"), &flags)
     }
 
     /// Starts `ringcached` on the Unix socket `path`.
     pub fn ringcached_at(path: &Path) -> Server {
-        Server::start(ringcached_command(), Transport::Unix, Some(path), &[])
+        let listen = Listen::Given(ServerAddress::Unix(path.to_owned()));
+        Server::start(Launch { listen, ..Launch::ringcached(&["-s", &path.to_string_lossy()]) })
+    }
+
+    /// Runs `wrapper` with the command line of `ringcached` as further arguments.
+    pub fn wrapped(wrapper: &Command, flags: &[&str]) -> Server {
+        let words = [wrapper.get_program()].into_iter().chain(wrapper.get_args());
+        let (wrapper, readiness) = (words.map(Into::into).collect(), Readiness::ListsPorts);
+        Server::start(Launch { wrapper, readiness, ..Launch::ringcached(flags) })
+    }
+
+    /// Starts a small `ringcached` that logs its events.
+    pub fn verbose(flags: &[&str]) -> Server {
+        Server::ringcached(&[&["-m", "64", "-v"], flags].concat())
+    }
+
+    /// Starts a node that can be replicated.
+    pub fn primary(flags: &[&str]) -> Server {
+        Server::verbose(&[&["--replication-port", "-1"], flags].concat())
+    }
+
+    /// Starts a replica of the node with this replication port. It can be replicated too after a
+    /// promotion.
+    pub fn replica_of(port: u16, flags: &[&str]) -> Server {
+        Server::primary(&[&["--replica-of", &format!("127.0.0.1:{port}")], flags].concat())
     }
 
     /// Starts the stock `memcached` with `flags`. Returns `None` if it is not installed, which is
     /// an error in CI.
     pub fn memcached(flags: &[&str]) -> Option<Server> {
-        let program = peer_program("memcached")?;
-        let mut command = Command::new(program);
-        if is_root() {
-            command.args(["-u", "root"]);
-        }
-        command.args(["-U", "0"]);
-        Some(Server::start(command, Transport::Tcp, None, flags))
+        let user: &[&str] = if is_root() { &["-u", "root"] } else { &[] };
+        let flags = [user, &["-U", "0"], flags].concat();
+        let launch = Launch::new(peer_program("memcached")?, Directory::create(), &flags);
+        Some(Server::start(Launch { is_ringcached: false, ..launch }))
     }
 
-    fn start(
-        mut command: Command,
-        transport: Transport,
-        socket: Option<&Path>,
-        flags: &[&str],
-    ) -> Server {
-        let directory = Directory::create();
-        let port_file = directory.path().join("ports");
-        let socket = socket.map_or_else(|| directory.path().join("socket"), Path::to_owned);
-        match transport {
-            Transport::Tcp => command
-                .args(["-l", "127.0.0.1", "-p", "-1"])
-                .env("MEMCACHED_PORT_FILENAME", &port_file),
-            Transport::Unix => command.arg("-s").arg(&socket),
-        };
-        if command.get_program() == ringcached_path() {
-            // A killed server does not remove it, but dropping the directory does.
-            command.arg("--admin-socket").arg(directory.path().join("admin"));
+    /// Starts a server, and waits until it is ready.
+    pub fn start(launch: Launch) -> Server {
+        or_panic(Server::try_start(launch))
+    }
+
+    /// Like [`Server::start`], but returns the error.
+    pub fn try_start(launch: Launch) -> Result<Server, KitError> {
+        let mut server = Server::prepare(launch);
+        server.try_restart()?;
+        Ok(server)
+    }
+
+    /// A server that [`Server::restart`] starts for the first time.
+    pub fn prepare(launch: Launch) -> Server {
+        let admin = Admin::new(launch.file("admin"));
+        let (process, address) = (None, None);
+        Server { process, launch, admin, address, earlier_log_bytes: 0, is_suspended: false }
+    }
+
+    /// Kills the process if it still runs, starts a new one, and waits until it is ready.
+    pub fn restart(&mut self) {
+        or_panic(self.try_restart());
+    }
+
+    /// Like [`Server::restart`], but returns the error.
+    pub fn try_restart(&mut self) -> Result<(), KitError> {
+        self.kill();
+        let (launch, log) = (&self.launch, self.launch.file("log"));
+        // With the files of the former process, the new one would seem to be ready at once.
+        let _ = ["ports", "socket"].map(|extension| fs::remove_file(launch.file(extension)));
+        if let Listen::Port(port) = launch.listen {
+            // The kernel closes the sockets of a ring some time after the end of its process.
+            let _ = poll(START_TIMEOUT, || is_free(port), |is_free| *is_free);
         }
-        let errors = fs::File::create(directory.path().join("stderr"))
-            .expect("the directory was just created");
-        command.args(flags).stdin(Stdio::null()).stdout(Stdio::null()).stderr(errors);
-        let mut child =
-            command.spawn().unwrap_or_else(|error| panic!("{command:?} does not start: {error}"));
-        // On an encrypted port, a request in plain text would change the statistics.
-        let is_ready: fn(&Address) -> bool = if flags.contains(&"-Z") {
-            |address| Connection::open(address).is_ok()
-        } else {
-            answers
-        };
-        let deadline = Instant::now() + START_TIMEOUT;
-        loop {
-            let address = match transport {
-                Transport::Tcp => tcp_ports(&port_file)
-                    .first()
-                    .map(|&port| Address::Tcp(([127, 0, 0, 1], port).into())),
-                Transport::Unix => Some(Address::Unix(socket.clone())),
+        self.earlier_log_bytes = log.metadata().map_or(0, |log| log.len() as usize);
+        let mut process = Process::try_spawn(launch.command(), log)?;
+        let ready = || launch.address().filter(|address| is_ready(launch, address));
+        let state = || (ready(), process.is_running());
+        let (Ok((address, is_running)) | Err((address, is_running))) =
+            poll(START_TIMEOUT, state, |(address, is_running)| address.is_some() || !is_running);
+        if address.is_none() {
+            let problem = match is_running {
+                true => "does not answer".to_owned(),
+                false => format!("ended before it accepted connections ({})", process.wait()),
             };
-            if let Some(address) = address.filter(is_ready) {
-                return Server { child, address, directory };
-            }
-            if let Some(status) = child.try_wait().expect("it is a child process") {
-                panic!("{command:?} ended with {status}: {}", directory.read("stderr"));
-            }
-            if Instant::now() > deadline {
-                child.kill().expect("it is a child process");
-                panic!("{command:?} does not answer: {}", directory.read("stderr"));
-            }
-            std::thread::sleep(Duration::from_millis(5));
+            return Err(self.failure(&problem));
+        }
+        (self.process, self.address) = (Some(process), address);
+        Ok(())
+    }
+
+    fn failure(&self, problem: &str) -> KitError {
+        let (program, log) = (self.launch.program.display(), self.stderr());
+        KitError::Failed(format!("{program} {problem}: {:.4000}", log.trim_end()))
+    }
+
+    /// Kills the process with SIGKILL.
+    pub fn kill(&mut self) {
+        (self.process, self.is_suspended) = (None, false);
+    }
+
+    /// Sends a signal, and waits for the end of the process. Fails unless it exits with 0.
+    pub fn stop_with(&mut self, signal: Signal) -> Result<(), KitError> {
+        let Some(mut process) = self.process.take() else { return Ok(()) };
+        process.signal(signal);
+        match process.wait_within(PROCESS_TIMEOUT) {
+            Some(status) if status.success() => Ok(()),
+            Some(status) => Err(self.failure(&format!("did not stop cleanly ({status})"))),
+            None => Err(self.failure("does not stop")),
         }
     }
 
-    /// The address of the server.
-    pub fn address(&self) -> &Address {
-        &self.address
+    /// Sends a signal by its name, such as `TERM`, unless the process was killed. For `STOP`, waits
+    /// until the process has stopped.
+    pub fn signal(&self, name: &str) {
+        let signal = match name {
+            "CONT" => Signal::CONT,
+            "HUP" => Signal::HUP,
+            "INT" => Signal::INT,
+            "KILL" => Signal::KILL,
+            "STOP" => Signal::STOP,
+            "TERM" => Signal::TERM,
+            "USR1" => Signal::USR1,
+            _ => panic!("the kit does not know SIG{name}"),
+        };
+        self.process.iter().for_each(|process| process.signal(signal));
+    }
+
+    /// Suspends the process with SIGSTOP, or resumes it.
+    pub fn set_suspended(&mut self, is_suspended: bool) {
+        self.is_suspended = is_suspended;
+        self.signal(if is_suspended { "STOP" } else { "CONT" });
+    }
+
+    /// Whether it was started, and not killed or stopped by the kit.
+    pub fn is_started(&self) -> bool {
+        self.process.is_some()
+    }
+
+    /// Whether it is started and not suspended.
+    pub fn can_reply(&self) -> bool {
+        self.is_started() && !self.is_suspended
+    }
+
+    /// Whether the process still runs.
+    pub fn is_running(&mut self) -> bool {
+        self.process.as_mut().is_some_and(Process::is_running)
+    }
+
+    /// Whether the process has ended by itself.
+    pub fn has_failed(&mut self) -> bool {
+        self.is_started() && !self.is_running()
+    }
+
+    /// Waits for the process to exit. Panics after 20 seconds.
+    pub fn wait(&mut self) -> ExitStatus {
+        let process = self.process.as_mut().expect("the server was started");
+        process.wait_within(START_TIMEOUT).expect("the server exits")
+    }
+
+    /// Its process id.
+    pub fn pid(&self) -> u32 {
+        self.process.as_ref().expect("the server was started").pid()
+    }
+
+    /// Resident memory in bytes.
+    pub fn resident_bytes(&self) -> u64 {
+        self.process.as_ref().and_then(Process::resident_bytes).expect("the server runs")
+    }
+
+    /// Limits its open files while it runs.
+    pub fn limit_descriptors(&self, count: usize) {
+        let limit = Rlimit { current: Some(count as u64), ..getrlimit(Resource::Nofile) };
+        let pid = Pid::from_raw(self.pid().cast_signed());
+        prlimit(pid, Resource::Nofile, limit).expect("it is a child process");
+    }
+
+    /// Everything that it has written since its last start.
+    pub fn stderr(&self) -> String {
+        read_log(&self.launch.file("log"), self.earlier_log_bytes)
+    }
+
+    /// The output of all its processes.
+    pub fn log(&self) -> String {
+        read_log(&self.launch.file("log"), 0)
+    }
+
+    /// The message of a panic in any of its processes.
+    pub fn panic(&self) -> Option<String> {
+        let log = self.log();
+        Some(log[log.find("panicked at")?..].lines().take(3).collect::<Vec<_>>().join(" "))
+    }
+
+    /// Its address for clients, or that of its last process.
+    pub fn address(&self) -> &ServerAddress {
+        self.address.as_ref().expect("the server was started")
     }
 
     /// The port of a server on TCP.
     pub fn port(&self) -> u16 {
-        match &self.address {
-            Address::Tcp(address) => address.port(),
-            Address::Unix(path) => panic!("{} has no port", path.display()),
+        match self.address() {
+            ServerAddress::Tcp(address) => address.port(),
+            ServerAddress::Unix(path) => panic!("{} has no port", path.display()),
         }
     }
 
     /// The ports of all its addresses, in the order of the port file.
     pub fn ports(&self) -> Vec<u16> {
-        tcp_ports(&self.directory.path().join("ports"))
+        self.launch.listed_ports("TCP INET: ")
     }
 
     /// The port for datagrams of its first IPv4 address.
     pub fn udp_port(&self) -> u16 {
-        self.listed_ports("UDP INET: ")[0]
+        self.launch.listed_ports("UDP INET: ")[0]
     }
 
-    /// The ports in the lines of the port file that start with `prefix`.
-    pub fn listed_ports(&self, prefix: &str) -> Vec<u16> {
-        ports(&self.directory.path().join("ports"), prefix)
-    }
-
-    /// Its process id.
-    pub fn pid(&self) -> u32 {
-        self.child.id()
+    /// Its replication port.
+    pub fn replication_port(&self) -> u16 {
+        or_panic(self.admin.replication_port())
     }
 
     /// A new connection.
     pub fn connect(&self) -> Connection {
-        Connection::open(&self.address).expect("a running server accepts")
+        or_panic(Connection::open(self.address()))
     }
 
-    /// Everything that it wrote to its standard error so far.
-    pub fn stderr(&self) -> String {
-        self.directory.read("stderr")
+    /// Sends a command on a new connection.
+    pub fn ask(&self, command: &str) -> String {
+        self.connect().ask(command)
     }
 
     /// The value of `name` in the general `stats`.
@@ -204,272 +325,35 @@ impl Server {
         value.parse().unwrap_or_else(|_| panic!("{name} is {value}"))
     }
 
-    /// Sends a signal such as `TERM`. For `STOP`, waits until the process has stopped.
-    pub fn signal(&self, name: &str) {
-        let pid = self.pid().to_string();
-        let status =
-            Command::new("kill").args(["-s", name, &pid]).status().expect("kill is installed");
-        assert!(status.success(), "kill -s {name} {pid}");
-        // Threads on other CPUs may still reply for a moment.
-        while name == "STOP" && !self.is_stopped() {
-            std::thread::sleep(Duration::from_millis(1));
-        }
+    /// Runs `ringctl` until it exits.
+    pub fn ringctl(&self, arguments: &[&str]) -> Output {
+        let mut command = Command::new(ringctl_path());
+        command.arg("--socket").arg(self.admin.socket()).args(arguments);
+        command.output().expect("ringctl was built")
     }
 
-    fn is_stopped(&self) -> bool {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid()))
-            .expect("the process is running");
-        status.lines().any(|line| line.starts_with("State:") && line.contains('T'))
+    /// Runs a command of `ringctl`, which must succeed, and returns its output.
+    #[track_caller]
+    pub fn control(&self, arguments: &[&str]) -> String {
+        let output = self.ringctl(arguments);
+        assert_eq!(output.status.code(), Some(0), "{arguments:?}: {output:?}");
+        text(&output.stdout)
     }
 
-    /// Limits its open files while it runs.
-    pub fn limit_descriptors(&self, count: usize) {
-        let (pid, limit) = (self.pid().to_string(), format!("--nofile={count}:"));
-        let status = Command::new("prlimit")
-            .args(["--pid", &pid, &limit])
-            .status()
-            .expect("util-linux is installed");
-        assert!(status.success(), "prlimit {limit}");
-    }
-
-    /// Waits for the process to exit. Panics after 20 seconds.
-    pub fn wait(&mut self) -> ExitStatus {
-        let deadline = Instant::now() + START_TIMEOUT;
-        loop {
-            if let Some(status) = self.child.try_wait().expect("it is a child process") {
-                return status;
-            }
-            assert!(Instant::now() < deadline, "the server does not exit: {}", self.stderr());
-            std::thread::sleep(Duration::from_millis(5));
-        }
-    }
-
-    /// Whether the process still runs.
-    pub fn is_running(&mut self) -> bool {
-        self.child.try_wait().expect("it is a child process").is_none()
-    }
-
-    /// Resident memory in bytes.
-    pub fn resident_bytes(&self) -> u64 {
-        let status =
-            fs::read_to_string(format!("/proc/{}/status", self.pid())).expect("the server runs");
-        let line = status
-            .lines()
-            .find(|line| line.starts_with("VmRSS:"))
-            .expect("a running process has it");
-        let kib: u64 =
-            line.split_whitespace().nth(1).expect("a number follows").parse().expect("in KiB");
-        kib * 1024
+    /// The output of `ringctl status`.
+    pub fn status(&self) -> Value {
+        let output = self.ringctl(&["status", "--json"]);
+        serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"))
     }
 }
 
-impl Drop for Server {
-    fn drop(&mut self) {
-        // Both fail only if the process has already ended, which is the purpose of some tests.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-        if std::thread::panicking() {
-            eprintln!("standard error of the server on {:?}:\n{}", self.address, self.stderr());
-        }
-    }
-}
-
-/// One client connection, TCP or Unix. Reads end with an error after [`REPLY_TIMEOUT`].
-#[derive(Debug)]
-pub struct Connection {
-    stream: BufReader<Stream>,
-}
-
-impl Connection {
-    /// Connects to `address`.
-    pub fn open(address: &Address) -> io::Result<Connection> {
-        let stream = match address {
-            Address::Tcp(address) => {
-                let stream = TcpStream::connect(address)?;
-                // Small fragments must be sent immediately.
-                stream.set_nodelay(true)?;
-                Stream::Tcp(stream)
-            }
-            Address::Unix(path) => Stream::Unix(UnixStream::connect(path)?),
-        };
-        stream.set_timeouts(REPLY_TIMEOUT)?;
-        Ok(Connection { stream: BufReader::new(stream) })
-    }
-
-    /// A second handle of the same connection, for a thread that sends while another receives.
-    pub fn duplicate(&self) -> Connection {
-        let stream = match self.stream.get_ref() {
-            Stream::Tcp(stream) => stream.try_clone().map(Stream::Tcp),
-            Stream::Unix(stream) => stream.try_clone().map(Stream::Unix),
-        };
-        Connection { stream: BufReader::new(stream.expect("a socket can be duplicated")) }
-    }
-
-    /// Ends the sending direction: the server sees the end of the stream.
-    pub fn shutdown_write(&self) {
-        match self.stream.get_ref() {
-            Stream::Tcp(stream) => stream.shutdown(Shutdown::Write),
-            Stream::Unix(stream) => stream.shutdown(Shutdown::Write),
-        }
-        .expect("the connection is open");
-    }
-
-    /// Changes how long a read or a write waits.
-    pub fn set_timeouts(&self, timeout: Duration) {
-        self.stream.get_ref().set_timeouts(timeout).expect("a positive time");
-    }
-
-    /// Sends all of `bytes`.
-    pub fn send(&mut self, bytes: impl AsRef<[u8]>) {
-        self.try_send(bytes).expect("the server reads the bytes");
-    }
-
-    /// Sends all of `bytes`, or returns the error.
-    pub fn try_send(&mut self, bytes: impl AsRef<[u8]>) -> io::Result<()> {
-        self.stream.get_mut().write_all(bytes.as_ref())
-    }
-
-    /// Receives exactly `count` bytes, or fewer if the connection is closed or times out.
-    pub fn receive(&mut self, count: usize) -> Vec<u8> {
-        let mut received = Vec::with_capacity(count);
-        // An error ends the reply like a closed connection: the caller notices what is missing.
-        let _ = self.stream.by_ref().take(count as u64).read_to_end(&mut received);
-        received
-    }
-
-    /// Receives up to and including the first line that ends with `end`, which must end a line.
-    pub fn receive_until(&mut self, end: &[u8]) -> Vec<u8> {
-        let mut received = Vec::new();
-        while !received.ends_with(end) {
-            let more = self.stream.read_until(b'\n', &mut received);
-            if matches!(more, Ok(0) | Err(_)) {
-                break;
-            }
-        }
-        received
-    }
-
-    /// Receives until the server closes the connection; panics when it does not.
-    pub fn receive_to_end(&mut self) -> Vec<u8> {
-        let mut received = Vec::new();
-        match self.stream.read_to_end(&mut received) {
-            Ok(_) => received,
-            // Closing a socket with unread input resets the connection, which ends it as well.
-            Err(error) if error.kind() == io::ErrorKind::ConnectionReset => received,
-            Err(error) => {
-                panic!("not closed ({error}) after {:?}", String::from_utf8_lossy(&received))
-            }
-        }
-    }
-
-    /// Sends one command and receives its reply line, without the line end.
-    pub fn ask(&mut self, command: &str) -> String {
-        self.send(format!("{command}\r\n"));
-        self.receive_line()
-    }
-
-    /// Receives one line, without its end.
-    pub fn receive_line(&mut self) -> String {
-        let line = self.receive_until(b"\r\n");
-        String::from_utf8_lossy(line.strip_suffix(b"\r\n").unwrap_or(&line)).into_owned()
-    }
-
-    /// Like [`Connection::receive_line`], for a server that may stop.
-    pub fn try_receive_line(&mut self) -> io::Result<String> {
-        let mut line = String::new();
-        self.stream.read_line(&mut line)?;
-        line.strip_suffix("\r\n").map(str::to_owned).ok_or(io::ErrorKind::UnexpectedEof.into())
-    }
-
-    /// The value of `name` in the reply to a statistics command (`stats`, `stats settings`).
-    pub fn stat(&mut self, command: &str, name: &str) -> Option<String> {
-        self.send(format!("{command}\r\n"));
-        let all = String::from_utf8_lossy(&self.receive_until(b"END\r\n")).into_owned();
-        let prefix = format!("STAT {name} ");
-        all.lines().find_map(|line| line.strip_prefix(&prefix)).map(str::to_owned)
-    }
-}
-
-/// Runs `ringcached` until it exits, for flags that it answers or refuses. Kills it if it starts to
-/// serve.
-pub fn run_ringcached(flags: &[&str]) -> Output {
-    run(ringcached_command().args(flags))
-}
-
-/// Like [`run_ringcached`], under a limit of `descriptors` open files.
-pub fn run_limited(descriptors: u32, flags: &[&str]) -> Output {
-    let script = format!("ulimit -n {descriptors} && exec \"$0\" \"$@\"");
-    run(Command::new("sh")
-        .arg("-c")
-        .arg(script)
-        .arg(ringcached_path())
-        .args(io_flags())
-        .args(flags))
-}
-
-/// Like [`run_ringcached`], for any command.
-pub fn run(command: &mut Command) -> Output {
-    run_within(RUN_TIMEOUT, command)
-}
-
-/// Like [`run`], with a custom timeout.
-pub fn run_within(timeout: Duration, command: &mut Command) -> Output {
-    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut child =
-        command.spawn().unwrap_or_else(|error| panic!("{command:?} does not start: {error}"));
-    let deadline = Instant::now() + timeout;
-    while child.try_wait().expect("it is a child process").is_none() {
-        if Instant::now() > deadline {
-            child.kill().expect("it is a child process");
-            let output = child.wait_with_output().expect("it is a child process");
-            panic!("{command:?} does not exit: {}", String::from_utf8_lossy(&output.stderr));
-        }
-        std::thread::sleep(Duration::from_millis(5));
-    }
-    child.wait_with_output().expect("it is a child process")
-}
-
-/// Finds a third-party program in `PATH`. Returns `None` if it is not installed, which is an error
-/// in CI.
-pub fn peer_program(name: &str) -> Option<PathBuf> {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let found = std::env::split_paths(&path)
-        .map(|directory| directory.join(name))
-        .find(|file| file.is_file());
-    if found.is_none() {
-        skip(&format!("no {name}"));
-    }
-    found
-}
-
-/// Reports that a part of the tests is skipped because a requirement is missing. This is an error
-/// in CI.
-pub fn skip(reason: &str) {
-    assert!(std::env::var_os("CI").is_none(), "{reason}, and CI must have it");
-    crate::report_skipped(reason);
-}
-
-/// Whether the tests run as root. If so, memcached requires a user name.
-pub fn is_root() -> bool {
-    fs::metadata("/proc/self").is_ok_and(|metadata| metadata.uid() == 0)
-}
-
-fn tcp_ports(port_file: &Path) -> Vec<u16> {
-    ports(port_file, "TCP INET: ")
-}
-
-fn ports(port_file: &Path, prefix: &str) -> Vec<u16> {
-    let text = fs::read_to_string(port_file).unwrap_or_default();
-    text.lines().filter_map(|line| line.strip_prefix(prefix)?.trim().parse().ok()).collect()
-}
-
-/// Whether a server replies. The probe is a version request in the binary protocol, and an error in
-/// the text protocol.
-fn answers(address: &Address) -> bool {
-    let mut question = [0; 24];
-    question[..2].copy_from_slice(&[0x80, 0x0b]);
-    Connection::open(address).is_ok_and(|mut connection| {
-        connection.try_send([&question[..], b"\r\n"].concat()).is_ok()
-            && !connection.receive(1).is_empty()
-    })
+fn is_ready(launch: &Launch, address: &ServerAddress) -> bool {
+    let is_encrypted = launch.flags.iter().any(|flag| flag == "-Z");
+    // A version request in the binary protocol, and an error in the text protocol.
+    let question = [&[0x80, 0x0b][..], &[0; 22], b"\r\n"].concat();
+    launch.readiness == Readiness::ListsPorts
+        || Connection::open(address).is_ok_and(|mut connection| {
+            (launch.readiness == Readiness::Accepts || is_encrypted)
+                || connection.try_send(question).is_ok() && !connection.receive(1).is_empty()
+        })
 }

@@ -1,19 +1,87 @@
-//! Clients that write to the current primary, or to any node of a cluster, and record all
-//! operations. Each has its own keys and one connection.
+//! Clients that write to a primary, or to any node of a cluster, and check each reply against the
+//! history of its key. Each has its own keys and one connection.
+//!
+//! ```text
+//! ledger     the states that a key may have
+//! records    values whose every byte can be checked
+//! client     operations as requests, and replies as outcomes
+//! writer     one client
+//! ```
 
-use std::io;
+pub mod client;
+pub mod ledger;
+pub mod records;
+mod writer;
+
+use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use super::client::{OperationClient, append, unix_millis};
-use super::ledger::{
-    ClientOperation, History, HistoryMatch, ModelState, OperationOutcome, StoredValue,
-};
-use super::records::{FetchedRecord, identify, is_counter, key};
-use crate::random::Random;
-use crate::target::ServerAddress;
+use crate::error::{KitError, or_panic};
+use crate::lock;
+use crate::server::{Server, ServerAddress};
+use crate::wait::await_that;
+use client::{OperationClient, unix_millis};
+use ledger::{ClientOperation, History, HistoryMatch, ModelState, OperationOutcome};
+use records::{FetchedRecord, ValueSizes, identify, key};
+use writer::Writer;
+
+/// What the writers do. The default is a light load for a test.
+#[derive(Clone, Copy, Debug)]
+pub struct WriterPlan {
+    /// Number of writers.
+    pub count: u32,
+    /// Keys of each writer.
+    pub keys: u32,
+    /// The number of the first key, so that several sets of writers can share a cache.
+    pub first_key: u32,
+    /// The sizes of the values.
+    pub sizes: ValueSizes,
+    /// Maximum number of changes that a writer sends together.
+    pub batch_max: u64,
+    /// The time between two batches.
+    pub pause: Duration,
+    /// Whether each writer begins by storing each of its keys.
+    pub fills: bool,
+    /// Whether some records expire after a few seconds.
+    pub has_short_expiries: bool,
+    /// Whether nodes may replace each other at any time, which can undo writes that were in doubt.
+    pub may_fail_over: bool,
+    /// Whether nodes may evict records.
+    pub may_evict: bool,
+    /// Determines the operations.
+    pub seed: u64,
+}
+
+impl Default for WriterPlan {
+    fn default() -> Self {
+        WriterPlan {
+            count: 3,
+            keys: 500,
+            first_key: 0,
+            sizes: ValueSizes::Small,
+            batch_max: 4,
+            pause: Duration::from_millis(3),
+            fills: false,
+            has_short_expiries: false,
+            may_fail_over: true,
+            may_evict: false,
+            seed: 1,
+        }
+    }
+}
+
+impl WriterPlan {
+    /// The load of a fault campaign. It leaves most of the CPU time to the nodes.
+    pub fn busy(count: u32, seed: u64) -> Self {
+        let (sizes, pause) = (ValueSizes::Mixed, Duration::from_micros(200));
+        let light = WriterPlan { count, sizes, pause, seed, ..WriterPlan::default() };
+        WriterPlan { keys: 1_200, batch_max: 40, has_short_expiries: true, ..light }
+    }
+}
 
 /// All writers of a run.
 pub struct Writers {
@@ -22,92 +90,127 @@ pub struct Writers {
 }
 
 struct Shared {
+    plan: WriterPlan,
     /// Addresses of the nodes that accept writes. They change together with `epoch`.
     targets: Mutex<Vec<ServerAddress>>,
     epoch: AtomicU64,
     is_paused: AtomicBool,
     should_stop: AtomicBool,
-    /// Whether nodes replace each other while clients write.
-    may_fail_over: bool,
     /// Number of values written so far, which makes each value unique.
     written: AtomicU64,
+    /// Number of acknowledged changes so far.
+    changes: AtomicU64,
     ledgers: Vec<Mutex<WriterLedger>>,
 }
 
-/// The operations of one writer.
-pub struct WriterLedger {
-    first_key: u32,
+/// The keys of one writer, and what it has observed.
+struct WriterLedger {
     histories: Vec<History>,
+    report: WriterReport,
+}
+
+/// What writers have observed.
+#[derive(Clone, Debug, Default)]
+pub struct WriterReport {
     /// Number of operations by outcome.
     pub count: OutcomeCounts,
-    /// Unexpected replies.
+    /// Replies that contradict a history, or that no command should get.
     pub violations: Vec<String>,
+    /// The indexes of the targets that have closed or refused a connection.
+    pub failed_targets: BTreeSet<usize>,
+    /// Connections that have ended.
+    pub reconnections: u64,
+    /// The slowest batch.
+    pub longest_wait: Duration,
 }
 
 /// Number of operations by outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct OutcomeCounts {
-    /// Acknowledged.
+    /// Acknowledged, also reads.
     pub acked: u64,
-    /// In doubt.
+    /// Answered with an error that leaves open whether they remain.
     pub in_doubt: u64,
-    /// Refused.
+    /// Refused because of another node.
     pub refused: u64,
+    /// Refused for lack of memory.
+    pub no_memory: u64,
     /// Without a reply.
     pub unanswered: u64,
 }
 
-/// Missing and wrong values of a node.
+impl OutcomeCounts {
+    /// Operations that have failed, apart from those without memory.
+    pub fn failed(&self) -> u64 {
+        self.in_doubt + self.refused + self.unanswered
+    }
+}
+
+/// The result of comparing a node's records with the histories.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Discrepancies {
-    /// When the missing operations were acknowledged, in Unix milliseconds.
+    /// Number of keys that exist.
+    pub records: u64,
+    /// When the missing operations were acknowledged, in Unix milliseconds. 0 for a record from
+    /// before the last check.
     pub lost: Vec<u64>,
-    /// The histories of the keys with lost operations, as text.
-    pub lost_histories: Vec<String>,
+    /// The histories of the keys that are missing.
+    pub gone: Vec<String>,
+    /// The histories of the keys that have an earlier value.
+    pub old: Vec<String>,
     /// Keys with values that they never had.
     pub violations: Vec<String>,
 }
 
 impl Writers {
-    /// Starts `count` writers, which write to the primary at `target`.
-    pub fn start(count: u32, target: ServerAddress, seed: u64) -> Writers {
-        Writers::start_at(count, vec![target], seed, false)
-    }
-
-    /// Starts `count` writers, which write to the nodes of a cluster. The cluster may replace nodes
-    /// at any time.
-    pub fn start_in_cluster(count: u32, targets: Vec<ServerAddress>, seed: u64) -> Writers {
-        Writers::start_at(count, targets, seed, true)
-    }
-
-    fn start_at(
-        count: u32,
-        targets: Vec<ServerAddress>,
-        seed: u64,
-        may_fail_over: bool,
-    ) -> Writers {
-        let ledgers = (0..count).map(|writer| Mutex::new(WriterLedger::new(writer * KEYS)));
+    /// Starts the writers. Their connections are spread over `targets`, and a writer whose
+    /// connection ends tries the next one. Without targets, they wait.
+    pub fn start(plan: WriterPlan, targets: Vec<ServerAddress>) -> Writers {
+        let histories = vec![History::new(ModelState::Absent); plan.keys as usize];
+        let ledger = || WriterLedger { histories: histories.clone(), report: Default::default() };
         let shared = Arc::new(Shared {
+            plan,
             targets: Mutex::new(targets),
             epoch: AtomicU64::new(1),
             is_paused: AtomicBool::new(false),
             should_stop: AtomicBool::new(false),
-            may_fail_over,
             written: AtomicU64::new(0),
-            ledgers: ledgers.collect(),
+            changes: AtomicU64::new(0),
+            ledgers: (0..plan.count).map(|_| Mutex::new(ledger())).collect(),
         });
-        let threads = (0..count as usize).map(|index| {
-            let shared = Arc::clone(&shared);
-            let random = Random::new(seed ^ (index as u64 + 1) << 32);
-            let writer = Writer { shared, index, random, node: index, connection: None };
+        let threads = (0..plan.count).map(|index| {
+            let writer = Writer::new(Arc::clone(&shared), index);
             std::thread::spawn(move || writer.run())
         });
         Writers { threads: threads.collect(), shared }
     }
 
+    /// Starts a light load at these nodes.
+    pub fn at(nodes: &[&Server]) -> Writers {
+        Writers::start(WriterPlan::default(), nodes.iter().map(|it| it.address().clone()).collect())
+    }
+
     /// The keys of all writers.
-    pub fn keys(&self) -> std::ops::Range<u32> {
-        0..self.shared.ledgers.len() as u32 * KEYS
+    pub fn keys(&self) -> Range<u32> {
+        let WriterPlan { first_key, count, keys, .. } = self.shared.plan;
+        first_key..first_key + count * keys
+    }
+
+    /// Number of changes that were acknowledged, or refused for lack of memory.
+    pub fn changes(&self) -> u64 {
+        self.shared.changes.load(Ordering::Relaxed)
+    }
+
+    /// Waits for `count` more changes.
+    #[track_caller]
+    pub fn await_changes(&self, count: u64) {
+        let wanted = self.changes() + count;
+        await_that("changes are acknowledged", || self.changes() >= wanted);
+    }
+
+    /// Waits for the batches in flight, and then directs the writers to `targets`.
+    pub fn redirect(&self, targets: Vec<ServerAddress>) {
+        self.pause().redirect(targets);
     }
 
     /// Pauses all writers until the result is dropped.
@@ -115,6 +218,42 @@ impl Writers {
         self.shared.is_paused.store(true, Ordering::SeqCst);
         let ledgers = self.shared.ledgers.iter().map(lock).collect();
         PausedWriters { shared: &self.shared, ledgers }
+    }
+
+    /// Reads all keys from a node and compares them, as [`PausedWriters::check_records`] does. Also
+    /// returns the report since the last call.
+    pub fn check(&self, node: &Server) -> Result<(Discrepancies, WriterReport), KitError> {
+        let mut paused = self.pause();
+        let observed = OperationClient::connect(node.address())?.read(self.keys())?;
+        Ok((paused.check_records(&observed), paused.take()))
+    }
+
+    /// Like [`Writers::check`], but panics if any value or reply was wrong or old.
+    #[track_caller]
+    pub fn assert_nothing_wrong(&self, node: &Server) -> (Discrepancies, OutcomeCounts) {
+        let (found, report) = or_panic(self.check(node));
+        let wrong = [&report.violations[..], &found.violations, &found.old].concat();
+        assert!(wrong.is_empty(), "{} wrong values or replies, such as {}", wrong.len(), wrong[0]);
+        (found, report.count)
+    }
+
+    /// Like [`Writers::assert_nothing_wrong`], and no record may be missing.
+    #[track_caller]
+    pub fn assert_intact(&self, node: &Server) -> (Discrepancies, OutcomeCounts) {
+        let (found, count) = self.assert_nothing_wrong(node);
+        let gone = &found.gone;
+        assert!(gone.is_empty(), "{} records are lost, such as {}", gone.len(), gone[0]);
+        (found, count)
+    }
+
+    /// Stops the writers, and checks them as [`Writers::assert_intact`] does. Returns the number of
+    /// their records, and of their operations that have failed.
+    #[track_caller]
+    pub fn finish(mut self, node: &Server) -> (u64, u64) {
+        self.stop();
+        assert!(self.changes() > 100, "only {} changes", self.changes());
+        let (found, count) = self.assert_intact(node);
+        (found.records, count.failed() + count.no_memory)
     }
 
     /// Stops all writers. Their ledgers remain.
@@ -139,9 +278,9 @@ pub struct PausedWriters<'w> {
 }
 
 impl PausedWriters<'_> {
-    /// Directs all writers to the node at `target`, which is the new primary.
-    pub fn redirect(&mut self, target: ServerAddress) {
-        *lock(&self.shared.targets) = vec![target];
+    /// Directs all writers to `targets`.
+    pub fn redirect(&mut self, targets: Vec<ServerAddress>) {
+        *lock(&self.shared.targets) = targets;
         self.shared.epoch.fetch_add(1, Ordering::SeqCst);
     }
 
@@ -150,66 +289,49 @@ impl PausedWriters<'_> {
     pub fn record_flush(&mut self, outcome: OperationOutcome) {
         let now = unix_millis() / 1000;
         for ledger in &mut self.ledgers {
-            let WriterLedger { histories, violations, .. } = &mut **ledger;
-            let recorded = histories
-                .iter_mut()
-                .map(|history| history.record(ClientOperation::Flush, outcome, now));
-            violations.extend(recorded.filter_map(Result::err));
+            let WriterLedger { histories, report } = &mut **ledger;
+            let record = |it: &mut History| it.record(ClientOperation::Flush, outcome, now).err();
+            report.violations.extend(histories.iter_mut().filter_map(record));
         }
     }
 
     /// Compares the values that a node returned with the histories, and restarts each history at
-    /// its value.
+    /// its value. If nodes evict, a missing key is no discrepancy, and keeps its history.
     pub fn check_records(&mut self, observed: &[(u32, Option<FetchedRecord>)]) -> Discrepancies {
-        let now = unix_millis() / 1000;
-        let mut discrepancies = Discrepancies::default();
-        for (number, observed) in observed {
-            let ledger = &mut self.ledgers[(number / KEYS) as usize];
-            let index = (number - ledger.first_key) as usize;
-            let history = &mut ledger.histories[index];
-            match identify(*number, observed.as_ref()) {
-                Err(invalid) => discrepancies.violations.push(invalid),
+        let (plan, now) = (self.shared.plan, unix_millis() / 1000);
+        let mut found = Discrepancies::default();
+        for (number, record) in observed.iter().filter(|it| it.1.is_some() || !plan.may_evict) {
+            let index = (number - plan.first_key) as usize;
+            let ledger = &mut self.ledgers[index / plan.keys as usize];
+            let history = &mut ledger.histories[index % plan.keys as usize];
+            found.records += u64::from(record.is_some());
+            match identify(*number, record.as_ref()) {
+                Err(invalid) => found.violations.push(invalid),
                 Ok(state) => {
-                    match history.compare(state, now) {
-                        HistoryMatch::UpToDate => {}
-                        HistoryMatch::Stale(lost) => {
-                            let problem = if state == ModelState::Absent { "gone" } else { "old" };
-                            discrepancies.lost_histories.push(format!(
-                                "{} is {problem}: {state:?}; {}",
-                                key(*number),
-                                history.describe()
-                            ));
-                            discrepancies.lost.extend(lost);
-                        }
-                        HistoryMatch::NeverWritten => {
-                            discrepancies.violations.push(format!(
-                                "{} has the state {state:?}, which it never had: {}",
-                                key(*number),
-                                history.describe()
-                            ));
-                        }
-                    }
+                    found.add(*number, history, state, now);
                     *history = History::new(state);
                 }
             }
         }
-        discrepancies
+        found
     }
 
-    /// Returns and resets the counts of operations and the unexpected replies.
-    pub fn take(&mut self) -> (OutcomeCounts, Vec<String>) {
-        let mut sum = OutcomeCounts::default();
-        let mut violations = Vec::new();
+    /// Returns and resets the report of all writers.
+    pub fn take(&mut self) -> WriterReport {
+        let mut all = WriterReport::default();
         for ledger in &mut self.ledgers {
-            let OutcomeCounts { acked, in_doubt, refused, unanswered } =
-                std::mem::take(&mut ledger.count);
-            sum.acked += acked;
-            sum.in_doubt += in_doubt;
-            sum.refused += refused;
-            sum.unanswered += unanswered;
-            violations.append(&mut ledger.violations);
+            let one = std::mem::take(&mut ledger.report);
+            all.count.acked += one.count.acked;
+            all.count.in_doubt += one.count.in_doubt;
+            all.count.refused += one.count.refused;
+            all.count.no_memory += one.count.no_memory;
+            all.count.unanswered += one.count.unanswered;
+            all.violations.extend(one.violations);
+            all.failed_targets.extend(one.failed_targets);
+            all.reconnections += one.reconnections;
+            all.longest_wait = all.longest_wait.max(one.longest_wait);
         }
-        (sum, violations)
+        all
     }
 }
 
@@ -219,162 +341,22 @@ impl Drop for PausedWriters<'_> {
     }
 }
 
-impl WriterLedger {
-    fn new(first_key: u32) -> WriterLedger {
-        let histories = vec![History::new(ModelState::Absent); KEYS as usize];
-        WriterLedger {
-            first_key,
-            histories,
-            count: OutcomeCounts::default(),
-            violations: Vec::new(),
-        }
-    }
-
-    fn record(
-        &mut self,
-        number: u32,
-        operation: ClientOperation,
-        outcome: OperationOutcome,
-        may_fail_over: bool,
-    ) {
-        let count = match outcome {
-            OperationOutcome::Acked(..) => &mut self.count.acked,
-            OperationOutcome::InDoubt => &mut self.count.in_doubt,
-            OperationOutcome::Refused => &mut self.count.refused,
-            OperationOutcome::Unanswered => &mut self.count.unanswered,
+impl Discrepancies {
+    fn add(&mut self, number: u32, history: &History, state: ModelState, now: u64) {
+        let is_gone = state == ModelState::Absent;
+        let (list, problem, lost) = match history.compare(state, now) {
+            HistoryMatch::UpToDate => return,
+            HistoryMatch::Stale(lost) if is_gone => (&mut self.gone, "is gone", lost),
+            HistoryMatch::Stale(lost) => (&mut self.old, "is old", lost),
+            HistoryMatch::NeverWritten if is_gone => (&mut self.gone, "is gone", vec![0]),
+            HistoryMatch::NeverWritten => (&mut self.violations, "never had this state", vec![]),
         };
-        *count += 1;
-        let history = &mut self.histories[(number - self.first_key) as usize];
-        if may_fail_over {
-            history.allow_failover();
-        }
-        if let Err(violation) = history.record(operation, outcome, unix_millis() / 1000) {
-            self.violations.push(format!("{}: {violation}; {}", key(number), history.describe()));
-        }
+        list.push(format!("{} {problem}: {state:?}; {}", key(number), history.describe()));
+        self.lost.extend(lost);
+    }
+
+    /// A description of each discrepancy.
+    pub fn problems(self) -> Vec<String> {
+        [self.violations, self.old, self.gone].concat()
     }
 }
-
-/// One client.
-struct Writer {
-    shared: Arc<Shared>,
-    index: usize,
-    random: Random,
-    /// Selects one of the targets.
-    node: usize,
-    /// The connection, with the epoch of its target.
-    connection: Option<(u64, OperationClient)>,
-}
-
-impl Writer {
-    fn run(mut self) {
-        let shared = Arc::clone(&self.shared);
-        while !shared.should_stop.load(Ordering::SeqCst) {
-            if shared.is_paused.load(Ordering::SeqCst) {
-                std::thread::sleep(PAUSE);
-                continue;
-            }
-            let mut ledger = lock(&shared.ledgers[self.index]);
-            if shared.is_paused.load(Ordering::SeqCst) {
-                continue;
-            }
-            let is_served = self.write_some(&mut ledger);
-            drop(ledger);
-            // Waits longer if there was no reply, or if writes are refused.
-            std::thread::sleep(if is_served { BATCH_PAUSE } else { RETRY_PAUSE });
-        }
-    }
-
-    /// Sends one batch. Returns false if there was no reply, or if a write was refused.
-    fn write_some(&mut self, ledger: &mut WriterLedger) -> bool {
-        let epoch = self.shared.epoch.load(Ordering::SeqCst);
-        let known =
-            self.connection.take().filter(|(of, _)| *of == epoch).map(|(_, connection)| connection);
-        let Some(mut connection) = known.or_else(|| self.connect()) else { return false };
-        let may_fail_over = self.shared.may_fail_over;
-        let batch = self.batch(ledger.first_key);
-        let mut requests = Vec::new();
-        batch.iter().for_each(|(number, operation)| append(&mut requests, *number, *operation));
-        let mut done = 0;
-        let mut refused = 0;
-        let result = connection.send(&requests).and_then(|()| {
-            for (number, operation) in &batch {
-                match connection.receive(*number, *operation)? {
-                    Ok(outcome) => {
-                        refused += usize::from(outcome == OperationOutcome::Refused);
-                        ledger.record(*number, *operation, outcome, may_fail_over);
-                    }
-                    Err(violation) => ledger.violations.push(violation),
-                }
-                done += 1;
-            }
-            Ok::<(), io::Error>(())
-        });
-        batch[done..].iter().for_each(|(number, operation)| {
-            ledger.record(*number, *operation, OperationOutcome::Unanswered, may_fail_over)
-        });
-        if result.is_ok() {
-            self.connection = Some((epoch, connection));
-        } else if may_fail_over {
-            // The node may have passed operations on to another one, which still executes them.
-            std::thread::sleep(FORWARDED_TIME_MAX);
-        }
-        result.is_ok() && refused == 0
-    }
-
-    /// Connects to a node. If that fails, the next call tries another one.
-    fn connect(&mut self) -> Option<OperationClient> {
-        let targets = lock(&self.shared.targets).clone();
-        let target = &targets[self.node % targets.len()];
-        let connected = OperationClient::connect(target, REPLY_TIME_MAX).ok();
-        if connected.is_none() {
-            self.node += 1;
-        }
-        connected
-    }
-
-    fn batch(&mut self, first_key: u32) -> Vec<(u32, ClientOperation)> {
-        let count = 1 + self.random.below(BATCH_MAX);
-        (0..count).map(|_| self.next_operation(first_key)).collect()
-    }
-
-    fn next_operation(&mut self, first_key: u32) -> (u32, ClientOperation) {
-        let number = first_key + self.random.below(KEYS);
-        let now = unix_millis() / 1000;
-        let expires = match self.random.below(100) {
-            0..70 => 0,
-            70..95 => now + 1_000 + u64::from(self.random.below(1_000)),
-            _ => now + 2 + u64::from(self.random.below(3)),
-        };
-        let written = || self.shared.written.fetch_add(1, Ordering::Relaxed) + 1;
-        let operation = match (self.random.below(100), is_counter(number)) {
-            (0..12, _) => ClientOperation::Delete,
-            (12..22, _) => ClientOperation::Touch(expires),
-            (22..30, _) => ClientOperation::Read,
-            (30..80, true) => ClientOperation::Incr(1 + u64::from(self.random.below(5))),
-            (_, true) => ClientOperation::Set(
-                StoredValue::Counter(u64::from(self.random.below(1_000))),
-                expires,
-            ),
-            (_, false) => ClientOperation::Set(StoredValue::Value(written()), expires),
-        };
-        (number, operation)
-    }
-}
-
-/// A mutex is never poisoned, because no thread panics while it holds one.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// Keys per writer: few enough that each is overwritten often.
-const KEYS: u32 = 1_200;
-/// Maximum number of operations in flight.
-const BATCH_MAX: u32 = 40;
-/// Longer than any node is stopped.
-const REPLY_TIME_MAX: Duration = Duration::from_secs(8);
-/// A pause between two batches, because the nodes need most of the CPU time.
-const BATCH_PAUSE: Duration = Duration::from_micros(200);
-const PAUSE: Duration = Duration::from_millis(1);
-/// Long enough for a node to execute the operations that were already forwarded to it.
-const FORWARDED_TIME_MAX: Duration = Duration::from_millis(250);
-const RETRY_PAUSE: Duration = Duration::from_millis(5);

@@ -7,15 +7,19 @@
 use std::thread;
 use std::time::Duration;
 
+use ringcache_test_support::cluster::Cluster;
+use ringcache_test_support::wait::await_condition;
+use ringcache_test_support::writers::client::OperationClient;
+
 use super::ledger::{BackupLedger, Comparison};
 use super::tool::BackupTool;
 use crate::client::BlockingClient;
 use crate::cluster::ClusterSetup;
-use crate::cluster::nodes::{ClusterNodes, ClusterPlan, REPLY_TIME_MAX, await_condition};
+use crate::cluster::nodes::{ClusterPlan, read_keys, start_cluster};
 use crate::cluster::random_moves::move_during;
 use crate::compare::row::{Goal, RowOutcome, RowResult, Table};
 use crate::error::BenchError;
-use crate::faults::client::OperationClient;
+use crate::faults::log::NodeLog;
 use crate::progress::print_status;
 use crate::random::Random;
 
@@ -79,7 +83,7 @@ impl Campaign<'_> {
             false => ClusterPlan::default(),
         };
         let flags = format!("{} --balance off", plan.flags);
-        let mut source = ClusterNodes::start(self.setup, ClusterPlan { flags, ..plan })?;
+        let mut source = start_cluster(self.setup, ClusterPlan { flags, ..plan })?;
         let result = (1..=runs).try_for_each(|run| {
             self.back_up(&mut source)?;
             self.restore()?;
@@ -88,23 +92,25 @@ impl Campaign<'_> {
         });
         self.total.wrong.extend(source.failures()?);
         if result.is_err() || !self.total.wrong.is_empty() {
-            source.folder().save_logs(&self.setup.log_folder, &self.total.wrong.join("\n"))?;
+            source.directory().save_logs(&self.setup.log_folder, &self.total.wrong.join("\n"))?;
         }
-        result.map(|()| source.nodes.iter().map(|node| node.log().received_slots().len()).sum())
+        result.map(|()| {
+            source.nodes.iter().map(|node| NodeLog::of(node).received_slots().len()).sum()
+        })
     }
 
-    fn back_up(&mut self, source: &mut ClusterNodes) -> Result<(), BenchError> {
+    fn back_up(&mut self, source: &mut Cluster) -> Result<(), BenchError> {
         let [before, during] = self.ledger.plan(&mut self.random);
-        let first = source.nodes[0].target();
-        let write = || OperationClient::connect(&first, REPLY_TIME_MAX)?.execute_all(&before);
+        let first = source.nodes[0].address();
+        let write = || OperationClient::connect(first)?.execute_all(&before);
         await_condition(|| match write() {
             Ok(is_acknowledged) => (!is_acknowledged).then(|| "writes fail".to_string()),
             Err(error) => Some(error.to_string()),
         })?;
         let primaries: Vec<usize> = source.groups()?.iter().map(|group| group[0]).collect();
         let victim = self.random.pick(&primaries);
-        let survivor = source.nodes[(victim + 1) % source.nodes.len()].target();
-        let mut writer = OperationClient::connect(&survivor, REPLY_TIME_MAX)?;
+        let survivor = source.nodes[(victim + 1) % source.nodes.len()].address();
+        let mut writer = OperationClient::connect(survivor)?;
         self.tool.remove_backup();
         thread::scope(|scope| {
             // The ledger allows these writes to fail.
@@ -114,19 +120,19 @@ impl Campaign<'_> {
         })?;
         source.await_healthy()?;
         if !self.has_replicas {
-            self.ledger.note_losses(&source.read(self.ledger.numbers())?);
+            self.ledger.note_losses(&read_keys(source, self.ledger.numbers())?);
         }
         Ok(())
     }
 
     /// Takes a backup, and kills the node `victim` meanwhile.
-    fn disturb(&mut self, source: &mut ClusterNodes, victim: usize) -> Result<(), BenchError> {
+    fn disturb(&mut self, source: &mut Cluster, victim: usize) -> Result<(), BenchError> {
         let flags = ["--parallel", self.random.pick(&["1", "8"])];
         let mut backup = self.tool.back_up(source, &flags)?;
         thread::sleep(Duration::from_millis(self.random.below(KILL_MILLIS_MAX).into()));
         source.nodes[victim].kill();
         self.kills += u32::from(backup.is_running());
-        source.nodes[victim].restart(None)?;
+        source.nodes[victim].try_restart()?;
         if self.random.below(3) == 0 && backup.is_running() {
             drop(backup);
             self.resumed += 1;
@@ -143,7 +149,7 @@ impl Campaign<'_> {
         let plan = ClusterPlan { count: TARGET_NODES, ..ClusterPlan::default() };
         let target = self.tool.start_target(self.setup, plan)?;
         self.tool.restore(&target)?;
-        let restored = target.read(self.ledger.numbers())?;
+        let restored = read_keys(&target, self.ledger.numbers())?;
         let Comparison { equal, wrong } = self.ledger.compare(&restored);
         self.total.equal += equal;
         self.total.wrong.extend(wrong);

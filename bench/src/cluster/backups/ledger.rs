@@ -1,8 +1,9 @@
 //! What a client has written to a cluster, and so what a backup of it must contain.
 
-use crate::faults::client::unix_millis;
-use crate::faults::ledger::{ClientOperation, StoredValue};
-use crate::faults::records::{self, FetchedRecord};
+use ringcache_test_support::writers::client::unix_millis;
+use ringcache_test_support::writers::ledger::{ClientOperation, StoredValue};
+use ringcache_test_support::writers::records::{self, FetchedRecord};
+
 use crate::random::Random;
 
 /// The clocks of three nodes round an expiry time to seconds.

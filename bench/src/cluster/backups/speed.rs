@@ -8,9 +8,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Instant;
 
+use ringcache_test_support::cluster::Cluster;
+
 use super::tool::{BackupTool, ToolCost};
 use crate::cluster::ClusterSetup;
-use crate::cluster::nodes::{ClusterNodes, ClusterPlan};
+use crate::cluster::nodes::{ClusterPlan, start_cluster};
 use crate::compare::rounds::median;
 use crate::compare::row::{Goal, Ratio, RowOutcome, RowResult, Table};
 use crate::error::BenchError;
@@ -70,8 +72,8 @@ fn measure_size(setup: &ClusterSetup, tool: &BackupTool, mb: u32) -> Result<Figu
     let gets = LoadPlan { workload, rate: Some(GETS_PER_SECOND), ..LoadPlan::default() };
     let flags = format!("--replicas 0 --balance off -m {}", mb.max(64));
     let plan = ClusterPlan { flags, has_ports: true, ..ClusterPlan::default() };
-    let source = ClusterNodes::start(setup, plan.clone())?;
-    preload(&source.nodes[0].target(), &gets)?;
+    let source = start_cluster(setup, plan.clone())?;
+    preload(source.nodes[0].address(), &gets)?;
     let back_up = |flags: &[&str]| {
         tool.remove_backup();
         tool.back_up(&source, flags)?.finish()
@@ -86,7 +88,7 @@ fn measure_size(setup: &ClusterSetup, tool: &BackupTool, mb: u32) -> Result<Figu
         let (backup, verify) = (back_up(&[])?, tool.verify()?);
         let load = {
             let (target, started) = (tool.start_target(setup, plan.clone())?, Instant::now());
-            preload(&target.nodes[0].target(), &plain)?;
+            preload(target.nodes[0].address(), &plain)?;
             started.elapsed().as_secs_f64()
         };
         let restore = tool.restore(&tool.start_target(setup, plan.clone())?)?;
@@ -107,8 +109,8 @@ fn measure_size(setup: &ClusterSetup, tool: &BackupTool, mb: u32) -> Result<Figu
     Ok(std::array::from_fn(|at| median(rounds.iter().map(|round| round[at]).collect::<Vec<_>>())))
 }
 
-fn p99_us(nodes: &ClusterNodes, gets: &LoadPlan) -> Result<f64, BenchError> {
-    let result = load::measure(&nodes.nodes[0].target(), gets, None)?;
+fn p99_us(nodes: &Cluster, gets: &LoadPlan) -> Result<f64, BenchError> {
+    let result = load::measure(nodes.nodes[0].address(), gets, None)?;
     result.check().map(|()| result.percentile_us(99.0))
 }
 

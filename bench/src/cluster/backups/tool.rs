@@ -5,11 +5,13 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use ringcache_test_support::cluster::Cluster;
+use ringcache_test_support::server::Directory;
+
 use crate::cluster::ClusterSetup;
-use crate::cluster::nodes::{ClusterNodes, ClusterPlan};
+use crate::cluster::nodes::{ClusterPlan, start_cluster};
 use crate::compare::row::RowOutcome;
 use crate::error::BenchError;
-use crate::folder::TempFolder;
 use crate::process::peak_resident_bytes;
 
 const RUN_TIME_MAX: Duration = Duration::from_secs(600);
@@ -18,7 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(4);
 /// The bridge, and a folder for one backup.
 pub struct BackupTool {
     program: PathBuf,
-    folder: TempFolder,
+    folder: Directory,
 }
 
 /// A running command. Dropping it kills the process.
@@ -45,7 +47,7 @@ impl BackupTool {
         if !program.is_file() {
             return Ok(RowOutcome::Skipped(format!("{} is not built", program.display())));
         }
-        measure(&Self { program, folder: TempFolder::new("backups")? })
+        measure(&Self { program, folder: Directory::try_create()? })
     }
 
     /// A path in the same folder as the backup.
@@ -63,23 +65,23 @@ impl BackupTool {
         let _ = fs::remove_dir_all(self.saved());
     }
 
-    /// Starts an empty cluster whose secret differs from that of [`ClusterNodes::start`].
+    /// Starts an empty cluster whose secret differs from that of [`start_cluster`].
     pub fn start_target(
         &self,
         setup: &ClusterSetup,
         plan: ClusterPlan,
-    ) -> Result<ClusterNodes, BenchError> {
+    ) -> Result<Cluster, BenchError> {
         let secret = self.path("secret");
         fs::write(&secret, "the secret of the target")
             .map_err(BenchError::os_error("cannot write a secret"))?;
         let flags = format!("{} --replication-secret {}", plan.flags, secret.display());
-        ClusterNodes::start(setup, ClusterPlan { flags, has_ports: true, ..plan })
+        start_cluster(setup, ClusterPlan { flags, has_ports: true, ..plan })
     }
 
     /// Starts or resumes the backup.
-    pub fn back_up(&self, nodes: &ClusterNodes, flags: &[&str]) -> Result<ToolProcess, BenchError> {
-        let secret = nodes.folder().path().join("secret").display().to_string();
-        let source = ["--nodes", &nodes.addresses.join(","), "--secret", &secret];
+    pub fn back_up(&self, nodes: &Cluster, flags: &[&str]) -> Result<ToolProcess, BenchError> {
+        let secret = nodes.directory().path().join("secret").display().to_string();
+        let source = ["--nodes", &nodes.list(nodes.nodes.len()), "--secret", &secret];
         self.start("backup", &[&source[..], flags].concat())
     }
 
@@ -87,8 +89,8 @@ impl BackupTool {
         self.start("verify", &[])?.finish()
     }
 
-    pub fn restore(&self, target: &ClusterNodes) -> Result<ToolCost, BenchError> {
-        self.start("restore", &["--to", &target.nodes[0].target().to_string()])?.finish()
+    pub fn restore(&self, target: &Cluster) -> Result<ToolCost, BenchError> {
+        self.start("restore", &["--to", &target.nodes[0].address().to_string()])?.finish()
     }
 
     fn start(&self, command: &str, flags: &[&str]) -> Result<ToolProcess, BenchError> {

@@ -9,17 +9,19 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use clap::ValueEnum;
+use ringcache_test_support::cluster::Cluster;
+use ringcache_test_support::network::VirtualNetwork;
+use ringcache_test_support::wait::await_condition;
+use ringcache_test_support::writers::client::unix_millis;
 
 use super::contenders::{Contender, LEAD, LockContest, TTL_MAX};
 use super::faults::{LockFault, LockIncident, MEMORY_MIB};
 use super::history::{BreachKind, find_breaches};
 use crate::cluster::ClusterSetup;
-use crate::cluster::nodes::{ClusterNodes, ClusterPlan, await_condition};
+use crate::cluster::nodes::{ClusterPlan, start_cluster};
 use crate::cluster::site::parallel::run_all;
 use crate::compare::row::{Goal, RowOutcome, RowResult, Table};
 use crate::error::BenchError;
-use crate::faults::client::unix_millis;
-use crate::faults::network::VirtualNetwork;
 use crate::progress::print_status;
 use crate::random::Random;
 
@@ -89,7 +91,7 @@ fn run_cluster(
         "--replication-mode {replication} --without-majority {majority} -m {MEMORY_MIB} \
          -e {{node}}.memory -o relaxed_privileges --lock-prefix lock: --lock-ttl-max {TTL_MAX}"
     ));
-    let nodes = ClusterNodes::start(setup, ClusterPlan { count: 4, has_network: true, ..plan })?;
+    let nodes = start_cluster(setup, ClusterPlan { count: 4, has_network: true, ..plan })?;
     let contest = &LockContest::new(setup.locks.plain_keys);
     let mut campaign = LockCampaign {
         nodes,
@@ -122,14 +124,14 @@ fn run_cluster(
     });
     if results.iter().any(|result| !result.violations.is_empty()) {
         let folder = setup.log_folder.join(format!("locks-{cluster}"));
-        campaign.nodes.folder().save_logs(&folder, &campaign.events)?;
+        campaign.nodes.directory().save_logs(&folder, &campaign.events)?;
     }
     Ok(results)
 }
 
 /// The runs of one cluster.
 struct LockCampaign<'a> {
-    nodes: ClusterNodes,
+    nodes: Cluster,
     contest: &'a LockContest,
     random: Random,
     /// The violations of earlier runs: lock, kind and grant.
@@ -146,7 +148,7 @@ impl LockCampaign<'_> {
         let mut failures = self.contest.take_unexpected_replies();
         failures.extend(outcome.as_ref().err().map(ToString::to_string));
         for (index, node) in self.nodes.nodes.iter_mut().enumerate() {
-            failures.extend(node.log().panic().map(|panic| format!("node{index}: {panic}")));
+            failures.extend(node.panic().map(|panic| format!("node{index}: {panic}")));
             failures.extend(node.has_failed().then(|| format!("node{index} has exited")));
         }
         let (mut sums, mut violations) = ([0; SUMS.len()], Vec::new());
@@ -187,7 +189,8 @@ impl LockCampaign<'_> {
             idle.map(|lock| format!("{} is not granted again", lock.key))
         })?;
         let recovery = contest.now() - repaired;
-        self.nodes.await_healthy().map(|()| recovery)
+        self.nodes.await_healthy()?;
+        Ok(recovery)
     }
 
     fn note(&mut self, event: &str) {

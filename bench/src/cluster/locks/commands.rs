@@ -3,10 +3,9 @@
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Write};
 
+use ringcache_test_support::server::ServerAddress;
+use ringcache_test_support::writers::client::REPLY_TIME_MAX;
 use rustix::net::sockopt;
-
-use crate::cluster::nodes::REPLY_TIME_MAX;
-use crate::target::ServerAddress;
 
 /// Why a command did not succeed.
 #[derive(Debug, PartialEq, Eq)]

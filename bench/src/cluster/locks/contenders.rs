@@ -5,10 +5,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use ringcache_test_support::server::ServerAddress;
+
 use super::commands::{LockConnection, LockFailure};
 use super::history::LockGrant;
 use crate::random::Random;
-use crate::target::ServerAddress;
 
 /// The longest time to live in seconds. It outlasts a failover, and also the 5 s after which a
 /// group is given up, so that a lost lock gets its second owner in time to be noticed.

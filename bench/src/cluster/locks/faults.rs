@@ -3,14 +3,15 @@
 use std::time::Duration;
 
 use clap::ValueEnum;
+use ringcache_test_support::cluster::Cluster;
+use ringcache_test_support::network::VirtualNetwork;
+use ringcache_test_support::wait::await_condition;
 use rustix::process::Signal;
 
 use crate::client::{BlockingClient, append_set, unexpected_reply};
 use crate::cluster::disturbance::{break_link, kill, restart_all, step_clock};
-use crate::cluster::nodes::{ClusterNodes, await_condition};
 use crate::cluster::random_moves::move_during;
 use crate::error::BenchError;
-use crate::faults::network::VirtualNetwork;
 use crate::random::Random;
 use crate::reply::ReplyPart;
 
@@ -64,7 +65,7 @@ impl LockFault {
 
 /// One fault in progress. Use it only on the thread that has started the nodes.
 pub struct LockIncident<'a> {
-    nodes: &'a mut ClusterNodes,
+    nodes: &'a mut Cluster,
     random: &'a mut Random,
     /// The primary of the lock, and then its replicas.
     group: Vec<usize>,
@@ -75,7 +76,7 @@ pub struct LockIncident<'a> {
 impl<'a> LockIncident<'a> {
     /// Prepares a fault for the group that has `key`.
     pub fn new(
-        nodes: &'a mut ClusterNodes,
+        nodes: &'a mut Cluster,
         key: &str,
         random: &'a mut Random,
     ) -> Result<Self, BenchError> {
@@ -96,18 +97,19 @@ impl<'a> LockIncident<'a> {
                 kill(self.nodes, &self.group, self.random.pick(&[self.time, GROUP_OUTAGE]))
             }
             LockFault::KillAll => {
-                self.nodes.nodes.iter().try_for_each(|node| node.signal(Signal::KILL))?;
+                self.nodes.nodes.iter().for_each(|node| node.signal("KILL"));
                 self.start_all()
             }
             LockFault::StopAll => self.stop_all(),
             LockFault::Restart => {
-                self.nodes.nodes[primary].terminate()?;
-                self.nodes.nodes[primary].restart(None)
+                self.nodes.nodes[primary].stop_with(Signal::TERM)?;
+                Ok(self.nodes.nodes[primary].try_restart()?)
             }
             LockFault::Suspend => {
-                self.nodes.nodes[primary].stop()?;
+                self.nodes.nodes[primary].set_suspended(true);
                 std::thread::sleep(self.time);
-                self.nodes.nodes[primary].resume()
+                self.nodes.nodes[primary].set_suspended(false);
+                Ok(())
             }
             LockFault::Partition => cut_off(self.nodes, primary, 2 * self.time, self.random),
             LockFault::LinkKill => self.kill_behind_broken_link(),
@@ -120,11 +122,11 @@ impl<'a> LockIncident<'a> {
                 })?;
                 // Cancelling a move switches it off.
                 let admin = &nodes.nodes[0].admin;
-                await_condition(|| admin.set("balance", "on").err().map(|it| it.to_string()))
+                Ok(await_condition(|| admin.set("balance", "on").err().map(|it| it.to_string()))?)
             }
             LockFault::Drain => {
                 self.nodes.nodes[primary].admin.drain()?;
-                self.nodes.nodes[primary].admin.cancel_drain()
+                Ok(self.nodes.nodes[primary].admin.cancel_drain()?)
             }
             LockFault::Clock => self.step_clocks(),
             LockFault::Flush => {
@@ -155,7 +157,7 @@ impl<'a> LockIncident<'a> {
 
     fn start_all(&mut self) -> Result<(), BenchError> {
         let step = self.random.pick(&[0, -HOUR_SECONDS, HOUR_SECONDS]);
-        self.nodes.nodes.iter_mut().for_each(|node| node.clock_ahead += step);
+        self.nodes.nodes.iter_mut().for_each(|node| node.launch.clock_ahead += i64::from(step));
         let order = self.random.shuffled(0..self.nodes.nodes.len());
         restart_all(self.nodes, &order)
     }
@@ -166,7 +168,7 @@ impl<'a> LockIncident<'a> {
         let time = Duration::from_millis(u64::from(100 + self.random.below(300)));
         break_link(self.nodes, time, |network, works| {
             if works {
-                self.nodes.nodes[link[0]].signal(Signal::KILL)?;
+                self.nodes.nodes[link[0]].signal("KILL");
             }
             network.set_link(link, works)
         })?;
@@ -176,16 +178,16 @@ impl<'a> LockIncident<'a> {
     fn move_all_slots(&mut self) -> Result<(), BenchError> {
         let (groups, admin) = (self.nodes.groups()?, &self.nodes.nodes[self.group[0]].admin);
         for group in self.random.shuffled(groups).iter().cycle().take(3) {
-            admin.move_slots(0..=16383, &self.nodes.addresses[group[0]], MOVE_TIME_MAX)?;
+            admin.move_slots(0..=16383, &self.nodes.address(group[0]), MOVE_TIME_MAX)?;
         }
-        admin.unpin()
+        Ok(admin.unpin()?)
     }
 
     fn step_clocks(&mut self) -> Result<(), BenchError> {
         for node in &mut self.nodes.nodes {
             let step = self.random.pick(&[-HOUR_SECONDS, HOUR_SECONDS]);
             step_clock(node, step)?;
-            node.clock_ahead += step;
+            node.launch.clock_ahead += i64::from(step);
         }
         std::thread::sleep(self.time / 3);
         match self.random.below(2) {
@@ -196,20 +198,20 @@ impl<'a> LockIncident<'a> {
 
     /// A flush is refused while slots move, so this repeats it.
     fn flush(&mut self, command: &str) -> Result<(), BenchError> {
-        let target = self.random.pick(&Vec::from_iter(&self.nodes.nodes)).target();
+        let target = self.random.pick(&Vec::from_iter(&self.nodes.nodes)).address();
         let flush = || {
-            BlockingClient::connect(&target)?.exchange(command.as_bytes(), 1, |part| match part {
+            BlockingClient::connect(target)?.exchange(command.as_bytes(), 1, |part| match part {
                 ReplyPart::Line(b"OK") => Ok(true),
                 _ => Err(unexpected_reply("flush_all", part)),
             })
         };
-        await_condition(|| flush().err().map(|error| error.to_string()))
+        Ok(await_condition(|| flush().err().map(|error| error.to_string()))?)
     }
 
     fn fill_memory(&mut self) -> Result<(), BenchError> {
         const VALUE_BYTES: usize = 16 << 10;
         const BATCH: usize = 16;
-        let mut client = BlockingClient::connect(&self.nodes.nodes[self.group[0]].target())?;
+        let mut client = BlockingClient::connect(self.nodes.nodes[self.group[0]].address())?;
         let evictions = client.stat("evictions")?;
         let (name, bytes) =
             (self.random.bits(), self.nodes.groups()?.len() * 2 * (MEMORY_MIB << 20));
@@ -231,7 +233,7 @@ impl<'a> LockIncident<'a> {
 }
 
 fn cut_off(
-    nodes: &ClusterNodes,
+    nodes: &Cluster,
     node: usize,
     time: Duration,
     random: &mut Random,

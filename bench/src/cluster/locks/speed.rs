@@ -4,17 +4,16 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use ringcache_test_support::server::ServerAddress;
 use serde_json::Value;
 
 use crate::cluster::ClusterSetup;
-use crate::cluster::etcd::EtcdCluster;
-use crate::cluster::nodes::{ClusterNodes, ClusterPlan};
+use crate::cluster::nodes::{ClusterPlan, start_cluster, start_etcd};
 use crate::compare::rounds::median;
 use crate::compare::row::{Goal, Ratio, RowOutcome, RowResult, Table};
 use crate::compare::setup::find_program;
 use crate::error::BenchError;
 use crate::progress::print_status;
-use crate::target::ServerAddress;
 
 /// The name of each load, its clients and its locks.
 const LOADS: [(&str, u32, u32); 3] =
@@ -51,11 +50,11 @@ pub fn measure(setup: &ClusterSetup) -> Result<RowOutcome, BenchError> {
     let flags =
         format!("--replicas 2 --replication-mode semi-sync --lock-prefix lock: -t {workers}");
     let plan = ClusterPlan { flags, has_ports: true, ..ClusterPlan::default() };
-    let nodes = ClusterNodes::start(setup, plan)?;
-    let primary_first = nodes.groups()?.concat().into_iter().map(|it| nodes.nodes[it].target());
-    let targets: Vec<ServerAddress> = primary_first.collect();
-    let on_disk = EtcdCluster::start(&etcd, 3, Path::new(DISK))?;
-    let on_tmpfs = EtcdCluster::start(&etcd, 3, Path::new(TMPFS))?;
+    let nodes = start_cluster(setup, plan)?;
+    let primary_first = nodes.groups()?.concat().into_iter().map(|it| nodes.nodes[it].address());
+    let targets: Vec<ServerAddress> = primary_first.cloned().collect();
+    let on_disk = start_etcd(&etcd, 3, Path::new(DISK))?;
+    let on_tmpfs = start_etcd(&etcd, 3, Path::new(TMPFS))?;
     let services = [
         LockService { name: "meta", protocol: "meta", servers: targets.clone() },
         LockService { name: "classic", protocol: "classic", servers: targets },

@@ -5,15 +5,16 @@ use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
+use ringcache_test_support::cluster::health::unhealthy_reason;
+use ringcache_test_support::error::KitError;
+use ringcache_test_support::writers::client::OperationClient;
+use ringcache_test_support::writers::ledger::{ClientOperation, StoredValue};
+use ringcache_test_support::writers::records::value_key_number;
 use serde_json::Value;
 
 use super::ClusterSite;
 use super::key_ledger::KEYS;
-use crate::cluster::nodes::{REPLY_TIME_MAX, unhealthy_reason};
 use crate::error::BenchError;
-use crate::faults::client::OperationClient;
-use crate::faults::ledger::{ClientOperation, StoredValue};
-use crate::faults::records::value_key_number;
 
 /// The roles of the nodes in a whole cluster.
 #[derive(Clone, Debug)]
@@ -121,9 +122,8 @@ fn check_placement(site: &ClusterSite, roles: &SiteRoles) -> Result<(), String> 
 
 /// Writes and reads keys that are not in the ledger. They are enough to reach every group.
 fn check_service(site: &ClusterSite, node: usize) -> Result<(), String> {
-    let failed = |error: BenchError| format!("client of node{node}: {error}");
-    let mut client =
-        OperationClient::connect(&site.nodes[node].target(), REPLY_TIME_MAX).map_err(failed)?;
+    let failed = |error: KitError| format!("client of node{node}: {error}");
+    let mut client = OperationClient::connect(site.nodes[node].address()).map_err(failed)?;
     let operations = [ClientOperation::Set(StoredValue::Value(1), 0), ClientOperation::Read];
     let numbers = (KEYS..KEYS + PROBED_KEYS).map(value_key_number);
     let all: Vec<_> = numbers.flat_map(|number| operations.map(|it| (number, it))).collect();

@@ -6,13 +6,15 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
+use ringcache_test_support::server::ServerAddress;
+use ringcache_test_support::writers::client::{OperationClient, append};
+use ringcache_test_support::writers::ledger::{
+    ClientOperation, ModelState, OperationOutcome, StoredValue,
+};
+use ringcache_test_support::writers::records::{identify, key, value_key_number};
+
 use super::ClusterSite;
-use crate::cluster::nodes::REPLY_TIME_MAX;
 use crate::error::BenchError;
-use crate::faults::client::{OperationClient, append};
-use crate::faults::ledger::{ClientOperation, ModelState, OperationOutcome, StoredValue};
-use crate::faults::records::{identify, key, value_key_number};
-use crate::target::ServerAddress;
 
 /// Number of keys.
 pub const KEYS: u32 = 2_000;
@@ -89,7 +91,7 @@ impl KeyLedger {
         if absent.len() <= KEYS as usize / 2 {
             return Ok(());
         }
-        let mut client = OperationClient::connect(&site.nodes[0].target(), REPLY_TIME_MAX)?;
+        let mut client = OperationClient::connect(site.nodes[0].address())?;
         let stored = value(self.written.fetch_add(1, Ordering::Relaxed));
         let mut sets = Vec::new();
         for index in absent.into_iter().filter(|index| index % 4 != 0) {
@@ -114,7 +116,7 @@ impl KeyLedger {
             let (mut writes, mut connection) = (Vec::new(), None);
             while !is_done.load(Ordering::Relaxed) {
                 std::thread::sleep(pause);
-                let open = || OperationClient::connect(target, REPLY_TIME_MAX).ok();
+                let open = || OperationClient::connect(target).ok();
                 let Some(mut client) = connection.take().or_else(open) else { continue };
                 let number = self.written.fetch_add(1, Ordering::Relaxed);
                 if number >= end {
@@ -158,7 +160,7 @@ impl KeyLedger {
         writes: &[KeyWrite],
         allowed: &AllowedLosses,
     ) -> Result<KeyFindings, BenchError> {
-        let mut client = OperationClient::connect(target, REPLY_TIME_MAX)?;
+        let mut client = OperationClient::connect(target)?;
         let records = client.read((0..KEYS).map(value_key_number));
         let records = records
             .map_err(|error| BenchError::Violation(format!("a key is not served: {error}")))?;
@@ -241,7 +243,7 @@ fn value(number: u32) -> StoredValue {
 mod tests {
     use super::KeyJudgement::{Allowed, Correct, Lost, Returned};
     use super::*;
-    use crate::faults::ledger::Reply;
+    use ringcache_test_support::writers::ledger::Reply;
 
     #[test]
     fn only_losses_within_the_guarantees_are_allowed() {

@@ -2,15 +2,16 @@
 
 use std::time::{Duration, Instant};
 
+use ringcache_test_support::error::KitError;
+use ringcache_test_support::server::ServerAddress;
+use ringcache_test_support::writers::client::OperationClient;
+use ringcache_test_support::writers::ledger::{ClientOperation, StoredValue};
+use ringcache_test_support::writers::records::{key, value_key_number};
+
 use super::ClusterSite;
 use super::healing::SiteRoles;
 use super::key_ledger::KEYS;
-use crate::cluster::nodes::REPLY_TIME_MAX;
 use crate::error::BenchError;
-use crate::faults::client::OperationClient;
-use crate::faults::ledger::{ClientOperation, StoredValue};
-use crate::faults::records::{key, value_key_number};
-use crate::target::ServerAddress;
 
 /// For each group: the number of a key that is not in the ledger.
 pub fn key_of_each_group(site: &ClusterSite, roles: &SiteRoles) -> Result<Vec<u32>, BenchError> {
@@ -49,17 +50,17 @@ fn watch(
     fault: Instant,
     watch_time: Duration,
 ) -> Result<Duration, BenchError> {
-    let (mut client, mut recovered) = (OperationClient::connect(target, REPLY_TIME_MAX)?, None);
+    let (mut client, mut recovered) = (OperationClient::connect(target)?, None);
     loop {
         recovered = match client.execute(number, &[ClientOperation::Set(StoredValue::Value(1), 0)])
         {
             Ok(true) => recovered.or(Some(fault.elapsed())),
             Ok(false) => None,
-            Err(BenchError::Disconnected { .. }) => {
-                client = OperationClient::connect(target, REPLY_TIME_MAX)?;
+            Err(KitError::Failed(_)) => {
+                client = OperationClient::connect(target)?;
                 None
             }
-            Err(error) => return Err(error),
+            Err(error) => return Err(error.into()),
         };
         match recovered {
             Some(time) if fault.elapsed() >= watch_time => return Ok(time),

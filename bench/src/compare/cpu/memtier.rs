@@ -9,6 +9,8 @@ use std::path::Path;
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
+use ringcache_test_support::server::ServerAddress;
+
 use super::loads::{CpuLoad, ServerPlacement};
 use super::peers::{PeerKind, RunningPeer};
 use super::summary::CpuSample;
@@ -17,7 +19,6 @@ use crate::compare::setup::Setup;
 use crate::error::BenchError;
 use crate::process::{CpuTime, resident_bytes};
 use crate::protocol::Protocol;
-use crate::target::ServerAddress;
 
 /// A process that is killed when dropped.
 struct Generator(Child);
@@ -29,7 +30,7 @@ pub fn measure(
     load: &CpuLoad,
     peer: &RunningPeer,
 ) -> Result<CpuSample, BenchError> {
-    let ServerAddress::Tcp(address) = peer.server.target() else { unreachable!("peers use TCP") };
+    let ServerAddress::Tcp(address) = peer.server.address() else { unreachable!("peers use TCP") };
     let failed = || BenchError::os_error("cannot use the log of memtier_benchmark");
     let log = peer.folder.path().join("memtier.log");
     let cpus = (load.placement != ServerPlacement::Defaults).then_some(setup.client_cpu);

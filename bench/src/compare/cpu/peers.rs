@@ -1,19 +1,20 @@
 //! The servers of the CPU rows: starting them with equal settings, filling them, and reading their
 //! counters.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::Write;
 use std::path::PathBuf;
 
+use ringcache_test_support::ports::free_port;
+use ringcache_test_support::server::{Directory, Launch, Server, ServerAddress};
+
 use super::loads::{CpuLoad, ServerPlacement};
-use crate::child::{ServerProcess, free_ports};
+use crate::child::{pinned, start_server};
 use crate::client::{BlockingClient, append_set, unexpected_reply};
 use crate::compare::setup::Setup;
 use crate::error::BenchError;
-use crate::folder::TempFolder;
 use crate::protocol::Protocol;
 use crate::reply::ReplyPart;
-use crate::target::ServerAddress;
 
 /// A kind of server in the CPU rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,9 +44,9 @@ pub struct RunningPeer {
     /// The kind of server.
     pub kind: PeerKind,
     /// The process.
-    pub server: ServerProcess,
+    pub server: Server,
     /// The folder for the files of the server and its client.
-    pub folder: TempFolder,
+    pub folder: Directory,
     /// The address for statistics.
     admin: ServerAddress,
 }
@@ -88,7 +89,7 @@ impl PeerProgram {
     /// Starts an empty server with the settings of `load`. Call this only from the main thread.
     pub fn start(&self, setup: &Setup, load: &CpuLoad) -> Result<RunningPeer, BenchError> {
         let kind = self.kind;
-        let folder = TempFolder::new(&format!("cpu-{kind:?}"))?;
+        let folder = Directory::try_create()?;
         let cpus = match load.placement {
             ServerPlacement::OwnCpu => vec![setup.server_cpu],
             ServerPlacement::BothCpus => vec![setup.server_cpu, setup.client_cpu],
@@ -104,24 +105,23 @@ impl PeerProgram {
             PeerKind::Memcached => {}
             _ => arguments.extend(setup.extra_arguments.iter().map(String::as_str)),
         }
-        let server = ServerProcess::start(&self.path, &arguments, &cpus)?;
-        Ok(RunningPeer { kind, admin: server.target().clone(), server, folder })
+        let server = start_server(&self.path, &arguments, &cpus)?;
+        Ok(RunningPeer { kind, admin: server.address().clone(), server, folder })
     }
 
     fn start_pelikan(
         &self,
         load: &CpuLoad,
         cpus: &[usize],
-        folder: TempFolder,
+        folder: Directory,
     ) -> Result<RunningPeer, BenchError> {
         let failed = || BenchError::os_error("cannot write Pelikan's files");
-        let (ports, path) = (free_ports(2)?, folder.path().join("segcache.toml"));
+        let (ports, path) = ([free_port(), free_port()], folder.path().join("segcache.toml"));
         fs::write(&path, pelikan_configuration(load, ports[0], ports[1])).map_err(failed())?;
-        let log = File::create(folder.path().join("server.log")).map_err(failed())?;
-        let [data, admin] =
-            [ports[0], ports[1]].map(|port| ServerAddress::Tcp(([127, 0, 0, 1], port).into()));
-        let arguments = [path.display().to_string()];
-        let server = ServerProcess::start_at(data, &self.path, &arguments, cpus, log)?;
+        let [data, admin] = ports.map(ServerAddress::loopback);
+        let launch =
+            Launch::other(self.path.clone(), folder.clone(), &[&path.to_string_lossy()], data);
+        let server = Server::try_start(Launch { wrapper: pinned(cpus)?, ..launch })?;
         Ok(RunningPeer { kind: self.kind, server, folder, admin })
     }
 }
@@ -166,7 +166,7 @@ impl RunningPeer {
         if !load.is_filled {
             return Ok(());
         }
-        let mut client = BlockingClient::connect(self.server.target())?;
+        let mut client = BlockingClient::connect(self.server.address())?;
         let (text, mut batch, mut sets) = (vec![b'x'; load.sizes.largest()], Vec::new(), 0);
         for number in 0..=load.keys {
             let key = format!("memtier-{number}");

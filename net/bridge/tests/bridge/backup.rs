@@ -13,8 +13,10 @@ use std::time::SystemTime;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use ringcache_test_support::process::Process;
+use ringcache_test_support::server::{Connection, Directory};
 
-use crate::harness::{Bridge, Client, Folder, Node, Process, example, namespace, wait_for};
+use crate::harness::{Bridge, Node, example, namespace, wait_for};
 
 const SECRET: [&str; 2] = ["--replication-secret", "secret"];
 
@@ -27,19 +29,19 @@ fn command(line: &str) -> Command {
 
 /// Runs a command that must exit with `code`, and print `text`.
 #[track_caller]
-fn expect_of(folder: &Folder, command: Command, code: i32, text: &str) {
-    let mut process = Process::spawn(folder, command);
+fn expect_of(folder: &Directory, command: Command, code: i32, text: &str) {
+    let mut process = Process::spawn(folder.path(), command);
     assert_eq!(process.wait().code(), Some(code));
     assert!(process.log().contains(text), "`{text}` is not in the output");
 }
 
 #[track_caller]
-fn expect(folder: &Folder, line: &str, code: i32, text: &str) {
+fn expect(folder: &Directory, line: &str, code: i32, text: &str) {
     expect_of(folder, command(line), code, text);
 }
 
 /// Starts a node whose secret is in the file `secret`.
-fn source_node(folder: &Folder, flags: &[&str]) -> Node {
+fn source_node(folder: &Directory, flags: &[&str]) -> Node {
     folder.write_secret("secret", "the secret of a single node");
     Node::start(folder, &[&SECRET, flags].concat())
 }
@@ -59,34 +61,34 @@ fn noise(seed: u64, bytes: usize) -> Vec<u8> {
 
 /// Stores the keys `PREFIX0` and so on.
 fn fill(node: &Node, prefix: &str, records: u64, bytes: usize) {
-    let (mut client, value) = (node.client(), noise(records, bytes + records as usize * 8));
+    let (mut client, value) = (node.connect(), noise(records, bytes + records as usize * 8));
     for number in 0..records as usize {
         let start = format!("ms {prefix}{number} {bytes} q\r\n");
         let value: Vec<u8> = match bytes {
             ..100_000 => noise(number as u64, bytes),
             _ => value[number * 8..][..bytes].into(),
         };
-        client.send(&[start.as_bytes(), &value, b"\r\n"].concat());
+        client.send([start.as_bytes(), &value, b"\r\n"].concat());
     }
-    assert_eq!(client.request("mn"), "MN");
+    assert_eq!(client.ask("mn"), "MN");
 }
 
 /// The reply line with flags and CAS unique, and the value.
-fn record(client: &mut Client, key: &[u8]) -> (String, Option<Vec<u8>>) {
+fn record(client: &mut Connection, key: &[u8]) -> (String, Option<Vec<u8>>) {
     let key = match key.iter().all(u8::is_ascii_graphic) {
         true => String::from_utf8_lossy(key).into_owned(),
         false => format!("{} b", STANDARD.encode(key)),
     };
-    let line = client.request(&format!("mg {key} v f c"));
+    let line = client.ask(&format!("mg {key} v f c"));
     let value = client.value(&line);
     (line, value)
 }
 
 fn item_count(node: &Node) -> u64 {
-    let mut client = node.client();
+    let mut client = node.connect();
     client.send(b"stats\r\n");
     loop {
-        if let Some(count) = client.line().strip_prefix("STAT curr_items ") {
+        if let Some(count) = client.try_receive_line().unwrap().strip_prefix("STAT curr_items ") {
             return count.parse().unwrap();
         }
     }
@@ -101,7 +103,7 @@ fn files_in(folder: &Path) -> Vec<PathBuf> {
 
 #[test]
 fn the_three_commands_of_the_page_run_as_written() {
-    let folder = Folder::new();
+    let folder = Directory::create();
     folder.write("hosts", "127.0.0.1 old\n127.0.0.2 new\n");
     folder.write_secret("secret", "a secret that only these tests use");
     let setup = "ip link set lo up; mount --bind hosts /etc/hosts";
@@ -128,17 +130,17 @@ fn the_three_commands_of_the_page_run_as_written() {
 
 #[test]
 fn a_cluster_is_restored_into_another_one() {
-    let (folder, other) = (Folder::new(), Folder::new());
+    let (folder, other) = (Directory::create(), Directory::create());
     let old = Node::cluster(&folder, &["-I", "4m"]);
     let new = Node::cluster_with_secret(&other, "a different secret for this one", &["-I", "4m"]);
-    let (mut from, mut to, address) = (old[0].client(), new[1].client(), new[0].address());
+    let (mut from, mut to, address) = (old[0].connect(), new[1].connect(), new[0].address());
     fill(&old[1], "key", 3000, 1000);
     let odd: [(&[u8], usize); 4] =
         [(b"a b\r\n\0\xff", 5), (b"empty", 0), (b"mebibyte", 1 << 20), (b"large", 3 << 20)];
     for (key, bytes) in odd {
         let start = format!("ms {} {bytes} b F4294967295 T5000\r\n", STANDARD.encode(key));
-        from.send(&[start.as_bytes(), &noise(1, bytes), b"\r\n"].concat());
-        assert_eq!(from.line(), "HD");
+        from.send([start.as_bytes(), &noise(1, bytes), b"\r\n"].concat());
+        assert_eq!(from.receive_line(), "HD");
     }
     let backup = backup_of(&old[2], "saved");
     expect(&folder, &format!("{backup} --part 2/2"), 0, "share 2/2 is saved");
@@ -152,7 +154,7 @@ fn a_cluster_is_restored_into_another_one() {
 
     // A flush that is later than the backup does not cover the restored records.
     fill(&new[0], "flushed", 100, 10);
-    assert_eq!(to.request("flush_all"), "OK");
+    assert_eq!(to.ask("flush_all"), "OK");
     expect(&folder, &format!("{restore} --part 1/2"), 0, "is restored");
     expect(&folder, &verify, 3, "missing or different");
     expect(&folder, &format!("{restore} --part 2/2"), 1, "the cache is not empty");
@@ -162,13 +164,13 @@ fn a_cluster_is_restored_into_another_one() {
     for key in keys.chain(odd.map(|(key, _)| key.to_vec())) {
         assert!(record(&mut to, &key) == record(&mut from, &key), "{}", key.escape_ascii());
     }
-    let ttl: u32 = to.request("mg large t").strip_prefix("HD t").unwrap().parse().unwrap();
-    assert!((4000..=5001).contains(&ttl) && to.request("mg key0 t") == "HD t-1");
+    let ttl: u32 = to.ask("mg large t").strip_prefix("HD t").unwrap().parse().unwrap();
+    assert!((4000..=5001).contains(&ttl) && to.ask("mg key0 t") == "HD t-1");
 
     to.set("key1", "newer");
-    assert_eq!(to.request("md key2"), "HD");
-    assert_eq!(to.request("ms key3 5 E1\r\nolder"), "HD");
-    assert_eq!(to.request("mg key4 T100"), "HD");
+    assert_eq!(to.ask("md key2"), "HD");
+    assert_eq!(to.ask("ms key3 5 E1\r\nolder"), "HD");
+    assert_eq!(to.ask("mg key4 T100"), "HD");
     expect(
         &folder,
         &verify,
@@ -182,13 +184,13 @@ fn a_cluster_is_restored_into_another_one() {
 
 #[test]
 fn the_first_format_is_restored() {
-    let folder = Folder::new();
+    let folder = Directory::create();
     let node = Node::start(&folder, &[]);
     let saved = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/bridge/backup/format-1");
     let mut restore = command(&format!("restore --to {}", node.address()));
     restore.arg(saved);
     expect_of(&folder, restore, 0, "30 records stored, 0 there already, 1 expired");
-    let mut client = node.client();
+    let mut client = node.connect();
     for number in 0..30 {
         let (line, value) = record(&mut client, format!("key{number}").as_bytes());
         assert!(line.contains(&format!(" f{number} ")), "{line}");
@@ -201,7 +203,7 @@ fn files_of_earlier_releases_are_restored() {
     let released = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/released");
     for (release, file) in [("15589c2", "full"), ("15589c2", "full-lz4"), ("52dbbb8b", "full-lz4")]
     {
-        let folder = Folder::new();
+        let folder = Directory::create();
         let [_, _, list] = [file, "changes", "full.records"].map(|name| {
             let packed = fs::File::open(released.join(format!("{release}/backups/{name}.gz")));
             let mut bytes = Vec::new();
@@ -212,7 +214,8 @@ fn files_of_earlier_releases_are_restored() {
         let restore = format!("restore --to {} {file}", node.address());
         expect(&folder, &format!("{restore} changes"), 1, "need `ringctl restore`");
         expect(&folder, &restore, 0, "is restored");
-        let (list, mut client, mut present) = (fs::read_to_string(list).unwrap(), node.client(), 0);
+        let (list, mut client, mut present) =
+            (fs::read_to_string(list).unwrap(), node.connect(), 0);
         let (time, lines) = list.split_once('\n').unwrap();
         let age = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs() as i64
             - time.parse::<i64>().unwrap();
@@ -236,8 +239,8 @@ fn files_of_earlier_releases_are_restored() {
 
 #[test]
 fn nodes_may_need_certificates_and_a_login_or_nothing() {
-    let folder = Folder::new();
-    folder.write_certificate();
+    let folder = Directory::create();
+    crate::harness::write_certificate(&folder);
     folder.write_secret("users", "ada:a,b\n");
     let words = |flags: &'static str| Vec::from_iter(flags.split_whitespace());
     let tls = "--replication-tls-cert cert.pem --replication-tls-key key.pem \
@@ -265,13 +268,13 @@ fn nodes_may_need_certificates_and_a_login_or_nothing() {
 
 #[test]
 fn keys_that_only_the_binary_protocol_can_name_are_restored() {
-    let (folder, key) = (Folder::new(), [b' '; 250]);
+    let (folder, key) = (Directory::create(), [b' '; 250]);
     let (old, new) = (source_node(&folder, &[]), Node::start(&folder, &[]));
     // Returns the status and the body of the reply.
     let request = |node: &Node, opcode: u8, extras: &[u8], value: &[u8]| {
         let bytes = ((extras.len() + key.len() + value.len()) as u32).to_be_bytes();
         let start = [0x80, opcode, 0, 250, extras.len() as u8, 0, 0, 0];
-        let mut socket = TcpStream::connect(node.address()).unwrap();
+        let mut socket = TcpStream::connect(("127.0.0.1", node.port())).unwrap();
         socket.write_all(&[&start[..], &bytes, &[0; 12], extras, &key, value].concat()).unwrap();
         let (mut header, mut body) = ([0; 24], Vec::new());
         socket.read_exact(&mut header).unwrap();
@@ -279,7 +282,7 @@ fn keys_that_only_the_binary_protocol_can_name_are_restored() {
         (header[7], body)
     };
     assert_eq!(request(&old, 1, &[0, 0, 0, 7, 0, 0, 9, 0], b"Ada").0, 0);
-    old.client().set("plain", "value");
+    old.connect().set("plain", "value");
     expect(&folder, &backup_of(&old, "saved"), 0, "2 records");
     expect(&folder, &format!("restore saved --to {}", new.address()), 0, "2 records stored");
     assert_eq!(request(&new, 0, &[], &[]), (0, b"\0\0\0\x07Ada".into()));
@@ -291,26 +294,26 @@ fn keys_that_only_the_binary_protocol_can_name_are_restored() {
 
 #[test]
 fn a_migration_saves_the_new_cache_first() {
-    let folder = Folder::new();
+    let folder = Directory::create();
     let (old, new) = (Node::start(&folder, &[]), source_node(&folder, &[]));
     fill(&new, "own", 7, 10);
     let (from, to, nodes) = (old.address(), new.address(), new.link_address());
     let migrate = format!("migrate --once --from {from} --to {to} --backup saved --secret secret");
     for (key, code, text) in [("first", 0, "complete: 7 records"), ("second", 1, "already holds")] {
-        old.client().set(key, "value");
+        old.connect().set(key, "value");
         expect(&folder, &format!("{migrate} --backup-nodes {nodes}"), code, text);
-        assert_eq!(new.client().get(key).is_some(), code == 0);
+        assert_eq!(new.connect().get(key).is_some(), code == 0);
     }
 }
 
 #[test]
 fn large_records_are_in_memory_one_at_a_time() {
-    let (folder, flags) = (Folder::new(), ["-m", "1024", "-I", "32m"]);
+    let (folder, flags) = (Directory::create(), ["-m", "1024", "-I", "32m"]);
     let (old, new) = (source_node(&folder, &flags), Node::start(&folder, &flags));
     fill(&old, "key", 8, 24 << 20);
     let backup = backup_of(&old, "saved --no-compress");
     for line in [backup, format!("restore saved --to {}", new.address())] {
-        let (mut bridge, mut peak) = (Process::spawn(&folder, command(&line)), 0);
+        let (mut bridge, mut peak) = (Process::spawn(folder.path(), command(&line)), 0);
         wait_for("the bridge", || {
             peak = bridge.peak_mib().unwrap_or(peak);
             !bridge.is_running()

@@ -1,9 +1,10 @@
 //! An import succeeds only if the cache has its records.
 
+use ringcache_test_support::server::Directory;
 use serde_json::{Value, json};
 
 use crate::cache_target::{apply, pipeline};
-use crate::harness::{Bridge, Folder, Node};
+use crate::harness::{Bridge, Node};
 
 fn records(count: usize, bytes: usize) -> Vec<Value> {
     (0..count).map(|key| json!({"key": format!("k:{key}"), "value": "x".repeat(bytes)})).collect()
@@ -11,12 +12,12 @@ fn records(count: usize, bytes: usize) -> Vec<Value> {
 
 #[test]
 fn evicted_records_are_counted_and_fail_the_import() {
-    let folder = Folder::new();
+    let folder = Directory::create();
     let node = Node::start(&folder, &["-m", "8"]);
     let changes = records(1200, 10_000);
     let mut bridge = apply(&folder, &changes, &node.as_target());
     assert_eq!(bridge.process.wait().code(), Some(1));
-    let values = node.client().get_all((0..1200).map(|key| format!("k:{key}")));
+    let values = node.connect().get_all((0..1200).map(|key| format!("k:{key}")));
     let missing = values.iter().filter(|value| value.is_none()).count();
     let log = bridge.process.log();
     assert!(log.contains(&format!(" {missing} written records were evicted")), "{missing}: {log}");
@@ -28,7 +29,7 @@ fn evicted_records_are_counted_and_fail_the_import() {
 
 #[test]
 fn a_resumed_import_finds_what_was_lost_meanwhile() {
-    let folder = Folder::new();
+    let folder = Directory::create();
     let node = Node::start(&folder, &["-I", "1m"]);
     let mut changes = records(5000, 1);
     changes.extend([
@@ -39,7 +40,7 @@ fn a_resumed_import_finds_what_was_lost_meanwhile() {
     ]);
     let config = pipeline(&folder, &changes, &node.as_target());
     Bridge::start(&folder, &config).fails_with("too large");
-    node.client().request("flush_all");
+    node.connect().ask("flush_all");
     let log = Bridge::start(&folder, &format!("{config}\non_error = 'skip'")).succeeds();
     // The first batch, except for the two keys that the second one removes.
     assert!(log.contains(" 4094 written records were lost"), "{log}");

@@ -2,10 +2,11 @@
 
 use std::ops::Range;
 
+use ringcache_test_support::server::Directory;
 use serde_json::{Value, json};
 
 use crate::cache_target::{apply, delete, pipeline, set};
-use crate::harness::{Bridge, Folder, Node};
+use crate::harness::{Bridge, Node};
 
 fn keys(prefix: &str, ids: Range<u32>) -> impl Iterator<Item = String> {
     ids.map(move |id| format!("{prefix}:{id}"))
@@ -16,12 +17,12 @@ fn sets(prefix: &str, ids: Range<u32>, version: u64) -> Vec<Value> {
 }
 
 fn cached(node: &Node, prefix: &str, ids: Range<u32>) -> usize {
-    node.client().get_all(keys(prefix, ids)).iter().flatten().count()
+    node.connect().get_all(keys(prefix, ids)).iter().flatten().count()
 }
 
 #[test]
 fn a_later_change_in_the_batch_does_not_drop_a_marker() {
-    let folder = Folder::new();
+    let folder = Directory::create();
     let node = Node::start(&folder, &[]);
     let plain_delete = |key| json!({"event": "delete", "key": key});
     let first = [
@@ -32,25 +33,25 @@ fn a_later_change_in_the_batch_does_not_drop_a_marker() {
     ];
     apply(&folder, &first.concat(), &(node.as_target() + "\non_error = 'skip'")).succeeds();
     apply(&folder, &["a", "b", "c"].map(|key| set(key, 50)), &node.as_target()).succeeds();
-    assert_eq!(["a", "b", "c"].map(|key| node.client().get(key)), [None, None, None]);
+    assert_eq!(["a", "b", "c"].map(|key| node.connect().get(key)), [None, None, None]);
 }
 
 #[test]
 fn a_marker_of_the_release_is_honoured() {
-    let folder = Folder::new();
+    let folder = Directory::create();
     let node = Node::start(&folder, &[]);
     for name in [&format!("{:032x}", xxhash_rust::xxh3::xxh3_128(b"k")), "latest"] {
-        assert_eq!(node.client().request(&format!("ms ~bridge:{name} 0 E9\r\n")), "HD");
+        assert_eq!(node.connect().ask(&format!("ms ~bridge:{name} 0 E9\r\n")), "HD");
     }
     apply(&folder, &[set("k", 9), set("other", 1)], &node.as_target()).succeeds();
-    assert_eq!(["k", "other"].map(|key| node.client().get(key).is_some()), [false, true]);
+    assert_eq!(["k", "other"].map(|key| node.connect().get(key).is_some()), [false, true]);
 }
 
 #[test]
 fn many_deletes_of_two_bridges_leave_the_records_and_keep_the_order() {
-    let folders = [Folder::new(), Folder::new()];
+    let folders = [Directory::create(), Directory::create()];
     let (folder, node) = (&folders[0], Node::start(&folders[0], &["-m", "8"]));
-    let (mut client, to) = (node.client(), node.as_target());
+    let (mut client, to) = (node.connect(), node.as_target());
     keys("session", 0..2500).for_each(|key| client.set(&key, "x".repeat(2000)));
     let before = cached(&node, "session", 0..2500);
     let configs = [(&folders[0], 0..30_000), (&folders[1], 30_000..60_000)].map(|(folder, ids)| {
@@ -75,7 +76,7 @@ fn many_deletes_of_two_bridges_leave_the_records_and_keep_the_order() {
 
 #[test]
 fn refused_values_are_stored_once_the_markers_have_expired() {
-    let folder = Folder::new();
+    let folder = Directory::create();
     let node = Node::start(&folder, &["-m", "8"]);
     let to = node.as_target().replace('}', ", remember_deletes = 1 }");
     let deletes: Vec<_> = keys("user", 0..8000).map(|key| delete(&key, 100)).collect();

@@ -3,18 +3,19 @@
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 
-use rustix::process::Signal;
+use ringcache_test_support::ports::free_port;
+use ringcache_test_support::server::Directory;
 use serde_json::{Value, json};
 
-use crate::harness::{Bridge, Folder, Node, free_port};
+use crate::harness::{Bridge, Node};
 
 /// A pipeline that reads `changes` from a file. `rest` has its other settings.
-pub fn pipeline(folder: &Folder, changes: &[Value], rest: &str) -> String {
+pub fn pipeline(folder: &Directory, changes: &[Value], rest: &str) -> String {
     folder.write("in.jsonl", changes.iter().map(|line| format!("{line}\n")).collect::<String>());
     format!("[pipeline.p]\nfrom = {{ type = 'file', path = 'in.jsonl' }}\n{rest}")
 }
 
-pub fn apply(folder: &Folder, changes: &[Value], rest: &str) -> Bridge {
+pub fn apply(folder: &Directory, changes: &[Value], rest: &str) -> Bridge {
     Bridge::start(folder, &pipeline(folder, changes, rest))
 }
 
@@ -28,7 +29,7 @@ pub fn delete(key: &str, version: u64) -> Value {
 
 #[test]
 fn the_highest_version_wins_even_if_it_is_a_delete() {
-    let folder = Folder::new();
+    let folder = Directory::create();
     let node = Node::start(&folder, &[]);
     for (changes, expected) in [
         (vec![set("k", 2), set("k", 5), set("k", 3)], Some("5")),
@@ -40,23 +41,23 @@ fn the_highest_version_wins_even_if_it_is_a_delete() {
         (vec![set("k", 10)], Some("10")),
     ] {
         apply(&folder, &changes, &node.as_target()).succeeds();
-        assert_eq!(node.client().get("k").as_deref(), expected, "after {changes:?}");
+        assert_eq!(node.connect().get("k").as_deref(), expected, "after {changes:?}");
     }
 }
 
 #[test]
 fn a_stale_record_is_not_left_without_a_client_to_refill_it() {
-    let folder = Folder::new();
+    let folder = Directory::create();
     let node = Node::start(&folder, &[]);
-    node.client().set("k", "stale");
-    assert_eq!(node.client().request("md k I"), "HD");
+    node.connect().set("k", "stale");
+    assert_eq!(node.connect().ask("md k I"), "HD");
     apply(&folder, &[set("k", 1)], &node.as_target()).succeeds();
-    assert_eq!(node.client().request("mg k N9"), "HD W");
+    assert_eq!(node.connect().ask("mg k N9"), "HD W");
 }
 
 #[test]
 fn concurrent_bridges_agree_on_the_highest_version() {
-    let folders = [Folder::new(), Folder::new(), Folder::new()];
+    let folders = [Directory::create(), Directory::create(), Directory::create()];
     let node = Node::start(&folders[0], &[]);
     let keys = || (0..9000).map(|key| key.to_string());
     let configs = [0, 1, 2].map(|bridge| {
@@ -67,30 +68,30 @@ fn concurrent_bridges_agree_on_the_highest_version() {
     for bridge in [0, 1, 2].map(|bridge| Bridge::start(&folders[bridge], &configs[bridge])) {
         bridge.succeeds();
     }
-    for (key, value) in node.client().get_all(keys()).iter().enumerate() {
+    for (key, value) in node.connect().get_all(keys()).iter().enumerate() {
         assert_eq!(value.as_deref(), (key % 3 != 2).then_some("3"), "key {key}");
     }
 }
 
 #[test]
 fn a_prefix_is_cleared_on_every_node_of_a_cluster() {
-    let folder = Folder::new();
+    let folder = Directory::create();
     let nodes = Node::cluster(&folder, &[]);
     let keys = |prefix| (0..100).map(move |key| format!("{prefix}:{key}"));
     let mut changes: Vec<_> = keys("a").chain(keys("b")).map(|key| set(&key, 1)).collect();
     changes.push(json!({"event": "clear", "key": "a:"}));
     let to = nodes[0].as_target().replace('[', &format!("['127.0.0.1:{}', ", free_port()));
     apply(&folder, &changes, &to).succeeds();
-    assert!(nodes[1].client().get_all(keys("a")).iter().all(Option::is_none));
-    assert!(nodes[1].client().get_all(keys("b")).iter().all(Option::is_some));
+    assert!(nodes[1].connect().get_all(keys("a")).iter().all(Option::is_none));
+    assert!(nodes[1].connect().get_all(keys("b")).iter().all(Option::is_some));
 }
 
 #[test]
 fn bad_changes_stop_the_bridge_or_are_skipped() {
-    let folder = Folder::new();
+    let folder = Directory::create();
     let node = Node::start(&folder, &[]);
-    node.client().set("large", "old");
-    node.client().set("bystander", "1");
+    node.connect().set("large", "old");
+    node.connect().set("bystander", "1");
     let changes = [
         json!({"key": "large", "value": "x".repeat(2 << 20)}),
         json!({"key": "k".repeat(251), "value": "flush_all"}),
@@ -106,14 +107,14 @@ fn bad_changes_stop_the_bridge_or_are_skipped() {
         log.contains("key large: the value is too large") && log.contains("3 skipped"),
         "{log}"
     );
-    let values = ["large", "expired", "good", "bystander"].map(|key| node.client().get(key));
+    let values = ["large", "expired", "good", "bystander"].map(|key| node.connect().get(key));
     assert_eq!(values.map(|value| value.is_some()), [false, false, true, true]);
 }
 
 #[test]
 fn passwords_and_certificates_are_checked() {
-    let folder = Folder::new();
-    folder.write_certificate();
+    let folder = Directory::create();
+    crate::harness::write_certificate(&folder);
     folder.write("users", "anna:right\n");
     let flags =
         "-Y users -Z -o ssl_chain_cert=cert.pem,ssl_key=key.pem --replication-secret key.pem";
@@ -129,20 +130,20 @@ fn passwords_and_certificates_are_checked() {
 
 #[test]
 fn checks_and_dry_runs_change_nothing() {
-    let folder = Folder::new();
+    let folder = Directory::create();
     let node = Node::start(&folder, &[]);
     let config = pipeline(&folder, &[set("k", 1)], &node.as_target());
     Bridge::start_with(&folder, &config, &["check"]).succeeds();
     let output = Bridge::start_with(&folder, &config, &["run", "--dry-run"]).succeeds();
     assert!(output.contains(r#"{"event":"set","key":"k","value":"1""#), "{output}");
-    assert!(node.client().get("k").is_none() && !folder.path().join("state").exists());
+    assert!(node.connect().get("k").is_none() && !folder.path().join("state").exists());
     drop(node);
     Bridge::start_with(&folder, &config, &["check"]).fails_with("the check failed");
 }
 
 #[test]
 fn retries_of_a_silent_server_are_limited() {
-    let (folder, silent) = (Folder::new(), TcpListener::bind("127.0.0.1:0").unwrap());
+    let (folder, silent) = (Directory::create(), TcpListener::bind("127.0.0.1:0").unwrap());
     let to = format!("to = {{ type = 'cache', servers = ['{}'] }}", silent.local_addr().unwrap());
     apply(&folder, &[], &format!("{to}\ntimeout = 1\nretry_for = 1"))
         .fails_with("gave up after 1s: the target did not answer within 1s");
@@ -150,9 +151,9 @@ fn retries_of_a_silent_server_are_limited() {
 
 #[test]
 fn an_outage_is_visible_and_survived() {
-    let (folder, port) = (Folder::new(), free_port());
-    let mut node = Node::start(&folder, &[]);
-    node.process.signal(Signal::STOP);
+    let (folder, port) = (Directory::create(), free_port());
+    let node = Node::start(&folder, &[]);
+    node.signal("STOP");
     let config = pipeline(&folder, &[set("k", 1)], &(node.as_target() + "\ntimeout = 1"));
     let mut bridge = Bridge::start(&folder, &format!("http = '127.0.0.1:{port}'\n{config}"));
     bridge.process.wait_for_log("retrying");
@@ -164,7 +165,7 @@ fn an_outage_is_visible_and_survived() {
         assert!(reply.contains(expected), "{reply}");
     }
     Bridge::start(&folder, &config).fails_with("another bridge runs this pipeline");
-    node.process.signal(Signal::CONT);
+    node.signal("CONT");
     bridge.succeeds();
-    assert!(node.client().get("k").is_some());
+    assert!(node.connect().get("k").is_some());
 }

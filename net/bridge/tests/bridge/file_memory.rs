@@ -3,13 +3,15 @@
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 
-use crate::harness::{Bridge, Folder, Node, millis};
+use ringcache_test_support::server::Directory;
+
+use crate::harness::{Bridge, Node, millis};
 
 const PEAK_KIB_MAX: u64 = 128 << 10;
 
 /// Runs a pipeline to its end, checks its peak memory, and returns its log.
 #[track_caller]
-fn run_within_limit(folder: &Folder, from: &str, to: &str) -> String {
+fn run_within_limit(folder: &Directory, from: &str, to: &str) -> String {
     let config =
         format!("[pipeline.p]\non_error = 'skip'\nfrom = {{ type = 'file', {from} }}\n{to}");
     let log = folder.path().join("log");
@@ -29,16 +31,16 @@ fn run_within_limit(folder: &Folder, from: &str, to: &str) -> String {
 }
 
 /// Writes a sparse file with `bytes` zeros between `before` and `after`.
-fn write_sparse(folder: &Folder, name: &str, before: &str, bytes: u64, after: &str) {
+fn write_sparse(folder: &Directory, name: &str, before: &str, bytes: u64, after: &str) {
     let file = File::options().write(true).open(folder.write(name, before)).unwrap();
     file.write_all_at(after.as_bytes(), before.len() as u64 + bytes).unwrap();
 }
 
 #[test]
 fn a_huge_row_is_skipped_and_the_next_one_is_read() {
-    let folder = Folder::new();
+    let folder = Directory::create();
     let (old, new) = (Node::start(&folder, &[]), Node::start(&folder, &[]));
-    old.client().set("d", "next");
+    old.connect().set("d", "next");
     let from_old = format!(", values_from.servers = ['{}']", old.address());
     for (name, before, after, settings, key) in [
         ("a.csv", "key,value\nx,", "\na,next\n", "", "a"),
@@ -50,15 +52,15 @@ fn a_huge_row_is_skipped_and_the_next_one_is_read() {
         let log =
             run_within_limit(&folder, &format!("path = '{name}'{settings}"), &new.as_target());
         assert!(log.contains(&format!("{name}:2: ")) && log.contains("`max_row_mib`"), "{log}");
-        assert_eq!([key, "x"].map(|key| new.client().get(key)), [Some("next".into()), None]);
+        assert_eq!([key, "x"].map(|key| new.connect().get(key)), [Some("next".into()), None]);
     }
 }
 
 #[test]
 fn the_limit_of_a_row_can_be_raised() {
-    let folder = Folder::new();
+    let folder = Directory::create();
     let old = Node::start(&folder, &["-I", "16m"]);
-    old.client().set("k", vec![0; 9 << 20]);
+    old.connect().set("k", vec![0; 9 << 20]);
     old.control(&["backup", folder.path().join("a.backup").to_str().unwrap()]);
     write_sparse(&folder, "a.csv", "key,value\nk,", 9 << 20, "\n");
     folder.write("a.mgdump", "mg k\r\n");
@@ -71,26 +73,26 @@ fn the_limit_of_a_row_can_be_raised() {
         };
         run(8).fails_with("longer than 8 MiB (`max_row_mib`");
         run(10).succeeds();
-        assert_eq!(new.client().get_bytes("k").unwrap().len(), 9 << 20);
+        assert_eq!(new.connect().get_bytes("k").unwrap().len(), 9 << 20);
     }
 }
 
 #[test]
 fn a_dump_of_large_values_is_fetched_in_pieces() {
-    let folder = Folder::new();
+    let folder = Directory::create();
     let (old, new) = (Node::start(&folder, &["-I", "2m"]), Node::start(&folder, &["-I", "2m"]));
-    let (mut client, value) = (old.client(), vec![b'x'; 1_100_000]);
+    let (mut client, value) = (old.connect(), vec![b'x'; 1_100_000]);
     client.set("k", &value);
     folder.write("a.mgdump", "mg k\r\n".repeat(130));
     let from = format!("path = 'a.mgdump', values_from.servers = ['{}']", old.address());
     assert!(run_within_limit(&folder, &from, &new.as_target()).contains(": 130 changes"));
-    assert!(new.client().get_bytes("k") == Some(value));
+    assert!(new.connect().get_bytes("k") == Some(value));
 }
 
 #[test]
 #[ignore = "converts 300 MB four times"]
 fn large_values_pass_through_every_format() {
-    let folder = Folder::new();
+    let folder = Directory::create();
     let value = "x".repeat(1_000_000);
     let rows: String = (0..300).map(|key| format!("{key},{value}\n")).collect();
     folder.write("a.csv", format!("key,value\n{rows}"));

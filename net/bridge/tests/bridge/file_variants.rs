@@ -7,9 +7,10 @@ use std::os::unix::fs::MetadataExt;
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
+use ringcache_test_support::server::Directory;
 use serde_json::{Value, json};
 
-use crate::harness::{Bridge, Folder};
+use crate::harness::Bridge;
 
 const BY_ID: &str = ", key = 'u:{id}'";
 const NAME_BY_ID: &str = ", key = 'u:{id}', value = '{name}'";
@@ -20,7 +21,7 @@ fn config(path: &str, settings: &str) -> String {
 }
 
 /// The keys and values that an import has written.
-fn output(folder: &Folder) -> Vec<[String; 2]> {
+fn output(folder: &Directory) -> Vec<[String; 2]> {
     let pair = |line: &str| {
         let change: Value = serde_json::from_str(line).unwrap();
         ["key", "value"].map(|field| change[field].as_str().unwrap_or("-").to_owned())
@@ -56,7 +57,7 @@ fn saved_forms(text: &str) -> Vec<Vec<u8>> {
 /// Imports a folder with every saved form of every text.
 #[track_caller]
 fn assert_all_yield(extension: &str, settings: &str, texts: &[&str], expected: &[[&str; 2]]) {
-    let folder = Folder::new();
+    let folder = Directory::create();
     fs::create_dir_all(folder.path().join("in/.git")).unwrap();
     for clutter in [".DS_Store", "._a.csv", "~$a.csv", ".~lock.a.csv#", "Thumbs.db", "a.csv~"] {
         folder.write(&format!("in/{clutter}"), b"\0\x05\xff");
@@ -123,7 +124,7 @@ fn variants_of_changes_have_the_same_result() {
 /// Checks the message for a file, and then the one record that it yields with `remedy`.
 #[track_caller]
 fn assert_remedy(file: (&str, &[u8]), settings: &str, message: &str, remedy: &str, row: [&str; 2]) {
-    let (folder, (name, bytes)) = (Folder::new(), file);
+    let (folder, (name, bytes)) = (Directory::create(), file);
     folder.write(name, bytes);
     let mut bridge = Bridge::start(&folder, &config(name, settings));
     assert_eq!(bridge.process.wait().code(), Some(1));
@@ -201,7 +202,7 @@ fn broken_files_are_refused_with_the_line_that_an_editor_shows() {
         ("a.jsonl", br#"{"id":1,"id":2}"#, BY_ID, "a.jsonl:1: two members are named `id`"),
     ];
     for (name, bytes, settings, message) in cases {
-        let folder = Folder::new();
+        let folder = Directory::create();
         folder.write(name, bytes);
         Bridge::start(&folder, &config(name, settings)).fails_with(message);
     }
@@ -209,7 +210,7 @@ fn broken_files_are_refused_with_the_line_that_an_editor_shows() {
 
 #[test]
 fn check_reads_the_header_and_no_policy_skips_rows_behind_a_broken_quote() {
-    let folder = Folder::new();
+    let folder = Directory::create();
     folder.write("a.csv", "id,name\n1,\"Ada\n2,Bob\n3,\"Cy\"\n4,Di\n");
     let wrong = config("a.csv", ", key = '{login}'");
     Bridge::start_with(&folder, &wrong, &["check"]).fails_with("a.csv:1: no column `login`");
@@ -218,7 +219,7 @@ fn check_reads_the_header_and_no_policy_skips_rows_behind_a_broken_quote() {
 
 #[test]
 fn check_finds_an_export_that_cannot_be_written() {
-    let folder = Folder::new();
+    let folder = Directory::create();
     folder.write("a.csv", "key,value\n");
     fs::create_dir(folder.path().join("out.jsonl.partial")).unwrap();
     Bridge::start_with(&folder, &config("a.csv", ""), &["check"]).fails_with("cannot write");
@@ -226,7 +227,7 @@ fn check_finds_an_export_that_cannot_be_written() {
 
 #[test]
 fn an_identifier_that_became_a_decimal_number_is_reported() {
-    let folder = Folder::new();
+    let folder = Directory::create();
     for id in ["12.0", "1.2E+11"] {
         folder.write("a.csv", format!("id\n10.0.0.0\nv1.0\n{id}\n"));
         let log = Bridge::start(&folder, &config("a.csv", BY_ID)).succeeds();
@@ -236,7 +237,7 @@ fn an_identifier_that_became_a_decimal_number_is_reported() {
 
 #[test]
 fn doubtful_input_is_imported_with_a_warning() {
-    let folder = Folder::new();
+    let folder = Directory::create();
     fs::create_dir(folder.path().join("in")).unwrap();
     folder.write("in/a.csv", b"Keys\nkey,value,expires\na, \xe9 ,1700000000\nTotal,1,\n");
     folder.write("in/b.csv", "key,value\nb,é\n");
@@ -253,7 +254,7 @@ fn doubtful_input_is_imported_with_a_warning() {
 
 #[test]
 fn valid_text_that_means_something_else_is_noticed() {
-    let folder = Folder::new();
+    let folder = Directory::create();
     let import = |text: &[u8], settings: &str| {
         folder.write("a.csv", text);
         Bridge::start_with(&folder, &config("a.csv", settings), &["run", "--restart"])
@@ -270,7 +271,7 @@ fn valid_text_that_means_something_else_is_noticed() {
 
 #[test]
 fn a_remedy_resumes_within_a_converted_file() {
-    let folder = Folder::new();
+    let folder = Directory::create();
     let rows: String = (1..=5000).map(|id| format!("{id};\"a\r\nb\"\r\n\r\n")).collect();
     let text = format!("\u{feff}Users\r\nID;Name\r\n{rows};last\r\n");
     folder.write("a.csv.gz", gzip(&utf16(&text, u16::to_le_bytes)));
@@ -284,7 +285,7 @@ fn a_remedy_resumes_within_a_converted_file() {
 /// Release 52dbbb8b listed hidden files, and counted the records of a file instead of its lines.
 #[test]
 fn a_released_checkpoint_within_a_table_is_resumed() {
-    let folder = Folder::new();
+    let folder = Directory::create();
     fs::create_dir(folder.path().join("in")).unwrap();
     let plan = ["in/.a.csv", "in/b.csv"].map(|name| {
         let file = fs::metadata(folder.write(name, "id,name\n\n1,\"a\nb\"\n2,c\n,d\n")).unwrap();
@@ -302,7 +303,7 @@ fn a_released_checkpoint_within_a_table_is_resumed() {
 
 #[test]
 fn an_export_without_formulas_imports_unchanged() {
-    let folder = Folder::new();
+    let folder = Directory::create();
     let line = |fields: &str| format!("{{\"event\":\"set\",{fields},\"flags\":0,\"expires\":0}}\n");
     let texts = ["=1+1", "+1", "-1", "@a", "\\t=1", " =1", "a;=1", "a\\n=1", "'=1", "a=b"];
     let lines = texts.map(|text| line(&format!(r#""key":"{text}","value":"{text}""#))).concat()
@@ -321,7 +322,7 @@ fn an_export_without_formulas_imports_unchanged() {
 
 #[test]
 fn a_query_with_two_columns_of_one_name_is_refused_if_they_are_used() {
-    let folder = Folder::new();
+    let folder = Directory::create();
     folder.write("empty.sqlite", "");
     let load = |columns: &str, settings: &str| {
         let from = format!("'sql', url = 'sqlite:empty.sqlite', query = 'SELECT {columns}'");

@@ -3,7 +3,9 @@
 use std::fs;
 use std::time::Duration;
 
-use crate::harness::{Bridge, Folder, Node, Scenario, campaign, example, millis};
+use ringcache_test_support::server::Directory;
+
+use crate::harness::{Bridge, Node, Scenario, campaign, example, millis};
 
 fn import(settings: &str, to: &str) -> String {
     format!("[pipeline.p]\nfrom = {{ type = 'file', {settings} }}\n{to}\n")
@@ -35,7 +37,7 @@ const SPECIAL_CASES: &str = concat!(
 
 #[test]
 fn every_format_keeps_every_byte() {
-    let folder = Folder::new();
+    let folder = Directory::create();
     for lines in [
         SPECIAL_CASES.to_owned()
             + &numbered_lines(99, 1).replace("ue\":\"", &format!("ue\":\"{:2000}", "")),
@@ -51,7 +53,7 @@ fn every_format_keeps_every_byte() {
 
 #[test]
 fn templates_map_the_files_of_a_folder() {
-    let folder = Folder::new();
+    let folder = Directory::create();
     let node = Node::start(&folder, &[]);
     fs::create_dir(folder.path().join("in")).unwrap();
     folder.write("in/a.csv", b"id,name\n1,\"A, B\"\n10\n11,\xff\n3,other\n");
@@ -62,15 +64,15 @@ fn templates_map_the_files_of_a_folder() {
     for line in ["csv:3: 1 columns", "csv:4: text is not UTF-8", "l:3: not UTF-8", "l:4: `id` is"] {
         assert!(log.contains(line), "{line} is not in {log}");
     }
-    let mut client = node.client();
+    let mut client = node.connect();
     assert_eq!(client.get("u:1").unwrap(), r#"{"id":"1","name":"A, B"}"#);
     assert_eq!(client.get("u:2").unwrap(), r#"{"id": 2}"#);
-    assert_eq!((client.request("mg u:1 f").as_str(), client.get("u:3")), ("HD f5", None));
+    assert_eq!((client.ask("mg u:1 f").as_str(), client.get("u:3")), ("HD f5", None));
 }
 
 #[test]
 fn an_import_resumes_at_its_checkpoint() {
-    let folder = Folder::new();
+    let folder = Directory::create();
     let node = Node::start(&folder, &[]);
     folder.write("a.jsonl", numbered_lines(5000, 1) + "broken\n");
     let config = import("path = 'a.jsonl'", &node.as_target());
@@ -79,13 +81,13 @@ fn an_import_resumes_at_its_checkpoint() {
     let log = Bridge::start(&folder, &(config + "on_error = 'skip'")).succeeds();
     assert!(log.contains(": 904 changes"), "{log}");
     assert!(
-        node.client().get_all((0..5000).map(|key| key.to_string())).iter().all(Option::is_some)
+        node.connect().get_all((0..5000).map(|key| key.to_string())).iter().all(Option::is_some)
     );
 }
 
 #[test]
 fn the_checkpoint_of_one_file_does_not_truncate_another() {
-    let folder = Folder::new();
+    let folder = Directory::create();
     folder.write("a.jsonl", "broken");
     let archive = folder.write("c.jsonl", "archive");
     let config = convert("a.jsonl", "b.jsonl").replace("b.jsonl'", "b.jsonl', append = true");
@@ -97,7 +99,7 @@ fn the_checkpoint_of_one_file_does_not_truncate_another() {
 
 #[test]
 fn a_truncated_gzip_file_is_an_error() {
-    let folder = Folder::new();
+    let folder = Directory::create();
     folder.write("a.jsonl", numbered_lines(100, 1));
     Bridge::start(&folder, &convert("a.jsonl", "b.jsonl.gz")).succeeds();
     let bytes = fs::read(folder.path().join("b.jsonl.gz")).unwrap();
@@ -108,7 +110,7 @@ fn a_truncated_gzip_file_is_an_error() {
 
 #[test]
 fn an_open_quote_does_not_swallow_the_remaining_rows() {
-    let folder = Folder::new();
+    let folder = Directory::create();
     for end in ["", "\r", "\n", "\r\n"] {
         folder.write("a.csv", format!("key,value\n1,\"a\"{end}"));
         assert!(
@@ -121,39 +123,39 @@ fn an_open_quote_does_not_swallow_the_remaining_rows() {
 
 #[test]
 fn a_dump_is_imported_with_the_values_of_its_server() {
-    let folder = Folder::new();
+    let folder = Directory::create();
     let (old, new) = (Node::start(&folder, &[]), Node::start(&folder, &[]));
-    let mut client = old.client();
-    assert_eq!(client.request("ms YSBi 1 b F9 T5000\r\nx"), "HD");
+    let mut client = old.connect();
+    assert_eq!(client.ask("ms YSBi 1 b F9 T5000\r\nx"), "HD");
     ["gone", "newer"].into_iter().for_each(|key| client.set(key, "old"));
     client.send(b"lru_crawler mgdump all\r\n");
-    let dump = [(); 5].map(|()| client.line());
+    let dump = [(); 5].map(|()| client.try_receive_line().unwrap());
     folder.write("keys.mgdump", dump.join("\r\n"));
-    client.request("md gone");
-    new.client().set("newer", "new");
+    client.ask("md gone");
+    new.connect().set("newer", "new");
     let settings = format!("path = 'keys.mgdump', values_from.servers = ['{}']", old.address());
     Bridge::start(&folder, &import(&settings, &new.as_target())).succeeds();
-    let reply = new.client().request("mg YSBi b f t");
+    let reply = new.connect().ask("mg YSBi b f t");
     assert!((4800..5005).contains(&reply.strip_prefix("HD f9 t").unwrap().parse().unwrap()));
-    assert_eq!(["gone", "newer"].map(|key| new.client().get(key)), [None, Some("new".into())]);
+    assert_eq!(["gone", "newer"].map(|key| new.connect().get(key)), [None, Some("new".into())]);
 }
 
 #[test]
 fn exports_and_backups_restore_the_selected_records() {
-    let folder = Folder::new();
+    let folder = Directory::create();
     let old = Node::start(&folder, &[]);
-    let (mut client, large) = (old.client(), "x".repeat(500_000));
-    assert_eq!(client.request("ms user:1 1 F9 T5000\r\nx"), "HD");
+    let (mut client, large) = (old.connect(), "x".repeat(500_000));
+    assert_eq!(client.ask("ms user:1 1 F9 T5000\r\nx"), "HD");
     ["user:2", "user:3", "other"].into_iter().for_each(|key| client.set(key, &large));
     let export = example("bridge/files.md", "Exporting", "toml");
     Bridge::start(&folder, &export.replace("12211", &old.replication_port.to_string())).succeeds();
     old.control(&["backup", "--compress", folder.path().join("a.backup").to_str().unwrap()]);
     for settings in ["path = 'users.jsonl.gz'", "path = 'a.backup', prefixes = ['user:']"] {
         let new = Node::start(&folder, &[]);
-        let mut client = new.client();
+        let mut client = new.connect();
         client.set("user:3", "newer");
         Bridge::start(&folder, &import(settings, &new.as_target())).succeeds();
-        let reply = client.request("mg user:1 f t");
+        let reply = client.ask("mg user:1 f t");
         assert!((4800..5005).contains(&reply.strip_prefix("HD f9 t").unwrap().parse().unwrap()));
         let values = ["user:2", "user:3", "other"].map(|key| client.get(key));
         assert!(values == [Some(large.clone()), Some("newer".into()), None], "{settings}");
@@ -162,9 +164,9 @@ fn exports_and_backups_restore_the_selected_records() {
 
 #[test]
 fn damaged_and_incremental_backups_are_refused() {
-    let folder = Folder::new();
+    let folder = Directory::create();
     let node = Node::start(&folder, &[]);
-    node.client().set("key", "value");
+    node.connect().set("key", "value");
     let [full, other] = ["a", "b"].map(|name| format!("{}/{name}.backup", folder.path().display()));
     node.control(&["backup", &full]);
     node.control(&["backup", "--since", &full, &other]);
@@ -182,7 +184,7 @@ fn damaged_and_incremental_backups_are_refused() {
 
 struct Conversion {
     bridge: Option<Bridge>,
-    folder: Folder,
+    folder: Directory,
 }
 
 impl Scenario for Conversion {
@@ -208,5 +210,5 @@ impl Scenario for Conversion {
 
 #[test]
 fn kills_neither_lose_nor_repeat_a_line() {
-    campaign(&mut Conversion { bridge: None, folder: Folder::new() });
+    campaign(&mut Conversion { bridge: None, folder: Directory::create() });
 }

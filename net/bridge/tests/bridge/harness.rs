@@ -1,37 +1,38 @@
-//! Processes, clients and fault injection for all tests.
+//! What the tests of the bridge need in addition to the test kit.
 
 mod bridge;
 mod campaign;
-mod client;
 mod database;
 pub mod mirror;
 mod node;
-mod process;
 pub mod rounds;
 
-use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use ringcache_test_support::server::{Directory, is_root, skip};
+use ringcache_test_support::wait::poll;
 
 pub use bridge::Bridge;
 pub use campaign::{Scenario, campaign};
-pub use client::Client;
 pub use database::{Database, Session};
 pub use node::Node;
-pub use process::{Folder, Process, free_port};
 
 /// Long enough for a fully loaded machine.
 pub const DEADLINE: Duration = Duration::from_secs(120);
 
 /// Polls `condition` until it holds.
 #[track_caller]
-pub fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
-    let started = Instant::now();
-    while !condition() {
-        assert!(started.elapsed() < DEADLINE, "timed out waiting for {what}");
-        std::thread::sleep((started.elapsed() / 4).clamp(millis(2), millis(200)));
-    }
+pub fn wait_for(what: &str, condition: impl FnMut() -> bool) {
+    assert!(poll(DEADLINE, condition, |holds| *holds).is_ok(), "timed out waiting for {what}");
+}
+
+/// Writes a self-signed `cert.pem` for 127.0.0.1, and its `key.pem`.
+pub fn write_certificate(folder: &Directory) {
+    let signed = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+    folder.write("cert.pem", signed.cert.pem());
+    folder.write_secret("key.pem", &signed.signing_key.serialize_pem());
 }
 
 pub const fn millis(millis: u64) -> Duration {
@@ -57,10 +58,10 @@ pub fn peer(name: &str) -> Option<PathBuf> {
 /// A command that runs the shell script `setup` and then its further arguments, with mounts and
 /// processes of their own and with the built programs in `PATH`. `kinds` adds other namespaces,
 /// such as `--net`. Like [`installed`] if this machine does not allow that.
-pub fn namespace(folder: &Folder, kinds: &[&str], setup: &str) -> Option<Command> {
+pub fn namespace(folder: &Directory, kinds: &[&str], setup: &str) -> Option<Command> {
     let command = || {
         let mut unshare = Command::new("unshare");
-        unshare.args((!rustix::process::geteuid().is_root()).then_some("--map-root-user"));
+        unshare.args((!is_root()).then_some("--map-root-user"));
         unshare.args(["--mount", "--pid", "--kill-child"]).args(kinds).args(["sh", "-ec"]);
         unshare.arg(format!("{setup}; PATH=$0:$PATH; exec \"$@\""));
         unshare.arg(Bridge::program().parent().unwrap()).current_dir(folder.path());
@@ -72,9 +73,7 @@ pub fn namespace(folder: &Folder, kinds: &[&str], setup: &str) -> Option<Command
 
 fn or_skip<T>(program: &str, found: Option<T>) -> Option<T> {
     if found.is_none() {
-        assert!(std::env::var("CI").as_deref() != Ok("true"), "{program} is not installed");
-        // Unlike `eprintln!`, this is not captured.
-        let _ = writeln!(std::io::stderr(), "skipped: {program} is not installed");
+        skip(&format!("{program} is not installed"));
     }
     found
 }

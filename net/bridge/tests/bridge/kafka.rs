@@ -10,10 +10,10 @@ use rdkafka::mocking::MockCluster;
 use rdkafka::producer::{BaseProducer, BaseRecord, DefaultProducerContext, Producer};
 use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
 use rdkafka::{ClientConfig, Message, Offset, TopicPartitionList};
-use rustix::process::Signal;
+use ringcache_test_support::server::Directory;
 use serde_json::Value;
 
-use crate::harness::{Bridge, DEADLINE, Folder, Node, millis, mirror, recipe, wait_for};
+use crate::harness::{Bridge, DEADLINE, Node, millis, mirror, recipe, wait_for};
 
 const TOPIC: &str = "cache-changes";
 /// The group waits only briefly for a member that was killed.
@@ -90,13 +90,13 @@ impl Kafka {
 
 #[test]
 fn the_recipe_publishes_changes() {
-    let (folder, kafka) = (Folder::new(), Kafka::start(1));
+    let (folder, kafka) = (Directory::create(), Kafka::start(1));
     let node = Node::start(&folder, &[]);
     let heading = "Publish changes to Kafka";
     let config = recipe(heading, "toml").replace("127.0.0.1:12211", &node.link_address());
     let _bridge =
         Bridge::start(&folder, &config.replace("127.0.0.1:9092", &kafka.0.bootstrap_servers()));
-    let reply = node.client().request("ms user:42 3 c\r\nAda");
+    let reply = node.connect().ask("ms user:42 3 c\r\nAda");
     let mut expected: Value = serde_json::from_str(&recipe(heading, "json")).unwrap();
     expected["version"] = reply.strip_prefix("HD c").into();
     assert_eq!(kafka.receive("user:42"), expected);
@@ -104,27 +104,27 @@ fn the_recipe_publishes_changes() {
 
 #[test]
 fn offsets_are_committed_only_after_the_write() {
-    let (folder, kafka) = (Folder::new(), Kafka::start(1));
-    let mut node = Node::start(&folder, &[]);
+    let (folder, kafka) = (Directory::create(), Kafka::start(1));
+    let node = Node::start(&folder, &[]);
     let from = kafka.settings(&format!("{GROUP}, format = 'value', version_from_offset = true"));
     let config = format!("[pipeline.p]\ntimeout = 3\nfrom = {{ {from} }}\n{}", node.as_target());
     kafka.publish("a", Some(b"\xff"));
     Bridge::start_with(&folder, &config, &["run", "--dry-run"]).process.wait_for_log("/w==");
     let mut bridge = Bridge::start(&folder, &config);
     wait_for("the commit", || kafka.committed() == Offset::Offset(1));
-    assert_eq!(node.client().request("mg a c s"), "HD c1 s1");
-    node.process.signal(Signal::STOP);
+    assert_eq!(node.connect().ask("mg a c s"), "HD c1 s1");
+    node.signal("STOP");
     kafka.publish("a", None);
     bridge.process.wait_for_log("the target did not answer");
     assert_eq!(kafka.committed(), Offset::Offset(1));
-    node.process.signal(Signal::CONT);
+    node.signal("CONT");
     wait_for("the commit", || kafka.committed() == Offset::Offset(2));
-    assert_eq!(node.client().get("a"), None);
+    assert_eq!(node.connect().get("a"), None);
 }
 
 #[test]
 fn a_bad_message_stops_the_bridge_or_is_skipped() {
-    let (folder, kafka) = (Folder::new(), Kafka::start(1));
+    let (folder, kafka) = (Directory::create(), Kafka::start(1));
     let node = Node::start(&folder, &[]);
     kafka.publish("", Some(b"\xff"));
     kafka.publish("", Some(br#"{"id":7,"name":"Ada"}"#));
@@ -133,12 +133,12 @@ fn a_bad_message_stops_the_bridge_or_is_skipped() {
     let config = format!("[pipeline.p]\nfrom = {{ {from} }}\n{}", node.as_target());
     Bridge::start(&folder, &config).fails_with("partition 0, offset 0: not UTF-8");
     let _bridge = Bridge::start(&folder, &format!("{config}\non_error = 'skip'"));
-    wait_for("the good message", || node.client().get("u:7").as_deref() == Some("Ada"));
+    wait_for("the good message", || node.connect().get("u:7").as_deref() == Some("Ada"));
 }
 
 #[test]
 fn an_invalid_header_is_bad_input() {
-    let (folder, kafka) = (Folder::new(), Kafka::start(1));
+    let (folder, kafka) = (Directory::create(), Kafka::start(1));
     let node = Node::start(&folder, &[]);
     kafka.publish_invalid_header();
     kafka.publish("good", Some(b"1"));
@@ -146,20 +146,20 @@ fn an_invalid_header_is_bad_input() {
     let config = format!("[pipeline.p]\nfrom = {{ {from} }}\n{}", node.as_target());
     let mut bridge = Bridge::start(&folder, &format!("{config}\non_error = 'skip'"));
     bridge.process.wait_for_log("offset 0: a header's name is not UTF-8");
-    wait_for("the good message", || node.client().get("good").is_some());
+    wait_for("the good message", || node.connect().get("good").is_some());
 }
 
 #[test]
 fn a_target_reports_large_values_missing_rights_and_silence() {
-    let (folder, kafka) = (Folder::new(), Kafka::start(1));
+    let (folder, kafka) = (Directory::create(), Kafka::start(1));
     let node = Node::start(&folder, &[]);
     let (from, to) = (node.as_source(""), kafka.settings(""));
     let config = format!("[pipeline.p]\ntimeout = 3\n{from}\nto = {{ {to} }}");
     let refuse = |error| kafka.0.request_errors(RDKafkaApiKey::Produce, &[error]);
-    node.client().set("first", "1");
+    node.connect().set("first", "1");
     refuse(RDKafkaRespErr::RD_KAFKA_RESP_ERR_TOPIC_AUTHORIZATION_FAILED);
     Bridge::start(&folder, &config).fails_with("grant the user access");
-    node.client().set("large", "x".repeat(1_020_000));
+    node.connect().set("large", "x".repeat(1_020_000));
     Bridge::start(&folder, &config).fails_with("key large: the message is too large");
     let mut bridge = Bridge::start(&folder, &format!("{config}\non_error = 'skip'"));
     bridge.process.wait_for_log("skipped key large");
@@ -167,19 +167,19 @@ fn a_target_reports_large_values_missing_rights_and_silence() {
     assert_eq!(kafka.receive("first")["value"], "1");
 
     refuse(RDKafkaRespErr::RD_KAFKA_RESP_ERR_MSG_SIZE_TOO_LARGE);
-    node.client().set("in-a-large-batch", "2");
+    node.connect().set("in-a-large-batch", "2");
     assert_eq!(kafka.receive("in-a-large-batch")["value"], "2");
     kafka.0.broker_round_trip_time(1, DEADLINE).unwrap();
-    node.client().set("slow", "3");
+    node.connect().set("slow", "3");
     bridge.process.wait_for_log("did not answer");
-    node.client().set("last", "4");
+    node.connect().set("last", "4");
     kafka.0.broker_round_trip_time(1, Duration::ZERO).unwrap();
     assert_eq!([&kafka.receive("slow")["value"], &kafka.receive("last")["value"]], ["3", "4"]);
 }
 
 #[test]
 fn the_new_group_protocol_reads_versions_from_zero() {
-    let (folder, kafka) = (Folder::new(), Kafka::start(1));
+    let (folder, kafka) = (Directory::create(), Kafka::start(1));
     let node = Node::start(&folder, &[]);
     let config = |more| {
         let from = kafka.settings(&format!(
@@ -192,16 +192,16 @@ fn the_new_group_protocol_reads_versions_from_zero() {
     Bridge::start_with(&folder, &config(""), &["run", "--dry-run"])
         .fails_with("add `version_starts_at_zero = true`");
     let _bridge = Bridge::start(&folder, &config(", version_starts_at_zero = true")).running();
-    wait_for("revision 0", || node.client().get("k").as_deref() == Some("0"));
+    wait_for("revision 0", || node.connect().get("k").as_deref() == Some("0"));
     kafka.publish("", Some(br#"{"revision":1}"#));
     kafka.publish("", Some(br#"{"revision":0}"#));
     wait_for("the commit", || kafka.committed() == Offset::Offset(3));
-    assert_eq!(node.client().get("k").as_deref(), Some("1"));
+    assert_eq!(node.connect().get("k").as_deref(), Some("1"));
 }
 
 #[test]
 fn a_clear_in_a_compacted_topic_has_a_body_and_a_key_of_its_own() {
-    let (folder, kafka) = (Folder::new(), Kafka::start(1));
+    let (folder, kafka) = (Directory::create(), Kafka::start(1));
     let node = Node::start(&folder, &[]);
     let publish = |prefix: &str, more: &str| {
         folder.write("in.jsonl", format!(r#"{{"event":"clear","key":"{prefix}"}}"#));
@@ -216,16 +216,16 @@ fn a_clear_in_a_compacted_topic_has_a_body_and_a_key_of_its_own() {
     assert!(clear.payload().is_some_and(|body| !body.is_empty()));
     assert_eq!(clear.headers().unwrap().get(0).value, Some(&b"clear"[..]));
 
-    node.client().set("flushed", "1");
+    node.connect().set("flushed", "1");
     let from = kafka.settings(&format!("{GROUP}, format = 'value'"));
     let config = format!("[pipeline.p]\nfrom = {{ {from} }}\n{}", node.as_target());
     let _bridge = Bridge::start(&folder, &config);
-    wait_for("the clear", || node.client().get("flushed").is_none());
+    wait_for("the clear", || node.connect().get("flushed").is_none());
 }
 
 #[test]
 fn check_finds_missing_rights_and_topics() {
-    let (folder, kafka) = (Folder::new(), Kafka::start(1));
+    let (folder, kafka) = (Directory::create(), Kafka::start(1));
     let node = Node::start(&folder, &[]);
     let from = kafka.settings(GROUP);
     let config = format!("[pipeline.p]\nfrom = {{ {from} }}\n{}", node.as_target());
@@ -245,8 +245,8 @@ fn check_finds_missing_rights_and_topics() {
 
 #[test]
 fn memory_is_bounded_in_bytes() {
-    let (folder, kafka) = (Folder::new(), Kafka::start(1));
-    let mut node = Node::start(&folder, &[]);
+    let (folder, kafka) = (Directory::create(), Kafka::start(1));
+    let node = Node::start(&folder, &[]);
     // The mock keeps 5 MB of compressed messages.
     let mut settings = kafka.client();
     settings.set("compression.codec", "lz4").set("message.max.bytes", "100000000");
@@ -254,14 +254,14 @@ fn memory_is_bounded_in_bytes() {
     let from = kafka.settings(&format!("{GROUP}, format = 'value'"));
     let config = format!("[pipeline.p]\non_error = 'skip'\nfrom = {{ {from} }}\n");
     let mut bridge = Bridge::start(&folder, &(config + &node.as_target())).running();
-    node.process.signal(Signal::STOP);
+    node.signal("STOP");
     for (at, bytes) in [1_000_000; 200].into_iter().chain([40_000_000, 1]).enumerate() {
         let (key, body) = (at.to_string(), vec![b'x'; bytes]);
         producer.send(BaseRecord::to(TOPIC).key(&key).payload(&body)).unwrap();
     }
     producer.flush(DEADLINE).unwrap();
-    node.process.signal(Signal::CONT);
-    wait_for("the last message", || node.client().get("201").is_some());
+    node.signal("CONT");
+    wait_for("the last message", || node.connect().get("201").is_some());
     bridge.process.wait_for_log("offset 200: it has more than 16777216 bytes");
     let peak = bridge.process.peak_mib().unwrap();
     println!("peak memory: {peak} MiB");

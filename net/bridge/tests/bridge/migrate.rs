@@ -8,12 +8,13 @@ use std::net::TcpStream;
 use std::process::Command;
 use std::thread::JoinHandle;
 
+use ringcache_test_support::ports::free_port;
+use ringcache_test_support::process::Process;
+use ringcache_test_support::server::{Connection, Directory};
 use rustix::process::Signal;
 
 use crate::harness::rounds::{self, SemiSyncCluster};
-use crate::harness::{
-    Bridge, Client, Folder, Node, Process, Scenario, campaign, free_port, installed, wait_for,
-};
+use crate::harness::{Bridge, Node, Scenario, campaign, installed, wait_for};
 
 const READY: &str = "ready to switch over";
 
@@ -25,20 +26,21 @@ struct OldServer {
 }
 
 impl OldServer {
-    fn memcached(folder: &Folder) -> Option<Self> {
+    fn memcached(folder: &Directory) -> Option<Self> {
         let program = std::env::var("RINGCACHE_MEMCACHED").unwrap_or("memcached".into());
         let (mut command, port) = (Command::new(installed(&program)?), free_port());
         command.args(format!("-u nobody -t 2 -I 4m -m 512 -l 127.0.0.1 -p {port}").split(' '));
         let (process, url) =
-            (Process::spawn(folder, command), format!("memcached://127.0.0.1:{port}"));
+            (Process::spawn(folder.path(), command), format!("memcached://127.0.0.1:{port}"));
         Some(Self { process, port, url, command: rounds::command }.ready())
     }
 
-    fn redis(folder: &Folder, flags: &str) -> Option<Self> {
+    fn redis(folder: &Directory, flags: &str) -> Option<Self> {
         let program = std::env::var("RINGCACHE_REDIS").unwrap_or("redis-server".into());
         let (mut command, port) = (Command::new(installed(&program)?), free_port());
         command.args(format!("--bind 127.0.0.1 --port {port} {flags}").split_whitespace());
-        let (process, url) = (Process::spawn(folder, command), format!("redis://127.0.0.1:{port}"));
+        let (process, url) =
+            (Process::spawn(folder.path(), command), format!("redis://127.0.0.1:{port}"));
         let command = |key: &str, value: Option<u64>| {
             value.map_or(format!("DEL {key}"), |value| format!("SET {key} {value}"))
         };
@@ -55,30 +57,30 @@ impl OldServer {
     }
 }
 
-fn migrate(folder: &Folder, from: &str, to: &Node, flags: &str) -> Bridge {
+fn migrate(folder: &Directory, from: &str, to: &Node, flags: &str) -> Bridge {
     let mut command = Bridge::command();
     command.args(format!("migrate --from {from} --to {} {flags}", to.address()).split_whitespace());
-    Bridge { process: Process::spawn(folder, command) }
+    Bridge { process: Process::spawn(folder.path(), command) }
 }
 
-fn seconds_left(client: &mut Client, key: &str) -> u32 {
-    client.request(&format!("mg {key} t")).strip_prefix("HD t").unwrap().parse().unwrap()
+fn seconds_left(client: &mut Connection, key: &str) -> u32 {
+    client.ask(&format!("mg {key} t")).strip_prefix("HD t").unwrap().parse().unwrap()
 }
 
 #[test]
 fn memcached_is_copied_followed_verified_and_switched_over() {
-    let folder = Folder::new();
+    let folder = Directory::create();
     let Some(old) = OldServer::memcached(&folder) else { return };
     let nodes = Node::cluster(&folder, &[]);
-    let (mut source, mut target) = (Client::connect(old.port), nodes[1].client());
+    let (mut source, mut target) = (Connection::to_port(old.port), nodes[1].connect());
     old.write(1).join().unwrap();
-    source.request("ms 100%ü 1 F7 T5000\r\n1");
+    source.ask("ms 100%ü 1 F7 T5000\r\n1");
     source.set("large", vec![0; 2 << 20]);
     source.set("both", "old");
     ["both", "own"].into_iter().for_each(|key| target.set(key, "new"));
     for client in [&mut source, &mut target] {
         client.set("stale", "1");
-        client.request("md stale I");
+        client.ask("md stale I");
     }
     let run = |flags| migrate(&folder, &old.url, &nodes[0], flags);
     run("--dry-run").fails_with("121 keys differ");
@@ -86,7 +88,7 @@ fn memcached_is_copied_followed_verified_and_switched_over() {
     let mut bridge = run("--check-every 3600 --max-value-size 9999999 --leave-behind large-values");
     bridge.process.wait_for_log(READY);
     bridge.process.wait_for_log("skipped key large: the value is too large");
-    assert_eq!(target.request("mg 100%ü f"), "HD f7");
+    assert_eq!(target.ask("mg 100%ü f"), "HD f7");
     assert!((4000..=5002).contains(&seconds_left(&mut target, "100%ü")));
     source.set("later", "1");
     wait_for("a change", || target.get("later").is_some());
@@ -94,33 +96,31 @@ fn memcached_is_copied_followed_verified_and_switched_over() {
     run("--verify --leave-behind large-values").succeeds();
 
     // memcached reports neither of these.
-    source.request("incr later 1");
-    source.request("touch 100%ü 900");
+    source.ask("incr later 1");
+    source.ask("touch 100%ü 900");
     old.write(2).join().unwrap();
     bridge.process.signal(Signal::TERM);
     bridge.succeeds();
     rounds::wait_for_round(&mut target, 2);
-    assert!(
-        source.request("mg stale s").contains('W') && target.request("mg stale s").contains('W')
-    );
+    assert!(source.ask("mg stale s").contains('W') && target.ask("mg stale s").contains('W'));
     assert!(seconds_left(&mut target, "100%ü") < 1000);
     assert_eq!(["later", "both", "own"].map(|key| target.get(key).unwrap()), ["2", "new", "new"]);
 }
 
 #[test]
 fn redis_is_followed_with_login_and_tls() {
-    let (folder, port) = (Folder::new(), free_port());
-    folder.write_certificate();
+    let (folder, port) = (Directory::create(), free_port());
+    crate::harness::write_certificate(&folder);
     let tls = "--tls-cert-file cert.pem --tls-key-file key.pem --tls-auth-clients no";
     let flags = format!("--requirepass p@ss --tls-port {port} {tls}");
     let Some(old) = OldServer::redis(&folder, &flags) else { return };
     let node = Node::start(&folder, &[]);
-    let (mut source, mut target) = (Client::connect(old.port), node.client());
+    let (mut source, mut target) = (Connection::to_port(old.port), node.connect());
     let requests = concat!(
         r#"AUTH p@ss;SELECT 2;SET "a b" "\xff";SET a1 1 EX 5000;"#,
         "SET a2 2;SET a3 3;SET b 1;SETRANGE a4 2000000 x"
     );
-    requests.split(';').for_each(|request| assert!(!source.request(request).starts_with('-')));
+    requests.split(';').for_each(|request| assert!(!source.ask(request).starts_with('-')));
     migrate(&folder, &old.url, &node, "").fails_with("check the login");
     let url = format!("rediss://:p%40ss@127.0.0.1:{port}/2");
     let mut bridge = migrate(&folder, &url, &node, "--ca cert.pem --prefix a --check-every 3600");
@@ -128,31 +128,29 @@ fn redis_is_followed_with_login_and_tls() {
     assert_eq!(target.get_bytes("YSBi b"), Some(vec![0xff]));
     assert!((4000..=5002).contains(&seconds_left(&mut target, "a1")));
     target.set("a3", "of a client");
-    "INCR a3;INCR a1;SADD s x;RENAME s a2"
-        .split(';')
-        .for_each(|request| drop(source.request(request)));
+    "INCR a3;INCR a1;SADD s x;RENAME s a2".split(';').for_each(|request| drop(source.ask(request)));
     wait_for("changes", || target.get("a1").as_deref() == Some("2") && target.get("a2").is_none());
     bridge.process.wait_for_log("skipped key a2: only strings");
-    source.request("FLUSHALL");
+    source.ask("FLUSHALL");
     wait_for("the flush", || target.get("a1").is_none());
     assert_eq!(target.get("a3").as_deref(), Some("of a client"));
 }
 
 #[test]
 fn servers_keep_the_copies_of_each_other() {
-    let folder = Folder::new();
+    let folder = Directory::create();
     let (Some(one), Some(other)) = (OldServer::memcached(&folder), OldServer::memcached(&folder))
     else {
         return;
     };
     let node = Node::start(&folder, &[]);
-    Client::connect(one.port).set("one", "1");
-    Client::connect(other.port).set("other", "2");
+    Connection::to_port(one.port).set("one", "1");
+    Connection::to_port(other.port).set("other", "2");
     migrate(&folder, &format!("{} {}", one.url, other.url), &node, "--once").succeeds();
-    Client::connect(one.port).request("md one");
+    Connection::to_port(one.port).ask("md one");
     migrate(&folder, &one.url, &node, "--verify").fails_with("deleted key one");
     migrate(&folder, &one.url, &node, "--once").succeeds();
-    assert_eq!(["one", "other"].map(|key| node.client().get(key)), [None, Some("2".into())]);
+    assert_eq!(["one", "other"].map(|key| node.connect().get(key)), [None, Some("2".into())]);
 }
 
 /// The old server is killed only if `IS_DURABLE`, which means that its records survive a restart.
@@ -165,7 +163,7 @@ struct Migration<const IS_DURABLE: bool> {
 }
 
 impl<const IS_DURABLE: bool> Migration<IS_DURABLE> {
-    fn run(folder: &Folder, old: Option<OldServer>, flags: &str) {
+    fn run(folder: &Directory, old: Option<OldServer>, flags: &str) {
         let Some(old) = old else { return };
         let cluster = SemiSyncCluster::start(folder);
         let bridge = migrate(folder, &old.url, &cluster.0[0], flags);
@@ -194,20 +192,20 @@ impl<const IS_DURABLE: bool> Scenario for Migration<IS_DURABLE> {
     }
 
     fn verify(&mut self, run: u64) {
-        rounds::wait_for_round(&mut self.cluster.0[0].client(), run);
+        rounds::wait_for_round(&mut self.cluster.0[0].connect(), run);
         self.writer.take().unwrap().join().unwrap();
     }
 }
 
 #[test]
 fn kills_lose_nothing_of_memcached() {
-    let folder = Folder::new();
+    let folder = Directory::create();
     Migration::<false>::run(&folder, OldServer::memcached(&folder), "--check-every 1");
 }
 
 #[test]
 fn kills_lose_nothing_of_redis() {
-    let folder = Folder::new();
+    let folder = Directory::create();
     let old = OldServer::redis(&folder, "--appendonly yes --appendfsync no");
     Migration::<true>::run(&folder, old, "--check-every 3600");
 }

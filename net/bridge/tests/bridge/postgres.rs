@@ -3,11 +3,10 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
+use ringcache_test_support::server::{Connection, Directory};
 use rustix::process::Signal;
 
-use crate::harness::{
-    Bridge, Client, DEADLINE, Database, Folder, Node, Session, millis, recipe, wait_for,
-};
+use crate::harness::{Bridge, DEADLINE, Database, Node, Session, millis, recipe, wait_for};
 use crate::sql::load;
 
 const SCHEMA: &str = "SET ROLE app;
@@ -32,12 +31,12 @@ pub fn follow(database: &Database, rule: &str, to: &str) -> String {
 pub struct Shop {
     pub node: Node,
     pub database: Database,
-    pub folder: Folder,
+    pub folder: Directory,
 }
 
 impl Shop {
     pub fn new(database: Database) -> Self {
-        let folder = Folder::new();
+        let folder = Directory::create();
         database.query(SCHEMA);
         Self { node: Node::start(&folder, &[]), database, folder }
     }
@@ -64,16 +63,16 @@ impl Shop {
 
     fn run_recipe(&self, heading: &str) -> Bridge {
         let config = recipe(heading, "toml").replace(":5432", &format!(":{}", self.database.port));
-        Bridge::start(&self.folder, &config.replace(":11211", &format!(":{}", self.node.port)))
+        Bridge::start(&self.folder, &config.replace(":11211", &format!(":{}", self.node.port())))
     }
 
     pub fn fill(&self) {
-        (1..=3).for_each(|id| self.node.client().set(&format!("user:{id}"), "old"));
+        (1..=3).for_each(|id| self.node.connect().set(&format!("user:{id}"), "old"));
     }
 
     /// The values of users 1 to 3, with `-` for a miss.
     pub fn values(&self) -> String {
-        let values = self.node.client().get_all((1..=3).map(|id| format!("user:{id}")));
+        let values = self.node.connect().get_all((1..=3).map(|id| format!("user:{id}")));
         values.iter().map(|value| value.as_deref().unwrap_or("-")).collect::<Vec<_>>().join(" ")
     }
 
@@ -99,7 +98,7 @@ fn the_recipes_load_and_invalidate_exactly_the_changed_keys() {
     let Some(mut shop) = Database::postgres_with("").map(Shop::new) else { return };
     shop.database.query("ALTER ROLE app NOREPLICATION");
     shop.run_recipe("Load from PostgreSQL").succeeds();
-    assert_eq!(shop.node.client().get("user:1").unwrap(), r#"{"id":1,"name":"Ada"}"#);
+    assert_eq!(shop.node.connect().get("user:1").unwrap(), r#"{"id":1,"name":"Ada"}"#);
     let heading = "Invalidate from PostgreSQL";
     let advice = ["SET wal_level = logical", "... REPLICATION", "orders REPLICA IDENTITY FULL"];
     for (statement, advice) in recipe(heading, "sql").lines().zip(advice) {
@@ -108,7 +107,7 @@ fn the_recipes_load_and_invalidate_exactly_the_changed_keys() {
         shop.database.restart();
     }
     let _bridge = shop.run_recipe(heading).running();
-    shop.node.client().set("other", "stays");
+    shop.node.connect().set("other", "stays");
     for (statements, values) in [
         ("UPDATE users SET name = 'Al' WHERE id = 1", "- old old"),
         ("BEGIN; DELETE FROM users; ROLLBACK; UPDATE teams SET name = ''", "old old old"),
@@ -121,10 +120,10 @@ fn the_recipes_load_and_invalidate_exactly_the_changed_keys() {
         shop.fill();
         shop.expect(statements, values);
     }
-    assert!(shop.node.client().get("other").is_some());
+    assert!(shop.node.connect().get("other").is_some());
     let second = follow(&shop.database, INVALIDATE, &(shop.node.as_target() + "\ntimeout = 3"));
     let second = second.replace("pipeline.f", "pipeline.users");
-    Bridge::start(&Folder::new(), &second).fails_with("set another `slot`");
+    Bridge::start(&Directory::create(), &second).fails_with("set another `slot`");
 }
 
 #[test]
@@ -147,7 +146,7 @@ fn refresh_several_tables(shop: &Shop) {
     shop.expect("UPDATE users SET name = NULL WHERE id = 1", "- Bo/blue Cy/blue");
     shop.expect("UPDATE users SET name = repeat('x', 2000000) WHERE id = 2", "- - Cy/blue");
     shop.expect("INSERT INTO users SELECT generate_series(9, 2999), 'x', 7", "- - Cy/blue");
-    let values = || shop.node.client().get_all((9..3000).map(|id| format!("user:{id}")));
+    let values = || shop.node.connect().get_all((9..3000).map(|id| format!("user:{id}")));
     assert!(values().iter().all(Option::is_some));
     shop.expect("DELETE FROM teams", "- - -");
     assert!(values().iter().all(Option::is_none));
@@ -251,7 +250,7 @@ fn a_slow_refresh_does_not_replace_a_clients_newer_value() {
     shop.database.query("UPDATE users SET name = 1 WHERE id = 1");
     shop.wait_for_blocked_query("advisory");
     shop.database.query("UPDATE users SET name = 2 WHERE id = 1");
-    shop.node.client().set("user:1", "2");
+    shop.node.connect().set("user:1", "2");
     locks.query("SELECT pg_advisory_unlock(1)");
     let waiting = "SELECT objid FROM pg_locks WHERE NOT granted";
     wait_for("the second query", || locks.query(waiting) == ["2"]);
@@ -276,21 +275,21 @@ fn silent_servers_are_noticed() {
 }
 
 /// One attempt to read through the cache with a lease, as docs/bridge/sql.md describes it.
-fn read_through(cache: &mut Client, database: &mut Session) -> Option<u64> {
-    let line = cache.request("mg user:1 v c N100");
+fn read_through(cache: &mut Connection, database: &mut Session) -> Option<u64> {
+    let line = cache.ask("mg user:1 v c N100");
     let value = String::from_utf8(cache.value(&line)?).unwrap();
     if !line.contains(" W") {
         return value.parse().ok();
     }
     let cas = line.split(' ').find_map(|flag| flag.strip_prefix('c')).unwrap();
     let name = database.query("SELECT name FROM users WHERE id = 1").remove(0);
-    let reply = cache.request(&format!("ms user:1 {} C{cas}\r\n{name}", name.len()));
+    let reply = cache.ask(&format!("ms user:1 {} C{cas}\r\n{name}", name.len()));
     (reply == "HD").then(|| name.parse().unwrap())
 }
 
 /// Reads until the value is `last`. `highest` is the highest value that any client has read.
 fn read_until(shop: &Shop, last: u64, highest: &AtomicU64) {
-    let (mut cache, mut database) = (shop.node.client(), shop.database.session());
+    let (mut cache, mut database) = (shop.node.connect(), shop.database.session());
     let (mut changed, mut values) = (Instant::now(), Vec::new());
     while values.last() != Some(&last) {
         assert!(changed.elapsed() < DEADLINE, "the value stays old");

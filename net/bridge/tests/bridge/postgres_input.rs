@@ -46,7 +46,7 @@ fn null_value(shop: &Shop) {
     );
     bridge.fails_with("key user:1: `name` is NULL");
     assert_eq!(shop.values(), "- new new");
-    assert!(shop.node.client().get("user:1999").is_some());
+    assert!(shop.node.connect().get("user:1999").is_some());
     shop.follow(REFRESH).fails_with("is NULL");
     shop.database.query("UPDATE users SET name = 'Ada' WHERE id = 1");
     let _bridge = shop.follow(REFRESH).running();
@@ -67,7 +67,7 @@ fn large_rows(shop: &Shop, count: usize, huge_mb: usize) {
     );
     shop.expect(&insert, "old old old");
     for id in count.saturating_sub(20)..count {
-        let value = shop.node.client().get(&format!("user:{}", 2001 + id));
+        let value = shop.node.connect().get(&format!("user:{}", 2001 + id));
         assert_eq!(value.map(|value| value.len()), Some(1_000_000));
     }
     let huge = format!("UPDATE users SET name = repeat('x', {huge_mb}000000) WHERE id = 1");
@@ -90,7 +90,7 @@ fn odd_bytes(shop: &Shop, encoding: &str, accent: &str) {
     let config = follow(&shop.database, rule, &shop.node.as_target());
     let _bridge =
         Bridge::start(&shop.folder, &config.replace("/shop", &format!("/{name}"))).running();
-    let mut cache = shop.node.client();
+    let mut cache = shop.node.connect();
     cache.set("user:zoé", "old");
     shop.fill();
     session.query(&format!(r"INSERT INTO users VALUES ('1', E'\201'), (E'zo{accent}', '')"));

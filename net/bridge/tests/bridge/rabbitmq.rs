@@ -5,10 +5,11 @@ mod broker;
 mod limits;
 mod quorum;
 
+use ringcache_test_support::server::Directory;
 use rustix::process::Signal;
 
 use self::broker::{Rabbit, text};
-use crate::harness::{Bridge, Folder, Node, mirror, rounds, wait_for};
+use crate::harness::{Bridge, Node, mirror, rounds, wait_for};
 
 #[test]
 fn faults_and_kills_lose_nothing() {
@@ -56,7 +57,7 @@ fn cases_of_both_versions(rabbit: &Rabbit) {
 }
 
 fn bad_messages_stop_the_bridge_or_become_dead_letters(rabbit: &Rabbit) {
-    let folder = Folder::new();
+    let folder = Directory::create();
     let node = Node::start(&folder, &[]);
     rabbit.declare("dead", &[]);
     rabbit.declare(
@@ -70,7 +71,7 @@ fn bad_messages_stop_the_bridge_or_become_dead_letters(rabbit: &Rabbit) {
     let skipping = config + "on_error = 'skip'";
     Bridge::start_with(&folder, &skipping, &["run", "--dry-run"]).succeeds();
     let _bridge = Bridge::start(&folder, &skipping);
-    wait_for("the good message", || node.client().get("a").is_some());
+    wait_for("the good message", || node.connect().get("a").is_some());
     wait_for("the dead letter", || rabbit.take("dead") == Some(vec![0xff]));
     let long_key = format!(r#"{{"key":"{:0300}","value":"1"}}"#, 0).into_bytes();
     rabbit.publish("in", &long_key);
@@ -78,9 +79,9 @@ fn bad_messages_stop_the_bridge_or_become_dead_letters(rabbit: &Rabbit) {
 }
 
 fn refusals_say_what_to_do(rabbit: &Rabbit) {
-    let folder = Folder::new();
+    let folder = Directory::create();
     let node = Node::start(&folder, &[]);
-    node.client().set("a", "x".repeat(100_000));
+    node.connect().set("a", "x".repeat(100_000));
     let run = |config: String| {
         Bridge::start_with(&folder, &(config + "retry_for = 0"), &["run", "--restart"])
     };
@@ -94,19 +95,19 @@ fn refusals_say_what_to_do(rabbit: &Rabbit) {
 }
 
 fn a_full_queue_and_a_silent_broker_only_delay_changes(rabbit: &mut Rabbit) {
-    let folder = Folder::new();
+    let folder = Directory::create();
     let (source, target) = (Node::start(&folder, &[]), Node::start(&folder, &[]));
     rabbit.declare("short", &[("x-max-length", 20.into()), ("x-overflow", text("reject-publish"))]);
-    rounds::write(source.port, 1, rounds::command).join().unwrap();
+    rounds::write(source.port(), 1, rounds::command).join().unwrap();
     let start = |config: String| Bridge::start(&folder, &(config + "timeout = 2"));
     let mut publisher = start(rabbit.publishing(&source, "queue = 'short'"));
     publisher.process.wait_for_log("a queue is full");
     publisher.process.wait_for_log("did not answer");
     let mut consumer = start(rabbit.consuming(&target, "queue = 'short'"));
-    rounds::wait_for_round(&mut target.client(), 1);
+    rounds::wait_for_round(&mut target.connect(), 1);
     rabbit.process.signal(Signal::STOP);
-    rounds::write(source.port, 2, rounds::command).join().unwrap();
+    rounds::write(source.port(), 2, rounds::command).join().unwrap();
     consumer.process.wait_for_log("retrying");
     rabbit.process.signal(Signal::CONT);
-    rounds::wait_for_round(&mut target.client(), 2);
+    rounds::wait_for_round(&mut target.connect(), 2);
 }

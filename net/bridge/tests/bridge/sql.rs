@@ -1,6 +1,8 @@
 //! Loading from and writing to each kind of database.
 
-use crate::harness::{Bridge, Database, Folder, Node};
+use ringcache_test_support::server::Directory;
+
+use crate::harness::{Bridge, Database, Node};
 
 pub fn load(database: &Database, settings: &str, to: &str) -> String {
     format!("[pipeline.p]\nfrom = {{ type = 'sql', url = '{}', {settings} }}\n{to}\n", database.url)
@@ -21,17 +23,17 @@ fn check_all(database: &Database, prelude: &str, binary: (&str, &str)) {
 }
 
 fn rows_are_loaded(database: &Database) {
-    let folder = Folder::new();
+    let folder = Directory::create();
     let node = Node::start(&folder, &[]);
     let run = |settings: &str, policy: &str| {
         let config = load(database, settings, &node.as_target()) + policy;
         Bridge::start_with(&folder, &config, &["run", "--restart"])
     };
     let all = "query = 'SELECT * FROM items;', key = '{name}', split_by = 'id', parallel = 4";
-    node.client().set("c", "older");
+    node.connect().set("c", "older");
     run(all, "").fails_with("`name` is NULL");
     assert!(run(all, "on_error = 'skip'").succeeds().contains(": 5 changes"));
-    let mut client = node.client();
+    let mut client = node.connect();
     let expected = r#"{"id":-5,"name":"a\"é","price":1.5,"data":"/wA=","day":"2020-01-02"}"#;
     assert_eq!(client.get("a\"é").unwrap(), expected);
     assert!(["b", "c", "d", "e"].iter().all(|key| client.get(key).unwrap().contains(":null")));
@@ -46,7 +48,7 @@ fn rows_are_loaded(database: &Database) {
 
 /// Writes CSV lines with event, key, value, version and cause.
 fn write(database: &Database, settings: &str, lines: &str) -> String {
-    let folder = Folder::new();
+    let folder = Directory::create();
     folder.write("in.csv", format!("event,key,value,version,cause\n{lines}"));
     let from = "[pipeline.p]\non_error = 'skip'\nfrom = { type = 'file', path = 'in.csv' }";
     let to = format!("[pipeline.p.to]\ntype = 'sql'\nurl = '{}'\n{settings}", database.url);
@@ -78,7 +80,7 @@ fn refused_rows_are_isolated(database: &Database) {
 
 /// The user `guest` has the password `p@ss`, needs TLS, and may only read the table `own`.
 fn logins_and_rights_are_checked(database: &Database) {
-    let folder = Folder::new();
+    let folder = Directory::create();
     let ca = format!("tls.ca = '{}/cert.pem'", database.folder.path().display());
     let settings = format!("query = 'SELECT * FROM own', key = '{{name}}', {ca}");
     let config = load(database, &settings, "to = { type = 'file', path = 'out.csv' }");

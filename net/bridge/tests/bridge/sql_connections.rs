@@ -1,15 +1,17 @@
 //! Loads and write-behind with locked tables, missing rights, odd data, and the URLs of
 //! applications.
 
+use ringcache_test_support::ports::free_port;
+use ringcache_test_support::server::Directory;
 use rustix::process::Signal;
 
-use crate::harness::{Bridge, Database, Folder, Node, free_port, wait_for};
+use crate::harness::{Bridge, Database, Node, wait_for};
 
 /// A database, a node, and a folder for bridges.
 struct Site {
     database: Database,
     node: Node,
-    folder: Folder,
+    folder: Directory,
 }
 
 const ITEMS: &str = "query = 'SELECT * FROM items', key = 'item:{id}', value = '{name}'";
@@ -17,7 +19,7 @@ const SKIP: &str = "on_error = 'skip'";
 
 impl Site {
     fn new(database: Database) -> Self {
-        let folder = Folder::new();
+        let folder = Directory::create();
         let site = Self { database, node: Node::start(&folder, &[]), folder };
         site.as_owner("CREATE TABLE items (id int, name text); INSERT INTO items VALUES (1, 'a')");
         site.folder.write("in.csv", "key,value\nk,v\n");
@@ -55,7 +57,7 @@ impl Site {
     }
 
     fn cached(&self, key: &str) -> Option<String> {
-        self.node.client().get(key)
+        self.node.connect().get(key)
     }
 
     /// The number of the bridge's sessions that wait for a lock.
@@ -67,7 +69,7 @@ impl Site {
         self.database.query(&format!("SELECT 1 FROM {sessions}")).len()
     }
 
-    fn stop(&self, mut bridge: Bridge) {
+    fn stop(&self, bridge: Bridge) {
         wait_for("a waiting session", || self.busy_sessions() > 0);
         bridge.process.signal(Signal::TERM);
         bridge.fails_with("interrupted");
@@ -188,7 +190,7 @@ fn an_odd_byte_is_one_bad_row(site: &Site) {
 }
 
 fn postgres_skips_a_huge_row(site: &Site) {
-    site.node.client().set("huge:2", "older");
+    site.node.connect().set("huge:2", "older");
     let rows = "query = '''SELECT repeat('xxxxxxxxxx', size) AS name, id \
         FROM (VALUES (1, 1), (2, 15000000), (3, 1)) AS t (id, size)''', key = 'huge:{id}'";
     let (log, peak) = measure(site.load(rows, SKIP));

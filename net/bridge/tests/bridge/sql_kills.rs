@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use ringcache_test_support::server::Directory;
+
 use crate::harness::rounds::{self, SemiSyncCluster};
-use crate::harness::{Bridge, Database, Folder, Scenario, Session, campaign, millis, wait_for};
+use crate::harness::{Bridge, Database, Scenario, Session, campaign, millis, wait_for};
 use crate::postgres::{REFRESH, follow};
 use crate::sql::load;
 
@@ -19,12 +21,12 @@ struct Deployment {
     cluster: SemiSyncCluster,
     primary: usize,
     database: Database,
-    folder: Folder,
+    folder: Directory,
 }
 
 impl Deployment {
     fn new(database: Database) -> Self {
-        let folder = Folder::new();
+        let folder = Directory::create();
         let cluster = SemiSyncCluster::start(&folder);
         Self { bridge: None, primary: cluster.wait_until_in_sync(), cluster, database, folder }
     }
@@ -50,7 +52,7 @@ impl Deployment {
 
     /// Reads numbers through a node that was not killed.
     fn cached(&self, prefix: &str, ids: &[u64]) -> Vec<Option<u64>> {
-        let mut client = self.cluster.0[(self.primary + 1) % 3].client();
+        let mut client = self.cluster.0[(self.primary + 1) % 3].connect();
         let values = client.get_all(ids.iter().map(|id| format!("{prefix}:{id}")));
         values.into_iter().map(|value| Some(value?.parse().unwrap())).collect()
     }
@@ -135,9 +137,9 @@ impl Scenario for FollowScenario {
     const VICTIMS: &[&str] = VICTIMS;
 
     fn produce(&mut self, run: u64) {
-        let (mut client, mut script) = (self.deployment.cluster.0[0].client(), String::new());
+        let (mut client, mut script) = (self.deployment.cluster.0[0].connect(), String::new());
         for id in inserted_ids(run) {
-            wait_for("a write", || client.request(&format!("ms page:{id} 1\r\n0")) == "HD");
+            wait_for("a write", || client.ask(&format!("ms page:{id} 1\r\n0")) == "HD");
             script += &format!(
                 "BEGIN; INSERT INTO users VALUES ({id}, 1); SELECT pg_sleep(0.001);
                  UPDATE users SET name = name + 1 WHERE id = {id} % {COUNTERS}; COMMIT;\n"
@@ -193,7 +195,8 @@ impl Scenario for WriteBehindScenario {
     const VICTIMS: &[&str] = VICTIMS;
 
     fn produce(&mut self, run: u64) {
-        self.writer = Some(rounds::write(self.deployment.cluster.0[0].port, run, rounds::command));
+        self.writer =
+            Some(rounds::write(self.deployment.cluster.0[0].port(), run, rounds::command));
     }
 
     fn kill(&mut self, victim: &str) {

@@ -45,7 +45,7 @@ fn a_million_rows_compared_with_copy() {
             let copy = seconds(shop.database.client().arg(format!("-cCOPY ({query}) TO STDOUT")));
             let empty = seconds(&mut bridge);
             assert!(
-                ["user:1", "user:1000000"].iter().all(|key| shop.node.client().get(key).is_some())
+                ["user:1", "user:1000000"].iter().all(|key| shop.node.connect().get(key).is_some())
             );
             (copy / empty, copy, empty)
         });
@@ -63,7 +63,7 @@ fn a_million_rows_compared_with_copy() {
 fn latency_of_a_thousand_invalidations_per_second() {
     let database = Database::postgres_with("wal_level = logical\nfsync = on");
     let Some(shop) = database.map(Shop::new) else { return };
-    let (ids, mut client) = (100..20_100_u64, shop.node.client());
+    let (ids, mut client) = (100..20_100_u64, shop.node.connect());
     ids.clone().for_each(|id| client.set(&format!("user:{id}"), "old"));
     let _bridge = shop.follow(INVALIDATE).running();
     let mut writers = [(); 8].map(|()| shop.database.session());

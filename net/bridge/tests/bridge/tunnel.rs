@@ -4,9 +4,11 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::thread::JoinHandle;
 
-use crate::harness::{
-    Bridge, Client, DEADLINE, Folder, Node, Process, Scenario, campaign, free_port, rounds,
-};
+use ringcache_test_support::ports::free_port;
+use ringcache_test_support::process::Process;
+use ringcache_test_support::server::{Connection, Directory};
+
+use crate::harness::{Bridge, DEADLINE, Node, Scenario, campaign, rounds};
 
 /// The addresses of both ends. `free_port` holds the UDP port on 127.0.0.1.
 fn addresses() -> (u16, String, String) {
@@ -14,22 +16,22 @@ fn addresses() -> (u16, String, String) {
     (port, format!("127.0.0.1:{port}"), format!("127.0.0.2:{port}"))
 }
 
-fn write_certificate(folder: &Folder, name: &str) {
+fn write_certificate(folder: &Directory, name: &str) {
     let signed = rcgen::generate_simple_self_signed(["127.0.0.2".to_owned()]).unwrap();
     folder.write(name, signed.cert.pem() + &signed.signing_key.serialize_pem());
 }
 
-fn tunnel(folder: &Folder, route: &str, own: &str, trusted: &str) -> Bridge {
+fn tunnel(folder: &Directory, route: &str, own: &str, trusted: &str) -> Bridge {
     let mut command = Bridge::command();
     command.args(format!("tunnel {route} --cert {own} --key {own} --ca {trusted}").split(' '));
-    let mut process = Process::spawn(folder, command);
+    let mut process = Process::spawn(folder.path(), command);
     process.wait_for_log("is running");
     Bridge { process }
 }
 
 #[test]
 fn both_ends_need_a_trusted_certificate() {
-    let (folder, (port, near, far)) = (Folder::new(), addresses());
+    let (folder, (port, near, far)) = (Directory::create(), addresses());
     ["site", "stranger"].into_iter().for_each(|name| write_certificate(&folder, name));
     let node = Node::start(&folder, &[]);
     let _far = tunnel(&folder, &format!("--accept {far}={}", node.address()), "site", "site");
@@ -43,7 +45,7 @@ fn both_ends_need_a_trusted_certificate() {
         near_end.process.wait_for_log("certificate");
     }
     let _near = tunnel(&folder, &route, "site", "site");
-    let mut client = Client::connect(port);
+    let mut client = Connection::to_port(port);
     client.set("large", vec![7; 1_000_000]);
     assert!(client.get_bytes("large") == Some(vec![7; 1_000_000]));
     assert_eq!(client.get("intruder"), None);
@@ -61,7 +63,7 @@ impl Scenario for TunnelScenario {
     const VICTIMS: &[&str] = &["near end", "far end", "replica"];
 
     fn produce(&mut self, run: u64) {
-        self.writer = Some(rounds::write(self.primary.port, run, rounds::command));
+        self.writer = Some(rounds::write(self.primary.port(), run, rounds::command));
     }
 
     fn kill(&mut self, victim: &str) {
@@ -73,14 +75,14 @@ impl Scenario for TunnelScenario {
     }
 
     fn verify(&mut self, run: u64) {
-        rounds::wait_for_round(&mut self.replica.client(), run);
+        rounds::wait_for_round(&mut self.replica.connect(), run);
         self.writer.take().unwrap().join().unwrap();
     }
 }
 
 #[test]
 fn kills_lose_nothing() {
-    let (folder, (_, near, far)) = (Folder::new(), addresses());
+    let (folder, (_, near, far)) = (Directory::create(), addresses());
     write_certificate(&folder, "site");
     let primary = Node::start(&folder, &[]);
     // Nothing listens on this address, so the records can only take the tunnel.

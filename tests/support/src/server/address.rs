@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
-use crate::error::BenchError;
+use crate::error::KitError;
 
 /// The address of a server: `HOST:PORT` or `unix:PATH`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -20,8 +20,13 @@ pub enum ServerAddress {
 }
 
 impl ServerAddress {
+    /// A port on loopback.
+    pub fn loopback(port: u16) -> ServerAddress {
+        ServerAddress::Tcp(([127, 0, 0, 1], port).into())
+    }
+
     /// Connects a socket. TCP sockets have `TCP_NODELAY` set.
-    pub fn connect(&self) -> Result<OwnedFd, BenchError> {
+    pub fn connect(&self) -> Result<OwnedFd, KitError> {
         let connected = match self {
             ServerAddress::Tcp(address) => TcpStream::connect_timeout(address, CONNECT_TIME_MAX)
                 .and_then(|stream| {
@@ -30,7 +35,7 @@ impl ServerAddress {
                 }),
             ServerAddress::Unix(path) => UnixStream::connect(path).map(OwnedFd::from),
         };
-        connected.map_err(|source| BenchError::Unreachable { target: self.to_string(), source })
+        connected.map_err(KitError::because(format_args!("cannot connect to {self}")))
     }
 }
 
@@ -59,7 +64,7 @@ impl fmt::Display for ServerAddress {
     }
 }
 
-const CONNECT_TIME_MAX: Duration = Duration::from_secs(5);
+const CONNECT_TIME_MAX: Duration = Duration::from_secs(20);
 
 #[cfg(test)]
 mod tests {

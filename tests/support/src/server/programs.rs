@@ -1,7 +1,13 @@
-//! The programs under test, and the driver that their servers use.
+//! The programs under test and their peers: where they are, and how to run them to their end.
 
+use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
-use std::process::Command;
+use std::process::{Command, Output, Stdio};
+use std::time::{Duration, Instant};
+
+/// Long enough to compile and run a client in Java on a busy machine.
+const RUN_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The value of `--io` for all servers under test, from `RINGCACHE_TEST_IO`.
 pub fn forced_io() -> Option<String> {
@@ -33,9 +39,73 @@ pub fn ringctl_path() -> PathBuf {
 
 /// A program that Cargo has built for this test. Older versions of Cargo do not set the variable at
 /// run time; they put programs into the parent of the test's folder.
-fn built(name: &str) -> PathBuf {
+pub fn built(name: &str) -> PathBuf {
     let test = std::env::current_exe().expect("Linux has /proc/self/exe");
     let folder = test.parent().expect("a file is in a folder");
     std::env::var_os(format!("CARGO_BIN_EXE_{name}"))
         .map_or_else(|| folder.with_file_name(name), PathBuf::from)
+}
+
+/// Runs `ringcached` until it exits, for flags that it answers or refuses. Kills it if it starts to
+/// serve.
+pub fn run_ringcached(flags: &[&str]) -> Output {
+    run(ringcached_command().args(flags))
+}
+
+/// Like [`run_ringcached`], under a limit of `descriptors` open files.
+pub fn run_limited(descriptors: u32, flags: &[&str]) -> Output {
+    let script = format!("ulimit -n {descriptors} && exec \"$0\" \"$@\"");
+    run(Command::new("sh")
+        .arg("-c")
+        .arg(script)
+        .arg(ringcached_path())
+        .args(io_flags())
+        .args(flags))
+}
+
+/// Like [`run_ringcached`], for any command.
+pub fn run(command: &mut Command) -> Output {
+    run_within(RUN_TIMEOUT, command)
+}
+
+/// Like [`run`], with a custom timeout.
+pub fn run_within(timeout: Duration, command: &mut Command) -> Output {
+    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut child =
+        command.spawn().unwrap_or_else(|error| panic!("{command:?} does not start: {error}"));
+    let deadline = Instant::now() + timeout;
+    while child.try_wait().expect("it is a child process").is_none() {
+        if Instant::now() > deadline {
+            child.kill().expect("it is a child process");
+            let output = child.wait_with_output().expect("it is a child process");
+            panic!("{command:?} does not exit: {}", String::from_utf8_lossy(&output.stderr));
+        }
+        std::thread::sleep(Duration::from_millis(5));
+    }
+    child.wait_with_output().expect("it is a child process")
+}
+
+/// Finds a third-party program in `PATH`. Returns `None` if it is not installed, which is an error
+/// in CI.
+pub fn peer_program(name: &str) -> Option<PathBuf> {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let found = std::env::split_paths(&path)
+        .map(|directory| directory.join(name))
+        .find(|file| file.is_file());
+    if found.is_none() {
+        skip(&format!("no {name}"));
+    }
+    found
+}
+
+/// Reports that a part of the tests is skipped because a requirement is missing. This is an error
+/// in CI.
+pub fn skip(reason: &str) {
+    assert!(std::env::var_os("CI").is_none(), "{reason}, and CI must have it");
+    crate::report_skipped(reason);
+}
+
+/// Whether the tests run as root. If so, memcached requires a user name.
+pub fn is_root() -> bool {
+    fs::metadata("/proc/self").is_ok_and(|metadata| metadata.uid() == 0)
 }

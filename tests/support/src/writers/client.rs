@@ -2,45 +2,58 @@
 //! outcomes. It can also list all records of the node.
 
 use std::collections::BTreeMap;
-use std::fs::File;
-use std::io::{self, BufRead, BufReader, Read, Write};
+use std::io::{self, Write};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use rustix::net::sockopt;
-
+use super::ledger::ClientOperation::{Add, Append, Delete, Flush, Incr, Read, Replace, Set, Touch};
 use super::ledger::{ClientOperation, OperationOutcome, Reply};
 use super::records::{FetchedRecord, identify, key, render};
-use crate::error::BenchError;
-use crate::target::ServerAddress;
+use crate::error::KitError;
+use crate::server::{Connection, ServerAddress};
+
+/// Longer than any node is suspended.
+pub const REPLY_TIME_MAX: Duration = Duration::from_secs(8);
 
 /// A client connection to one node.
-pub struct OperationClient {
-    stream: BufReader<File>,
-}
+pub struct OperationClient(Connection);
 
 /// A record in the output of `metadump`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RecordMetadata {
-    expires: String,
+    /// The expiry.
+    pub expires: String,
     /// The version.
-    cas: String,
+    pub cas: String,
 }
 
 impl OperationClient {
-    /// Connects. A reply that takes longer than `timeout` is an error.
-    pub fn connect(
-        target: &ServerAddress,
-        timeout: Duration,
-    ) -> Result<OperationClient, BenchError> {
-        let socket = target.connect()?;
-        sockopt::set_socket_timeout(&socket, sockopt::Timeout::Recv, Some(timeout))
-            .map_err(BenchError::os_error("cannot set the timeout of a socket"))?;
-        Ok(OperationClient { stream: BufReader::with_capacity(BUFFER_BYTES, File::from(socket)) })
+    /// Connects. A reply that takes longer than [`REPLY_TIME_MAX`] is an error.
+    pub fn connect(target: &ServerAddress) -> Result<OperationClient, KitError> {
+        OperationClient::connect_with(target, REPLY_TIME_MAX)
+    }
+
+    /// Like [`OperationClient::connect`], with another timeout.
+    pub fn connect_with(target: &ServerAddress, timeout: Duration) -> Result<Self, KitError> {
+        let connection = Connection::open(target)?;
+        connection.set_timeouts(timeout);
+        Ok(OperationClient(connection))
     }
 
     /// Sends `bytes`.
     pub fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.stream.get_mut().write_all(bytes)
+        self.0.try_send(bytes)
+    }
+
+    /// Sends one operation on key `number`, and receives its reply.
+    pub fn exchange(
+        &mut self,
+        number: u32,
+        operation: ClientOperation,
+    ) -> Result<OperationOutcome, KitError> {
+        let mut request = Vec::new();
+        append(&mut request, number, operation);
+        let reply = self.send(&request).and_then(|()| self.receive(number, operation));
+        reply.map_err(KitError::disconnected)?.map_err(KitError::Violation)
     }
 
     /// Receives the reply to `operation` on key `number`. The inner error is an unexpected reply.
@@ -49,25 +62,24 @@ impl OperationClient {
         number: u32,
         operation: ClientOperation,
     ) -> io::Result<Result<OperationOutcome, String>> {
-        let line = self.line()?;
+        let line = self.0.try_receive_line()?;
         if let Some(error) = line.strip_prefix("SERVER_ERROR ")
             && let Some((_, outcome)) = ERRORS.iter().find(|(begin, _)| error.starts_with(begin))
         {
             return Ok(Ok(*outcome));
         }
         let reply = match (operation, line.as_str()) {
-            (ClientOperation::Set(..), "STORED")
-            | (ClientOperation::Delete, "DELETED")
-            | (ClientOperation::Touch(_), "TOUCHED")
-            | (ClientOperation::Flush, "OK") => Ok(Reply::Done),
-            (
-                ClientOperation::Delete | ClientOperation::Touch(_) | ClientOperation::Incr(_),
-                "NOT_FOUND",
-            ) => Ok(Reply::NotFound),
-            (ClientOperation::Incr(_), digits) if digits.parse::<u64>().is_ok() => {
+            (Set(..) | Add(..) | Replace(..) | Append(_), "STORED")
+            | (Delete, "DELETED")
+            | (Touch(_), "TOUCHED")
+            | (Flush, "OK") => Ok(Reply::Done),
+            (Delete | Touch(_) | Incr(_), "NOT_FOUND")
+            | (Replace(..) | Append(_), "NOT_STORED") => Ok(Reply::NotFound),
+            (Add(..), "NOT_STORED") => Ok(Reply::Exists),
+            (Incr(_), digits) if digits.parse::<u64>().is_ok() => {
                 Ok(Reply::Number(digits.parse().expect("the guard has parsed the digits")))
             }
-            (ClientOperation::Read, _) => match self.receive_record(&line)? {
+            (Read, _) => match self.receive_record(&line)? {
                 Ok(observed) => identify(number, observed.as_ref()).map(Reply::Read),
                 Err(invalid) => Err(invalid),
             },
@@ -81,22 +93,21 @@ impl OperationClient {
         &mut self,
         number: u32,
         operations: &[ClientOperation],
-    ) -> Result<bool, BenchError> {
+    ) -> Result<bool, KitError> {
         self.execute_all(&operations.iter().map(|it| (number, *it)).collect::<Vec<_>>())
     }
 
     /// Like [`OperationClient::execute`], for operations on several keys.
-    pub fn execute_all(&mut self, all: &[(u32, ClientOperation)]) -> Result<bool, BenchError> {
-        let disconnected = |source| BenchError::Disconnected { source: Some(source) };
+    pub fn execute_all(&mut self, all: &[(u32, ClientOperation)]) -> Result<bool, KitError> {
         let mut are_acked = true;
         for batch in all.chunks(BATCH) {
             let mut requests = Vec::new();
             batch.iter().for_each(|(number, operation)| append(&mut requests, *number, *operation));
-            self.send(&requests).map_err(disconnected)?;
+            self.send(&requests).map_err(KitError::disconnected)?;
             for (number, operation) in batch {
-                let outcome = self.receive(*number, *operation).map_err(disconnected)?;
+                let outcome = self.receive(*number, *operation).map_err(KitError::disconnected)?;
                 are_acked &=
-                    matches!(outcome.map_err(BenchError::Violation)?, OperationOutcome::Acked(..));
+                    matches!(outcome.map_err(KitError::Violation)?, OperationOutcome::Acked(..));
             }
         }
         Ok(are_acked)
@@ -106,16 +117,17 @@ impl OperationClient {
     pub fn read(
         &mut self,
         numbers: impl Iterator<Item = u32>,
-    ) -> io::Result<Vec<(u32, Option<FetchedRecord>)>> {
+    ) -> Result<Vec<(u32, Option<FetchedRecord>)>, KitError> {
         let numbers: Vec<u32> = numbers.collect();
         let mut seen = Vec::with_capacity(numbers.len());
         for numbers in numbers.chunks(BATCH) {
             let mut requests = Vec::new();
             numbers.iter().for_each(|number| append(&mut requests, *number, ClientOperation::Read));
-            self.send(&requests)?;
+            self.send(&requests).map_err(KitError::disconnected)?;
             for number in numbers {
-                let line = self.line()?;
-                let observed = self.receive_record(&line)?.map_err(io::Error::other)?;
+                let record = self.0.try_receive_line().and_then(|line| self.receive_record(&line));
+                let observed =
+                    record.map_err(KitError::disconnected)?.map_err(KitError::Violation)?;
                 seen.push((*number, observed));
             }
         }
@@ -127,7 +139,7 @@ impl OperationClient {
         self.send(b"lru_crawler metadump hash\r\n")?;
         let mut listed = BTreeMap::new();
         loop {
-            let line = self.line()?;
+            let line = self.0.try_receive_line()?;
             match line.as_str() {
                 "END" => return Ok(listed),
                 "OK" => continue,
@@ -148,19 +160,12 @@ impl OperationClient {
     }
 
     /// The numeric statistic `name` from `stats`.
-    pub fn stat(&mut self, name: &str) -> io::Result<u64> {
-        self.send(b"stats\r\n")?;
-        let mut number = None;
-        loop {
-            let line = self.line()?;
-            match line.split(' ').collect::<Vec<_>>()[..] {
-                ["END"] => {
-                    return number.ok_or_else(|| io::Error::other(format!("no {name} in stats")));
-                }
-                ["STAT", stat, value] if stat == name => number = value.parse().ok(),
-                _ => {}
-            }
-        }
+    pub fn stat(&mut self, name: &str) -> Result<u64, KitError> {
+        self.send(b"stats\r\n").map_err(KitError::disconnected)?;
+        let stats = String::from_utf8_lossy(&self.0.receive_until(b"END\r\n")).into_owned();
+        let prefix = format!("STAT {name} ");
+        let number = stats.lines().find_map(|line| line.strip_prefix(&prefix)?.parse().ok());
+        number.ok_or_else(|| KitError::Failed(format!("no {name} in stats")))
     }
 
     /// Receives the rest of a reply to `mg` that starts with `line`. The inner error is an
@@ -178,37 +183,30 @@ impl OperationClient {
         else {
             return Ok(Err(invalid()));
         };
-        let mut value = vec![0; bytes as usize + 2];
-        self.stream.read_exact(&mut value)?;
-        value.truncate(bytes as usize);
+        let value = self.0.try_receive_value(bytes as usize)?;
         let expires = if left < 0 { 0 } else { unix_millis() / 1000 + left as u64 };
         Ok(Ok(Some(FetchedRecord { value, flags: flags as u32, expires })))
-    }
-
-    fn line(&mut self) -> io::Result<String> {
-        let mut line = String::new();
-        self.stream.read_line(&mut line)?;
-        // As in memcached, the lines of a dump end without a carriage return.
-        let line = line.strip_suffix('\n').ok_or(io::ErrorKind::UnexpectedEof)?;
-        Ok(line.strip_suffix('\r').unwrap_or(line).to_string())
     }
 }
 
 /// Appends the request for `operation` on key `number`.
 pub fn append(out: &mut Vec<u8>, number: u32, operation: ClientOperation) {
     let key = key(number);
+    let mut store = |command: &str, stored, expires| {
+        let (value, flags) = render(number, stored);
+        write!(out, "{command} {key} {flags} {expires} {}\r\n", value.len())?;
+        out.write_all(&value).and_then(|()| out.write_all(b"\r\n"))
+    };
     let written = match operation {
-        ClientOperation::Set(stored, expires) => {
-            let (value, flags) = render(number, stored);
-            let head = write!(out, "set {key} {flags} {expires} {}\r\n", value.len());
-            out.extend_from_slice(&value);
-            head.and_then(|()| out.write_all(b"\r\n"))
-        }
-        ClientOperation::Delete => write!(out, "delete {key}\r\n"),
-        ClientOperation::Touch(expires) => write!(out, "touch {key} {expires}\r\n"),
-        ClientOperation::Incr(by) => write!(out, "incr {key} {by}\r\n"),
-        ClientOperation::Flush => write!(out, "flush_all\r\n"),
-        ClientOperation::Read => write!(out, "mg {key} v f t\r\n"),
+        Set(stored, expires) => store("set", stored, expires),
+        Add(stored, expires) => store("add", stored, expires),
+        Replace(stored, expires) => store("replace", stored, expires),
+        Append(digit) => write!(out, "append {key} 0 0 1\r\n{digit}\r\n"),
+        Delete => write!(out, "delete {key}\r\n"),
+        Touch(expires) => write!(out, "touch {key} {expires}\r\n"),
+        Incr(by) => write!(out, "incr {key} {by}\r\n"),
+        Flush => write!(out, "flush_all\r\n"),
+        Read => write!(out, "mg {key} v f t\r\n"),
     };
     written.expect("writing to a Vec can't fail");
 }
@@ -218,9 +216,10 @@ pub fn unix_millis() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
 }
 
-/// The prefixes of the errors that a node returns when other nodes fail, and the outcome that each
-/// one implies.
-const ERRORS: [(&str, OperationOutcome); 6] = [
+/// The prefixes of the errors that a node returns when it is full or when other nodes fail, and the
+/// outcome that each one implies.
+const ERRORS: [(&str, OperationOutcome); 7] = [
+    ("out of memory", OperationOutcome::NoMemory),
     ("write in doubt: done here", OperationOutcome::InDoubt),
     ("write in doubt", OperationOutcome::Unanswered),
     ("not enough replicas", OperationOutcome::Refused),
@@ -229,7 +228,6 @@ const ERRORS: [(&str, OperationOutcome); 6] = [
     // Only reads get this error.
     ("the node that serves this key does not reply", OperationOutcome::Refused),
 ];
-const BUFFER_BYTES: usize = 64 << 10;
 /// Number of keys in one batch. The requests fit the buffers of the sockets, so that neither side
 /// blocks the other.
 const BATCH: usize = 200;

@@ -37,6 +37,12 @@ pub enum ModelState {
 pub enum ClientOperation {
     /// `set` of a value, with an expiry in Unix seconds (0 for never).
     Set(StoredValue, u64),
+    /// `add`, with the arguments of `Set`.
+    Add(StoredValue, u64),
+    /// `replace`, with the arguments of `Set`.
+    Replace(StoredValue, u64),
+    /// `append` of this digit to a counter.
+    Append(u8),
     /// `delete`.
     Delete,
     /// `touch` with an expiry in Unix seconds (0 for never).
@@ -56,6 +62,8 @@ pub enum Reply {
     Done,
     /// The key does not exist, so the operation changed nothing.
     NotFound,
+    /// The key exists, so `add` changed nothing.
+    Exists,
     /// The new value of a counter.
     Number(u64),
     /// The state of the key that a read returned.
@@ -71,6 +79,8 @@ pub enum OperationOutcome {
     InDoubt,
     /// Not executed.
     Refused,
+    /// Refused for lack of memory. As in memcached, that may remove the key's former value.
+    NoMemory,
     /// There was no reply, so the operation may or may not have been executed.
     Unanswered,
 }
@@ -123,6 +133,10 @@ impl History {
         let done = |state: &ModelState| operation.apply_to(*state);
         match outcome {
             OperationOutcome::Refused => return Ok(()),
+            OperationOutcome::NoMemory => match operation {
+                ClientOperation::Set(..) => self.current = vec![ModelState::Absent],
+                _ => self.current.push(ModelState::Absent),
+            },
             OperationOutcome::Acked(reply, _) => {
                 self.current.retain(|state| reply_matches(done(state).1, reply, now));
                 if self.current.is_empty() {
@@ -148,7 +162,7 @@ impl History {
         let changes = !matches!(
             (operation, outcome),
             (ClientOperation::Read, _)
-                | (_, OperationOutcome::Acked(Reply::NotFound | Reply::Read(_), _))
+                | (_, OperationOutcome::Acked(Reply::NotFound | Reply::Exists | Reply::Read(_), _))
         );
         if changes {
             let acked_at =
@@ -159,6 +173,28 @@ impl History {
             self.steps.push(Step { possible: self.current.clone(), acked_at });
         }
         Ok(())
+    }
+
+    /// Like [`History::record`], for a node that may have evicted the key. A replica may still have
+    /// it, so a read that misses proves nothing. But after a miss of a command that would have
+    /// changed the key, the former value must not return.
+    pub fn record_evicting(
+        &mut self,
+        operation: ClientOperation,
+        outcome: OperationOutcome,
+        now: u64,
+    ) -> Result<(), String> {
+        match (operation, outcome) {
+            (_, OperationOutcome::Acked(Reply::Read(ModelState::Absent), _)) => Ok(()),
+            (_, OperationOutcome::Acked(Reply::NotFound, at)) => {
+                self.record(ClientOperation::Flush, OperationOutcome::Acked(Reply::Done, at), now)
+            }
+            (ClientOperation::Add(..), _) => {
+                self.current.push(ModelState::Absent);
+                self.record(operation, outcome, now)
+            }
+            _ => self.record(operation, outcome, now),
+        }
     }
 
     /// Call this before an operation if the primary may have been replaced since the last one: an
@@ -198,35 +234,30 @@ impl History {
 
 impl ClientOperation {
     fn apply_to(self, state: ModelState) -> (ModelState, Reply) {
+        use ClientOperation::{Add, Append, Delete, Flush, Incr, Read, Replace, Set, Touch};
+        use ModelState::{Absent, Present};
+        use StoredValue::Counter;
+
         match (self, state) {
-            (ClientOperation::Set(stored, expires), _) => {
-                (ModelState::Present { stored, expires }, Reply::Done)
+            (Set(stored, expires), _)
+            | (Add(stored, expires), Absent)
+            | (Replace(stored, expires), Present { .. })
+            | (Touch(expires), Present { stored, .. }) => {
+                (Present { stored, expires }, Reply::Done)
             }
-            (ClientOperation::Flush, _) => (ModelState::Absent, Reply::Done),
-            (ClientOperation::Read, state) => (state, Reply::Read(state)),
-            (_, ModelState::Absent) => (ModelState::Absent, Reply::NotFound),
-            (ClientOperation::Delete, ModelState::Present { .. }) => {
-                (ModelState::Absent, Reply::Done)
-            }
-            (ClientOperation::Touch(expires), ModelState::Present { stored, .. }) => {
-                (ModelState::Present { stored, expires }, Reply::Done)
-            }
-            (
-                ClientOperation::Incr(by),
-                ModelState::Present { stored: StoredValue::Counter(number), expires },
-            ) => {
+            (Flush, _) | (Delete, Present { .. }) => (Absent, Reply::Done),
+            (Read, state) => (state, Reply::Read(state)),
+            (Add(..), state) => (state, Reply::Exists),
+            (_, Absent) => (Absent, Reply::NotFound),
+            (Incr(by), Present { stored: Counter(number), expires }) => {
                 let number = number.wrapping_add(by);
-                (
-                    ModelState::Present { stored: StoredValue::Counter(number), expires },
-                    Reply::Number(number),
-                )
+                (Present { stored: Counter(number), expires }, Reply::Number(number))
             }
-            (
-                ClientOperation::Incr(_),
-                ModelState::Present { stored: StoredValue::Value(_), .. },
-            ) => {
-                unreachable!("only counters are incremented")
+            (Append(digit), Present { stored: Counter(number), expires }) => {
+                let stored = Counter(number.wrapping_mul(10).wrapping_add(digit.into()));
+                (Present { stored, expires }, Reply::Done)
             }
+            (Incr(_) | Append(_), Present { .. }) => unreachable!("these are only for counters"),
         }
     }
 }
@@ -292,121 +323,4 @@ const STEPS_MAX: usize = 512;
 const REPORTED_STEPS_MAX: usize = 12;
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    const NOW: u64 = 1_800_000_000;
-
-    fn value(number: u64) -> ModelState {
-        ModelState::Present { stored: StoredValue::Value(number), expires: 0 }
-    }
-
-    fn set(number: u64) -> ClientOperation {
-        ClientOperation::Set(StoredValue::Value(number), 0)
-    }
-
-    fn acked(at: u64) -> OperationOutcome {
-        OperationOutcome::Acked(Reply::Done, at)
-    }
-
-    #[test]
-    fn acknowledged_writes_must_exist_and_doubtful_ones_may() {
-        let mut history = History::new(ModelState::Absent);
-        history.record(set(1), acked(10), NOW).unwrap();
-        history.record(set(2), acked(20), NOW).unwrap();
-        history.record(set(3), OperationOutcome::InDoubt, NOW).unwrap();
-        history.record(set(4), OperationOutcome::Refused, NOW).unwrap();
-        history.record(ClientOperation::Delete, OperationOutcome::Unanswered, NOW).unwrap();
-        for (observed, fit) in [
-            (value(2), HistoryMatch::UpToDate),
-            (value(3), HistoryMatch::UpToDate),
-            (ModelState::Absent, HistoryMatch::UpToDate),
-            (value(1), HistoryMatch::Stale(vec![20])),
-            (value(4), HistoryMatch::NeverWritten),
-        ] {
-            assert_eq!(history.compare(observed, NOW), fit, "{observed:?}");
-        }
-    }
-
-    #[test]
-    fn a_deleted_key_must_stay_deleted() {
-        let mut history = History::new(value(1));
-        history.record(ClientOperation::Delete, acked(30), NOW).unwrap();
-        assert_eq!(history.compare(value(1), NOW), HistoryMatch::Stale(vec![30]));
-        history
-            .record(ClientOperation::Delete, OperationOutcome::Acked(Reply::NotFound, 31), NOW)
-            .unwrap();
-        assert!(
-            history.record(ClientOperation::Delete, acked(32), NOW).is_err(),
-            "there is nothing to delete"
-        );
-    }
-
-    /// An operation that changes nothing does not wait for replicas, so its reply does not confirm
-    /// earlier writes.
-    #[test]
-    fn a_read_confirms_no_doubtful_write() {
-        let mut history = History::new(value(1));
-        history.record(set(2), OperationOutcome::InDoubt, NOW).unwrap();
-        history
-            .record(ClientOperation::Read, OperationOutcome::Acked(Reply::Read(value(2)), 5), NOW)
-            .unwrap();
-        assert_eq!(history.compare(value(1), NOW), HistoryMatch::UpToDate);
-        assert!(
-            history
-                .record(
-                    ClientOperation::Read,
-                    OperationOutcome::Acked(Reply::Read(value(1)), 6),
-                    NOW
-                )
-                .is_err()
-        );
-    }
-
-    #[test]
-    fn a_failover_undoes_only_what_was_not_acknowledged() {
-        let read = |value| OperationOutcome::Acked(Reply::Read(value), 5);
-        for has_failed_over in [false, true] {
-            let mut history = History::new(value(1));
-            history.record(set(2), acked(3), NOW).unwrap();
-            history.record(set(3), OperationOutcome::InDoubt, NOW).unwrap();
-            if has_failed_over {
-                history.allow_failover();
-            }
-            let old = history.clone().record(ClientOperation::Read, read(value(1)), NOW);
-            assert!(old.is_err(), "2 was acknowledged");
-            let undone = history.record(ClientOperation::Read, read(value(2)), NOW);
-            assert_eq!(undone.is_ok(), has_failed_over);
-        }
-    }
-
-    #[test]
-    fn doubtful_increments_extend_the_possible_values() {
-        let count = |value| ModelState::Present { stored: StoredValue::Counter(value), expires: 0 };
-        let mut history = History::new(count(5));
-        history.record(ClientOperation::Incr(1), OperationOutcome::Unanswered, NOW).unwrap();
-        history
-            .record(ClientOperation::Incr(1), OperationOutcome::Acked(Reply::Number(7), 9), NOW)
-            .unwrap();
-        assert_eq!(history.compare(count(7), NOW), HistoryMatch::UpToDate);
-        assert_eq!(history.compare(count(6), NOW), HistoryMatch::Stale(vec![9]));
-        assert!(
-            history
-                .record(ClientOperation::Incr(1), OperationOutcome::Acked(Reply::Number(9), 9), NOW)
-                .is_err()
-        );
-    }
-
-    #[test]
-    fn an_expired_key_must_stay_expired() {
-        let brief = ModelState::Present { stored: StoredValue::Value(1), expires: NOW + 5 };
-        let mut history = History::new(brief);
-        assert_eq!(history.compare(ModelState::Absent, NOW), HistoryMatch::NeverWritten);
-        assert_eq!(history.compare(ModelState::Absent, NOW + 5), HistoryMatch::UpToDate);
-        assert_eq!(history.compare(brief, NOW + 5), HistoryMatch::UpToDate);
-        assert_eq!(history.compare(brief, NOW + 16), HistoryMatch::NeverWritten);
-        history
-            .record(ClientOperation::Delete, OperationOutcome::Acked(Reply::NotFound, 1), NOW + 6)
-            .unwrap();
-    }
-}
+mod tests;

@@ -1,6 +1,8 @@
 //! Keys and values that identify their write. A value is computed from its key and its number
 //! alone, so every byte of it can be checked on any node.
 
+use std::ops::Range;
+
 use super::ledger::{ModelState, StoredValue};
 use crate::random::Random;
 
@@ -13,6 +15,36 @@ pub struct FetchedRecord {
     pub flags: u32,
     /// Expiry in Unix seconds; 0 for never.
     pub expires: u64,
+}
+
+/// The sizes of values.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ValueSizes {
+    /// Up to 900 bytes, and one in 600 with 70 to 400 KB.
+    Mixed,
+    /// Up to 900 bytes.
+    Small,
+    /// 4 to 100 KB.
+    Medium,
+    /// Almost 1 MB.
+    Large,
+}
+
+impl ValueSizes {
+    /// The value with this number and one of these sizes. The number must be below 2^40.
+    pub fn value(self, number: u64) -> StoredValue {
+        StoredValue::Value((self as u64) << SIZES_SHIFT | number)
+    }
+
+    /// The lengths that the value with this number can have.
+    fn lengths(written: u64) -> Range<u64> {
+        match written >> SIZES_SHIFT {
+            0 if written.is_multiple_of(LARGE_ONE_IN) => 70_000..400_000,
+            0 | 1 => 0..900,
+            2 => 4_000..100_000,
+            _ => 900_000..1_000_000,
+        }
+    }
 }
 
 /// The name of key `number`.
@@ -36,22 +68,25 @@ pub fn render(number: u32, stored: StoredValue) -> (Vec<u8>, u32) {
         let StoredValue::Counter(count) = stored else { unreachable!("there are two variants") };
         return (count.to_string().into_bytes(), COUNT_FLAGS);
     };
-    let mut random = Random::new(written << 20 ^ u64::from(number));
-    let length = match written % LARGE_ONE_IN {
-        0 => LARGE_BYTES_MIN + random.below(LARGE_BYTES_MAX - LARGE_BYTES_MIN),
-        _ => random.below(SMALL_BYTES_MAX),
-    } as usize;
+    let (mut random, lengths) =
+        (Random(written << 20 ^ u64::from(number)), ValueSizes::lengths(written));
     let mut value = format!("{}|{written}|", key(number)).into_bytes();
-    let end = value.len() + length;
-    while value.len() < end {
+    let end = value.len() + (lengths.start + random.below(lengths.end - lengths.start)) as usize;
+    while value.len() < end.min(GENERATED_BYTES) {
         // Half of the values can be compressed.
         match written % 2 {
             0 => value.extend_from_slice(&[b'a' + random.below(26) as u8; 16]),
-            _ => value.extend_from_slice(&random.bits().to_le_bytes()),
+            _ => value.extend_from_slice(&random.next().to_le_bytes()),
         }
     }
+    // Generating a megabyte takes too long without optimization. The numbers between the copies
+    // show if parts are exchanged.
+    while value.len() < end {
+        value.extend_from_slice(&random.next().to_le_bytes());
+        value.extend_from_within(..GENERATED_BYTES);
+    }
     value.truncate(end);
-    (value, random.below(u32::MAX))
+    (value, random.next() as u32)
 }
 
 /// Identifies the value that a node returned for key `number`, and checks every byte. Returns an
@@ -93,9 +128,9 @@ const COUNTER_ONE_IN: u32 = 8;
 const COUNT_FLAGS: u32 = 7;
 /// One in this many values is large enough to need its own run of memory and its own batch.
 const LARGE_ONE_IN: u64 = 600;
-const LARGE_BYTES_MIN: u32 = 70_000;
-const LARGE_BYTES_MAX: u32 = 400_000;
-const SMALL_BYTES_MAX: u32 = 900;
+/// The bits of a value's number from this one on are its [`ValueSizes`].
+const SIZES_SHIFT: u32 = 40;
+const GENERATED_BYTES: usize = 1_021;
 
 #[cfg(test)]
 mod tests {
@@ -107,6 +142,7 @@ mod tests {
             (8, StoredValue::Counter(70)),
             (9, StoredValue::Value(1)),
             (9, StoredValue::Value(2 * LARGE_ONE_IN)),
+            (9, ValueSizes::Large.value(1)),
         ] {
             let (value, flags) = render(number, stored);
             let good = FetchedRecord { value, flags, expires: 5 };

@@ -3,12 +3,15 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
+use ringcache_test_support::ports::free_port;
+use ringcache_test_support::server::Directory;
+
 use super::{backup_of, expect, expect_of, files_in, fill, item_count, source_node};
-use crate::harness::{Folder, Node, free_port, namespace};
+use crate::harness::{Node, namespace};
 
 #[test]
 fn a_damaged_backup_is_not_restored() {
-    let folder = Folder::new();
+    let folder = Directory::create();
     let (old, new) = (source_node(&folder, &[]), Node::start(&folder, &[]));
     fill(&old, "key", 3000, 1000);
     expect(&folder, &backup_of(&old, "saved"), 0, "is complete");
@@ -56,7 +59,7 @@ fn a_damaged_backup_is_not_restored() {
 
 #[test]
 fn a_backup_replaces_nothing_and_mixes_no_caches() {
-    let folder = Folder::new();
+    let folder = Directory::create();
     let (node, path) = (source_node(&folder, &[]), |name: &str| folder.path().join(name));
     fill(&node, "key", 100, 10);
     expect(&folder, &backup_of(&node, "saved"), 0, "is complete");
@@ -94,7 +97,7 @@ fn a_backup_replaces_nothing_and_mixes_no_caches() {
 
 #[test]
 fn a_resumed_backup_has_no_damaged_or_old_parts() {
-    let folder = Folder::new();
+    let folder = Directory::create();
     let (node, saved) = (source_node(&folder, &[]), folder.path().join("saved"));
     fill(&node, "key", 100, 100);
     expect(&folder, &backup_of(&node, "saved --part 1/2"), 0, "is saved");
@@ -113,7 +116,7 @@ fn a_resumed_backup_has_no_damaged_or_old_parts() {
 #[test]
 fn a_backup_says_that_its_cluster_has_lost_a_group() {
     const WARNING: &str = "all nodes of a group ended during this backup";
-    let folder = Folder::new();
+    let folder = Directory::create();
     let mut nodes = Node::cluster(&folder, &["--replicas", "0"]);
     fill(&nodes[0], "key", 300, 10);
     expect(&folder, &backup_of(&nodes[0], "whole"), 0, "is complete: 300 records");
@@ -127,7 +130,7 @@ fn a_backup_says_that_its_cluster_has_lost_a_group() {
 
 #[test]
 fn a_full_disk_leaves_a_backup_that_can_be_resumed() {
-    let folder = Folder::new();
+    let folder = Directory::create();
     let node = source_node(&folder, &[]);
     fill(&node, "key", 6000, 1000);
     let setup = "mkdir -p disk; mount -t tmpfs -o size=4m none disk";
@@ -144,18 +147,18 @@ fn a_full_disk_leaves_a_backup_that_can_be_resumed() {
 
 #[test]
 fn a_cache_without_room_keeps_its_records() {
-    let folder = Folder::new();
+    let folder = Directory::create();
     let old = source_node(&folder, &["-I", "2m"]);
     fill(&old, "key", 240, 90_000);
-    old.client().set("large", vec![b'x'; 1 << 20]);
+    old.connect().set("large", vec![b'x'; 1 << 20]);
     expect(&folder, &backup_of(&old, "saved"), 0, "is complete");
     let restore = |node: &Node, flags| format!("restore saved --to {} {flags}", node.address());
 
     let limited = Node::start(&folder, &[]);
-    limited.client().set("large", "own");
+    limited.connect().set("large", "own");
     expect(&folder, &restore(&limited, ""), 1, "the cache is not empty");
     expect(&folder, &restore(&limited, "--merge"), 1, "start its nodes with -I 2m");
-    assert_eq!((item_count(&limited), limited.client().get("large").unwrap()), (1, "own".into()));
+    assert_eq!((item_count(&limited), limited.connect().get("large").unwrap()), (1, "own".into()));
 
     let small = Node::start(&folder, &["-m", "16", "-I", "2m"]);
     expect(&folder, &restore(&small, ""), 1, "the cache is too small");
@@ -163,13 +166,13 @@ fn a_cache_without_room_keeps_its_records() {
     expect(&folder, &restore(&small, "--allow-evictions"), 0, "has evicted");
     let verify = format!("verify saved --against {}", small.address());
     expect(&folder, &verify, 0, "has evicted");
-    assert_eq!(small.client().request("flush_all"), "OK");
+    assert_eq!(small.connect().ask("flush_all"), "OK");
     expect(&folder, &verify, 3, "records are missing or different");
 
     let used = Node::start(&folder, &["-m", "48", "-I", "2m"]);
     expect(&folder, &restore(&used, ""), 0, "241 records stored");
     expect(&folder, &restore(&used, "--merge"), 0, "241 there already");
-    assert_eq!(used.client().request("flush_all"), "OK");
+    assert_eq!(used.connect().ask("flush_all"), "OK");
     fill(&used, "own", 300, 90_000);
     expect(&folder, &restore(&used, "--merge"), 1, "nothing was restored: the cache is too small");
     assert_eq!(item_count(&used), 300);

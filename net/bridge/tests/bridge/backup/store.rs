@@ -8,14 +8,18 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::SeqCst;
 use std::thread;
 
+use ringcache_test_support::ports::free_port;
+use ringcache_test_support::process::Process;
+use ringcache_test_support::server::Directory;
+
 use super::{backup_of, command, expect_of, fill, item_count, source_node};
-use crate::harness::{Folder, Node, Process, free_port, installed, peer, wait_for};
+use crate::harness::{Node, installed, peer, wait_for};
 
 const IDENTITIES: &str = r#"{"identities": [{"name": "tests", "actions": ["Admin"],
     "credentials": [{"accessKey": "tests", "secretKey": "right"}]}]}"#;
 
 /// Starts a store with the bucket `bucket`, and returns its port.
-fn start_store(folder: &Folder) -> Option<(Process, u16)> {
+fn start_store(folder: &Directory) -> Option<(Process, u16)> {
     let (mut weed, curl) = (Command::new(peer("seaweedfs")?.join("bin/weed")), installed("curl")?);
     folder.write("identities.json", IDENTITIES);
     let (port, flags) = (free_port(), "server -dir=. -ip=127.0.0.1 -ip.bind=127.0.0.1 -filer -s3");
@@ -30,7 +34,7 @@ fn start_store(folder: &Folder) -> Option<(Process, u16)> {
     {
         weed.arg(format!("-{name}={}", free_port()));
     }
-    let mut process = Process::spawn(folder, weed);
+    let mut process = Process::spawn(folder.path(), weed);
     for path in ["bucket", "bucket/probe"] {
         let mut put = Command::new(&curl);
         put.env_clear().args(["-fs", "-m", "20", "-X", "PUT", "-u", "tests:right"]);
@@ -100,7 +104,7 @@ fn proxy(port: u16, fault: Fault, limit: usize) -> (u16, Arc<Traffic>) {
 
 #[test]
 fn a_backup_survives_a_store_that_fails_and_a_crash() {
-    let folder = Folder::new();
+    let folder = Directory::create();
     let Some((_store, port)) = start_store(&folder) else { return };
     let expect =
         |port, line: &str, code, text| expect_of(&folder, with_keys(port, line), code, text);
@@ -118,7 +122,8 @@ fn a_backup_survives_a_store_that_fails_and_a_crash() {
     expect(proxy(port, Fault::Hang, 0).0, &slow, 1, "did not answer within 1s");
 
     let (hanging, count) = proxy(port, Fault::Hang, 6 << 20);
-    let crashing = Process::spawn(&folder, with_keys(hanging, &format!("{backup} --parallel 1")));
+    let crashing =
+        Process::spawn(folder.path(), with_keys(hanging, &format!("{backup} --parallel 1")));
     wait_for("most of the backup", || count.all.load(SeqCst) >= 6 << 20);
     drop(crashing);
     expect(port, "verify s3://bucket/day/1", 1, "the backup is unfinished");
@@ -135,12 +140,12 @@ fn a_backup_survives_a_store_that_fails_and_a_crash() {
     let restore = format!("restore s3://bucket/day/10 --to {}", new.address());
     expect(proxy(port, Fault::Cut, 20 << 20).0, &restore, 0, "101 records stored");
     assert_eq!(item_count(&new), 101);
-    assert!(new.client().get_bytes("large0") == old.client().get_bytes("large0"));
+    assert!(new.connect().get_bytes("large0") == old.connect().get_bytes("large0"));
 }
 
 #[test]
 fn without_keys_no_request_is_sent() {
-    let (folder, listener) = (Folder::new(), TcpListener::bind("127.0.0.1:0").unwrap());
+    let (folder, listener) = (Directory::create(), TcpListener::bind("127.0.0.1:0").unwrap());
     let address = listener.local_addr().unwrap();
     for line in ["verify".to_owned(), format!("backup --nodes {address}")] {
         let mut bridge = command(&format!("{line} s3://bucket/1 --endpoint http://{address}"));

@@ -3,7 +3,8 @@
 use std::path::PathBuf;
 use std::process::Command;
 
-use super::{Folder, Process};
+use ringcache_test_support::process::Process;
+use ringcache_test_support::server::Directory;
 
 pub struct Bridge {
     pub process: Process,
@@ -21,15 +22,15 @@ impl Bridge {
     }
 
     /// Starts `run` with this configuration. Bridges in one folder share their checkpoints.
-    pub fn start(folder: &Folder, config: &str) -> Self {
+    pub fn start(folder: &Directory, config: &str) -> Self {
         Self::start_with(folder, config, &["run"])
     }
 
-    pub fn start_with(folder: &Folder, config: &str, arguments: &[&str]) -> Self {
+    pub fn start_with(folder: &Directory, config: &str, arguments: &[&str]) -> Self {
         let name = format!("{:x}.toml", xxhash_rust::xxh3::xxh3_64(config.as_bytes()));
         let mut command = Self::command();
         command.args(arguments).arg(folder.write(&name, format!("state = 'state'\n{config}")));
-        Self { process: Process::spawn(folder, command) }
+        Self { process: Process::spawn(folder.path(), command) }
     }
 
     /// Waits until both ends are open.

@@ -6,9 +6,12 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, Stdio};
 
+use ringcache_test_support::ports::free_port;
+use ringcache_test_support::process::Process;
+use ringcache_test_support::server::Directory;
 use rustix::process::{Signal, geteuid};
 
-use super::{Folder, Process, free_port, installed, peer};
+use super::{installed, peer};
 
 const NOBODY: u32 = 65534;
 
@@ -20,11 +23,11 @@ pub struct Database {
     pub url: String,
     client: Vec<String>,
     /// The server's files, including its `cert.pem`.
-    pub folder: Folder,
+    pub folder: Directory,
 }
 
 /// The command for a server. It runs as `nobody` if the test is root, which the servers refuse.
-fn unprivileged(folder: &Folder, program: &Path, arguments: &str) -> Command {
+fn unprivileged(folder: &Directory, program: &Path, arguments: &str) -> Command {
     let mut command = Command::new(program);
     command.args(arguments.split(' '));
     if geteuid().is_root() {
@@ -37,7 +40,7 @@ fn unprivileged(folder: &Folder, program: &Path, arguments: &str) -> Command {
 }
 
 /// Returns `prefix`, or a copy in `folder` if the server's user cannot reach it.
-fn reachable(prefix: PathBuf, folder: &Folder) -> PathBuf {
+fn reachable(prefix: PathBuf, folder: &Directory) -> PathBuf {
     let is_open = |path: &Path| path.metadata().unwrap().permissions().mode() & 1 != 0;
     if !geteuid().is_root() || prefix.ancestors().all(is_open) {
         return prefix;
@@ -85,12 +88,12 @@ impl Database {
 
     /// The user `guest` needs TLS and a password.
     pub fn postgres_with(settings: &str) -> Option<Self> {
-        Some(Self::postgres_of(&installed("initdb")?, Folder::new(), settings))
+        Some(Self::postgres_of(&installed("initdb")?, Directory::create(), settings))
     }
 
     /// Like [`Self::postgres_with`], for PostgreSQL 18 from `RINGCACHE_PEERS`.
     pub fn postgres_18_with(settings: &str) -> Option<Self> {
-        let (prefix, folder) = (peer("postgres-18")?, Folder::new());
+        let (prefix, folder) = (peer("postgres-18")?, Directory::create());
         Some(Self::postgres_of(&reachable(prefix, &folder).join("bin/initdb"), folder, settings))
     }
 
@@ -106,11 +109,11 @@ impl Database {
         });
     }
 
-    fn postgres_of(initdb: &Path, folder: Folder, settings: &str) -> Self {
+    fn postgres_of(initdb: &Path, folder: Directory, settings: &str) -> Self {
         let port = free_port();
-        folder.write_certificate();
+        crate::harness::write_certificate(&folder);
         let init = unprivileged(&folder, initdb, "-D data -U postgres -E UTF8 --no-locale -N");
-        assert!(Process::spawn(&folder, init).wait().success());
+        assert!(Process::spawn(folder.path(), init).wait().success());
         folder.write(
             "data/pg_hba.conf",
             "hostssl all guest all md5\nhost all app,postgres all trust",
@@ -129,8 +132,8 @@ impl Database {
     }
 
     pub fn mariadb() -> Option<Self> {
-        let (program, folder, port) = (installed("mariadbd")?, Folder::new(), free_port());
-        folder.write_certificate();
+        let (program, folder, port) = (installed("mariadbd")?, Directory::create(), free_port());
+        crate::harness::write_certificate(&folder);
         let files = format!(
             "--no-defaults --datadir={0}/data --tmpdir={0} --innodb-log-file-size=8M \
              --innodb-use-native-aio=0 --innodb-flush-log-at-trx-commit=2",
@@ -139,7 +142,7 @@ impl Database {
         let init =
             format!("{files} --auth-root-authentication-method=normal --skip-test-db --force");
         let init = unprivileged(&folder, &installed("mariadb-install-db")?, &init);
-        assert!(Process::spawn(&folder, init).wait().success());
+        assert!(Process::spawn(folder.path(), init).wait().success());
         let flags = format!(
             "{files} --bind-address=127.0.0.1 --port={port} --socket=socket --skip-name-resolve \
              --ssl-cert=../cert.pem --ssl-key=../key.pem --character-set-server=utf8mb4"
@@ -157,7 +160,7 @@ impl Database {
     }
 
     pub fn sqlite() -> Option<Self> {
-        let folder = Folder::new();
+        let folder = Directory::create();
         let path = folder.write("shop", "").display().to_string();
         let mut client = command_line(&installed("sqlite3")?, "-bail -cmd");
         client.extend([".timeout 100000".into(), path.clone()]);
@@ -165,14 +168,14 @@ impl Database {
     }
 
     fn start(
-        folder: Folder,
+        folder: Directory,
         server: Command,
         client: Vec<String>,
         (scheme, port): (&str, u16),
         setup: &str,
     ) -> Self {
         let url = format!("{scheme}://app@127.0.0.1:{port}/shop");
-        let server = Some(Process::spawn(&folder, server));
+        let server = Some(Process::spawn(folder.path(), server));
         let mut database = Self { server, port, url, client, folder };
         database.wait_until_ready(0);
         database.query(setup);

@@ -2,8 +2,10 @@
 
 use std::thread::JoinHandle;
 
+use ringcache_test_support::server::Directory;
+
 use super::rounds::{self, SemiSyncCluster};
-use super::{Bridge, Folder, Scenario, campaign};
+use super::{Bridge, Scenario, campaign};
 
 struct Mirror<'b> {
     source: SemiSyncCluster,
@@ -17,7 +19,7 @@ struct Mirror<'b> {
 
 /// `to` and `from` are the settings of the broker as a target and as a source.
 pub fn run(to: &str, from: &str, restart_broker: &mut dyn FnMut()) {
-    let folder = Folder::new();
+    let folder = Directory::create();
     let (source, target) = (SemiSyncCluster::start(&folder), SemiSyncCluster::start(&folder));
     let publishing =
         format!("[pipeline.out]\ntimeout = 4\n{}\nto = {{ {to} }}", source.as_source());
@@ -40,7 +42,7 @@ impl Scenario for Mirror<'_> {
 
     fn produce(&mut self, run: u64) {
         self.primaries = [self.source.wait_until_in_sync(), self.target.wait_until_in_sync()];
-        self.writer = Some(rounds::write(self.source.0[0].port, run, rounds::command));
+        self.writer = Some(rounds::write(self.source.0[0].port(), run, rounds::command));
     }
 
     fn kill(&mut self, victim: &str) {
@@ -54,7 +56,7 @@ impl Scenario for Mirror<'_> {
     }
 
     fn verify(&mut self, run: u64) {
-        rounds::wait_for_round(&mut self.target.0[0].client(), run);
+        rounds::wait_for_round(&mut self.target.0[0].connect(), run);
         self.writer.take().unwrap().join().unwrap();
     }
 }

@@ -1,71 +1,47 @@
-//! Starts `ringcached` as a single node or as a cluster.
+//! Nodes as the ends of a pipeline.
 
-use std::process::Command;
+use std::ops::{Deref, DerefMut};
 
-use super::{Bridge, Client, Folder, Process, free_port, wait_for};
+use ringcache_test_support::cluster::Cluster;
+use ringcache_test_support::ports::free_port;
+use ringcache_test_support::server::{Directory, Launch, Listen, Server};
 
+use super::Bridge;
+
+/// A node that works in the folder of a test, and keeps its ports when it restarts.
 pub struct Node {
-    pub process: Process,
-    pub port: u16,
+    server: Server,
     pub replication_port: u16,
 }
 
-fn program(name: &str) -> Command {
-    let path = Bridge::program().with_file_name(name);
-    assert!(path.exists(), "{name} is not built: run `cargo build` first");
-    Command::new(path)
+fn launch(folder: &Directory, flags: &[&str]) -> Launch {
+    let program = Bridge::program().with_file_name("ringcached");
+    assert!(program.exists(), "ringcached is not built: run `cargo build` first");
+    let flags = [&["-v", "-t", "2", "-m", "256"], flags].concat();
+    let (listen, working_directory) = (Listen::Port(free_port()), Some(folder.path().into()));
+    Launch { listen, working_directory, ..Launch::new(program, Directory::create(), &flags) }
 }
 
 impl Node {
-    pub fn start(folder: &Folder, flags: &[&str]) -> Self {
-        Self::start_at(folder, free_port(), flags)
-    }
-
-    fn start_at(folder: &Folder, replication_port: u16, flags: &[&str]) -> Self {
-        let port = free_port();
-        let mut command = program("ringcached");
-        command.args(["-v", "-l", "127.0.0.1", "-t", "2", "-m", "256", "-p", &port.to_string()]);
-        command.args(["--replication-port", &replication_port.to_string()]).args(flags);
-        let mut node = Self { process: Process::spawn(folder, command), port, replication_port };
-        node.wait_until_listening(0);
-        node
+    pub fn start(folder: &Directory, flags: &[&str]) -> Self {
+        let replication_port = free_port();
+        let own = ["--replication-port", &replication_port.to_string()];
+        let server = Server::start(launch(folder, &[&own, flags].concat()));
+        Self { server, replication_port }
     }
 
     /// Starts three nodes as a cluster. Their secret is in the file `secret`.
-    pub fn cluster(folder: &Folder, flags: &[&str]) -> Vec<Self> {
+    pub fn cluster(folder: &Directory, flags: &[&str]) -> Vec<Self> {
         Self::cluster_with_secret(folder, "a secret that only these tests use", flags)
     }
 
-    pub fn cluster_with_secret(folder: &Folder, secret: &str, flags: &[&str]) -> Vec<Self> {
+    pub fn cluster_with_secret(folder: &Directory, secret: &str, flags: &[&str]) -> Vec<Self> {
         folder.write_secret("secret", secret);
-        let ports = [free_port(), free_port(), free_port()];
-        let list = ports.map(|port| format!("127.0.0.1:{port}")).join(",");
-        let nodes = ports.map(|port| {
-            let own = format!("--replication-secret secret --cluster {list} --cluster-dir {port}");
-            Self::start_at(folder, port, &[&own.split(' ').collect::<Vec<_>>(), flags].concat())
-        });
-        for node in &nodes {
-            let mut client = node.client();
-            wait_for("the cluster", || {
-                (0..20).all(|key| client.request(&format!("md {key}")) == "NF")
-            });
-        }
-        nodes.into()
-    }
-
-    /// Kills the node with SIGKILL, and starts it again.
-    pub fn restart(&mut self) {
-        self.process.kill();
-        self.wait_until_listening(self.process.log().len());
-    }
-
-    /// Reads the log, because the port of a killed node can accept connections for a moment.
-    fn wait_until_listening(&mut self, earlier_log_bytes: usize) {
-        self.process.wait_until_ready(|log| log[earlier_log_bytes..].contains("serving workers"));
-    }
-
-    pub fn address(&self) -> String {
-        format!("127.0.0.1:{}", self.port)
+        let flags = [&["--replication-secret", "secret"], flags].concat();
+        let mut cluster = Cluster::of(3, launch(folder, &flags));
+        cluster.form();
+        let nodes = cluster.nodes.into_iter().zip(cluster.ports);
+        nodes.map(|(server, replication_port)| Self { server, replication_port }).collect()
     }
 
     /// The `from` line of a pipeline that reads this node. `more` are settings after a comma.
@@ -81,15 +57,18 @@ impl Node {
     pub fn as_target(&self) -> String {
         format!("to = {{ type = 'cache', servers = ['{}'] }}", self.address())
     }
+}
 
-    pub fn client(&self) -> Client {
-        Client::connect(self.port)
+impl Deref for Node {
+    type Target = Server;
+
+    fn deref(&self) -> &Server {
+        &self.server
     }
+}
 
-    /// Runs `ringctl`, and returns its standard output.
-    pub fn control(&self, arguments: &[&str]) -> String {
-        let output =
-            program("ringctl").args(["-p", &self.port.to_string()]).args(arguments).output();
-        String::from_utf8(output.unwrap().stdout).unwrap()
+impl DerefMut for Node {
+    fn deref_mut(&mut self) -> &mut Server {
+        &mut self.server
     }
 }

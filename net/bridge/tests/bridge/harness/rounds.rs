@@ -6,9 +6,9 @@ use std::io::{self, BufRead, BufReader, Write};
 use std::net::TcpStream;
 use std::thread::JoinHandle;
 
-use serde_json::Value;
+use ringcache_test_support::server::{Connection, Directory};
 
-use super::{Client, DEADLINE, Folder, Node, millis, wait_for};
+use super::{DEADLINE, Node, millis, wait_for};
 
 const KEYS: u64 = 20;
 const STEPS: u64 = 5;
@@ -59,7 +59,7 @@ fn are_confirmed(port: u16, commands: &[String]) -> io::Result<bool> {
 
 /// Waits until a cache has the result of the last three rounds. No value may decrease meanwhile.
 #[track_caller]
-pub fn wait_for_round(client: &mut Client, round: u64) {
+pub fn wait_for_round(client: &mut Connection, round: u64) {
     wait_for_round_with(round, |keys| {
         let values = client.get_all(keys);
         values.into_iter().map(|value| Some(value?.parse().unwrap())).collect()
@@ -87,7 +87,7 @@ pub fn wait_for_round_with(round: u64, mut read: impl FnMut(Vec<String>) -> Vec<
 pub struct SemiSyncCluster(pub Vec<Node>);
 
 impl SemiSyncCluster {
-    pub fn start(folder: &Folder) -> Self {
+    pub fn start(folder: &Directory) -> Self {
         let flags = "--replicas 2 --min-replicas 1 --replication-mode semi-sync";
         Self(Node::cluster(folder, &flags.split(' ').collect::<Vec<_>>()))
     }
@@ -98,7 +98,7 @@ impl SemiSyncCluster {
     }
 
     pub fn as_target(&self) -> String {
-        let servers: Vec<_> = self.0.iter().map(Node::address).collect();
+        let servers: Vec<_> = self.0.iter().map(|node| node.address().to_string()).collect();
         format!("to = {{ type = 'cache', servers = {servers:?} }}")
     }
 
@@ -107,8 +107,7 @@ impl SemiSyncCluster {
         let mut primary = None;
         wait_for("replicas in sync", || {
             self.0.iter().all(|node| {
-                let status = node.control(&["--json", "cluster", "status"]);
-                let status: Value = serde_json::from_str(&status).unwrap_or_default();
+                let status = node.admin.cluster().unwrap_or_default();
                 let group = &status["groups"][0];
                 primary = self.0.iter().position(|node| group["primary"] == node.link_address());
                 group["in_sync"] == 2

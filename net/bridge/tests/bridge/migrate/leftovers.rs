@@ -3,22 +3,27 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
+use ringcache_test_support::ports::free_port;
+use ringcache_test_support::process::Process;
+use ringcache_test_support::server::{Connection, Directory};
 use rustix::process::Signal;
 
 use super::{OldServer, READY, migrate};
-use crate::harness::{Bridge, Client, Folder, Node, Process, free_port, millis, wait_for};
+use crate::harness::{Bridge, Node, millis, wait_for};
 
-fn send(client: &mut Client, requests: &str) {
+fn send(client: &mut Connection, requests: &str) {
     for request in requests.split(';') {
-        let reply = client.request(request);
+        let reply = client.ask(request);
         assert!(!reply.starts_with('-'), "{request}: {reply}");
     }
 }
 
 /// The reply to a Redis command that returns one string.
-fn text(client: &mut Client, request: &str) -> String {
+fn text(client: &mut Connection, request: &str) -> String {
     client.send(format!("{request}\r\nPING\r\n").as_bytes());
-    std::iter::repeat_with(|| client.line()).take_while(|line| line != "+PONG").collect()
+    std::iter::repeat_with(|| client.try_receive_line().unwrap())
+        .take_while(|line| line != "+PONG")
+        .collect()
 }
 
 /// Waits for a failure with all `texts` in the output. Returns the flag that its last line names.
@@ -38,9 +43,9 @@ fn switch_over(mut bridge: Bridge) -> Bridge {
 
 #[test]
 fn every_key_that_stays_in_redis_is_counted() {
-    let folder = Folder::new();
+    let folder = Directory::create();
     let Some(old) = OldServer::redis(&folder, "") else { return };
-    let (node, mut source) = (Node::start(&folder, &[]), Client::connect(old.port));
+    let (node, mut source) = (Node::start(&folder, &[]), Connection::to_port(old.port));
     let long = "k".repeat(251);
     send(&mut source, &format!(r#"SET a 1;SET empty "";SET {long} 1;HSET h a 1;SADD s 1"#));
     send(&mut source, "SET late 1 EX 3000000000;SETRANGE large 2000000 x;SELECT 3;SET b 1;SET a 2");
@@ -54,7 +59,7 @@ fn every_key_that_stays_in_redis_is_counted() {
     ];
     let flag = remedy(run(&old.url, "--once"), &texts);
     assert_eq!(flag, "--leave-behind large-values,long-keys,other-databases,other-types");
-    assert_eq!(["empty", "late"].map(|key| node.client().get(key).unwrap()), ["", "1"]);
+    assert_eq!(["empty", "late"].map(|key| node.connect().get(key).unwrap()), ["", "1"]);
     assert_eq!(remedy(run(&old.url, "--verify"), &texts), flag);
     assert_eq!(remedy(switch_over(run(&old.url, "")), &texts), flag);
     run(&old.url, "--once --leave-behind other-types").fails_with("4 keys left behind");
@@ -74,7 +79,7 @@ fn every_key_that_stays_in_redis_is_counted() {
     assert_eq!(remedy(run(&both, "--once --prefix a b"), &texts), "--leave-behind duplicates");
     send(&mut source, "SELECT 0;DEL a");
     run(&both, "--once --prefix a b").succeeds();
-    assert_eq!(["a", "b"].map(|key| node.client().get(key).unwrap()), ["2", "1"]);
+    assert_eq!(["a", "b"].map(|key| node.connect().get(key).unwrap()), ["2", "1"]);
     let roomy = Node::start(&folder, &["-I", "4m"]);
     let log = migrate(&folder, &both, &roomy, "--once --prefix large --max-value-size 3000000");
     assert!(log.succeeds().contains("0 equal, 1 copied"));
@@ -82,19 +87,19 @@ fn every_key_that_stays_in_redis_is_counted() {
 
 #[test]
 fn every_primary_of_a_redis_cluster_is_needed() {
-    let (folder, buses) = (Folder::new(), [free_port(), free_port()]);
+    let (folder, buses) = (Directory::create(), [free_port(), free_port()]);
     let start = |bus| {
         let flags =
             format!("--cluster-enabled yes --cluster-port {bus} --cluster-config-file {bus}");
         OldServer::redis(&folder, &flags)
     };
     let [Some(one), Some(other)] = buses.map(start) else { return };
-    let mut clients = [one.port, other.port].map(Client::connect);
+    let mut clients = [one.port, other.port].map(Connection::to_port);
     send(&mut clients[1], "CLUSTER ADDSLOTSRANGE 8192 16383");
     let meet = format!("CLUSTER MEET 127.0.0.1 {} {}", other.port, buses[1]);
     send(&mut clients[0], &format!("CLUSTER ADDSLOTSRANGE 0 8191;{meet}"));
     for (client, request) in clients.iter_mut().zip(["SET b 1", "MSET a 1 {a}2 2"]) {
-        wait_for("the cluster", || client.request(request) == "+OK");
+        wait_for("the cluster", || client.ask(request) == "+OK");
     }
     let node = Node::start(&folder, &[]);
     let run = |from: &str, flags: &str| migrate(&folder, from, &node, flags);
@@ -104,25 +109,25 @@ fn every_primary_of_a_redis_cluster_is_needed() {
     run(&one.url, &format!("--verify {flag}")).succeeds();
     // A primary is recognized under any address.
     run(&format!("{} redis://localhost:{}", one.url, other.port), "--once").succeeds();
-    assert_eq!(node.client().get("{a}2").as_deref(), Some("2"));
+    assert_eq!(node.connect().get("{a}2").as_deref(), Some("2"));
     send(&mut clients[0], "ACL SETUSER default -cluster");
     remedy(run(&one.url, "--verify"), &["allow CLUSTER NODES"]);
 }
 
 #[test]
 fn the_keys_of_a_resynchronization_are_copied() {
-    let folder = Folder::new();
+    let folder = Directory::create();
     let start = |name| {
         OldServer::redis(&folder, &format!("--repl-diskless-sync-delay 0 --dbfilename {name}"))
     };
     let [Some(mut primary), Some(replica)] = ["primary", "replica"].map(start) else { return };
-    let (node, mut source) = (Node::start(&folder, &[]), Client::connect(replica.port));
-    send(&mut Client::connect(primary.port), "SET new 1");
+    let (node, mut source) = (Node::start(&folder, &[]), Connection::to_port(replica.port));
+    send(&mut Connection::to_port(primary.port), "SET new 1");
     send(&mut source, "SET old 1");
     let mut bridge = migrate(&folder, &replica.url, &node, "--check-every 3600");
     bridge.process.wait_for_log(READY);
     send(&mut source, &format!("REPLICAOF 127.0.0.1 {}", primary.port));
-    let mut target = node.client();
+    let mut target = node.connect();
     wait_for("the new keys", || target.get("new").is_some() && target.get("old").is_none());
 
     primary.process.kill();
@@ -133,24 +138,24 @@ fn the_keys_of_a_resynchronization_are_copied() {
 
 #[test]
 fn a_switch_over_finds_unreported_keys_and_lost_copies() {
-    let folder = Folder::new();
+    let folder = Directory::create();
     let Some(old) = OldServer::redis(&folder, "") else { return };
-    let (node, mut source) = (Node::start(&folder, &[]), Client::connect(old.port));
+    let (node, mut source) = (Node::start(&folder, &[]), Connection::to_port(old.port));
     send(&mut source, "SET a 1;SELECT 1;SET a 1;SET b 2");
     let flags = "--check-every 3600 --leave-behind other-databases";
     let mut bridge = migrate(&folder, &old.url, &node, flags);
     bridge.process.wait_for_log(READY);
     send(&mut source, "SWAPDB 0 1");
-    assert_eq!(node.client().request("md a"), "HD");
+    assert_eq!(node.connect().ask("md a"), "HD");
     switch_over(bridge).succeeds();
-    assert_eq!(["a", "b"].map(|key| node.client().get(key).unwrap()), ["1", "2"]);
+    assert_eq!(["a", "b"].map(|key| node.connect().get(key).unwrap()), ["1", "2"]);
 }
 
 #[test]
 fn a_switch_over_fails_while_reports_are_being_lost() {
-    let folder = Folder::new();
+    let folder = Directory::create();
     let Some(old) = OldServer::redis(&folder, "") else { return };
-    let (node, mut source) = (Node::start(&folder, &[]), Client::connect(old.port));
+    let (node, mut source) = (Node::start(&folder, &[]), Connection::to_port(old.port));
     send(&mut source, "SET a 1;SELECT 1");
     let mut bridge = switch_over(migrate(&folder, &old.url, &node, "--rate 8"));
     // The report of a flush names no database, so each one is a gap.
@@ -164,16 +169,16 @@ fn a_switch_over_fails_while_reports_are_being_lost() {
 
 #[test]
 fn a_cache_that_is_too_small_fails_the_migration() {
-    let folder = Folder::new();
+    let folder = Directory::create();
     let Some(old) = OldServer::memcached(&folder) else { return };
-    let mut source = Client::connect(old.port);
+    let mut source = Connection::to_port(old.port);
     (0..300).for_each(|key| source.set(&key.to_string(), vec![b'x'; 100_000]));
     for flags in [&["-m", "16"][..], &["-m", "16", "-M"]] {
         let node = Node::start(&folder, flags);
         let run = |flags: &str| migrate(&folder, &old.url, &node, flags);
         let mut bridge = run("--once");
         bridge.process.wait();
-        let copies = node.client().get_all((0..300).map(|key| key.to_string()));
+        let copies = node.connect().get_all((0..300).map(|key| key.to_string()));
         let lost = copies.iter().filter(|copy| copy.is_none()).count();
         let flag = remedy(bridge, &[&format!("{lost} keys left behind"), "raise its -m"]);
         run("--verify").fails_with(&format!("{lost} keys differ"));
@@ -187,19 +192,19 @@ fn a_cache_that_is_too_small_fails_the_migration() {
 
 #[test]
 fn a_cache_that_forbids_dumps_is_filled() {
-    let folder = Folder::new();
+    let folder = Directory::create();
     let Some(old) = OldServer::memcached(&folder) else { return };
     let (node, mut source) =
-        (Node::start(&folder, &["--disable-admin"]), Client::connect(old.port));
+        (Node::start(&folder, &["--disable-admin"]), Connection::to_port(old.port));
     source.set("early", "1");
     let mut bridge = migrate(&folder, &old.url, &node, "--check-every 3600");
     bridge.process.wait_for_log("forbids dumps");
     bridge.process.wait_for_log(READY);
     source.set("late", "1");
-    let mut target = node.client();
+    let mut target = node.connect();
     wait_for("the copies", || target.get("early").is_some() && target.get("late").is_some());
     // memcached does not report this.
-    assert_eq!(source.request("flush_all"), "OK");
+    assert_eq!(source.ask("flush_all"), "OK");
     switch_over(bridge).succeeds();
     assert_eq!(["early", "late"].map(|key| target.get(key)), [None, None]);
 
@@ -210,7 +215,7 @@ fn a_cache_that_forbids_dumps_is_filled() {
 
 #[test]
 fn keys_of_the_binary_protocol_are_copied_and_progress_is_shown() {
-    let folder = Folder::new();
+    let folder = Directory::create();
     let Some(old) = OldServer::memcached(&folder) else { return };
     let mut source = TcpStream::connect(("127.0.0.1", old.port)).unwrap();
     let keys: [&[u8]; 5] = [b"a c", b"YQ== b", b"x\r\nEN", b"y\nEND\n", b"\0\xff%20"];
@@ -224,20 +229,20 @@ fn keys_of_the_binary_protocol_are_copied_and_progress_is_shown() {
     let texts = ["5 copied", "1 key left behind", " of 6 keys), about ", "% ("];
     remedy(migrate(&folder, &old.url, &node, "--once --rate 4"), &texts);
     for key in ["YSBj", "WVE9PSBi", "eA0KRU4=", "eQpFTkQK", "AP8lMjA="] {
-        assert_eq!(node.client().get(&format!("{key} b")).as_deref(), Some("v"), "{key}");
+        assert_eq!(node.connect().get(&format!("{key} b")).as_deref(), Some("v"), "{key}");
     }
 }
 
 #[test]
 fn a_password_in_a_variable_needs_no_encoding() {
-    let folder = Folder::new();
+    let folder = Directory::create();
     let Some(old) = OldServer::redis(&folder, "--requirepass a/b+@#?%41") else { return };
     let node = Node::start(&folder, &[]);
     let run = |password: &str| {
         let (mut command, from) = (Bridge::command(), old.url.replace("//", "//:${SECRET}@"));
-        command.args(["migrate", "--once", "--from", &from, "--to", &node.address()]);
+        command.args(["migrate", "--once", "--from", &from, "--to", &node.address().to_string()]);
         command.env("SECRET", password);
-        Bridge { process: Process::spawn(&folder, command) }
+        Bridge { process: Process::spawn(folder.path(), command) }
     };
     run("a/b+@#?%41").fails_with("write % as %25");
     run("a/b+@#?%2541").succeeds();

@@ -6,16 +6,19 @@ use std::process::Command;
 use lapin::options::{BasicGetOptions, QueueDeclareOptions};
 use lapin::types::{AMQPValue, FieldTable};
 use lapin::{Channel, Connection};
+use ringcache_test_support::ports::free_port;
+use ringcache_test_support::process::Process;
+use ringcache_test_support::server::Directory;
 use serde_json::json;
 
-use crate::harness::{Folder, Node, Process, free_port, installed, peer};
+use crate::harness::{Node, installed, peer};
 
 pub struct Rabbit {
     pub process: Process,
     _port_mapper: Process,
     pub port: u16,
     pub tls_port: u16,
-    pub folder: Folder,
+    pub folder: Directory,
 }
 
 impl Rabbit {
@@ -37,10 +40,10 @@ impl Rabbit {
     fn start(mut command: Command, port_mapper: &Path, message_bytes_max: usize) -> Self {
         let program = PathBuf::from(command.get_program());
         let (folder, [port, tls_port, mapper_port, erlang_port]) =
-            (Folder::new(), [(); 4].map(|()| free_port()));
+            (Directory::create(), [(); 4].map(|()| free_port()));
         let mut mapper = Command::new(port_mapper);
         mapper.args(["-address", "127.0.0.1", "-port", &mapper_port.to_string()]);
-        folder.write_certificate();
+        crate::harness::write_certificate(&folder);
         folder.write("definitions.json", definitions());
         let home = folder.path().display();
         let settings = format!(
@@ -65,7 +68,7 @@ impl Rabbit {
             .envs([("RABBITMQ_NODENAME", "test@localhost"), ("RABBITMQ_LOGS", "-")])
             .env("RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS", erlang);
         let (_port_mapper, process) =
-            (Process::spawn(&folder, mapper), Process::spawn(&folder, command));
+            (Process::spawn(folder.path(), mapper), Process::spawn(folder.path(), command));
         let mut rabbit = Self { process, _port_mapper, port, tls_port, folder };
         rabbit.wait_until_ready(0);
         rabbit
@@ -153,7 +156,7 @@ impl Rabbit {
 }
 
 /// Returns a folder with the broker's libraries but no plugins, which it would load at each start.
-fn link_libraries(program: &Path, folder: &Folder) -> PathBuf {
+fn link_libraries(program: &Path, folder: &Directory) -> PathBuf {
     let all = program.canonicalize().unwrap().with_file_name("../plugins");
     let needed = folder.path().join("libraries");
     std::fs::create_dir(&needed).unwrap();

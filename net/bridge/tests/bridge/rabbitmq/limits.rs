@@ -1,12 +1,12 @@
 //! The limits of a user's rights, and of the bridge's memory.
 
-use rustix::process::Signal;
+use ringcache_test_support::server::Directory;
 
 use super::broker::{Rabbit, text};
-use crate::harness::{Bridge, Folder, Node, wait_for};
+use crate::harness::{Bridge, Node, wait_for};
 
 pub fn check_finds_missing_rights_and_streams(rabbit: &Rabbit) {
-    let folder = Folder::new();
+    let folder = Directory::create();
     let node = Node::start(&folder, &[]);
     let check = |user: &str, config: String| {
         let config = config.replace("amqp://", &format!("amqp://{user}:{user}@"));
@@ -33,15 +33,15 @@ pub fn check_finds_missing_rights_and_streams(rabbit: &Rabbit) {
 }
 
 pub fn memory_is_bounded_in_bytes(rabbit: &Rabbit) {
-    let folder = Folder::new();
-    let mut node = Node::start(&folder, &[]);
+    let folder = Directory::create();
+    let node = Node::start(&folder, &[]);
     let config = rabbit.consuming(&node, "queue = 'large', format = 'value'");
     let mut bridge = Bridge::start(&folder, &(config + "on_error = 'skip'")).running();
-    node.process.signal(Signal::STOP);
+    node.signal("STOP");
     let sizes = [1_000_000; 150].into_iter().chain([150_000_000, 1]);
     rabbit.publish_all("large", sizes.map(|bytes| vec![b'x'; bytes]));
-    node.process.signal(Signal::CONT);
-    wait_for("the last message", || node.client().request("mg large s") == "HD s1");
+    node.signal("CONT");
+    wait_for("the last message", || node.connect().ask("mg large s") == "HD s1");
     bridge.process.wait_for_log("it has more than 16777216 bytes");
     let peak = bridge.process.peak_mib().unwrap();
     println!("peak memory: {peak} MiB");

@@ -1,7 +1,9 @@
 //! Quorum queues, which drop a message after too many failed deliveries.
 
+use ringcache_test_support::server::Directory;
+
 use super::broker::{Rabbit, text};
-use crate::harness::{Bridge, Folder, Node, wait_for};
+use crate::harness::{Bridge, Node, wait_for};
 
 /// RabbitMQ 4's default limit is 20. A lower one needs fewer starts.
 const DELIVERY_LIMIT: i32 = 3;
@@ -29,12 +31,12 @@ fn wait_for_messages(rabbit: &Rabbit, queue: &str, messages: u32) {
 }
 
 fn wait_for_keys(node: &Node, keys: std::ops::Range<u32>) {
-    let all = || node.client().get_all(keys.clone().map(|key| key.to_string()));
+    let all = || node.connect().get_all(keys.clone().map(|key| key.to_string()));
     wait_for("the good messages", || all().iter().all(Option::is_some));
 }
 
 pub fn a_bad_message_uses_up_no_deliveries(rabbit: &Rabbit) {
-    let folder = Folder::new();
+    let folder = Directory::create();
     let node = Node::start(&folder, &[]);
     declare(rabbit, "bad");
     let bodies = (0..=100).map(|at| if at == 10 { "{".into() } else { set(at, 1) });
@@ -55,7 +57,7 @@ pub fn a_bad_message_uses_up_no_deliveries(rabbit: &Rabbit) {
     // The other remedy: the user removes the message, and a new one takes its place.
     declare(rabbit, "removed");
     rabbit.publish("removed", b"{");
-    let (folder, config) = (Folder::new(), rabbit.consuming(&node, "queue = 'removed'"));
+    let (folder, config) = (Directory::create(), rabbit.consuming(&node, "queue = 'removed'"));
     for expected in ["invalid JSON", "invalid JSON", "add --restart"] {
         Bridge::start(&folder, &config).fails_with(expected);
         wait_for_messages(rabbit, "removed", 1);
@@ -68,7 +70,7 @@ pub fn a_bad_message_uses_up_no_deliveries(rabbit: &Rabbit) {
 
 /// The first target accepts a connection but no change.
 pub fn kills_use_up_no_deliveries(rabbit: &Rabbit) {
-    let folder = Folder::new();
+    let folder = Directory::create();
     let mut node = Node::start(&folder, &[]);
     declare(rabbit, "killed");
     rabbit.declare("full", &[("x-max-length", 0.into()), ("x-overflow", text("reject-publish"))]);
@@ -76,12 +78,12 @@ pub fn kills_use_up_no_deliveries(rabbit: &Rabbit) {
     let mut bridge = Bridge::start(&folder, &config);
     rabbit.publish("killed", set(0, 0).as_bytes());
     wait_for_keys(&node, 0..1);
-    node.process.signal(rustix::process::Signal::STOP);
+    node.signal("STOP");
     rabbit.publish_all("killed", [set("twice", "old"), set("twice", "new")]);
     rabbit.publish_all("killed", (1..50).map(|key| set(key, 1)));
     wait_for("the prefetch", || rabbit.counts("killed") == (0, 1));
     bridge.process.kill();
-    node.process.kill();
+    node.kill();
 
     let (from, to) = (rabbit.settings("queue = 'killed'"), rabbit.settings("queue = 'full'"));
     let stalling = format!("[pipeline.in]\nfrom = {{ {from} }}\nto = {{ {to} }}");
@@ -94,12 +96,12 @@ pub fn kills_use_up_no_deliveries(rabbit: &Rabbit) {
     let _bridge = Bridge::start(&folder, &rabbit.consuming(&node, "queue = 'killed'"));
     rabbit.publish("killed", set(50, 1).as_bytes());
     wait_for_keys(&node, 1..51);
-    assert_eq!(node.client().get("twice").as_deref(), Some("new"));
+    assert_eq!(node.connect().get("twice").as_deref(), Some("new"));
     assert_eq!(rabbit.take("killed-dead"), None);
 }
 
 pub fn a_refused_value_waits_for_a_larger_cache(rabbit: &Rabbit) {
-    let folder = Folder::new();
+    let folder = Directory::create();
     let (small, large) = (Node::start(&folder, &[]), Node::start(&folder, &["-I", "2m"]));
     declare(rabbit, "refused");
     rabbit.publish_all("refused", [set(0, "x".repeat(1_100_000)), set(1, 1)]);
@@ -117,7 +119,7 @@ pub fn a_refused_value_waits_for_a_larger_cache(rabbit: &Rabbit) {
 }
 
 pub fn only_a_classic_queue_is_created_again(rabbit: &Rabbit) {
-    let folder = Folder::new();
+    let folder = Directory::create();
     let node = Node::start(&folder, &[]);
     declare(rabbit, "deleted");
     let mut bridge = Bridge::start(&folder, &rabbit.consuming(&node, "queue = 'deleted'"));

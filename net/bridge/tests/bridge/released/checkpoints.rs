@@ -5,9 +5,12 @@ use std::io::Read;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use flate2::read::GzDecoder;
+use ringcache_test_support::ports::free_port;
+use ringcache_test_support::process::Process;
+use ringcache_test_support::server::{Connection, Directory};
 
 use super::released;
-use crate::harness::{Bridge, Client, Database, Folder, Node, Process, free_port, wait_for};
+use crate::harness::{Bridge, Database, Node, wait_for};
 
 /// The modification time of the imported file, which is part of the checkpoint.
 const IMPORT_MTIME: Duration = Duration::from_secs(1_700_000_000);
@@ -24,8 +27,8 @@ fn unpacked(name: &str) -> Vec<u8> {
 
 /// A folder with the checkpoint of a pipeline. Exports name their file by its absolute path, which
 /// was in `/mnt`.
-fn folder_with_checkpoint(name: &str) -> Folder {
-    let folder = Folder::new();
+fn folder_with_checkpoint(name: &str) -> Directory {
+    let folder = Directory::create();
     let checkpoint = String::from_utf8(fixture(&format!("bridge/{name}.json"))).unwrap();
     let own = fs::canonicalize(folder.path()).unwrap();
     fs::create_dir(own.join(format!("{name}.state"))).unwrap();
@@ -35,17 +38,17 @@ fn folder_with_checkpoint(name: &str) -> Folder {
 }
 
 /// Runs the pipeline, but skips the bad input that had stopped it.
-fn resume(folder: &Folder, name: &str, variables: &[(&str, &str)]) -> Bridge {
+fn resume(folder: &Directory, name: &str, variables: &[(&str, &str)]) -> Bridge {
     let config = String::from_utf8(fixture(&format!("bridge/{name}.toml"))).unwrap();
     let config = config.replacen("]\n", "]\non_error = 'skip'\n", 1);
     let mut command = Bridge::command();
     command.arg("run").arg(folder.write(&format!("{name}.toml"), config));
     command.envs(variables.iter().copied());
-    Bridge { process: Process::spawn(folder, command) }
+    Bridge { process: Process::spawn(folder.path(), command) }
 }
 
 /// The keys in an exported CSV file, in ascending order.
-fn exported_keys(folder: &Folder, name: &str) -> Vec<u32> {
+fn exported_keys(folder: &Directory, name: &str) -> Vec<u32> {
     let text = fs::read_to_string(folder.path().join(name)).unwrap();
     let keys = text.lines().skip(1).map(|line| line.split(',').nth(1).unwrap().parse().unwrap());
     let mut keys: Vec<u32> = keys.collect();
@@ -54,7 +57,7 @@ fn exported_keys(folder: &Folder, name: &str) -> Vec<u32> {
 }
 
 /// Restores the unfinished export, with a torn line after the checkpoint.
-fn write_partial(folder: &Folder, name: &str) {
+fn write_partial(folder: &Directory, name: &str) {
     let name = format!("{name}.csv.partial");
     folder.write(&name, [&unpacked(&format!("bridge/{name}.gz"))[..], b"set,12"].concat());
 }
@@ -105,15 +108,16 @@ fn a_subscription_continues_without_a_copy() {
     let flags = "-v -l 127.0.0.1 -t 2 -m 8 -e memory -o relaxed_privileges --admin-socket off";
     command.args(format!("{flags} -p {port} --replication-port {link}").split(' '));
     command.env("RINGCACHE_CLOCK_AHEAD", (written - now).to_string());
-    let mut source = Process::spawn(&folder, command);
+    let mut source = Process::spawn(folder.path(), command);
     source.wait_for_log("serving workers");
     let target = Node::start(&folder, &[]);
 
-    let mut client = Client::connect(port);
+    let mut client = Connection::to_port(port);
     client.set("new", "value");
-    let variables = [("NODE", &*format!("127.0.0.1:{link}")), ("CACHE", &target.address())];
+    let variables =
+        [("NODE", &*format!("127.0.0.1:{link}")), ("CACHE", &target.address().to_string())];
     let _bridge = resume(&folder, "cache", &variables).running();
-    let mut copy = target.client();
+    let mut copy = target.connect();
     wait_for("the new record", || copy.get("new").is_some());
     assert!(client.get("small3").is_some());
     assert_eq!(copy.get("small3"), None, "it was delivered before the checkpoint");
@@ -125,11 +129,11 @@ fn a_follower_of_postgres_insists_on_its_slot() {
     database.query("SET ROLE app; CREATE TABLE users (id int PRIMARY KEY); RESET ROLE");
     let folder = folder_with_checkpoint("postgres");
     let node = Node::start(&folder, &[]);
-    let variables = [("DATABASE", &*database.url), ("CACHE", &node.address())];
+    let variables = [("DATABASE", &*database.url), ("CACHE", &node.address().to_string())];
     resume(&folder, "postgres", &variables).fails_with("'ringcache_postgres' is lost");
 
     database.query("SELECT pg_create_logical_replication_slot('ringcache_postgres', 'pgoutput')");
-    let mut client = node.client();
+    let mut client = node.connect();
     client.set("user:1", "stale");
     database.query("INSERT INTO users VALUES (1)");
     let _bridge = resume(&folder, "postgres", &variables).running();

@@ -4,9 +4,12 @@ use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
+use ringcache_test_support::ports::free_port;
+use ringcache_test_support::server::Directory;
+
 use super::list::NameList;
 use super::released;
-use crate::harness::{Bridge, Folder, Node, free_port};
+use crate::harness::{Bridge, Node};
 
 /// The body of a successful response.
 fn get(port: u16, path: &str) -> Option<String> {
@@ -22,19 +25,19 @@ fn no_name_of_the_bridge_disappears() {
     let mut list = NameList::read("bridge.txt");
     list.add_command_line("ringcache-bridge", &Bridge::program());
 
-    let (folder, port) = (Folder::new(), free_port());
+    let (folder, port) = (Directory::create(), free_port());
     let node = Node::start(&folder, &[]);
     let to = "to = { type = 'file', path = 'changes.jsonl', append = true }";
     let config = format!("http = '127.0.0.1:{port}'\n[pipeline.p]\n{}\n{to}", node.as_source(""));
     let _bridge = Bridge::start(&folder, &config).running();
-    let mut client = node.client();
+    let mut client = node.connect();
     list.await_all("exported change", |list| {
         // Both the key and the value are not UTF-8.
         client.send(b"ms /w== 1 b T600\r\n\xff\r\n");
-        assert_eq!(client.line(), "HD");
+        assert_eq!(client.receive_line(), "HD");
         client.set("key", "value");
         client.set("deleted", "value");
-        assert_eq!(client.request("md deleted"), "HD");
+        assert_eq!(client.ask("md deleted"), "HD");
         let changes = fs::read_to_string(folder.path().join("changes.jsonl"));
         list.add_json("exported change", &changes.unwrap_or_default());
     });
@@ -53,7 +56,7 @@ fn no_name_of_the_bridge_disappears() {
 
 /// What the bridge says about a configuration with this line. The name of the pipeline is invalid,
 /// which is checked after all settings, so that nothing is opened.
-fn complaint_about(folder: &Folder, line: &str) -> String {
+fn complaint_about(folder: &Directory, line: &str) -> String {
     let (name, _) = line.split_once(' ').unwrap();
     let ends = [
         ("from", "from = { type = 'file', path = 'a' }"),
@@ -71,7 +74,7 @@ fn complaint_about(folder: &Folder, line: &str) -> String {
 
 #[test]
 fn no_setting_disappears() {
-    let (folder, accepted) = (Folder::new(), "use only letters");
+    let (folder, accepted) = (Directory::create(), "use only letters");
     let list = fs::read_to_string(released("names/bridge-settings.txt")).unwrap();
     assert!(list.lines().count() > 20);
     for line in list.lines() {

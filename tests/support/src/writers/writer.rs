@@ -1,0 +1,194 @@
+//! One client that changes its keys at random. It reads a key before it overwrites it, so that no
+//! write hides the loss of an earlier one.
+
+use std::io;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use super::client::{OperationClient, append, unix_millis};
+use super::ledger::{ClientOperation, History, OperationOutcome, Reply, StoredValue};
+use super::records::{is_counter, key};
+use super::{Shared, WriterLedger};
+use crate::lock;
+use crate::random::Random;
+
+const PAUSE: Duration = Duration::from_millis(1);
+/// Long enough for a node to execute the operations that were already forwarded to it.
+const FORWARDED_TIME_MAX: Duration = Duration::from_millis(250);
+const RETRY_PAUSE: Duration = Duration::from_millis(5);
+
+/// A writer, which runs in its own thread.
+pub(super) struct Writer {
+    shared: Arc<Shared>,
+    index: usize,
+    first_key: u32,
+    /// The keys that it still has to store once.
+    unfilled: Range<u32>,
+    random: Random,
+    /// The epoch of the targets, and the index of the one in use.
+    target: (u64, usize),
+    connection: Option<OperationClient>,
+}
+
+impl Writer {
+    pub(super) fn new(shared: Arc<Shared>, index: u32) -> Writer {
+        let plan = shared.plan;
+        let first_key = plan.first_key + index * plan.keys;
+        let unfilled = first_key..first_key + if plan.fills { plan.keys } else { 0 };
+        let (random, index) = (Random(plan.seed ^ u64::from(index + 1) << 32), index as usize);
+        Writer { shared, index, first_key, unfilled, random, target: (0, 0), connection: None }
+    }
+
+    pub(super) fn run(mut self) {
+        let shared = Arc::clone(&self.shared);
+        while !shared.should_stop.load(Ordering::SeqCst) {
+            if shared.is_paused.load(Ordering::SeqCst) {
+                std::thread::sleep(PAUSE);
+                continue;
+            }
+            let mut ledger = lock(&shared.ledgers[self.index]);
+            if shared.is_paused.load(Ordering::SeqCst) {
+                continue;
+            }
+            let is_served = self.write_some(&mut ledger);
+            drop(ledger);
+            std::thread::sleep(if is_served { shared.plan.pause } else { RETRY_PAUSE });
+        }
+    }
+
+    /// Sends one batch. Returns false if there was no reply, or if a write was refused.
+    fn write_some(&mut self, ledger: &mut WriterLedger) -> bool {
+        let Some(mut connection) = self.connect(ledger) else { return false };
+        let (batch, mut requests) = (self.batch(), Vec::new());
+        batch.iter().for_each(|(number, operation)| append(&mut requests, *number, *operation));
+        let (started, refused, mut done) = (Instant::now(), ledger.report.count.refused, 0);
+        let result = connection.send(&requests).and_then(|()| {
+            for (number, operation) in &batch {
+                match connection.receive(*number, *operation)? {
+                    Ok(outcome) => self.record(ledger, *number, *operation, Some(outcome)),
+                    Err(violation) => ledger.report.violations.push(violation),
+                }
+                done += 1;
+            }
+            Ok::<(), io::Error>(())
+        });
+        ledger.report.longest_wait = ledger.report.longest_wait.max(started.elapsed());
+        if result.is_ok() {
+            self.connection = Some(connection);
+            return ledger.report.count.refused == refused;
+        }
+        batch[done..].iter().for_each(|(number, it)| self.record(ledger, *number, *it, None));
+        ledger.report.reconnections += 1;
+        self.give_up_target(ledger);
+        if self.shared.plan.may_fail_over {
+            // The node may have passed operations on to another one, which still executes them.
+            std::thread::sleep(FORWARDED_TIME_MAX);
+        }
+        false
+    }
+
+    /// Takes the open connection, or opens one.
+    fn connect(&mut self, ledger: &mut WriterLedger) -> Option<OperationClient> {
+        let (epoch, targets) = (self.shared.epoch.load(Ordering::SeqCst), &self.shared.targets);
+        if self.target.0 != epoch {
+            (self.target, self.connection) = ((epoch, self.index), None);
+        }
+        if self.connection.is_some() {
+            return self.connection.take();
+        }
+        let targets = lock(targets).clone();
+        self.target.1 = self.target.1.checked_rem(targets.len())?;
+        let connected = OperationClient::connect(&targets[self.target.1]);
+        connected.inspect_err(|_| self.give_up_target(ledger)).ok()
+    }
+
+    fn give_up_target(&mut self, ledger: &mut WriterLedger) {
+        ledger.report.failed_targets.insert(self.target.1);
+        self.target.1 += 1;
+    }
+
+    /// Adds an operation to the history of its key. `reply` is `None` if the connection has ended.
+    fn record(
+        &self,
+        ledger: &mut WriterLedger,
+        number: u32,
+        operation: ClientOperation,
+        reply: Option<OperationOutcome>,
+    ) {
+        use OperationOutcome::{Acked, InDoubt, NoMemory, Refused, Unanswered};
+
+        let (plan, count) = (&self.shared.plan, &mut ledger.report.count);
+        *match reply {
+            Some(Acked(..)) => &mut count.acked,
+            Some(InDoubt | Unanswered) => &mut count.in_doubt,
+            Some(Refused) => &mut count.refused,
+            Some(NoMemory) => &mut count.no_memory,
+            None => &mut count.unanswered,
+        } += 1;
+        let is_change = matches!(reply, Some(Acked(Reply::Done | Reply::Number(_), _) | NoMemory));
+        self.shared.changes.fetch_add(is_change.into(), Ordering::Relaxed);
+        let history = &mut ledger.histories[(number - self.first_key) as usize];
+        if plan.may_fail_over {
+            history.allow_failover();
+        }
+        let record = if plan.may_evict { History::record_evicting } else { History::record };
+        let (outcome, now) = (reply.unwrap_or(Unanswered), unix_millis() / 1000);
+        if let Err(violation) = record(history, operation, outcome, now) {
+            let violation = format!("{}: {violation}; {}", key(number), history.describe());
+            ledger.report.violations.push(violation);
+        }
+    }
+
+    fn batch(&mut self) -> Vec<(u32, ClientOperation)> {
+        let (plan, mut batch) = (self.shared.plan, Vec::new());
+        for _ in 0..=self.random.below(plan.batch_max) {
+            if let Some(number) = self.unfilled.next() {
+                batch.push((number, ClientOperation::Set(self.value(number), self.expiry())));
+                continue;
+            }
+            let number = self.first_key + self.random.below(plan.keys.into()) as u32;
+            let operation = self.operation(number);
+            if matches!(operation, ClientOperation::Set(..) | ClientOperation::Replace(..)) {
+                batch.push((number, ClientOperation::Read));
+            }
+            batch.push((number, operation));
+        }
+        batch
+    }
+
+    fn operation(&mut self, number: u32) -> ClientOperation {
+        match (self.random.below(100), is_counter(number)) {
+            (0..12, _) => ClientOperation::Delete,
+            (12..22, _) => ClientOperation::Touch(self.expiry()),
+            (22..26, _) => ClientOperation::Read,
+            (26..32, _) => ClientOperation::Add(self.value(number), self.expiry()),
+            (32..42, _) => ClientOperation::Replace(self.value(number), self.expiry()),
+            (42..45, true) => ClientOperation::Append(self.random.below(10) as u8),
+            (45..80, true) => ClientOperation::Incr(1 + self.random.below(5)),
+            _ => ClientOperation::Set(self.value(number), self.expiry()),
+        }
+    }
+
+    fn value(&mut self, number: u32) -> StoredValue {
+        match is_counter(number) {
+            // Not 0, because a digit that is appended to it would give a leading zero.
+            true => StoredValue::Counter(1 + self.random.below(1_000)),
+            false => self
+                .shared
+                .plan
+                .sizes
+                .value(self.shared.written.fetch_add(1, Ordering::Relaxed) + 1),
+        }
+    }
+
+    fn expiry(&mut self) -> u64 {
+        let now = unix_millis() / 1000;
+        match self.random.below(100) {
+            0..70 => 0,
+            95.. if self.shared.plan.has_short_expiries => now + 2 + self.random.below(3),
+            _ => now + 1_000 + self.random.below(1_000),
+        }
+    }
+}
