@@ -1,0 +1,227 @@
+//! Features in pairs. Each run starts the nodes of one setup, lets writers check every reply against
+//! the model of its key, disturbs a primary, and requires:
+//!
+//! - no wrong or old value,
+//! - no loss that the setup does not allow,
+//! - that the nodes heal,
+//! - and that clients get no errors once the nodes call themselves healthy.
+
+mod deployment;
+mod table;
+
+use std::panic::catch_unwind;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use ringcache_test_support::error::or_panic;
+use ringcache_test_support::process::Signal;
+use ringcache_test_support::server::{built, skip};
+use ringcache_test_support::wait::await_value;
+use ringcache_test_support::writers::client::OperationClient;
+use ringcache_test_support::writers::ledger::{ClientOperation, OperationOutcome};
+use ringcache_test_support::writers::records::ValueSizes;
+use ringcache_test_support::writers::{WriterPlan, Writers};
+
+use deployment::{Deployment, small_memory_mib};
+use table::{Event, Memory, Setup, Shape, Transport, Values};
+
+/// One setup from its start to its last check.
+struct Run {
+    setup: Setup,
+    deployment: Deployment,
+    writers: Writers,
+    plan: WriterPlan,
+    /// The number of changes between two steps.
+    changes: u64,
+}
+
+impl Run {
+    fn execute(setup: Setup, seed: u64) {
+        let Setup(shape, memory, values, _, event) = setup;
+        if event == Event::Restore && !built("ringcache-bridge").exists() {
+            return skip("ringcache-bridge is not built");
+        }
+        let Some(deployment) = Deployment::start(setup) else { return };
+        let (sizes, mean_bytes, batch_max, changes) = match values {
+            Values::Small | Values::Expiring => (ValueSizes::Small, 500, 40, 1_500),
+            Values::Medium => (ValueSizes::Medium, 50_000, 4, 300),
+            Values::Large => (ValueSizes::Large, 900_000, 1, 40),
+        };
+        // Twice the memory of the primaries, of which counters and deleted keys leave a third free.
+        let groups = 1 + u64::from(setup.is_cluster());
+        let keys = ((groups * small_memory_mib(values)) << 20) / mean_bytes;
+        let plan = WriterPlan {
+            keys: if memory == Memory::Roomy { keys.min(1_000) } else { keys } as u32,
+            sizes,
+            batch_max,
+            fills: true,
+            has_short_expiries: values == Values::Expiring,
+            // Flash takes no record that a peer still needs.
+            may_evict: matches!(memory, Memory::Evicting | Memory::Unequal)
+                || (shape, memory) == (Shape::Peers, Memory::Flash),
+            ..WriterPlan::busy(2, seed)
+        };
+        let writers = Writers::start(plan, deployment.targets());
+        writers.await_changes(writers.keys().len() as u64 + changes);
+        Run { setup, deployment, writers, plan, changes }.disturb_and_check();
+    }
+
+    fn disturb_and_check(mut self) {
+        let Setup(shape, memory, _, transport, event) = self.setup;
+        self.hold();
+        let before = self.writers.assert_intact(self.deployment.serving()).0.records;
+        self.write_and_hold();
+        let victim = self.deployment.victim();
+        // An asynchronous primary may lose its last writes, so it gets none that are checked.
+        if transport == Transport::SlowLink {
+            self.deployment.overload_links(victim);
+        } else if self.deployment.is_semi_sync() || event != Event::Kill {
+            self.writers.redirect(self.deployment.targets());
+            self.writers.await_changes(self.changes / 4);
+        }
+        let is_complete = self.disturb(victim);
+        self.writers.redirect(Vec::new());
+        let (found, _) = self.writers.assert_nothing_wrong(self.deployment.serving());
+        let keeps_records =
+            shape != Shape::Single || !matches!(event, Event::Kill | Event::Terminate);
+        if keeps_records && is_complete {
+            let gone = &found.gone;
+            assert!(gone.is_empty(), "{} records are lost, such as {}", gone.len(), gone[0]);
+            // Any single record may have been evicted, but not most of them.
+            let least = if event == Event::Flush { 0 } else { before * 3 / 5 };
+            let least = if memory == Memory::Unequal { least / 2 } else { least };
+            assert!(found.records >= least, "{} of {before} records are left", found.records);
+        }
+        self.deployment.heal(victim);
+        // A busy machine can cause a failover at any time, but not in each of three attempts.
+        let is_served = (0..3).any(|_| {
+            self.write_and_hold();
+            self.writers.assert_intact(self.deployment.serving()).1.failed() == 0
+        });
+        assert!(is_served, "clients get errors although the nodes are healthy");
+        for node in &mut self.deployment.nodes.nodes {
+            assert!(node.is_running() && node.panic().is_none(), "{}", node.log());
+        }
+    }
+
+    /// Returns false if a restore has said that it left records out.
+    fn disturb(&mut self, victim: usize) -> bool {
+        let Setup(_, memory, _, _, event) = self.setup;
+        match event {
+            Event::Kill | Event::Terminate => {
+                let signal = if event == Event::Kill { Signal::KILL } else { Signal::TERM };
+                self.deployment.stop(victim, signal);
+                if !self.setup.is_cluster() {
+                    self.writers.redirect(Vec::new());
+                }
+                self.deployment.fail_over(victim);
+            }
+            Event::Restart => {
+                self.deployment.stop(victim, Signal::USR1);
+                self.writers.redirect(Vec::new());
+                self.deployment.heal(victim);
+            }
+            Event::Move | Event::Drain => {
+                let deployment = &self.deployment;
+                std::thread::scope(|scope| {
+                    scope.spawn(|| deployment.relocate(victim, self.plan.may_evict));
+                    // A whole move would take minutes on a slow link.
+                    for proxy in &deployment.nodes.proxies {
+                        std::thread::sleep(Duration::from_millis(500));
+                        proxy.limit(0);
+                    }
+                });
+            }
+            Event::Restore => {
+                self.deployment.nodes.proxies.iter().for_each(|proxy| proxy.limit(0));
+                self.hold();
+                let target = Deployment::start(self.setup).expect("it has started before");
+                let restored = self.deployment.copy_to(&target);
+                self.deployment = target;
+                self.deployment.settle();
+                let has_room = matches!(memory, Memory::Roomy | Memory::Flash);
+                assert!(restored.is_ok() || !has_room, "{restored:?}");
+                return restored.is_ok();
+            }
+            Event::Flush => {
+                let mut paused = self.writers.pause();
+                let mut client =
+                    or_panic(OperationClient::connect(self.deployment.serving().address()));
+                let flush = || client.exchange(0, ClientOperation::Flush);
+                let outcome =
+                    await_value(flush, |it| matches!(it, Ok(OperationOutcome::Acked(..))));
+                paused.record_flush(or_panic(outcome));
+            }
+        }
+        true
+    }
+
+    /// Ends the writes, and waits until the replicas have them.
+    fn hold(&self) {
+        self.writers.redirect(Vec::new());
+        self.deployment.settle();
+    }
+
+    fn write_and_hold(&self) {
+        self.writers.redirect(self.deployment.targets());
+        self.writers.await_changes(self.changes);
+        self.hold();
+    }
+}
+
+#[test]
+fn a_cluster_with_flash_moves_slots_over_tls() {
+    Run::execute(
+        Setup(Shape::Voters, Memory::Flash, Values::Medium, Transport::Tls, Event::Move),
+        1,
+    );
+}
+
+#[test]
+fn a_full_primary_restarts_with_large_values() {
+    let (memory, values) = (Memory::Evicting, Values::Large);
+    Run::execute(Setup(Shape::Replica, memory, values, Transport::Epoll, Event::Restart), 1);
+}
+
+#[test]
+fn a_cluster_in_etcd_fails_over_with_expiring_values() {
+    let (memory, values) = (Memory::Roomy, Values::Expiring);
+    Run::execute(Setup(Shape::Etcd, memory, values, Transport::Uring, Event::Kill), 1);
+}
+
+/// `RINGCACHE_PAIRS_SEED` chooses the setups and the operations. With `RINGCACHE_PAIRS`, all
+/// possible setups with these words run instead, such as `Flash Restore`.
+#[test]
+#[ignore = "takes about a quarter of an hour"]
+fn all_pairs() {
+    let seed = std::env::var("RINGCACHE_PAIRS_SEED").map_or(1, |it| it.parse().expect("a number"));
+    let mut setups = table::covering(seed);
+    if let Ok(words) = std::env::var("RINGCACHE_PAIRS") {
+        setups = table::all();
+        let has = |setup: &Setup, word: &str| {
+            format!("{setup:?}").split(['(', ',', ' ', ')']).any(|it| it == word)
+        };
+        setups.retain(|setup| words.split_whitespace().all(|word| has(setup, word)));
+        assert!(!setups.is_empty(), "no setup has all of {words}");
+    }
+    let (waiting, failed) = (Mutex::new(setups.iter()), Mutex::new(Vec::new()));
+    let next = || waiting.lock().expect("no panic").next();
+    let work = || {
+        while let Some(&setup) = next() {
+            let outcome = catch_unwind(|| Run::execute(setup, seed));
+            let problem = outcome
+                .err()
+                .map(|it| it.downcast().map_or_else(|_| "a panic".to_owned(), |it| *it));
+            println!("{setup:?}: {:.600}", problem.as_deref().unwrap_or("ok"));
+            failed.lock().expect("no panic").extend(problem.map(|_| setup));
+        }
+    };
+    std::thread::scope(|scope| (0..3).for_each(|_| drop(scope.spawn(work))));
+    let failed = failed.into_inner().expect("no panic");
+    assert!(
+        failed.is_empty(),
+        "{} of {} setups have failed: {failed:#?}",
+        failed.len(),
+        setups.len()
+    );
+}
