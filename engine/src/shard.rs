@@ -80,7 +80,7 @@ use crate::shared::{ShardShared, Shared};
 use crate::slab::{Queue, SlabId, Slabs};
 use crate::time::Now;
 use crate::version::{Version, VersionClock};
-use crate::write::{Op, Outcome, Write};
+use crate::write::{Op, Outcome, Status, Write};
 
 /// Home buckets that each turn moves while the index grows.
 const GROW_HOMES_PER_TURN: u64 = 64;
@@ -214,6 +214,9 @@ impl Shard {
             }
             Op::Flush { at } => owner.flush(shared, *at, now),
         };
+        if matches!(outcome.status, Status::NotFound | Status::NotStored) {
+            owner.log_miss(shared, write, now);
+        }
         owner.publish_items(shared);
         owner.publish_latest(shared);
         outcome

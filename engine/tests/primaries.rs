@@ -7,8 +7,8 @@ use std::collections::HashMap;
 
 use harness::{Model, Node, Random, START, WriteMix, seeds, wire_bytes};
 use ringcache_engine::{
-    Cut, Delete, EngineOptions, Expiry, LogCursor, LogStep, Now, Op, RecordContent, Seconds,
-    SlotCursor, SlotDigests, Status, Store, Version,
+    Arithmetic, Cut, Delete, EngineOptions, Expiry, LogCursor, LogStep, Now, Op, RecordContent,
+    Seconds, SlotCursor, SlotDigests, Status, Store, StoreMode, Version,
 };
 
 /// A link from one shard of a node to another node.
@@ -264,6 +264,46 @@ fn a_failed_conditional_delete_is_not_logged() {
         !read_log(&mut node, &mut LogCursor::new(Version::ZERO)).is_empty(),
         "an unconditional delete is logged"
     );
+}
+
+/// A follower may still have an evicted value, and must not serve it after a change has missed it.
+#[test]
+fn a_change_that_misses_an_evicted_key_is_logged() {
+    let store =
+        |mode, compare| Op::Store(Store { mode, compare, ..Store::set(b"1", 0, Expiry::NEVER) });
+    let (compare, explicit_cas, create, expiry) = (None, None, None, None);
+    let changes = [
+        store(StoreMode::Replace, None),
+        store(StoreMode::Append, None),
+        store(StoreMode::Prepend, None),
+        store(StoreMode::Set, Some(7)),
+        Op::Arithmetic(Arithmetic {
+            delta: 1,
+            decrement: false,
+            compare,
+            explicit_cas,
+            create,
+            expiry,
+        }),
+        Op::Touch { expiry: Expiry::PAST, fetches: false },
+        Op::Delete(Delete { compare: Some(7), ..Delete::default() }),
+    ];
+    let (mut node, mut cursor) = (open(0, None), LogCursor::new(Version::ZERO));
+    for (key, change) in (0..).zip(changes) {
+        assert!(!node.apply(&[key], change).status.is_change());
+    }
+    assert!(read_log(&mut node, &mut cursor).is_empty(), "nothing was evicted yet");
+    for key in 0..20_000u32 {
+        node.apply(&key.to_le_bytes(), Op::Store(Store::set(&[0; 900], 0, Expiry::NEVER)));
+    }
+    let mut cursor = LogCursor::new(node.shards[0].position());
+    for (key, change) in (0..).zip(changes) {
+        assert!(!node.apply(&[key], change).status.is_change());
+        let logged = read_log(&mut node, &mut cursor);
+        assert_eq!(RecordContent::read(&logged).unwrap().1, RecordContent::Discarded, "{change:?}");
+        node.apply(&[key], change);
+        assert!(read_log(&mut node, &mut cursor).is_empty(), "once is enough");
+    }
 }
 
 /// A database that follows the log must be able to tell a failed set from a delete.

@@ -23,7 +23,8 @@ pub enum RecordContent<'a> {
     Expired,
     /// The value was evicted. Only nodes with peers log this.
     Evicted,
-    /// The value was removed because it was corrupted, or because a new one could not be stored.
+    /// The value was removed because it was corrupted, because a new one could not be stored, or
+    /// because a change found it evicted.
     Discarded,
     /// The expiry has changed.
     Touched,

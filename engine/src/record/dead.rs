@@ -10,7 +10,7 @@ pub(crate) const DEAD_MARK: u8 = u8::MAX;
 pub(crate) const TOKEN_EVICTED: u8 = super::TOKEN_TAKEN;
 /// On a tombstone: the record has expired. On a value, the same bit marks it as stale.
 pub(crate) const TOKEN_EXPIRED: u8 = super::TOKEN_STALE;
-/// On a tombstone, both bits: the record was corrupted, or its replacement could not be stored.
+/// On a tombstone, both bits: the record was corrupted, or a change of it could not be stored.
 pub(crate) const TOKEN_DISCARDED: u8 = TOKEN_EVICTED | TOKEN_EXPIRED;
 /// On a tombstone, neither bit: a client has deleted the key.
 pub(crate) const TOKEN_DELETED: u8 = 0;

@@ -21,7 +21,7 @@ impl Owner {
         let token = if delete.is_discard { TOKEN_DISCARDED } else { TOKEN_DELETED };
         let Some(place) = self.find_live(shared, write, now) else {
             // The key may have been evicted here and still exist on followers. A conditional delete
-            // is not logged, because the CAS of their record is unknown.
+            // is not logged as a delete, because the CAS of their record is unknown.
             let is_logged = self.exchanged.is_none() && self.is_deleted(shared, write);
             if !is_logged && delete.compare.is_none() {
                 self.remove(shared, write, token, now);
@@ -43,6 +43,20 @@ impl Owner {
         }
         self.remove(shared, write, token, now);
         outcome
+    }
+
+    /// Logs a tombstone after a write that found no record, if this shard may have evicted it. A
+    /// follower may still have the value that the client wanted to change, and would serve it after
+    /// a failover.
+    #[inline(never)]
+    pub(super) fn log_miss(&mut self, shared: &Shared, write: &Write<'_>, now: Now) {
+        if !shared.options.log_changes || !shared.options.evictions {
+            return;
+        }
+        let has_entry = self.find(shared, write.hash, write.key).is_some();
+        if !has_entry && self.part(shared).counters.snapshot().lost() > 0 {
+            self.remove(shared, write, TOKEN_DISCARDED, now);
+        }
     }
 
     /// Removes a key, if it exists. If changes are logged, a tombstone replaces it, so that no

@@ -111,10 +111,12 @@ pub fn execute_batch(
     let apply_to_lock = |shard: &mut Shard, write: &Write<'_>| {
         locks.as_mut().expect("only a cluster has locks").apply(shard, write, *now)
     };
+    let before = shard.latest();
     if !batch.apply(shard, reader, gate.writes.refusal(), *now, apply_to_lock) {
         return Err(batch);
     }
-    let has_changes = batch.has_changes();
+    // A write that misses can log a tombstone.
+    let has_changes = batch.has_changes() || shard.latest() != before;
     let reply = PendingOutcome::Batch(worker, batch);
     if let Some(PendingOutcome::Batch(worker, batch)) =
         gate.writes.admit_reply(shard, has_changes, reply, *at)
