@@ -24,6 +24,9 @@ pub struct Followers {
 pub struct FollowerLink {
     /// It has acknowledged everything up to here.
     pub position: LogPosition,
+    /// A number that changes whenever it acknowledges records. The position only changes when it
+    /// has reached the end of the log, which can take long after a burst of writes.
+    pub progress: u64,
     /// The age of the oldest write that it has not acknowledged.
     pub lag: Duration,
     /// The lowest round-trip time of the link, if one was measured.

@@ -47,7 +47,7 @@ pub struct GroupKeeper {
 
 #[derive(Debug, Default)]
 struct Watch {
-    position: LogPosition,
+    progress: u64,
     /// How long the replica has not followed this shard.
     missed: Duration,
 }
@@ -143,11 +143,11 @@ impl GroupKeeper {
                 // over, as long as it advances.
                 let follows = link.is_some_and(|link| {
                     link.lag <= timing::FAILURE_TIMEOUT
-                        || !topology.settings.is_semi_sync && link.position != watch.position
+                        || !topology.settings.is_semi_sync && link.progress != watch.progress
                 });
                 watch.missed =
                     if follows || is_new { Duration::ZERO } else { watch.missed + elapsed };
-                watch.position = link.map_or(watch.position, |link| link.position);
+                watch.progress = link.map_or(watch.progress, |link| link.progress);
             }
         }
     }

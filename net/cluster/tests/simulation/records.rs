@@ -300,7 +300,8 @@ impl Records {
             let unconfirmed = self.log.get(follower.length).map(|(_, at)| now - *at);
             let lag = silence.saturating_sub(LINK_SILENCE[0]).max(unconfirmed.unwrap_or_default());
             let round_trip = Some(Duration::from_millis(5));
-            let link = FollowerLink { position: position(follower.length), lag, round_trip };
+            let position = position(follower.length);
+            let link = FollowerLink { position, progress: position, lag, round_trip };
             (follower.is_following && silence < LINK_SILENCE[1]).then_some(((*node, 0), link))
         });
         Followers { shards: 1, links: links.collect() }
