@@ -41,6 +41,14 @@ impl LogSender {
             sent.changes = is_done.then(|| (shard.changes(), moment.at));
         } else {
             out.bytes.truncate(start);
+            // The other end needs none of the changes: a peer has made them itself.
+            if let Some(applied) = self.applied.as_mut().filter(|it| it.0 != shard.changes())
+                && is_done
+                && self.in_flight.is_empty()
+            {
+                *applied = (shard.changes(), moment.at);
+                self.counters.note_lag(0);
+            }
         }
         if let LogStep::Large(large) = step {
             if !is_empty {
