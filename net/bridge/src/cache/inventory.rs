@@ -15,7 +15,9 @@ pub(crate) struct CacheInventory {
     /// Their client ports.
     pub(crate) primaries: Vec<String>,
     pub(crate) records: u64,
+    /// In memory and on flash.
     pub(crate) used_bytes: u64,
+    /// `-m` and the size of the flash files.
     pub(crate) memory_bytes: u64,
     pub(crate) evictions: u64,
     /// The smallest `-I`, for records with a CAS unique.
@@ -61,10 +63,12 @@ impl CacheInventory {
         let settings = ServerStats::read(&mut node, "stats settings").await?;
         let number = |name| stats.number(name).unwrap_or(0);
         self.records += number("curr_items");
-        self.used_bytes += number("bytes");
+        self.used_bytes += number("bytes") + number("extstore_bytes_used");
         self.evictions += number("evictions");
         // A proxy reports no limit.
         let memory_bytes = stats.number("limit_maxbytes").filter(|bytes| *bytes > 0);
+        let memory_bytes =
+            memory_bytes.map(|it| it.saturating_add(number("extstore_limit_maxbytes")));
         self.memory_bytes = self.memory_bytes.saturating_add(memory_bytes.unwrap_or(u64::MAX));
         if let Some(bytes) = settings.number("item_size_max") {
             let unused = if settings.text("cas_enabled") == Some("no") { CAS_BYTES } else { 0 };
