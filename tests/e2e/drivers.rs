@@ -144,7 +144,7 @@ fn both_drivers_serve_tls() {
     let (authority, value) = (Authority::create(), "x".repeat(300_000));
     for interface in INTERFACES {
         let server = authority.server("", &["--io", interface, "-t", "2"]);
-        let mut connection = authority.client().connect(server.replication_port());
+        let mut connection = authority.client().connect(server.port());
         assert_eq!(connection.stat("stats", "ringcache_io").as_deref(), Some(interface));
         assert_eq!(connection.ask(&format!("set key 0 0 300000\r\n{value}")), "STORED");
         assert_eq!(connection.ask("mg key v"), "VA 300000");

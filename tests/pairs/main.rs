@@ -1,5 +1,5 @@
-//! Features in pairs. Each run starts the nodes of one setup, lets writers check every reply against
-//! the model of its key, disturbs a primary, and requires:
+//! Features in pairs. Each run starts the nodes of one setup, lets writers check every reply
+//! against the model of its key, disturbs a primary, and requires:
 //!
 //! - no wrong or old value,
 //! - no loss that the setup does not allow,
@@ -59,6 +59,7 @@ impl Run {
             // Flash takes no record that a peer still needs.
             may_evict: matches!(memory, Memory::Evicting | Memory::Unequal)
                 || (shape, memory) == (Shape::Peers, Memory::Flash),
+            may_lack_memory: memory == Memory::Refusing,
             ..WriterPlan::busy(2, seed)
         };
         let writers = Writers::start(plan, deployment.targets());
@@ -169,30 +170,31 @@ impl Run {
     }
 }
 
-#[test]
-fn a_cluster_with_flash_moves_slots_over_tls() {
-    Run::execute(
-        Setup(Shape::Voters, Memory::Flash, Values::Medium, Transport::Tls, Event::Move),
-        1,
-    );
+/// The setups that run with the other tests.
+macro_rules! short_round {
+    ($($name:ident: $shape:ident $memory:ident $values:ident $transport:ident $event:ident;)*) => {
+        $(#[test]
+        fn $name() {
+            let (memory, values) = (Memory::$memory, Values::$values);
+            let (transport, event) = (Transport::$transport, Event::$event);
+            Run::execute(Setup(Shape::$shape, memory, values, transport, event), 1);
+        })*
+    };
 }
 
-#[test]
-fn a_full_primary_restarts_with_large_values() {
-    let (memory, values) = (Memory::Evicting, Values::Large);
-    Run::execute(Setup(Shape::Replica, memory, values, Transport::Epoll, Event::Restart), 1);
-}
-
-#[test]
-fn a_cluster_in_etcd_fails_over_with_expiring_values() {
-    let (memory, values) = (Memory::Roomy, Values::Expiring);
-    Run::execute(Setup(Shape::Etcd, memory, values, Transport::Uring, Event::Kill), 1);
+short_round! {
+    slots_move_between_flash_files: Voters Flash Medium Tls Move;
+    a_full_primary_restarts: Replica Evicting Large Epoll Restart;
+    an_evicted_value_that_was_changed_stays_away: Voters Unequal Medium Uring Kill;
+    a_replica_that_lags_after_a_burst_takes_over: Etcd Roomy Expiring SlowLink Kill;
+    a_backup_of_flash_fits_into_an_equal_node: Single Flash Large Uring Restore;
+    a_full_peer_that_only_receives_has_no_lag: Peers Evicting Medium Uring Flush;
 }
 
 /// `RINGCACHE_PAIRS_SEED` chooses the setups and the operations. With `RINGCACHE_PAIRS`, all
 /// possible setups with these words run instead, such as `Flash Restore`.
 #[test]
-#[ignore = "takes about a quarter of an hour"]
+#[ignore = "takes about eight minutes"]
 fn all_pairs() {
     let seed = std::env::var("RINGCACHE_PAIRS_SEED").map_or(1, |it| it.parse().expect("a number"));
     let mut setups = table::covering(seed);

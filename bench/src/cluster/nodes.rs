@@ -65,8 +65,8 @@ impl Default for ClusterPlan {
     }
 }
 
-/// Starts all nodes, and waits until the cluster is healthy. The kernel kills a node when the thread
-/// that started it ends.
+/// Starts all nodes, and waits until the cluster is healthy. The kernel kills a node when the
+/// thread that started it ends.
 pub fn start_cluster(setup: &ClusterSetup, plan: ClusterPlan) -> Result<Cluster, BenchError> {
     let count = plan.count;
     let mut cluster = plan.prepare(setup)?;
@@ -75,7 +75,8 @@ pub fn start_cluster(setup: &ClusterSetup, plan: ClusterPlan) -> Result<Cluster,
     Ok(cluster)
 }
 
-/// Starts `count` members of etcd, with their data in `parent`. Call this only from the main thread.
+/// Starts `count` members of etcd, with their data in `parent`. Call this only from the main
+/// thread.
 pub fn start_etcd(program: &Path, count: usize, parent: &Path) -> Result<EtcdCluster, BenchError> {
     let mut etcd = EtcdCluster::prepare(program, count, parent)?;
     for member in &mut etcd.members {

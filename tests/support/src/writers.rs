@@ -52,6 +52,8 @@ pub struct WriterPlan {
     pub may_fail_over: bool,
     /// Whether nodes may evict records.
     pub may_evict: bool,
+    /// Whether nodes may be full with `-M`. As in memcached, an `append` is then `NOT_STORED`.
+    pub may_lack_memory: bool,
     /// Determines the operations.
     pub seed: u64,
 }
@@ -69,6 +71,7 @@ impl Default for WriterPlan {
             has_short_expiries: false,
             may_fail_over: true,
             may_evict: false,
+            may_lack_memory: false,
             seed: 1,
         }
     }
@@ -224,8 +227,14 @@ impl Writers {
     /// returns the report since the last call.
     pub fn check(&self, node: &Server) -> Result<(Discrepancies, WriterReport), KitError> {
         let mut paused = self.pause();
-        let observed = OperationClient::connect(node.address())?.read(self.keys())?;
-        Ok((paused.check_records(&observed), paused.take()))
+        let (mut client, mut found) =
+            (OperationClient::connect(node.address())?, Discrepancies::default());
+        // Records expire while a long list is read.
+        for first in self.keys().step_by(1_000) {
+            let observed = client.read(first..self.keys().end.min(first + 1_000))?;
+            paused.compare(&observed, &mut found);
+        }
+        Ok((found, paused.take()))
     }
 
     /// Like [`Writers::check`], but panics if any value or reply was wrong or old.
@@ -298,8 +307,13 @@ impl PausedWriters<'_> {
     /// Compares the values that a node returned with the histories, and restarts each history at
     /// its value. If nodes evict, a missing key is no discrepancy, and keeps its history.
     pub fn check_records(&mut self, observed: &[(u32, Option<FetchedRecord>)]) -> Discrepancies {
-        let (plan, now) = (self.shared.plan, unix_millis() / 1000);
         let mut found = Discrepancies::default();
+        self.compare(observed, &mut found);
+        found
+    }
+
+    fn compare(&mut self, observed: &[(u32, Option<FetchedRecord>)], found: &mut Discrepancies) {
+        let (plan, now) = (self.shared.plan, unix_millis() / 1000);
         for (number, record) in observed.iter().filter(|it| it.1.is_some() || !plan.may_evict) {
             let index = (number - plan.first_key) as usize;
             let ledger = &mut self.ledgers[index / plan.keys as usize];
@@ -313,7 +327,6 @@ impl PausedWriters<'_> {
                 }
             }
         }
-        found
     }
 
     /// Returns and resets the report of all writers.

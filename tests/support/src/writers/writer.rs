@@ -120,6 +120,11 @@ impl Writer {
         use OperationOutcome::{Acked, InDoubt, NoMemory, Refused, Unanswered};
 
         let (plan, count) = (&self.shared.plan, &mut ledger.report.count);
+        let is_ambiguous = matches!(
+            (operation, reply),
+            (ClientOperation::Append(_), Some(Acked(Reply::NotFound, _)))
+        );
+        let reply = if is_ambiguous && plan.may_lack_memory { Some(NoMemory) } else { reply };
         *match reply {
             Some(Acked(..)) => &mut count.acked,
             Some(InDoubt | Unanswered) => &mut count.in_doubt,

@@ -9,7 +9,7 @@ use crate::harness::{Database, Session, peer};
 
 const OWNERS: usize = 3;
 const ACQUIRE: &str = "import sys, lock, pymemcache
-print(lock.acquire(pymemcache.Connection(sys.argv[1], timeout=60), 'lock:accounts', 1, 60).token)";
+print(lock.acquire(pymemcache.Client(sys.argv[1], timeout=60), 'lock:accounts', 1, 60).token)";
 /// Returns `refused` instead of the fence's error, which would end the session.
 const ATTEMPT: &str = "
     CREATE FUNCTION attempt(call text) RETURNS text LANGUAGE plpgsql AS $$
