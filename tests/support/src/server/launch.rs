@@ -113,6 +113,10 @@ impl Launch {
                 .args(["-l", "127.0.0.1", "-p", "-1"])
                 .env("MEMCACHED_PORT_FILENAME", self.file("ports")),
             Listen::Port(port) => command.args(["-l", "127.0.0.1", "-p", &port.to_string()]),
+            // Other nodes connect to the first address of `-l`.
+            Listen::Socket if self.flags.iter().any(|flag| flag == "-l") => {
+                command.arg("-s").arg(self.file("socket"))
+            }
             Listen::Socket => command.args(["-l", "127.0.0.1", "-s"]).arg(self.file("socket")),
             Listen::Given(_) => &mut command,
         };
