@@ -163,7 +163,7 @@ fn roll(setup: &UpgradeSetup, nodes: &mut Cluster) -> Result<Tally, BenchError> 
     let (earlier, count) = (&setup.earlier, nodes.nodes.len());
     (0..count).try_for_each(|at| nodes.try_start(at, &nodes.list(count)))?;
     nodes.await_healthy()?;
-    let format = format_of(&nodes.topology()?);
+    let format = await_own_format(nodes)?;
     let hold = [format!("--cluster-format={format}")];
     let plan = WriterPlan {
         sizes: ValueSizes::Small,
@@ -214,6 +214,18 @@ fn roll(setup: &UpgradeSetup, nodes: &mut Cluster) -> Result<Tally, BenchError> 
     tally.writes = writers.changes() as usize;
     tally.errors.extend(nodes.failures()?);
     Ok(tally)
+}
+
+/// Waits until a new cluster has risen to the newest format that its nodes know, and returns it.
+fn await_own_format(nodes: &Cluster) -> Result<u64, BenchError> {
+    let mut format = FORMAT_WITHOUT_STATUS;
+    for node in &nodes.nodes {
+        let status = node.admin.cluster()?;
+        let known = status["node_formats"].as_object().into_iter().flat_map(|all| all.values());
+        format = known.filter_map(Value::as_u64).fold(format.max(format_of(&status)), u64::max);
+    }
+    await_format(nodes, format, "start")?;
+    Ok(format)
 }
 
 /// Waits until all nodes have this format. A format never falls, so a higher one fails at once.
