@@ -63,7 +63,7 @@ fn a_restarted_node_is_ready_when_it_is_in_sync() {
     nodes.start(0);
     assert_eq!(get(nodes.node(0), "/readyz", &[]).0, 503);
     (1..4).for_each(|at| nodes.start(at));
-    nodes.running().for_each(|node| await_ready(node));
+    nodes.running().for_each(await_ready);
     let mut client = nodes.node(0).connect();
     for key in 0..100 {
         await_value(|| client.ask(&format!("set {key} 0 0 1\r\nx")), |reply| reply == "STORED");
@@ -71,7 +71,7 @@ fn a_restarted_node_is_ready_when_it_is_in_sync() {
     for at in 0..4 {
         nodes.kill(at);
         nodes.start(at);
-        nodes.running().for_each(|node| await_ready(node));
+        nodes.running().for_each(await_ready);
     }
     let mut client = nodes.node(0).connect();
     for key in 0..100 {

@@ -180,7 +180,7 @@ fn dashboard_queries() -> Vec<String> {
 fn every_panel_has_data_and_failures_raise_alerts() {
     let Some(_) = peer_program("prometheus") else { return };
     let mut nodes = Cluster::formed(4, &["--http", "-1", "--replicas", "1", "-t", "1", "-m", "8"]);
-    nodes.running().for_each(|node| await_ready(node));
+    nodes.running().for_each(await_ready);
     let prometheus = Prometheus::start(&nodes);
     prometheus.await_data("sum(up) == 4");
     (0..3).for_each(|round| load(&mut nodes.node(0).connect(), round));

@@ -207,7 +207,7 @@ fn no_name_of_a_primary_or_replica_disappears() {
 fn no_name_of_a_cluster_disappears() {
     let mut list = NameList::read("cluster.txt");
     let nodes = Cluster::formed(4, &["--http", "-1", "--replicas", "1", "-t", "1"]);
-    nodes.running().for_each(|node| crate::http::await_ready(node));
+    nodes.running().for_each(crate::http::await_ready);
     let groups = status(nodes.node(0))["groups"].take();
     let [from, to] = [0, 1].map(|at| groups[at]["primary"].as_str().expect("an address"));
     let at = (0..4).find(|at| nodes.address(*at) == to).expect("a node of the cluster");
