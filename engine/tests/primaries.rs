@@ -332,6 +332,40 @@ fn a_set_without_memory_is_logged_as_discarded() {
     }
 }
 
+/// Otherwise its followers would need one full copy after the other.
+#[test]
+fn a_full_node_without_evictions_logs_deletes_and_touches() {
+    let mut node = Node::open(&EngineOptions {
+        memory_bytes: 8 << 20,
+        evictions: false,
+        log_changes: true,
+        ..EngineOptions::default()
+    });
+    let mut follower =
+        Node::open(&EngineOptions { memory_bytes: 64 << 20, ..EngineOptions::default() });
+    let set = Op::Store(Store::set(&[0; 200], 0, Expiry::NEVER));
+    let is_stored = |key: &u32| node.apply(&key.to_le_bytes(), set).status == Status::Stored;
+    let stored = (0..).take_while(is_stored).count() as u32;
+    let mut cursor = LogCursor::new(Version::ZERO);
+    follower.install(&read_log(&mut node, &mut cursor), None);
+    for round in 0..200 {
+        let position = node.shards[0].position();
+        node.shards[0].set_followed(Some(position));
+        let expiry = Expiry::at(Seconds(2_000_000_000 + round));
+        node.apply(&round.to_le_bytes(), Op::Delete(Delete::default()));
+        for key in 1_000..2_000u32 {
+            node.apply(&key.to_le_bytes(), Op::Touch { expiry, fetches: false });
+        }
+        for key in 0..100 {
+            node.apply(&(stored + 100 * round + key).to_le_bytes(), set);
+        }
+        assert!(node.shards[0].forgotten() <= position, "round {round}");
+        follower.install(&read_log(&mut node, &mut cursor), None);
+        assert!(follower.get(&round.to_le_bytes()).is_none());
+        assert_eq!(follower.get(&1_999u32.to_le_bytes()).map(|it| it.expiry), Some(expiry));
+    }
+}
+
 /// Otherwise two nodes would return the same touch to each other endlessly.
 #[test]
 fn a_touch_in_place_is_not_returned_to_its_sender() {

@@ -2,7 +2,8 @@
 
 use crate::index::Place;
 use crate::record::{
-    Draft, RecordKind, RecordView, TOKEN_DELETED, TOKEN_DISCARDED, TOKEN_STALE, tombstone_cause,
+    DEAD_MARK, Draft, RecordKind, RecordView, TOKEN_DELETED, TOKEN_DISCARDED, TOKEN_LOST,
+    TOKEN_STALE, tombstone_cause,
 };
 use crate::shard::{Owner, RemovalReason};
 use crate::shared::Shared;
@@ -61,11 +62,14 @@ impl Owner {
 
     /// Removes a key, if it exists. If changes are logged, a tombstone replaces it, so that no
     /// older copy returns from another node. Without memory for the tombstone the key is removed
-    /// anyway. `token` is the cause that the tombstone records.
+    /// anyway, and only the log has the tombstone. `token` is the cause that it records.
     pub(super) fn remove(&mut self, shared: &Shared, write: &Write<'_>, token: u8, now: Now) {
         if !shared.options.log_changes {
             self.untrack(Version::last_of(now.unix_millis));
-            return self.remove_if_present(shared, write, token, now);
+            if let Some(place) = self.find_for_removal(shared, write, token, now) {
+                self.remove_key(shared, place);
+            }
+            return;
         }
         // A follower may not have seen a client's delete yet.
         let hides_delete =
@@ -75,16 +79,23 @@ impl Owner {
         let tombstone = Draft { token, ..Draft::tombstone(version, write.key, now) };
         let bytes = tombstone.shape().total();
         let mut has_room = self.make_room(shared, bytes, tombstone.expiry, now).is_ok();
+        // The tombstone succeeds the record in the log, so followers don't need the record.
+        let drop_record = |owner: &mut Self| {
+            if let Some(place) = owner.find_for_removal(shared, write, token, now) {
+                owner.drop_record(shared, place);
+            }
+        };
         if !has_room {
-            self.remove_if_present(shared, write, token, now);
+            drop_record(self);
             has_room = self.make_room(shared, bytes, tombstone.expiry, now).is_ok();
         }
         // The open slab may have space although there is no memory for another one.
         let may_fit = has_room || shared.options.evictions;
         if !may_fit || self.put(shared, write.hash, &tombstone, now).is_err() {
-            self.remove_if_present(shared, write, token, now);
-            self.forget(tombstone.version);
+            drop_record(self);
             self.untrack(tombstone.version);
+            let dead = Draft { token: token | TOKEN_LOST, mark: DEAD_MARK, ..tombstone };
+            self.append_dead(shared, &dead, now);
         }
     }
 
@@ -96,11 +107,17 @@ impl Owner {
         })
     }
 
-    fn remove_if_present(&mut self, shared: &Shared, write: &Write<'_>, token: u8, now: Now) {
-        if let Some(place) = self.find(shared, write.hash, write.key) {
-            self.note_removal(write.hash, RemovalReason::of_token(token), Some(now.wall));
-            self.remove_key(shared, place);
-        }
+    /// Finds the key's record, and notes why it is about to be removed.
+    fn find_for_removal(
+        &mut self,
+        shared: &Shared,
+        write: &Write<'_>,
+        token: u8,
+        now: Now,
+    ) -> Option<Place> {
+        let place = self.find(shared, write.hash, write.key)?;
+        self.note_removal(write.hash, RemovalReason::of_token(token), Some(now.wall));
+        Some(place)
     }
 
     /// Replaces the record instead of deleting it. Meta `I` marks the record as stale with a new

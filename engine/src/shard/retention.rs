@@ -136,9 +136,15 @@ impl Owner {
     /// successor.
     pub(crate) fn append_dead(&mut self, shared: &Shared, draft: &Draft<'_>, now: Now) {
         let has_room = self.make_room(shared, draft.shape().total(), draft.expiry, now).is_ok();
-        // The open slab may have space although there is no memory for another one.
-        let bytes_max = if has_room { shared.limit_for_writes() } else { 0 };
-        let Some(location) = self.append(shared, draft, Queue::Small, now, bytes_max) else {
+        let (queue, bytes_max) = match (has_room, shared.options.evictions) {
+            (true, _) => (Queue::Small, shared.limit_for_writes()),
+            // The open slab may have space although there is no memory for another one.
+            (false, true) => (Queue::Small, 0),
+            // The node may stay full for good, so the log uses the overdraft. No write appends to
+            // these slabs, which would keep them from being freed.
+            (false, false) => (Queue::Moved, shared.pool.hard_limit_for_large()),
+        };
+        let Some(location) = self.append(shared, draft, queue, now, bytes_max) else {
             return self.forget(draft.version);
         };
         self.log.changes += 1;
@@ -235,11 +241,12 @@ impl Owner {
         self.release_held(shared, |_, held_bytes| held_bytes > bytes_max);
     }
 
-    /// Releases everything that is held, because its memory is needed. False if there was nothing.
-    pub(super) fn release_all(&mut self, shared: &Shared) -> bool {
-        let is_held = !self.log.held.is_empty();
-        self.release_held(shared, |_, _| true);
-        is_held
+    /// Releases what is held beyond `bytes_kept`, because its memory is needed. False if there was
+    /// nothing.
+    pub(super) fn release_beyond(&mut self, shared: &Shared, bytes_kept: u64) -> bool {
+        let before = self.log.held_bytes;
+        self.release_held(shared, |_, held_bytes| held_bytes > bytes_kept);
+        self.log.held_bytes < before
     }
 
     /// Releases the oldest while `is_due` accepts its version and the bytes that are held.

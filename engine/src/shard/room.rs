@@ -311,8 +311,12 @@ impl Owner {
         records: usize,
         force: bool,
     ) -> Relief {
+        // Without evictions every write may come here, and followers would never catch up.
+        let overdraft = shared.pool.hard_limit().saturating_sub(shared.pool.limit());
+        let for_log = overdraft / 2 / u64::from(shared.options.shards);
+        let bytes_kept = if shared.options.evictions { 0 } else { for_log };
         match self.relieve(shared, now, records, force) {
-            Relief::Impossible if self.release_all(shared) => Relief::Progress,
+            Relief::Impossible if self.release_beyond(shared, bytes_kept) => Relief::Progress,
             relief => relief,
         }
     }

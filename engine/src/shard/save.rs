@@ -49,7 +49,7 @@ impl Owner {
         self.reclaimer.job = None;
         self.slabs.seal_moved();
         self.log.followed = None;
-        self.release_all(shared);
+        self.release_beyond(shared, 0);
         let dead: Vec<SlabId> = self.slabs.iter().map(|(id, _)| id).collect();
         dead.into_iter().for_each(|id| self.retire_if_dead(shared, id));
         self.recycle(shared);
