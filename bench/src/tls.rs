@@ -3,13 +3,12 @@
 //! Certificates are not verified, because this only measures servers. Only TLS 1.3 with AES-256-GCM
 //! is offered, so that every server uses the same cipher.
 
-use std::fs;
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
 use std::os::fd::OwnedFd;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use ringcache_test_support::server::Directory;
 use rustls::client::Resumption;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, ring};
@@ -125,9 +124,8 @@ impl ServerCertVerifier for AcceptAnyCertificate {
 }
 
 /// A certificate with a P-256 key, in files that are removed when this is dropped.
-#[derive(Debug)]
 pub struct Certificate {
-    folder: PathBuf,
+    folder: Directory,
 }
 
 impl Certificate {
@@ -136,27 +134,17 @@ impl Certificate {
         let failed = BenchError::os_error("cannot create a certificate");
         let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]);
         let made = made.map_err(|error| failed(io::Error::other(error)))?;
-        let folder = std::env::temp_dir().join(format!("ringbench-{}", std::process::id()));
-        let write = |name: &str, text: String| fs::write(folder.join(name), text);
-        let written = fs::create_dir_all(&folder)
-            .and_then(|()| write(CHAIN, made.cert.pem()))
-            .and_then(|()| write(KEY, made.signing_key.serialize_pem()));
-        written.map_err(BenchError::os_error("cannot write a certificate"))?;
+        let folder = Directory::try_create()?;
+        folder.write(CHAIN, made.cert.pem());
+        folder.write(KEY, made.signing_key.serialize_pem());
         Ok(Certificate { folder })
     }
 
     /// The arguments with which a server uses the certificate.
     pub fn arguments(&self) -> [String; 3] {
-        let path = |name| Path::new(&self.folder).join(name).display().to_string();
+        let path = |name| self.folder.path().join(name).display().to_string();
         let files = format!("ssl_chain_cert={},ssl_key={}", path(CHAIN), path(KEY));
         ["-Z".to_owned(), "-o".to_owned(), files]
-    }
-}
-
-impl Drop for Certificate {
-    fn drop(&mut self) {
-        // Leftover temporary files do no harm.
-        let _ = fs::remove_dir_all(&self.folder);
     }
 }
 

@@ -5,10 +5,11 @@
 //! key is kept here, and every record is compared after every restart.
 
 use std::fmt::Write as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use ringcache_test_support::server::Directory;
 use ringcache_test_support::server::Server;
 use rustix::process::Signal;
 use serde_json::json;
@@ -71,7 +72,8 @@ pub fn run(args: &WarmArgs) -> Result<(), BenchError> {
     if keys == 0 {
         return Err(BenchError::Usage("--gib is too small for a single record".to_string()));
     }
-    let file = MemoryFile(args.directory.join(format!("ringbench-warm-{}", std::process::id())));
+    let folder = Directory::inside(&args.directory)?;
+    let file = folder.path().join("memory");
     let mut model =
         Model { rounds: vec![0; keys as usize], round: 1, value_bytes: args.value_bytes as usize };
     let mut server = start(args, &file, args.threads)?.0;
@@ -149,15 +151,11 @@ impl Cycle {
 }
 
 /// Starts a server on the file, and waits for its first reply. Also returns how long that took.
-fn start(
-    args: &WarmArgs,
-    file: &MemoryFile,
-    threads: u16,
-) -> Result<(Server, Duration), BenchError> {
+fn start(args: &WarmArgs, file: &Path, threads: u16) -> Result<(Server, Duration), BenchError> {
     let own = std::env::current_exe().map_err(BenchError::os_error("cannot find this program"))?;
     let path = args.ringcached.clone().unwrap_or_else(|| own.with_file_name("ringcached"));
     let megabytes = ((args.gib * MEMORY_HEADROOM * 1024.0).ceil() as u64).max(64).to_string();
-    let (threads, file) = (threads.to_string(), file.0.display().to_string());
+    let (threads, file) = (threads.to_string(), file.display().to_string());
     let arguments =
         ["-l", "127.0.0.1", "-p", "{port}", "-t", &threads, "-m", &megabytes, "-e", &file];
     let starting = Instant::now();
@@ -165,17 +163,6 @@ fn start(
     let mut client = BlockingClient::connect(server.address())?;
     client.exchange(b"mn\r\n", 1, |part| Ok(part == ReplyPart::Line(b"MN")))?;
     Ok((server, starting.elapsed()))
-}
-
-/// A memory file, removed with its metadata when dropped.
-struct MemoryFile(PathBuf);
-
-impl Drop for MemoryFile {
-    fn drop(&mut self) {
-        // The metadata only exists after a graceful stop.
-        let _ = std::fs::remove_file(&self.0);
-        let _ = std::fs::remove_file(self.0.with_extension("meta"));
-    }
 }
 
 /// The expected value of every key.

@@ -2,12 +2,13 @@
 //! servers running.
 
 use std::fs;
-use std::io::{BufRead, BufReader};
-use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Command, Output};
 use std::time::Duration;
+
+use ringcache_test_support::ports::free_port;
+use ringcache_test_support::server::{Directory, Launch, Server, ServerAddress};
 
 fn ringbench(arguments: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_ringbench"))
@@ -25,39 +26,17 @@ fn assert_no_result(arguments: &[&str], reason: &str) {
     assert!(stderr.contains(reason), "{arguments:?}: {stderr}");
 }
 
-/// A running floor: its address, and the process to stop.
-struct Floor {
-    child: Child,
-    address: String,
-}
-
-impl Floor {
-    fn start() -> Floor {
-        let mut child = Command::new(env!("CARGO_BIN_EXE_ringbench"))
-            .args(["floor", "--port", "0"])
-            .stdout(Stdio::piped())
-            .spawn()
-            .expect("the program was just built");
-        let mut line = String::new();
-        BufReader::new(child.stdout.take().expect("stdout is a pipe"))
-            .read_line(&mut line)
-            .expect("the floor prints its address");
-        let address = line.trim().strip_prefix("floor on ").expect("its first line").to_string();
-        Floor { child, address }
-    }
-}
-
-impl Drop for Floor {
-    fn drop(&mut self) {
-        // Fails only if the process has already ended.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
+fn start_floor() -> Server {
+    let (program, port) = (env!("CARGO_BIN_EXE_ringbench").into(), free_port());
+    let (arguments, address) =
+        (["floor", "--port", &port.to_string()], ServerAddress::loopback(port));
+    Server::start(Launch::other(program, Directory::create(), &arguments, address))
 }
 
 /// A script that accepts a server's arguments and runs a floor. Removed on drop.
 struct ServerScript {
     path: PathBuf,
+    directory: Directory,
 }
 
 impl ServerScript {
@@ -76,13 +55,13 @@ impl ServerScript {
     }
 
     fn with_script(name: &str, prelude: &str) -> ServerScript {
-        let path = std::env::temp_dir().join(format!("ringbench-{name}-{}", std::process::id()));
         let own = env!("CARGO_BIN_EXE_ringbench");
         // Servers are started with `-l ADDRESS -p PORT`.
         let script = format!("#!/bin/sh\n{prelude}exec {own} floor --port \"$4\"\n");
-        fs::write(&path, script).expect("the temporary folder is writable");
+        let directory = Directory::create();
+        let path = directory.write(name, script);
         fs::set_permissions(&path, fs::Permissions::from_mode(0o700)).expect("it was just written");
-        ServerScript { path }
+        ServerScript { path, directory }
     }
 
     fn path(&self) -> &str {
@@ -90,20 +69,9 @@ impl ServerScript {
     }
 }
 
-impl Drop for ServerScript {
-    fn drop(&mut self) {
-        // A leftover file does no harm.
-        let _ = fs::remove_file(&self.path);
-    }
-}
-
 #[test]
 fn without_a_server_there_is_no_result() {
-    let port = TcpListener::bind("127.0.0.1:0")
-        .and_then(|listener| listener.local_addr())
-        .expect("a free port")
-        .port();
-    let unused_address = format!("127.0.0.1:{port}");
+    let unused_address = format!("127.0.0.1:{}", free_port());
     for command in ["load", "pairs", "idle"] {
         assert_no_result(&[command, "--server", &unused_address], "cannot connect");
     }
@@ -152,9 +120,9 @@ fn invalid_options_give_no_result() {
 
 #[test]
 fn a_rate_that_no_server_reaches_gives_no_result() {
-    let floor = Floor::start();
-    let load =
-        ["load", "--server", &floor.address, "--seconds", "0.1", "--keys", "10", "--rate", "9e7"];
+    let floor = start_floor();
+    let address = floor.address().to_string();
+    let load = ["load", "--server", &address, "--seconds", "0.1", "--keys", "10", "--rate", "9e7"];
     assert_no_result(&load, "was not reached");
 }
 
@@ -162,21 +130,14 @@ fn a_rate_that_no_server_reaches_gives_no_result() {
 #[test]
 fn a_server_that_exits_during_a_run_gives_no_result() {
     let script = ServerScript::dying("dying");
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-    let port = listener.local_addr().expect("the socket is bound").port().to_string();
-    drop(listener);
-    let mut server = Command::new(script.path())
-        .args(["-l", "127.0.0.1", "-p", &port])
-        .stdout(Stdio::null())
-        .spawn()
-        .expect("it is a program");
-    let address = format!("127.0.0.1:{port}");
-    while TcpStream::connect(&address).is_err() {
-        std::thread::sleep(Duration::from_millis(10));
-    }
+    let port = free_port();
+    let (flags, address) =
+        (["-l", "127.0.0.1", "-p", &port.to_string()], ServerAddress::loopback(port));
+    let mut server = Server::start(Launch::other(script.path, script.directory, &flags, address));
+    let address = server.address().to_string();
     let load = ["load", "--server", &address, "--keys", "10", "--seconds", "60", "--json"];
     assert_no_result(&load, "the server closed a connection during the run");
-    server.wait().expect("the server has ended");
+    server.wait();
 }
 
 #[test]
@@ -262,8 +223,9 @@ fn a_comparison_reports_every_requested_row() {
 
 #[test]
 fn a_load_reports_and_an_unexpected_server_is_named() {
-    let floor = Floor::start();
-    let load = ["load", "--server", &floor.address, "--seconds", "0.1", "--keys", "100", "--json"];
+    let floor = start_floor();
+    let address = floor.address().to_string();
+    let load = ["load", "--server", &address, "--seconds", "0.1", "--keys", "100", "--json"];
     let output = ringbench(&load);
     assert_eq!(output.status.code(), Some(0), "{}", String::from_utf8_lossy(&output.stderr));
     let report: serde_json::Value =
@@ -271,7 +233,7 @@ fn a_load_reports_and_an_unexpected_server_is_named() {
     assert!(report["requests"].as_u64() > Some(0), "{report}");
     assert_eq!(report["errors"], 0);
     // The floor stores nothing, so a read can't return what was written.
-    let pairs = ringbench(&["pairs", "--server", &floor.address, "--pairs", "100"]);
+    let pairs = ringbench(&["pairs", "--server", &address, "--pairs", "100"]);
     assert_eq!(pairs.status.code(), Some(1), "{}", String::from_utf8_lossy(&pairs.stderr));
 }
 

@@ -6,12 +6,13 @@ use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::{Command, Output};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use ringcache_test_support::process::{Process, Signal};
 use ringcache_test_support::text;
 
-use crate::server::{Directory, REPLY_TIMEOUT, Server, ringcached_command, ringctl_path};
-use crate::wait::await_that;
+use crate::server::{Directory, Server, ringcached_command, ringctl_path, run};
+use crate::wait::{await_some, await_that};
 
 fn ringctl(socket: &Path, arguments: &[&str]) -> Output {
     let mut command = Command::new(ringctl_path());
@@ -143,34 +144,16 @@ fn the_socket_is_private_and_removed_at_exit() {
 fn the_default_socket_is_named_after_the_port() {
     let directory = Directory::create();
     let ports = directory.path().join("ports");
-    let mut server = ringcached_command()
-        .args(["-l", "127.0.0.1", "-p", "-1"])
-        .env("MEMCACHED_PORT_FILENAME", &ports)
-        .env_remove("RUNTIME_DIRECTORY")
-        .spawn()
-        .expect("the program was built");
-    let deadline = Instant::now() + REPLY_TIMEOUT;
-    let port = loop {
-        let line = fs::read_to_string(&ports).unwrap_or_default();
-        if let Some(port) = line.trim().strip_prefix("TCP INET: ") {
-            break port.to_owned();
-        }
-        assert!(Instant::now() < deadline, "the server does not start");
-        std::thread::sleep(Duration::from_millis(5));
-    };
-    let output = Command::new(ringctl_path())
-        .args(["-p", &port, "status"])
-        .output()
-        .expect("ringctl was built");
-    let pid = server.id().to_string();
-    assert!(
-        Command::new("kill")
-            .args(["-s", "TERM", &pid])
-            .status()
-            .expect("kill is installed")
-            .success()
-    );
-    assert!(server.wait().expect("the process exits").success());
+    let mut command = ringcached_command();
+    command.args(["-l", "127.0.0.1", "-p", "-1"]).env("MEMCACHED_PORT_FILENAME", &ports);
+    command.env_remove("RUNTIME_DIRECTORY");
+    let mut server = Process::spawn(directory.path(), command);
+    let port = await_some("the server starts", || {
+        Some(fs::read_to_string(&ports).ok()?.trim().strip_prefix("TCP INET: ")?.to_owned())
+    });
+    let output = run(Command::new(ringctl_path()).args(["-p", &port, "status"]));
+    server.signal(Signal::TERM);
+    assert!(server.wait().success());
     assert!(output.status.success(), "{}", text(&output.stderr));
 }
 

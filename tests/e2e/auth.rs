@@ -2,11 +2,11 @@
 
 use std::fs;
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
 
 use crate::certificates::Authority;
 use crate::frames::{Frame, code, status};
-use crate::server::{Directory, REPLY_TIMEOUT, Server, ringcached_command, run, run_ringcached};
+use crate::server::{Directory, Server, ringcached_command, run, run_ringcached};
+use crate::wait::{await_that, await_value};
 
 fn file(directory: &Directory, text: &str) -> PathBuf {
     let path = directory.path().join("users");
@@ -60,11 +60,9 @@ fn text_logins_follow_changes_of_the_user_file() {
 
     file(&directory, "ann:changed\nbob:too\n");
     server.signal("HUP");
-    let deadline = Instant::now() + REPLY_TIMEOUT;
-    while server.connect().ask("set a 0 0 7\r\nbob too") != "STORED" {
-        assert!(Instant::now() < deadline, "the file was not reloaded: {}", server.stderr());
-        std::thread::sleep(Duration::from_millis(5));
-    }
+    await_that("the file is loaded again", || {
+        server.connect().ask("set a 0 0 7\r\nbob too") == "STORED"
+    });
     assert_eq!(
         server.connect().ask("set a 0 0 10\r\nann secret"),
         "CLIENT_ERROR authentication failure"
@@ -73,11 +71,7 @@ fn text_logins_follow_changes_of_the_user_file() {
 
     file(&directory, "no colon\n");
     server.signal("HUP");
-    let deadline = Instant::now() + REPLY_TIMEOUT;
-    while !server.stderr().contains("line 1: expected user:password") {
-        assert!(Instant::now() < deadline, "an invalid file is not reported: {}", server.stderr());
-        std::thread::sleep(Duration::from_millis(5));
-    }
+    await_value(|| server.stderr(), |log| log.contains("line 1: expected user:password"));
     assert_eq!(
         server.connect().ask("set a 0 0 7\r\nbob too"),
         "STORED",

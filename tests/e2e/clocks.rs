@@ -3,10 +3,8 @@
 
 use std::ops::RangeInclusive;
 use std::path::Path;
-use std::process::Command;
 
-use crate::ports::free_port;
-use crate::server::{Connection, Directory, Server, ringctl_path};
+use crate::server::{Connection, Directory, Server};
 use crate::wait::await_that;
 
 /// Errors of a clock in seconds: an hour and two days, in both directions.
@@ -77,15 +75,15 @@ fn check(server: &Server, case: &str, expected: RangeInclusive<i64>) {
     }
 }
 
-fn ringctl(socket: &str, command: [&str; 2]) {
-    let done = Command::new(ringctl_path()).args(["--socket", socket]).args(command).output();
-    assert!(done.as_ref().is_ok_and(|done| done.status.success()), "{done:?}");
+fn ringctl(server: &Server, command: [&str; 2]) {
+    let done = server.ringctl(&command);
+    assert!(done.status.success(), "{done:?}");
 }
 
 /// A node that can replicate, with stopped clocks. Between running clocks, the time that a ping
 /// takes would count as a part of their difference.
-fn start_stopped(ahead: i64, port: u16, socket: &str) -> Server {
-    let server = start(ahead, &["--replication-port", &port.to_string(), "--admin-socket", socket]);
+fn start_stopped(ahead: i64) -> Server {
+    let server = start(ahead, &["--replication-port", "-1"]);
     debugtime(&mut server.connect(), "p");
     server
 }
@@ -96,22 +94,21 @@ fn replicas_and_backups_accept_the_records_of_a_wrong_clock() {
         for (ahead, replica_ahead) in [(step, 0), (0, step)] {
             let case =
                 format!("the primary is {ahead} seconds ahead, and the replica {replica_ahead}");
-            let (port, directory) = (free_port(), Directory::create());
-            let file = |name| directory.path().join(name).to_str().expect("UTF-8").to_owned();
-            let (socket, backup) = (file("socket"), file("backup"));
-            let primary = start_stopped(ahead, port, &socket);
-            let start_replica = |name| {
-                let replica = start_stopped(replica_ahead, free_port(), &file(name));
-                ringctl(&file(name), ["replicate", &format!("127.0.0.1:{port}")]);
+            let (primary, directory) = (start_stopped(ahead), Directory::create());
+            let backup = directory.path().join("backup").display().to_string();
+            let source = format!("127.0.0.1:{}", primary.replication_port());
+            let start_replica = || {
+                let replica = start_stopped(replica_ahead);
+                ringctl(&replica, ["replicate", &source]);
                 replica
             };
-            let early = start_replica("early");
+            let early = start_replica();
             store(&primary, "before");
             debugtime(&mut primary.connect(), &format!("w{}", -ahead));
             store(&primary, "after");
             check(&early, &case, 600..=600);
-            check(&start_replica("late"), &case, 600..=600);
-            ringctl(&socket, ["backup", &backup]);
+            check(&start_replica(), &case, 600..=600);
+            ringctl(&primary, ["backup", &backup]);
             // Otherwise, the backup would seem to be older by the difference of the clocks, and its
             // records would have expired.
             if ahead > replica_ahead {

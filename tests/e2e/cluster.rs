@@ -8,6 +8,7 @@ use ringcache_test_support::writers::{WriterPlan, Writers};
 use serde_json::Value;
 
 use crate::server::{Connection, Server};
+use crate::wait::{await_that, await_value};
 
 #[test]
 fn nodes_form_one_cluster_and_remember_it() {
@@ -37,11 +38,10 @@ fn a_node_with_another_list_is_named() {
     nodes.start_with(1, &own.replace(&own, &format!("{own},{first}")));
     let waits =
         |at: usize| status(nodes.node(at))["waits_for"].as_str().unwrap_or_default().to_owned();
-    let deadline = Instant::now() + CHANGE_TIMEOUT;
-    while !(0..2).all(|at| waits(at).contains("was started with another --cluster")) {
-        assert!(Instant::now() < deadline, "{} / {}", waits(0), waits(1));
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    await_value(
+        || [0, 1].map(waits),
+        |all| all.iter().all(|it| it.contains("was started with another --cluster")),
+    );
 }
 
 /// Goal: for a client, three nodes are one cache, whichever it is connected to.
@@ -129,10 +129,7 @@ fn a_flush_fails_while_a_node_is_suspended() {
         assert!(reply.starts_with("SERVER_ERROR"), "{reply}");
     }
     nodes.node(2).signal("CONT");
-    let deadline = Instant::now() + CHANGE_TIMEOUT;
-    while client.ask("flush_all") != "OK" {
-        assert!(Instant::now() < deadline, "the node never returns");
-    }
+    await_that("the node returns", || client.ask("flush_all") == "OK");
     assert_eq!(client.ask(&format!("get {key}")), "END");
 }
 

@@ -3,9 +3,10 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use crate::server::{Connection, REPLY_TIMEOUT, Server};
+use crate::server::{Connection, Server};
+use crate::wait::await_that;
 
 const BUSY: &str = "BUSY currently processing crawler request";
 
@@ -94,11 +95,9 @@ fn a_dump_ends_with_its_connection() {
     assert_eq!(leaving.receive_line(), "OK");
     assert_eq!(other.ask("lru_crawler mgdump all"), BUSY);
     drop(leaving);
-    let deadline = Instant::now() + REPLY_TIMEOUT;
-    while other.ask("lru_crawler crawl all") != "OK" {
-        assert!(Instant::now() < deadline, "the dump of a closed connection continues");
-        std::thread::sleep(Duration::from_millis(10));
-    }
+    await_that("the dump of a closed connection ends", || {
+        other.ask("lru_crawler crawl all") == "OK"
+    });
 }
 
 /// Like `echo "lru_crawler metadump all" | nc`.

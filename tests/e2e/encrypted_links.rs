@@ -1,25 +1,20 @@
 //! TLS between nodes: encrypted links and comparisons, and clients without a valid certificate.
 
-use std::time::{Duration, Instant};
-
 use ringcache_test_support::proxy::Proxy;
 use ringcache_test_support::records::{await_equal, records, write_some};
 use ringcache_test_support::text;
 use serde_json::Value;
 
 use crate::certificates::Authority;
-use crate::server::{REPLY_TIMEOUT, Server};
-use crate::wait::await_that;
+use crate::server::Server;
+use crate::wait::{await_that, await_value};
 
 /// Waits until a node's log has all of these words on one line.
 fn await_log(node: &Server, words: &[&str]) {
-    let deadline = Instant::now() + REPLY_TIMEOUT;
-    let is_logged =
-        || node.stderr().lines().any(|line| words.iter().all(|word| line.contains(word)));
-    while !is_logged() {
-        assert!(Instant::now() < deadline, "{words:?} is not in\n{}", node.stderr());
-        std::thread::sleep(Duration::from_millis(5));
-    }
+    await_value(
+        || node.stderr(),
+        |log| log.lines().any(|line| words.iter().all(|word| line.contains(word))),
+    );
 }
 
 fn flags<'a>(tls: &'a [String], more: &[&'a str]) -> Vec<&'a str> {

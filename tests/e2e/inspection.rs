@@ -1,14 +1,13 @@
 //! `ringctl hot`, `keys` and `explain-miss`, for one node and in a cluster.
 
-use std::time::Instant;
-
-use ringcache_test_support::cluster::{CHANGE_TIMEOUT, Cluster};
+use ringcache_test_support::cluster::Cluster;
 use ringcache_test_support::text;
 use serde_json::{Value, json};
 
 use crate::frames::Frame;
 use crate::frames::code::GET;
 use crate::server::Server;
+use crate::wait::await_value;
 
 fn output(node: &Server, command: &str) -> String {
     let output = node.ringctl(&command.split(' ').collect::<Vec<_>>());
@@ -46,15 +45,11 @@ fn assert_lists_users(node: &Server, users: &[String]) {
 
 /// Repeats `load` until the first key of `command` is `key`.
 fn await_hottest(node: &Server, command: &str, key: &str, mut load: impl FnMut()) {
-    let deadline = Instant::now() + CHANGE_TIMEOUT;
-    loop {
+    let tables = || {
         load();
-        let tables = output(node, command);
-        if tables.lines().nth(3).is_some_and(|row| row.ends_with(key)) {
-            return;
-        }
-        assert!(Instant::now() < deadline, "{key} is not the first of\n{tables}");
-    }
+        output(node, command)
+    };
+    await_value(tables, |tables| tables.lines().nth(3).is_some_and(|row| row.ends_with(key)));
 }
 
 #[test]

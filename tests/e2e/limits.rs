@@ -1,11 +1,13 @@
 //! Connections: ten thousand at once, one too many, idle ones, clients that never read, and too few
 //! file descriptors.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::frames::{Frame, code};
+use crate::server::REPLY_TIMEOUT;
 use crate::server::{Connection, Server, Transport};
 use crate::wait::await_value;
+use ringcache_test_support::wait::poll;
 
 /// The number of connections to open, if the limit on open files allows it.
 const CONNECTIONS: usize = 10_000;
@@ -337,14 +339,7 @@ fn replies_in_time(server: &Server) -> bool {
 }
 
 fn eventually(condition: impl Fn() -> bool) -> bool {
-    let deadline = Instant::now() + Duration::from_secs(20);
-    while Instant::now() < deadline {
-        if condition() {
-            return true;
-        }
-        std::thread::sleep(Duration::from_millis(20));
-    }
-    false
+    poll(REPLY_TIMEOUT, condition, |holds| *holds).is_ok()
 }
 
 /// How many sockets this process may still open.

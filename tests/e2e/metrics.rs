@@ -2,8 +2,7 @@
 
 use std::collections::HashMap;
 use std::fs::{self, File};
-use std::net::SocketAddr;
-use std::process::{Child, Command};
+use std::process::Command;
 use std::time::Duration;
 
 use ringcache_test_support::cluster::Cluster;
@@ -11,7 +10,7 @@ use ringcache_test_support::text;
 use serde_json::{Value, json};
 
 use crate::http::{await_ready, exchange, get, http_port};
-use crate::server::{Connection, Directory, Server, peer_program};
+use crate::server::{Connection, Directory, Launch, Server, ServerAddress, peer_program};
 use crate::wait::await_value;
 
 const RULES: &str = include_str!("../../docs/monitoring/rules.yml");
@@ -106,11 +105,7 @@ fn every_series_of_the_table_exists() {
 }
 
 /// A Prometheus with the rules. Dropping it kills the process.
-struct Prometheus {
-    process: Child,
-    port: u16,
-    directory: Directory,
-}
+struct Prometheus(Server);
 
 impl Prometheus {
     fn start(nodes: &Cluster) -> Self {
@@ -121,26 +116,21 @@ impl Prometheus {
         let global = json!({ "scrape_interval": "2s", "evaluation_interval": "1s" });
         let config =
             json!({ "global": global, "rule_files": ["rules.yml"], "scrape_configs": [job] });
-        for (name, text) in [("rules.yml", RULES), ("config.yml", &config.to_string())] {
-            fs::write(directory.path().join(name), text).expect("the folder is writable");
-        }
-        let address = SocketAddr::from(([127, 0, 0, 1], crate::ports::free_port()));
-        let process = Command::new("prometheus")
-            .args(["--config.file=config.yml", "--storage.tsdb.path=data"])
-            .arg(format!("--web.listen-address={address}"))
-            .current_dir(directory.path())
-            .stderr(File::create(directory.path().join("log")).expect("the folder is writable"))
-            .spawn();
-        let prometheus =
-            Self { process: process.expect("it is installed"), port: address.port(), directory };
-        let log =
-            || fs::read_to_string(prometheus.directory.path().join("log")).unwrap_or_default();
-        await_value(log, |log| log.contains("ready to receive"));
-        prometheus
+        directory.write("rules.yml", RULES);
+        directory.write("config.yml", config.to_string());
+        let address = ServerAddress::loopback(crate::ports::free_port());
+        let listen = format!("--web.listen-address={address}");
+        let flags = ["--config.file=config.yml", "--storage.tsdb.path=data", &listen];
+        let working_directory = Some(directory.path().to_owned());
+        let launch = Launch::other("prometheus".into(), directory, &flags, address);
+        let server = Server::start(Launch { working_directory, ..launch });
+        await_value(|| server.stderr(), |log| log.contains("ready to receive"));
+        Self(server)
     }
 
     fn api(&self, path: &str) -> Value {
-        let (status, body) = exchange(self.port, &format!("GET /api/v1/{path} HTTP/1.0\r\n\r\n"));
+        let (status, body) =
+            exchange(self.0.port(), &format!("GET /api/v1/{path} HTTP/1.0\r\n\r\n"));
         assert_eq!(status, 200, "{body}");
         serde_json::from_str::<Value>(&body).expect("JSON")["data"].take()
     }
@@ -153,13 +143,6 @@ impl Prometheus {
 
     fn await_data(&self, query: &str) {
         await_value(|| (query, self.has_data(query)), |(_, has_data)| *has_data);
-    }
-}
-
-impl Drop for Prometheus {
-    fn drop(&mut self) {
-        // It may have ended already.
-        let _ = self.process.kill().and_then(|()| self.process.wait());
     }
 }
 

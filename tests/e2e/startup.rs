@@ -9,10 +9,12 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use crate::frames::{Frame, code};
+use crate::server::REPLY_TIMEOUT;
 use crate::server::{
     Connection, Directory, Server, ServerAddress, Transport, is_root, ringcached_command, run,
     run_ringcached,
 };
+use ringcache_test_support::wait::poll;
 
 #[test]
 fn the_version_is_one_that_scripts_parse() {
@@ -264,8 +266,5 @@ fn settings_show_the_flags() {
 }
 
 fn wait_for(condition: impl Fn() -> bool) -> bool {
-    (0..2000).any(|_| {
-        std::thread::sleep(Duration::from_millis(10));
-        condition()
-    })
+    poll(REPLY_TIMEOUT, condition, |holds| *holds).is_ok()
 }

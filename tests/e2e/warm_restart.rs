@@ -4,12 +4,13 @@
 use std::fs;
 use std::os::unix::fs::chown;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::server::{
     Connection, Directory, Server, io_flags, is_root, ringcached_command, ringcached_path, run,
     run_ringcached,
 };
+use crate::wait::await_that;
 
 /// A directory with a memory file in it.
 struct MemoryDirectory {
@@ -352,7 +353,7 @@ fn a_daemon_keeps_its_records_too() {
             .current_dir(files.directory.path())
             .status();
         assert!(status.expect("the binary was just built").success());
-        wait_for(|| pid_file.exists() && port_file.exists());
+        await_that("the daemon starts", || pid_file.exists() && port_file.exists());
         let ports = fs::read_to_string(&port_file).expect("written");
         let port: u16 =
             ports.trim().rsplit(' ').next().expect("a number").parse().expect("a number");
@@ -366,7 +367,7 @@ fn a_daemon_keeps_its_records_too() {
         fs::remove_file(&port_file).expect("written");
         let status = std::process::Command::new("kill").args(["-s", "USR1", &pid]).status();
         assert!(status.expect("kill is installed").success());
-        wait_for(|| !pid_file.exists());
+        await_that("the daemon ends", || !pid_file.exists());
         connection = start();
         check(&mut connection, 100, 0);
     }
@@ -375,15 +376,7 @@ fn a_daemon_keeps_its_records_too() {
         .args(["-s", "TERM", &pid])
         .status()
         .expect("kill is installed");
-    wait_for(|| !pid_file.exists());
-}
-
-fn wait_for(condition: impl Fn() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(20);
-    while !condition() {
-        assert!(Instant::now() < deadline, "timeout");
-        std::thread::sleep(Duration::from_millis(2));
-    }
+    await_that("the daemon ends", || !pid_file.exists());
 }
 
 /// Skipped unless the tests may mount a small file system, which needs root and is forbidden in

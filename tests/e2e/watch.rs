@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use crate::certificates::Authority;
 use crate::frames::{Frame, code};
-use crate::server::{Connection, REPLY_TIMEOUT, Server, ServerAddress};
+use crate::server::{Connection, Server, ServerAddress};
 use crate::wait::await_that;
 
 /// The next event without its time and number.
@@ -271,11 +271,7 @@ fn at_most_twenty_watchers_are_accepted() {
     assert_eq!(late.ask("watch"), "WATCHER_TOO_MANY log watcher limit reached");
     assert_eq!(late.stat("stats", "log_watchers").as_deref(), Some("20"));
     watchers.pop();
-    let deadline = Instant::now() + REPLY_TIMEOUT;
-    while late.ask("watch") != "OK" {
-        assert!(Instant::now() < deadline, "a closed watcher is still counted");
-        std::thread::sleep(Duration::from_millis(10));
-    }
+    await_that("a closed watcher is no longer counted", || late.ask("watch") == "OK");
 }
 
 #[test]

@@ -1,16 +1,14 @@
 //! nutcracker, also called twemproxy, as a proxy for two servers: one over TCP, one over a Unix
 //! socket.
 
-use std::fs;
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
 
-use crate::server::{Connection, Directory, Server, ServerAddress, peer_program};
+use ringcache_test_support::ports::free_port;
+use ringcache_test_support::wait::await_that;
+
+use crate::server::{Connection, Directory, Launch, Server, ServerAddress, peer_program};
 
 const KEYS: usize = 200;
-const WAIT: Duration = Duration::from_secs(20);
 
 #[test]
 fn two_servers_behind_a_proxy() {
@@ -19,7 +17,7 @@ fn two_servers_behind_a_proxy() {
     let socket = directory.path().join("second");
     let first = Server::ringcached(&["-t", "2"]);
     let second = Server::ringcached_at(&socket);
-    let proxy = Proxy::start(&program, directory.path(), first.port(), &socket);
+    let proxy = start_proxy(&program, &directory, first.port(), &socket);
     let mut connection = proxy.connect();
 
     for key in 0..KEYS {
@@ -33,9 +31,9 @@ fn two_servers_behind_a_proxy() {
     // Without the second server, the first one gets all keys, and those of the second one are
     // misses.
     drop(second);
-    wait_for("the proxy to see the loss", || found(&mut proxy.connect()) == counts[0]);
+    await_that("the proxy sees the loss", || found(&mut proxy.connect()) == counts[0]);
     let second = Server::ringcached_at(&socket);
-    wait_for("the proxy to come back", || {
+    await_that("the proxy comes back", || {
         let mut connection = proxy.connect();
         for key in 0..KEYS {
             connection.ask(&format!("set key{key} {key} 0 5\r\nvalue"));
@@ -86,61 +84,24 @@ fn found(connection: &mut Connection) -> usize {
     }
 }
 
-fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + WAIT;
-    while !condition() {
-        assert!(Instant::now() < deadline, "waited too long for {what}");
-        std::thread::sleep(Duration::from_millis(50));
-    }
-}
-
 /// Debian installs it in a folder that is only in the PATH of root.
 fn installed_for_root() -> Option<PathBuf> {
     Some(PathBuf::from("/usr/sbin/nutcracker")).filter(|path| path.is_file())
 }
 
-/// A running nutcracker; dropping it kills the process.
-struct Proxy {
-    child: Child,
-    address: ServerAddress,
-}
-
-impl Proxy {
-    fn start(program: &Path, directory: &Path, first: u16, second: &Path) -> Proxy {
-        let (socket, file) = (directory.join("proxy"), directory.join("nutcracker.yml"));
-        let pool = format!(
-            "ringcache:\n  listen: {} 0600\n  hash: fnv1a_64\n  distribution: ketama\n  \
-             timeout: 10000\n  auto_eject_hosts: true\n  server_retry_timeout: 100\n  \
-             server_failure_limit: 1\n  servers:\n   \
-             - 127.0.0.1:{first}:1 first\n   - {}:1 second\n",
-            socket.display(),
-            second.display()
-        );
-        fs::write(&file, pool).expect("the directory is writable");
-        let mut command = Command::new(program);
-        command.arg("-c").arg(&file).args(["-a", "127.0.0.1", "-s", &free_port().to_string()]);
-        command.arg("-o").arg(directory.join("log")).arg("-p").arg(directory.join("pid"));
-        let child = command.stdin(Stdio::null()).spawn().expect("it is installed");
-        let proxy = Proxy { child, address: ServerAddress::Unix(socket) };
-        wait_for("the proxy to listen", || Connection::open(&proxy.address).is_ok());
-        proxy
-    }
-
-    fn connect(&self) -> Connection {
-        Connection::open(&self.address).expect("it is listening")
-    }
-}
-
-impl Drop for Proxy {
-    fn drop(&mut self) {
-        // Both fail only if the process has already ended.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-}
-
-/// A port for its statistics, which can't be disabled.
-fn free_port() -> u16 {
-    let listener = TcpListener::bind(("127.0.0.1", 0)).expect("there is a free port");
-    listener.local_addr().expect("the socket is bound").port()
+fn start_proxy(program: &Path, directory: &Directory, first: u16, second: &Path) -> Server {
+    let socket = directory.path().join("proxy");
+    let pool = format!(
+        "ringcache:\n  listen: {} 0600\n  hash: fnv1a_64\n  distribution: ketama\n  \
+         timeout: 10000\n  auto_eject_hosts: true\n  server_retry_timeout: 100\n  \
+         server_failure_limit: 1\n  servers:\n   \
+         - 127.0.0.1:{first}:1 first\n   - {}:1 second\n",
+        socket.display(),
+        second.display()
+    );
+    let file = directory.write("nutcracker.yml", pool).display().to_string();
+    // The port for its statistics can't be disabled.
+    let arguments = ["-c", &file, "-a", "127.0.0.1", "-s", &free_port().to_string()];
+    let address = ServerAddress::Unix(socket);
+    Server::start(Launch::other(program.into(), directory.clone(), &arguments, address))
 }

@@ -2,9 +2,10 @@
 //! namespaces, with a hosts file of its own and no network.
 
 use std::fs;
-use std::process::{Child, Command};
+use std::process::Command;
 use std::time::Duration;
 
+use ringcache_test_support::process::Process;
 use ringcache_test_support::text;
 use serde_json::Value;
 
@@ -48,7 +49,7 @@ fn shell(script: &str) {
 
 /// A node that listens where its flags say.
 struct NamedNode {
-    process: Child,
+    process: Process,
     directory: Directory,
 }
 
@@ -61,8 +62,7 @@ impl NamedNode {
         command.args(["-t", "1", "-v"]).args(flags.split(' '));
         command.arg("--replication-secret").arg(path("secret"));
         command.arg("--admin-socket").arg(path("admin")).arg("--cluster-dir").arg(path("state"));
-        command.stderr(fs::File::create(path("log")).expect("the folder is new"));
-        Self { process: command.spawn().expect("it was built"), directory }
+        Self { process: Process::spawn(directory.path(), command), directory }
     }
 
     /// Null until the node has started.
@@ -86,13 +86,6 @@ impl NamedNode {
 
     fn await_reason(&self, reason: &str) {
         await_that(reason, || self.status()["waits_for"].to_string().contains(reason));
-    }
-}
-
-impl Drop for NamedNode {
-    fn drop(&mut self) {
-        let _ = (self.process.kill(), self.process.wait());
-        println!("{}", fs::read_to_string(self.directory.path().join("log")).unwrap_or_default());
     }
 }
 
@@ -126,8 +119,8 @@ fn a_name_of_several_machines_is_refused_in_a_list() {
     }
     set_hosts("10.0.0.1 cache\n10.0.0.2 cache\n");
     let mut node = NamedNode::start("--cluster cache:12211,10.0.0.3:12211");
-    await_that("it exits", || node.process.try_wait().is_ok_and(|status| status.is_some()));
-    let log = fs::read_to_string(node.directory.path().join("log")).expect("it was created");
+    node.process.wait();
+    let log = node.process.log();
     assert!(log.contains("cache:12211 has the addresses of several machines"), "{log}");
 }
 

@@ -1,11 +1,12 @@
 //! Runs the backup commands of `ringcache-bridge`, and measures their time and memory.
 
-use std::fs::{self, File};
+use std::fs;
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use ringcache_test_support::cluster::Cluster;
+use ringcache_test_support::process::Process;
 use ringcache_test_support::server::Directory;
 
 use crate::cluster::ClusterSetup;
@@ -25,8 +26,7 @@ pub struct BackupTool {
 
 /// A running command. Dropping it kills the process.
 pub struct ToolProcess {
-    child: Child,
-    log: PathBuf,
+    process: Process,
     started: Instant,
 }
 
@@ -94,18 +94,15 @@ impl BackupTool {
     }
 
     fn start(&self, command: &str, flags: &[&str]) -> Result<ToolProcess, BenchError> {
-        let log = self.path("bridge.log");
-        let stderr = File::create(&log).map_err(BenchError::os_error("cannot write a log"))?;
         let (mut process, started) = (Command::new(&self.program), Instant::now());
-        process.arg(command).arg(self.saved()).args(flags).stdout(Stdio::null()).stderr(stderr);
-        let failed = |source| BenchError::Start { path: self.program.clone(), source };
-        Ok(ToolProcess { child: process.spawn().map_err(failed)?, log, started })
+        process.arg(command).arg(self.saved()).args(flags);
+        Ok(ToolProcess { process: Process::try_spawn(process, self.path("bridge.log"))?, started })
     }
 }
 
 impl ToolProcess {
     pub fn is_running(&mut self) -> bool {
-        matches!(self.child.try_wait(), Ok(None))
+        self.process.is_running()
     }
 
     /// Waits for the end. Errors: the command has failed, or takes too long.
@@ -113,21 +110,14 @@ impl ToolProcess {
         let mut peak = 0;
         while self.is_running() && self.started.elapsed() < RUN_TIME_MAX {
             // A process that is exiting has no such figure.
-            peak = peak_resident_bytes(self.child.id()).unwrap_or(peak);
+            peak = peak_resident_bytes(self.process.pid()).unwrap_or(peak);
             std::thread::sleep(POLL_INTERVAL);
         }
         let seconds = self.started.elapsed().as_secs_f64();
-        if matches!(self.child.try_wait(), Ok(Some(status)) if status.success()) {
+        if self.process.wait_within(Duration::ZERO).is_some_and(|status| status.success()) {
             return Ok(ToolCost { seconds, peak_mib: peak as f64 / f64::from(1 << 20) });
         }
-        let log = fs::read_to_string(&self.log).unwrap_or_default();
+        let log = self.process.log();
         Err(BenchError::Violation(format!("the bridge has failed after {seconds:.1} s: {log}")))
-    }
-}
-
-impl Drop for ToolProcess {
-    fn drop(&mut self) {
-        // Fails only if the process has ended.
-        let _ = self.child.kill().and_then(|()| self.child.wait());
     }
 }

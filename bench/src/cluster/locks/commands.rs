@@ -1,11 +1,9 @@
 //! The commands for one lock, in the meta and the classic protocol.
 
-use std::fs::File;
-use std::io::{self, BufRead, BufReader, Write};
+use std::io;
 
-use ringcache_test_support::server::ServerAddress;
+use ringcache_test_support::server::{Connection, ServerAddress};
 use ringcache_test_support::writers::client::REPLY_TIME_MAX;
-use rustix::net::sockopt;
 
 /// Why a command did not succeed.
 #[derive(Debug, PartialEq, Eq)]
@@ -30,7 +28,7 @@ pub struct LockConnection {
     pub is_meta: bool,
     target: ServerAddress,
     key: String,
-    stream: Option<BufReader<File>>,
+    stream: Option<Connection>,
 }
 
 impl LockConnection {
@@ -97,7 +95,7 @@ impl LockConnection {
         refusals: &[&str],
     ) -> Result<String, LockFailure> {
         let mut stream = self.stream.take().map_or_else(|| self.connect(), Ok)?;
-        stream.get_mut().write_all(format!("{request}\r\n").as_bytes())?;
+        stream.try_send(format!("{request}\r\n"))?;
         self.stream = Some(stream);
         let line = self.read_line()?;
         match line.split(' ').next().unwrap_or_default() {
@@ -111,20 +109,17 @@ impl LockConnection {
         }
     }
 
-    fn connect(&self) -> Result<BufReader<File>, LockFailure> {
-        let socket = self.target.connect().map_err(|_| LockFailure::InDoubt)?;
-        sockopt::set_socket_timeout(&socket, sockopt::Timeout::Recv, Some(REPLY_TIME_MAX))
-            .map_err(io::Error::from)?;
-        Ok(BufReader::new(File::from(socket)))
+    fn connect(&self) -> Result<Connection, LockFailure> {
+        let connection = Connection::open(&self.target).map_err(|_| LockFailure::InDoubt)?;
+        connection.set_timeouts(REPLY_TIME_MAX);
+        Ok(connection)
     }
 
     fn read_line(&mut self) -> Result<String, LockFailure> {
-        let (mut stream, mut line) =
-            (self.stream.take().ok_or(LockFailure::InDoubt)?, String::new());
-        stream.read_line(&mut line)?;
-        let line = line.strip_suffix("\r\n").ok_or(LockFailure::InDoubt)?;
+        let mut stream = self.stream.take().ok_or(LockFailure::InDoubt)?;
+        let line = stream.try_receive_line()?;
         self.stream = Some(stream);
-        Ok(line.to_string())
+        Ok(line)
     }
 }
 

@@ -4,11 +4,10 @@
 //! passed. At its end, memtier_benchmark is killed. So connecting is not measured, and a generator
 //! that hangs delays nothing.
 
-use std::fs::{self, File};
 use std::path::Path;
-use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
+use ringcache_test_support::process::Process;
 use ringcache_test_support::server::ServerAddress;
 
 use super::loads::{CpuLoad, ServerPlacement};
@@ -20,9 +19,6 @@ use crate::error::BenchError;
 use crate::process::{CpuTime, resident_bytes};
 use crate::protocol::Protocol;
 
-/// A process that is killed when dropped.
-struct Generator(Child);
-
 /// Measures one round. Errors and unexpected misses make it a [`BenchError::InvalidRound`].
 pub fn measure(
     memtier: &Path,
@@ -31,19 +27,17 @@ pub fn measure(
     peer: &RunningPeer,
 ) -> Result<CpuSample, BenchError> {
     let ServerAddress::Tcp(address) = peer.server.address() else { unreachable!("peers use TCP") };
-    let failed = || BenchError::os_error("cannot use the log of memtier_benchmark");
-    let log = peer.folder.path().join("memtier.log");
     let cpus = (load.placement != ServerPlacement::Defaults).then_some(setup.client_cpu);
     let seconds_max = (load.warm_up + setup.duration + 2 * START_TIME_MAX).as_secs();
     let mut command = pinned_command(memtier, cpus.as_slice())?;
     command.args(options(load, peer.kind, address.port(), seconds_max).split(' '));
-    command.stdin(Stdio::null()).stdout(Stdio::null());
-    command.stderr(File::create(&log).map_err(failed())?);
 
     let mut client = peer.connect_for_counts()?;
     let (idle, launched) = (peer.counts(&mut client)?, Instant::now());
-    let child = command.spawn().map_err(BenchError::os_error("cannot start a process"))?;
-    let mut generator = Generator(child);
+    let log = peer.folder.path().join("memtier.log");
+    // The log of an earlier round may exist.
+    let _ = std::fs::remove_file(&log);
+    let mut generator = Process::try_spawn(command, log)?;
     let mut before = idle;
     while before == idle && generator.is_running() && launched.elapsed() < START_TIME_MAX {
         std::thread::sleep(POLL_INTERVAL);
@@ -61,7 +55,7 @@ pub fn measure(
     let mut counts = peer.counts(&mut client)?.since(&before);
     let (cpu, elapsed) = (CpuTime::of(peer.server.pid())?.since(&cpu_before), start.elapsed());
 
-    let output = String::from_utf8_lossy(&fs::read(&log).map_err(failed())?).into_owned();
+    let output = generator.log();
     let ended = (!generator.is_running()).then(|| output.lines().next().unwrap_or("it has ended"));
     if let Some(error) = first_error(&output).or(ended) {
         return Err(BenchError::InvalidRound(format!("memtier_benchmark: {error}")));
@@ -96,20 +90,6 @@ fn first_error(output: &str) -> Option<&str> {
     let starts = ["error", "server ", "Connection error", "connection dropped", "connect failed"];
     let mut lines = output.split(['\r', '\n']);
     lines.find(|line| starts.iter().any(|start| line.starts_with(start)))
-}
-
-impl Generator {
-    fn is_running(&mut self) -> bool {
-        matches!(self.0.try_wait(), Ok(None))
-    }
-}
-
-impl Drop for Generator {
-    fn drop(&mut self) {
-        // Fails only if the process has already ended.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
 }
 
 const START_TIME_MAX: Duration = Duration::from_secs(5);
