@@ -46,6 +46,8 @@ pub struct WriterPlan {
     pub pause: Duration,
     /// Whether each writer begins by storing each of its keys.
     pub fills: bool,
+    /// Whether they send `touch`.
+    pub touches: bool,
     /// Whether some records expire after a few seconds.
     pub has_short_expiries: bool,
     /// Whether nodes may replace each other at any time, which can undo writes that were in doubt.
@@ -68,6 +70,7 @@ impl Default for WriterPlan {
             batch_max: 4,
             pause: Duration::from_millis(3),
             fills: false,
+            touches: true,
             has_short_expiries: false,
             may_fail_over: true,
             may_evict: false,

@@ -166,7 +166,7 @@ impl Writer {
     fn operation(&mut self, number: u32) -> ClientOperation {
         match (self.random.below(100), is_counter(number)) {
             (0..12, _) => ClientOperation::Delete,
-            (12..22, _) => ClientOperation::Touch(self.expiry()),
+            (12..22, _) if self.shared.plan.touches => ClientOperation::Touch(self.expiry()),
             (22..26, _) => ClientOperation::Read,
             (26..32, _) => ClientOperation::Add(self.value(number), self.expiry()),
             (32..42, _) => ClientOperation::Replace(self.value(number), self.expiry()),
