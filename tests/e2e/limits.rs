@@ -4,10 +4,8 @@
 use std::time::Duration;
 
 use crate::frames::{Frame, code};
-use crate::server::REPLY_TIMEOUT;
-use crate::server::{Connection, Server, Transport};
-use crate::wait::await_value;
-use ringcache_test_support::wait::poll;
+use crate::server::{Connection, REPLY_TIMEOUT, Server, Transport};
+use crate::wait::{await_value, poll};
 
 /// The number of connections to open, if the limit on open files allows it.
 const CONNECTIONS: usize = 10_000;

@@ -8,13 +8,14 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use ringcache_test_support::process::Process;
+
 use crate::frames::{Frame, code};
-use crate::server::REPLY_TIMEOUT;
 use crate::server::{
-    Connection, Directory, Server, ServerAddress, Transport, is_root, ringcached_command, run,
-    run_ringcached,
+    Connection, Directory, REPLY_TIMEOUT, Server, ServerAddress, Transport, is_root,
+    ringcached_command, run, run_ringcached,
 };
-use ringcache_test_support::wait::poll;
+use crate::wait::poll;
 
 #[test]
 fn the_version_is_one_that_scripts_parse() {
@@ -175,13 +176,9 @@ fn a_unix_socket_belongs_to_the_user_of_the_server() {
         .expect("the directory belongs to this user");
     let path = directory.path().join("socket");
     let mut command = ringcached_command();
-    let mut child =
-        command.args(["-u", "nobody", "-s"]).arg(&path).spawn().expect("the program was built");
-    let appears = wait_for(|| path.exists());
-    let owner = fs::metadata(&path).map(|metadata| metadata.uid());
-    child.kill().expect("it is a child process");
-    child.wait().expect("it is a child process");
-    assert!(appears && owner.is_ok_and(|owner| owner != 0));
+    command.args(["-u", "nobody", "-s"]).arg(&path);
+    let _server = Process::spawn(directory.path(), command);
+    assert!(wait_for(|| path.exists()) && fs::metadata(&path).is_ok_and(|it| it.uid() != 0));
 }
 
 /// With locked memory (`-k`), unused memory is still returned to the kernel.
