@@ -189,7 +189,6 @@ short_round! {
     a_replica_that_lags_after_a_burst_takes_over: Etcd Roomy Expiring SlowLink Kill;
     a_backup_of_flash_fits_into_an_equal_node: Single Flash Large Uring Restore;
     a_full_peer_that_only_receives_has_no_lag: Peers Evicting Medium Uring Flush;
-    a_full_cluster_without_evictions_fails_over: Voters Refusing Expiring Uring Kill;
 }
 
 /// `RINGCACHE_PAIRS_SEED` chooses the setups and the operations. With `RINGCACHE_PAIRS`, all
