@@ -66,10 +66,7 @@ impl Owner {
     pub(super) fn remove(&mut self, shared: &Shared, write: &Write<'_>, token: u8, now: Now) {
         if !shared.options.log_changes {
             self.untrack(Version::last_of(now.unix_millis));
-            if let Some(place) = self.find_for_removal(shared, write, token, now) {
-                self.remove_key(shared, place);
-            }
-            return;
+            return self.remove_if_present(shared, write, token, now);
         }
         // A follower may not have seen a client's delete yet.
         let hides_delete =
@@ -79,20 +76,14 @@ impl Owner {
         let tombstone = Draft { token, ..Draft::tombstone(version, write.key, now) };
         let bytes = tombstone.shape().total();
         let mut has_room = self.make_room(shared, bytes, tombstone.expiry, now).is_ok();
-        // The tombstone succeeds the record in the log, so followers don't need the record.
-        let drop_record = |owner: &mut Self| {
-            if let Some(place) = owner.find_for_removal(shared, write, token, now) {
-                owner.drop_record(shared, place);
-            }
-        };
         if !has_room {
-            drop_record(self);
+            self.remove_if_present(shared, write, token, now);
             has_room = self.make_room(shared, bytes, tombstone.expiry, now).is_ok();
         }
         // The open slab may have space although there is no memory for another one.
         let may_fit = has_room || shared.options.evictions;
         if !may_fit || self.put(shared, write.hash, &tombstone, now).is_err() {
-            drop_record(self);
+            self.remove_if_present(shared, write, token, now);
             self.untrack(tombstone.version);
             let dead = Draft { token: token | TOKEN_LOST, mark: DEAD_MARK, ..tombstone };
             self.append_dead(shared, &dead, now);
@@ -107,17 +98,14 @@ impl Owner {
         })
     }
 
-    /// Finds the key's record, and notes why it is about to be removed.
-    fn find_for_removal(
-        &mut self,
-        shared: &Shared,
-        write: &Write<'_>,
-        token: u8,
-        now: Now,
-    ) -> Option<Place> {
-        let place = self.find(shared, write.hash, write.key)?;
+    fn remove_if_present(&mut self, shared: &Shared, write: &Write<'_>, token: u8, now: Now) {
+        let Some(place) = self.find(shared, write.hash, write.key) else { return };
         self.note_removal(write.hash, RemovalReason::of_token(token), Some(now.wall));
-        Some(place)
+        match shared.options.log_changes {
+            // Followers receive the tombstone, so the log need not keep the record for them.
+            true => self.drop_record(shared, place),
+            false => self.remove_key(shared, place),
+        }
     }
 
     /// Replaces the record instead of deleting it. Meta `I` marks the record as stale with a new
