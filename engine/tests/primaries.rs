@@ -332,7 +332,7 @@ fn a_set_without_memory_is_logged_as_discarded() {
     }
 }
 
-/// Otherwise its followers would need one full copy after the other.
+/// If the log dropped these changes, followers would need repeated full copies.
 #[test]
 fn a_full_node_without_evictions_logs_deletes_and_touches() {
     let mut node = Node::open(&EngineOptions {

@@ -216,7 +216,7 @@ fn roll(setup: &UpgradeSetup, nodes: &mut Cluster) -> Result<Tally, BenchError> 
     Ok(tally)
 }
 
-/// Waits until a new cluster has risen to the newest format that its nodes know, and returns it.
+/// Waits until a new cluster uses the newest format that its nodes support. Returns that format.
 fn await_own_format(nodes: &Cluster) -> Result<u64, BenchError> {
     let mut format = FORMAT_WITHOUT_STATUS;
     for node in &nodes.nodes {

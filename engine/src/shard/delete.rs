@@ -61,8 +61,8 @@ impl Owner {
     }
 
     /// Removes a key, if it exists. If changes are logged, a tombstone replaces it, so that no
-    /// older copy returns from another node. Without memory for the tombstone the key is removed
-    /// anyway, and only the log has the tombstone. `token` is the cause that it records.
+    /// older copy returns from another node. If memory is full, the key is still removed, and the
+    /// tombstone is logged but not indexed. `token` is the cause that the tombstone records.
     pub(super) fn remove(&mut self, shared: &Shared, write: &Write<'_>, token: u8, now: Now) {
         if !shared.options.log_changes {
             self.untrack(Version::last_of(now.unix_millis));

@@ -140,8 +140,8 @@ impl Owner {
             (true, _) => (Queue::Small, shared.limit_for_writes()),
             // The open slab may have space although there is no memory for another one.
             (false, true) => (Queue::Small, 0),
-            // The node may stay full for good, so the log uses the overdraft. No write appends to
-            // these slabs, which would keep them from being freed.
+            // Without evictions the node can stay full, so the log borrows from the overdraft. New
+            // values never go to `Moved`, so they cannot keep a borrowed slab in use.
             (false, false) => (Queue::Moved, shared.pool.hard_limit_for_large()),
         };
         let Some(location) = self.append(shared, draft, queue, now, bytes_max) else {
@@ -241,8 +241,8 @@ impl Owner {
         self.release_held(shared, |_, held_bytes| held_bytes > bytes_max);
     }
 
-    /// Releases what is held beyond `bytes_kept`, because its memory is needed. False if there was
-    /// nothing.
+    /// Releases the oldest held slabs and extents until at most `bytes_kept` bytes remain held.
+    /// Returns whether it has released any.
     pub(super) fn release_beyond(&mut self, shared: &Shared, bytes_kept: u64) -> bool {
         let before = self.log.held_bytes;
         self.release_held(shared, |_, held_bytes| held_bytes > bytes_kept);

@@ -311,7 +311,8 @@ impl Owner {
         records: usize,
         force: bool,
     ) -> Relief {
-        // Without evictions every write may come here, and followers would never catch up.
+        // In a full node without evictions, every write runs out of memory. Releasing all held
+        // records each time would force followers into full copies, so half the overdraft is kept.
         let overdraft = shared.pool.hard_limit().saturating_sub(shared.pool.limit());
         let for_log = overdraft / 2 / u64::from(shared.options.shards);
         let bytes_kept = if shared.options.evictions { 0 } else { for_log };

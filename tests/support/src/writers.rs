@@ -46,7 +46,7 @@ pub struct WriterPlan {
     pub pause: Duration,
     /// Whether each writer begins by storing each of its keys.
     pub fills: bool,
-    /// Whether they send `touch`.
+    /// Whether the writers send `touch` commands.
     pub touches: bool,
     /// Whether some records expire after a few seconds.
     pub has_short_expiries: bool,

@@ -113,7 +113,7 @@ impl Launch {
                 .args(["-l", "127.0.0.1", "-p", "-1"])
                 .env("MEMCACHED_PORT_FILENAME", self.file("ports")),
             Listen::Port(port) => command.args(["-l", "127.0.0.1", "-p", &port.to_string()]),
-            // Other nodes connect to the first address of `-l`.
+            // The replication port binds to the first `-l`, so the caller's address must be first.
             Listen::Socket if self.flags.iter().any(|flag| flag == "-l") => {
                 command.arg("-s").arg(self.file("socket"))
             }
