@@ -56,6 +56,41 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has found corrupted records."
           description: Test the machine's memory.
+      - alert: RingcacheCertificateExpires
+        expr: ringcache_certificate_left_seconds < clamp_max(ringcache_certificate_lifetime_seconds / 5, 14 * 86400)
+        labels: { severity: warning }
+        annotations:
+          summary: "A certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}."
+          description: Renew its files. If you have, the node's log says why it cannot use them.
+      - alert: RingcacheLogDropped
+        expr: increase(ringcache_log_lines_dropped_total[10m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} drops lines of its log."
+          description: Check the program that reads its stderr.
+
+  - name: ringcache-flash
+    rules:
+      - alert: RingcacheDiskStalled
+        expr: max_over_time(ringcache_flash_stalled[1m]) > 0
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "The disk of {{ $labels.instance }} is not responding."
+          description: The records on flash are misses until it does. Check the disk.
+      - alert: RingcacheDiskFails
+        expr: increase(ringcache_flash_corrupted_total[10m]) + ringcache_flash_paused_workers > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "The disk of {{ $labels.instance }} fails or returns other bytes."
+          description: See the node's log, and replace the disk.
+      - alert: RingcacheFlashSkips
+        expr: rate(ringcache_flash_skipped_total[5m]) > 0
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} evicts records that flash does not take."
+          description: The disk is too slow or at --flash-write-limit, or a peer is down.
 
   - name: ringcache-replication
     rules:

@@ -19,7 +19,9 @@ mod cleaner;
 mod entry;
 mod index;
 mod io;
+mod lateness;
 mod layout;
+mod lifetimes;
 mod loads;
 mod log;
 mod moves;
@@ -34,6 +36,8 @@ mod waits;
 mod walks;
 mod wear;
 mod writer;
+
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use crossbeam_utils::CachePadded;
 
@@ -77,6 +81,8 @@ struct FlashShard {
     segments: Box<[SharedSegment]>,
     moves: CachePadded<Moves>,
     counters: CachePadded<FlashCounters>,
+    /// An I/O of its owner is late.
+    is_stalled: AtomicBool,
 }
 
 /// The dimensions of the engine that a flash tier is added to.
@@ -97,6 +103,7 @@ impl FlashShared {
             segments: (0..layout.segments()).map(|_| SharedSegment::default()).collect(),
             moves: CachePadded::default(),
             counters: CachePadded::default(),
+            is_stalled: AtomicBool::new(false),
         };
         Ok(Self {
             options: options.clone(),
@@ -128,6 +135,10 @@ impl FlashShared {
     fn is_current(&self, place: FlashPlace) -> bool {
         let entry = self.shard(place.shard).directory.find(place.entry.key());
         entry.and_then(|entry| self.place_of(place.shard, entry)) == Some(place)
+    }
+
+    fn is_stalled(&self, shard: ShardId) -> bool {
+        self.shard(shard).is_stalled.load(Ordering::Relaxed)
     }
 
     /// Whether the record has left its write buffer.

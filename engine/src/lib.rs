@@ -136,4 +136,6 @@ pub use stats::{Counter, EvictionAges, ShardStats};
 pub use time::{Expiry, Now, OncePerSecond, STEADY_EPOCH_SECONDS, Seconds, WALL_SECONDS_MIN};
 pub use version::Version;
 pub use warm::{MemoryFile, SaveError, StartOutcome};
-pub use write::{Arithmetic, Delete, Op, Outcome, Status, Store, StoreMode, Write, WriteRefusal};
+pub use write::{
+    Arithmetic, Delete, Op, Outcome, Status, Store, StoreMode, Write, WriteRefusal, small_cas,
+};

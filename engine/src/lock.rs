@@ -45,6 +45,8 @@ pub fn lock_expiry(seconds: u32, now: Now) -> Expiry {
 pub(crate) struct LockLedger {
     by_end: BTreeMap<u32, LockUsage>,
     total: LockUsage,
+    /// A buffer for the owner of a lock that is touched.
+    pub(crate) spare_value: Vec<u8>,
 }
 
 impl LockLedger {

@@ -193,15 +193,19 @@ impl Pool {
         self.overdraft.store(bytes, Ordering::Relaxed);
     }
 
-    /// Maximum number of bytes in use, including the overdraft.
-    pub(crate) fn hard_limit(&self) -> u64 {
-        self.limit() + self.overdraft.load(Ordering::Relaxed)
+    /// Bytes by which the limit may be exceeded.
+    pub(crate) fn overdraft(&self) -> u64 {
+        self.overdraft.load(Ordering::Relaxed)
     }
 
-    /// Like [`Pool::hard_limit`], for large records. A quarter of the overdraft is reserved for
-    /// small records.
+    /// Maximum number of bytes in use, including the overdraft.
+    pub(crate) fn hard_limit(&self) -> u64 {
+        self.limit() + self.overdraft()
+    }
+
+    /// Like [`Pool::hard_limit`], without the quarter of the overdraft that small records keep.
     pub(crate) fn hard_limit_for_large(&self) -> u64 {
-        self.limit() + self.overdraft.load(Ordering::Relaxed) / 4 * 3
+        self.limit() + self.overdraft() / 4 * 3
     }
 
     /// Bytes that can be allocated before retired memory must be recycled.
@@ -259,7 +263,7 @@ impl Pool {
 
     /// Bytes that all shards together may park.
     pub(crate) fn parked_max(&self) -> u64 {
-        (self.overdraft.load(Ordering::Relaxed) / 2).min(self.limit() / OVERDRAFT_SHARE)
+        (self.overdraft() / 2).min(self.limit() / OVERDRAFT_SHARE)
     }
 
     /// Changes the bytes that a shard has parked. They must be resident in its heaps.

@@ -13,7 +13,6 @@ pub use pinned::PinnedValue;
 use crate::flash::FlashWaits;
 use crate::hash::{KeyHash, Slot};
 use crate::index::Home;
-use crate::limits::PINNED_SHARE;
 use crate::memory::LINE_BYTES;
 use crate::record::{Location, RecordKind, RecordParts, RecordView, TOKEN_STALE, TOKEN_TAKEN};
 use crate::shared::{ShardShared, Shared};
@@ -425,20 +424,27 @@ impl<'r> RecordRef<'r> {
 
     /// Keeps the value's memory from being reused until the returned [`PinnedValue`] is dropped,
     /// even after the turn. `None` means that the caller must copy the value. Only large records
-    /// can be pinned, and at most a [quarter](PINNED_SHARE) of the node's memory.
+    /// can be pinned, and at most a [quarter](crate::limits::PINNED_SHARE) of the node's memory.
+    /// A large value from flash is copied, and counts towards that limit.
     pub fn pin(&self) -> Option<PinnedValue> {
-        if self.is_pin_limit_reached() { None } else { self.pin_always() }
+        match self.is_pin_limit_reached() {
+            true => None,
+            false if self.is_large_copy() => Some(PinnedValue::of_value(self.shared, self.value())),
+            false => self.pin_always(),
+        }
+    }
+
+    fn is_large_copy(&self) -> bool {
+        self.is_on_flash() && self.view.total() as u64 > self.shared.medium_bytes_max
     }
 
     /// Whether the value is large enough to be pinned but the limit for pinned memory is reached.
     /// Cost: up to four loads.
     pub fn is_pin_limit_reached(&self) -> bool {
-        let bytes = self.view.total() as u64;
-        let pinned = self.shared.pinned.load(Ordering::Relaxed);
-        self.is_large()
-            && pinned > 0
-            && pinned + bytes > self.shared.pool.configured() / PINNED_SHARE
-            && !self.shared.is_pinned(self.view.location().offset())
+        let needs_room =
+            || self.is_large() && !self.shared.is_pinned(self.view.location().offset());
+        self.shared.lacks_pin_room(self.view.total() as u64)
+            && (self.is_large_copy() || needs_room())
     }
 
     /// Like [`RecordRef::pin`], without the limit and also for records on flash. For the few values

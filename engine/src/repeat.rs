@@ -41,7 +41,7 @@ impl Shard {
         keys.iter().for_each(|key| owner.repeat(shared, key, now));
         let left = next.filter(|next| next.0 <= trace.last);
         let to = left.map_or(trace.last, |next| next.0).checked_add(1 << 32).map(Order);
-        owner.repeat_from_flash((Order(trace.first), to), trace.tag, now);
+        owner.repeat_from_flash((Order(trace.first), to), trace.tag);
         trace.first = left.map_or(trace.first, |next| next.0);
         left.is_none()
     }
@@ -104,19 +104,19 @@ impl Owner {
         if let Some(place) = self.find(shared, hash, key) {
             self.append_as_new(shared, place, now);
         } else if let Some(place) = self.on_flash(hash) {
-            self.load(place, Purpose::Repeat, now);
+            self.load(place, Purpose::Repeat);
         }
     }
 
     /// Loads the records on flash in a range that may have this tag.
-    fn repeat_from_flash(&mut self, range: (Order, Option<Order>), tag: u32, now: Now) {
+    fn repeat_from_flash(&mut self, range: (Order, Option<Order>), tag: u32) {
         let Some(flash) = &self.flash else { return };
         let mut hashes = Vec::new();
         scan_range(&flash.tier, range, |entry, _| {
             hashes.extend(entry.may_have_tag(tag).then(|| entry.partial_hash()));
         });
         for hash in hashes {
-            self.on_flash(hash).into_iter().for_each(|it| self.load(it, Purpose::Repeat, now));
+            self.on_flash(hash).into_iter().for_each(|it| self.load(it, Purpose::Repeat));
         }
     }
 }

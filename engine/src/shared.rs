@@ -10,6 +10,7 @@ use crate::flash::FlashShared;
 use crate::hash::ShardId;
 use crate::heap::{SharedHeap, Span};
 use crate::index::IndexShared;
+use crate::limits::PINNED_SHARE;
 use crate::memory::{Arena, AtomicU32Array, page_bytes, whole_pages};
 use crate::pool::Pool;
 use crate::record::RecordView;
@@ -18,6 +19,10 @@ use crate::stats::ShardCounters;
 use crate::time::{Expiry, Now};
 use crate::turn::Turns;
 use crate::version::Version;
+
+/// A replica may need `1 / MARGIN_SHARE` more memory than its primary for the same records. That
+/// exceeds what cleaning and compaction leave unused.
+const MARGIN_SHARE: u64 = 32;
 
 /// Options of [`Engine::open`](crate::Engine::open).
 #[derive(Clone, Debug)]
@@ -66,7 +71,7 @@ pub(crate) struct ShardShared {
     /// The latest version that the owner has issued or observed. A flush on another shard reads it.
     pub(crate) latest: CachePadded<AtomicU64>,
     pub(crate) counters: ShardCounters,
-    /// The shard has nothing left to evict, or no thread runs it.
+    /// The shard has nothing left to evict or, without evictions, to free; or no thread runs it.
     pub(crate) is_drained: AtomicBool,
     /// The shard will free memory without evicting: it has retired extents or, without evictions,
     /// holes that it returns to the pool if that is short.
@@ -225,10 +230,30 @@ impl Shared {
     /// is allowed, because nothing would free it again.
     pub(crate) fn limit_for(&self, is_large: bool) -> u64 {
         match (self.options.evictions, is_large) {
-            (false, _) => self.pool.limit(),
+            (false, _) => self.pool.limit() - self.margin_bytes(),
             (true, true) => self.pool.hard_limit_for_large(),
             (true, false) => self.pool.hard_limit(),
         }
+    }
+
+    /// Without evictions, the bytes that clients must leave free, so that a replica with the same
+    /// limit has room for all records. Its layout differs, and may waste more.
+    pub(crate) fn margin_bytes(&self) -> u64 {
+        let wanted = if self.options.log_changes { self.pool.limit() / MARGIN_SHARE } else { 0 };
+        wanted.saturating_sub(self.pool.overdraft() / 2)
+    }
+
+    /// Whether a node without evictions has used half of its overdraft, or is asked to. Shards then
+    /// free all that they can, because received records may need the rest.
+    pub(crate) fn is_overdrawn(&self) -> bool {
+        let pool = &self.pool;
+        !self.options.evictions && pool.used() + pool.demand() > pool.limit() + pool.overdraft() / 2
+    }
+
+    /// Whether `bytes` more would exceed the limit for pinned values. One value alone never does.
+    pub(crate) fn lacks_pin_room(&self, bytes: u64) -> bool {
+        let pinned = self.pinned.load(Ordering::Relaxed);
+        pinned > 0 && pinned + bytes > self.pool.configured() / PINNED_SHARE
     }
 
     /// Whether a send still reads from the large record at `offset`.
@@ -236,11 +261,15 @@ impl Shared {
         self.pins_at(offset).load(Ordering::Acquire) != 0
     }
 
-    /// Whether a shard has yet to free the memory of flushed records, or of holes.
+    /// Whether a shard has yet to free the memory of flushed records or of holes, or any memory at
+    /// all while the node [is overdrawn](Shared::is_overdrawn).
     pub(crate) fn holds_unused(&self) -> bool {
         let load = |version: &AtomicU64| version.load(Ordering::Relaxed);
+        let is_overdrawn = self.is_overdrawn();
         self.shards.iter().any(|shard| {
-            load(&shard.swept) < load(&shard.flushed) || shard.has_surplus.load(Ordering::Relaxed)
+            load(&shard.swept) < load(&shard.flushed)
+                || shard.has_surplus.load(Ordering::Relaxed)
+                || is_overdrawn && !shard.is_drained.load(Ordering::Relaxed)
         })
     }
 
@@ -251,7 +280,10 @@ impl Shared {
         };
         let is_temporary = match self.options.evictions {
             true => self.pool.has_retired() || self.shards.iter().any(can_free),
-            false => self.pool.has_retired() && self.pool.left() >= bytes || self.holds_unused(),
+            false => {
+                self.pool.has_retired() && (self.pool.left() >= bytes || self.is_overdrawn())
+                    || self.holds_unused()
+            }
         };
         if is_temporary { Shortage::Temporary } else { Shortage::Permanent }
     }

@@ -138,11 +138,14 @@ macro_rules! shard_stats {
             pub(crate) eviction_ages: AgeCounters,
             pub(crate) locks: Counter,
             pub(crate) lock_bytes: Counter,
+            /// Counts as evictions in a snapshot.
+            pub(crate) lost_on_flash: Counter,
         }
 
         impl ShardCounters {
             pub(crate) fn snapshot(&self) -> ShardStats {
-                ShardStats { $($name: self.$name.value(),)* }
+                let stats = ShardStats { $($name: self.$name.value(),)* };
+                ShardStats { evictions: stats.evictions + self.lost_on_flash.value(), ..stats }
             }
         }
     };

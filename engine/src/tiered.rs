@@ -40,7 +40,7 @@ impl Engine {
         let shared = &*self.shared;
         assert_eq!(shards.len(), shared.shards.len(), "flash is added to all shards");
         let size = EngineSize {
-            memory_bytes: shared.options.memory_bytes,
+            memory_bytes: shared.pool.configured(),
             item_bytes_max: shared.options.item_bytes_max,
             shards: shared.options.shards,
             readers: shared.turns.readers(),
@@ -57,7 +57,9 @@ impl Engine {
 
     /// The counters of the flash tier, if there is one. Cost: a few loads per segment.
     pub fn flash_stats(&self) -> Option<FlashStats> {
-        Some(self.shared.flash.get()?.stats())
+        let stats = self.shared.flash.get()?.stats();
+        let evictions = self.shared.shards.iter().map(|shard| shard.counters.evictions.value());
+        Some(FlashStats { evicted_from_memory: evictions.sum(), ..stats })
     }
 
     /// The segments of the flash tier, shard after shard.
@@ -83,6 +85,16 @@ impl Engine {
             shard.owner.flash.as_ref().expect(HAS_FLASH).tier.save(out)?;
         }
         Ok(())
+    }
+
+    /// The number of shards and the [size of segments](FlashOptions::segment_bytes) with which the
+    /// bytes of [`Engine::save_flash`] can be loaded.
+    pub fn saved_flash_layout(saved: &[u8]) -> Option<(u32, u32)> {
+        let fields = &mut Fields(saved);
+        let shards = fields.word().ok()?;
+        // The first shard's clock, and its number of segments.
+        fields.long().and(fields.long()).and(fields.word()).and(fields.word()).ok()?;
+        Some((shards, fields.word().ok()?))
     }
 
     /// Continues the flash tier of an earlier process, directly after [`Engine::add_flash`]. The
@@ -123,6 +135,7 @@ impl Engine {
                         &shared.turns,
                     );
                     shard.poll_flash(now);
+                    shard.end_load(now);
                 });
             }
         });

@@ -80,12 +80,34 @@ impl Engine {
         metadata: Option<&[u8]>,
         now: Now,
     ) -> Result<(Engine, Vec<Shard>, StartOutcome), OpenError> {
+        Self::open_file(options, readers_max, (memory, metadata), false, now)
+    }
+
+    /// Like [`Engine::open_in_file`], but loads all records even if they exceed the memory limit.
+    /// [`Shard::maintain`] then evicts the excess, or moves it to a flash tier that was added.
+    pub fn open_whole_file(
+        options: &EngineOptions,
+        readers_max: u16,
+        memory: MemoryFile,
+        metadata: Option<&[u8]>,
+        now: Now,
+    ) -> Result<(Engine, Vec<Shard>, StartOutcome), OpenError> {
+        Self::open_file(options, readers_max, (memory, metadata), true, now)
+    }
+
+    fn open_file(
+        options: &EngineOptions,
+        readers_max: u16,
+        (memory, metadata): (MemoryFile, Option<&[u8]>),
+        loads_all: bool,
+        now: Now,
+    ) -> Result<(Engine, Vec<Shard>, StartOutcome), OpenError> {
         let slab_bytes = check(options)?;
         let outcome = match metadata.map(Metadata::decode) {
             None => StartOutcome::Empty,
             Some(Err(refusal)) => StartOutcome::Refused(refusal),
             Some(Ok(metadata)) => {
-                match load(options, slab_bytes, readers_max, &memory, &metadata, now) {
+                match load(options, slab_bytes, readers_max, &memory, (&metadata, loads_all), now) {
                     Ok((engine, shards, loaded)) => {
                         engine.shared.shards[0]
                             .counters

@@ -4,6 +4,8 @@
 //! mesh batch if another worker owns it. An [`Outcome`] is plain data, so it is sent back without
 //! an allocation.
 
+use xxhash_rust::xxh3::xxh3_64;
+
 use crate::hash::KeyHash;
 use crate::incoming::IncomingRecord;
 use crate::time::Expiry;
@@ -215,6 +217,17 @@ impl Status {
     }
 }
 
+/// A CAS unique of 31 bits, for clients that can keep no longer ones. Writes accept it in place of
+/// `cas`. Two uniques have the same small one with a probability of 2^-31.
+pub fn small_cas(cas: u64) -> u64 {
+    if cas < 1 << 31 { cas } else { (xxh3_64(&cas.to_le_bytes()) >> 33).max(1) }
+}
+
+/// Whether a write that compares with `requested` may change a record with this unique.
+pub(crate) fn matches_cas(requested: u64, cas: u64) -> bool {
+    requested == cas || requested == small_cas(cas)
+}
+
 /// Why a node refused or could not confirm a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WriteRefusal {
@@ -248,8 +261,16 @@ pub struct Outcome {
 }
 
 impl Outcome {
+    pub(crate) const STALLED: Self = Self { number: 1, ..Self::bare(Status::TryAgain) };
+
+    /// Whether this is a [`Status::TryAgain`] that may recur for long, because the write needs a
+    /// record on flash and the disk has stalled.
+    pub fn is_stalled(&self) -> bool {
+        *self == Self::STALLED
+    }
+
     /// An outcome with a status and no details.
-    pub fn bare(status: Status) -> Self {
+    pub const fn bare(status: Status) -> Self {
         Self {
             status,
             cas: 0,

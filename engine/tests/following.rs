@@ -6,8 +6,8 @@ mod harness;
 
 use harness::{Model, Node, Random, WriteMix, seeds, wire_bytes};
 use ringcache_engine::{
-    Authority, CopyMark, EngineOptions, Expiry, KeyHash, LogCursor, LogStep, Now, Op, Seconds,
-    Shard, SourceShard, Store, SweepCursor, Version, Write,
+    Authority, CopyMark, Delete, EngineOptions, Expiry, KeyHash, LogCursor, LogStep, Now, Op,
+    Seconds, Shard, SourceShard, Status, Store, SweepCursor, Version, Write,
 };
 
 /// A link from one shard: a cursor, and the last acknowledged state of it, from which the link
@@ -361,6 +361,48 @@ fn positions_are_above_the_flushes_sent_with_them() {
         panic!("the log is empty")
     };
     assert!(position >= source.shards[0].flushed(), "{position:?}");
+}
+
+/// Goal: without evictions, whatever a primary has stored fits into a replica with the same limit.
+#[test]
+fn a_full_replica_without_evictions_keeps_every_record() {
+    for seed in seeds(8) {
+        let mut random = Random(seed);
+        let longest = [1_500, 300, 9_000, 200_000][seed as usize % 4];
+        let memory_bytes = if seed % 8 == 4 { 128 << 20 } else { 16 << 20 };
+        let mut open = |node| {
+            let shards = 1 + random.below(4) as u16;
+            let options = EngineOptions { memory_bytes, evictions: false, ..large(shards, node) };
+            Node::open(&EngineOptions { slab_bytes: None, ..options })
+        };
+        let (mut source, mut target) = (open(1), open(2));
+        let (value, mut keys, mut next) = (vec![7; longest as usize], Vec::new(), 0u32);
+        let mut follower = Follower::new(&mut source, &mut target);
+        for round in 0..4 {
+            let mut refused = 0;
+            while refused < 50 {
+                let value = &value[..random.below(longest) as usize];
+                next += 1;
+                let set = Op::Store(Store::set(value, 0, Expiry::NEVER));
+                match source.apply(&next.to_le_bytes(), set).status {
+                    Status::Stored => keys.push(next),
+                    status => {
+                        refused += u32::from(status == Status::NoMemory);
+                        source.maintain();
+                    }
+                }
+            }
+            follower.catch_up(&mut source, &mut target);
+            let lacking = keys.iter().filter(|key| target.get(&key.to_le_bytes()).is_none());
+            assert_eq!(lacking.count(), 0, "seed {seed}, round {round}, {} keys", keys.len());
+            let share = [5, 60, 2][round % 3];
+            for _ in 0..keys.len() / share {
+                let at = if share == 60 { 0 } else { random.below(keys.len() as u64) as usize };
+                let key = if at == 0 { keys.pop() } else { Some(keys.swap_remove(at)) };
+                source.apply(&key.expect("a key").to_le_bytes(), Op::Delete(Delete::default()));
+            }
+        }
+    }
 }
 
 fn start_seconds() -> u32 {

@@ -306,6 +306,37 @@ fn a_change_that_misses_an_evicted_key_is_logged() {
     }
 }
 
+#[test]
+fn a_miss_is_logged_although_the_eviction_has_left_a_tombstone() {
+    let mut node = open(1, Some(Version::ZERO));
+    for key in 0..10_000u32 {
+        node.apply(&key.to_le_bytes(), Op::Store(Store::set(&[0; 900], 0, Expiry::NEVER)));
+    }
+    let mut cursor = LogCursor::new(node.shards[0].position());
+    let touch = Op::Touch { expiry: Expiry::PAST, fetches: false };
+    assert_eq!(node.apply(&0u32.to_le_bytes(), touch).status, Status::NotFound);
+    let logged = read_log(&mut node, &mut cursor);
+    assert_eq!(RecordContent::read(&logged).unwrap().1, RecordContent::Discarded);
+}
+
+#[test]
+fn a_full_peer_without_evictions_touches_its_records() {
+    let (memory_bytes, usual) = (8 << 20, EngineOptions::default());
+    let options = EngineOptions { memory_bytes, evictions: false, log_changes: true, ..usual };
+    let mut node = Node::open(&options);
+    node.shards[0].set_exchanged(Some(Version::ZERO));
+    let set = Op::Store(Store::set(&[0; 500], 0, Expiry::NEVER));
+    let is_stored = |key: &u32| node.apply(&key.to_le_bytes(), set).status == Status::Stored;
+    for key in 0..(0..).take_while(is_stored).count() as u32 {
+        let touch = Op::Touch { expiry: Expiry::at(Seconds(2_000_000_000)), fetches: false };
+        let mut attempts = (0..1000).map(|_| {
+            node.maintain();
+            node.apply(&key.to_le_bytes(), touch).status
+        });
+        assert_eq!(attempts.find(|it| *it != Status::TryAgain), Some(Status::Touched), "{key}");
+    }
+}
+
 /// A database that follows the log must be able to tell a failed set from a delete.
 #[test]
 fn a_set_without_memory_is_logged_as_discarded() {

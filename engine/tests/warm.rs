@@ -272,6 +272,22 @@ fn a_restart_keeps_executed_and_pending_flushes() {
 }
 
 #[test]
+fn a_flush_after_a_restart_covers_the_records_of_every_shard() {
+    let options = EngineOptions { shards: 4, ..EngineOptions::default() };
+    let keys = || (0..40u8).map(|number| [number]);
+    let mut node = Node::open(&options);
+    let at = Some(Seconds(node.now.seconds.0 + 10));
+    node.shards[0].apply(&Write { hash: KeyHash(0), key: b"", op: Op::Flush { at } }, node.now);
+    for key in keys() {
+        node.now = Now::from_unix_millis(node.now.unix_millis + 5);
+        node.set(&key, b"v");
+    }
+    let (mut node, _) = Node::start(&options, node.stop(), true);
+    node.maintain(11);
+    assert_eq!(keys().filter(|key| node.get(key).is_some()).count(), 0);
+}
+
+#[test]
 fn records_that_expire_during_a_restart_are_dropped() {
     let options = EngineOptions::default();
     let mut node = Node::open(&options);

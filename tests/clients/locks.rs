@@ -1,4 +1,4 @@
-//! The recipes in docs/recipes as written, and the lock classes of frameworks, on one cluster.
+//! The recipes in docs/recipes as written, and the lock classes of frameworks.
 //!
 //! Each recipe has a program `locks/contender.*`, which answers one line for each command:
 //!
@@ -22,8 +22,7 @@ use crate::script;
 use crate::scripts::{python_with, succeeds};
 use crate::server::{Server, run, skip};
 
-/// The second prefix is for Django, and the third for dogpile.cache. Symfony asks for 300 seconds.
-const SETTINGS: [&str; 4] = ["--lock-prefix", "lock:,:1:lock:,_lock", "--lock-ttl-max", "300"];
+const SETTINGS: [&str; 4] = ["--lock-prefix", "lock:", "--lock-ttl-max", "300"];
 /// Only a failing test waits this long.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -42,7 +41,7 @@ struct Contender {
 }
 
 #[test]
-fn recipes_and_frameworks_hold_their_locks() {
+fn recipes_hold_their_locks() {
     let recipes = &installed_recipes();
     in_cluster_with(&SETTINGS, Server::ringcached, |nodes| {
         let everybody = || {
@@ -50,7 +49,6 @@ fn recipes_and_frameworks_hold_their_locks() {
             Vec::from_iter(pairs.map(|(recipe, node)| recipe.start(node.port())))
         };
         thread::scope(|scope| {
-            scope.spawn(|| frameworks_work_unchanged(&nodes[0]));
             for recipe in recipes {
                 let named = || thread::Builder::new().name(recipe.name.into());
                 let cases = [
@@ -184,22 +182,35 @@ fn an_acquisition_survives_a_lost_reply(recipe: &Recipe, node: &Server) {
     assert_eq!(owner.answer(), granted.to_string());
 }
 
-fn frameworks_work_unchanged(node: &Server) {
-    let passes = |command: &mut Command, protocol: &str| {
+/// The flags that the guide gives for the frameworks of a language.
+fn flags_of(language: &str) -> Vec<&'static str> {
+    let (guide, comment) = (include_str!("../../docs/locks.md"), format!("# {language}"));
+    let line = guide.lines().find_map(|line| line.strip_suffix(&comment)).expect(language);
+    line.split_whitespace().skip_while(|word| !word.starts_with("--lock")).collect()
+}
+
+#[test]
+fn frameworks_work_with_the_flags_of_the_guide() {
+    let passes = |command: &mut Command, node: &Server, protocol: &str| {
         let output = run(command.args([&node.port().to_string(), protocol]));
         assert!(output.status.success() && output.stdout.ends_with(b"ok\n"), "{output:?}");
     };
-    if let Some(python) = python_with("django, dogpile.cache, pylibmc, pymemcache, sherlock") {
-        passes(Command::new(python).arg(script("locks/frameworks.py")), "text");
+    let modules = "django, dogpile.cache, pylibmc, pymemcache, sherlock, tooz";
+    if let Some(python) = python_with(modules) {
+        in_cluster_with(&flags_of("Python"), Server::ringcached, |nodes| {
+            passes(Command::new(&python).arg(script("locks/frameworks.py")), &nodes[0], "text");
+        });
     }
     let probe = "require 'Illuminate/Cache/autoload.php'; \
                  require 'Symfony/Component/Lock/autoload.php'; new Memcached();";
     if !succeeds(Command::new("php").args(["-r", probe])) {
         return skip("no PHP with memcached, Symfony's Lock and Laravel's Cache");
     }
-    for protocol in ["text", "binary"] {
-        passes(Command::new("php").arg(script("locks/frameworks.php")), protocol);
-    }
+    in_cluster_with(&flags_of("PHP"), Server::ringcached, |nodes| {
+        for protocol in ["text", "binary"] {
+            passes(Command::new("php").arg(script("locks/frameworks.php")), &nodes[0], protocol);
+        }
+    });
 }
 
 fn current_token(node: &Server, key: &str) -> Option<u64> {

@@ -65,7 +65,12 @@ fn has_problem(status: &Value, kind: &str) -> bool {
 fn a_replica_is_in_another_zone_or_on_another_machine() {
     for flag in ["zone", "machine"] {
         let [a, b] = ["a", "b"].map(|name| format!("--{flag}={name}"));
-        let status = status(formed_with(&["--replicas=1"], &[&[&a], &[&a], &[&b], &[&b]]).node(0));
+        let nodes = formed_with(&["--replicas=1"], &[&[&a], &[&a], &[&b], &[&b]]);
+        // The topology has the places only after its format has risen.
+        nodes.await_that("the places are known", |status| {
+            status["nodes"].as_array().expect("a list").iter().all(|node| node[flag].is_string())
+        });
+        let status = status(nodes.node(0));
         for group in status["groups"].as_array().expect("a list") {
             let places = [&group["primary"], &group["replicas"][0]];
             let [primary, replica] = places.map(|address| &member(&status, address)[flag]);

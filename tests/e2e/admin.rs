@@ -11,8 +11,8 @@ use std::time::Duration;
 use ringcache_test_support::process::{Process, Signal};
 use ringcache_test_support::text;
 
-use crate::server::{Directory, Server, ringcached_command, ringctl_path, run};
-use crate::wait::{await_some, await_that};
+use crate::server::{Directory, REPLY_TIMEOUT, Server, ringcached_command, ringctl_path, run};
+use crate::wait::{await_that, poll};
 
 fn ringctl(socket: &Path, arguments: &[&str]) -> Output {
     let mut command = Command::new(ringctl_path());
@@ -148,9 +148,9 @@ fn the_default_socket_is_named_after_the_port() {
     command.args(["-l", "127.0.0.1", "-p", "-1"]).env("MEMCACHED_PORT_FILENAME", &ports);
     command.env_remove("RUNTIME_DIRECTORY");
     let mut server = Process::spawn(directory.path(), command);
-    let port = await_some("the server starts", || {
-        Some(fs::read_to_string(&ports).ok()?.trim().strip_prefix("TCP INET: ")?.to_owned())
-    });
+    let listed =
+        || Some(fs::read_to_string(&ports).ok()?.trim().strip_prefix("TCP INET: ")?.to_owned());
+    let port = poll(REPLY_TIMEOUT, listed, Option::is_some).ok().flatten().expect("it starts");
     let output = run(Command::new(ringctl_path()).args(["-p", &port, "status"]));
     server.signal(Signal::TERM);
     assert!(server.wait().success());

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 
 use crate::certificates::Authority;
 use crate::frames::{Frame, code, status};
-use crate::server::{Directory, Server, ringcached_command, run, run_ringcached};
-use crate::wait::{await_that, await_value};
+use crate::server::{Directory, REPLY_TIMEOUT, Server, ringcached_command, run, run_ringcached};
+use crate::wait::{holds_within, poll};
 
 fn file(directory: &Directory, text: &str) -> PathBuf {
     let path = directory.path().join("users");
@@ -60,9 +60,12 @@ fn text_logins_follow_changes_of_the_user_file() {
 
     file(&directory, "ann:changed\nbob:too\n");
     server.signal("HUP");
-    await_that("the file is loaded again", || {
-        server.connect().ask("set a 0 0 7\r\nbob too") == "STORED"
-    });
+    assert!(
+        holds_within(REPLY_TIMEOUT, || {
+            server.connect().ask("set a 0 0 7\r\nbob too") == "STORED"
+        }),
+        "the file is loaded again"
+    );
     assert_eq!(
         server.connect().ask("set a 0 0 10\r\nann secret"),
         "CLIENT_ERROR authentication failure"
@@ -71,7 +74,8 @@ fn text_logins_follow_changes_of_the_user_file() {
 
     file(&directory, "no colon\n");
     server.signal("HUP");
-    await_value(|| server.stderr(), |log| log.contains("line 1: expected user:password"));
+    poll(REPLY_TIMEOUT, || server.stderr(), |log| log.contains("line 1: expected user:password"))
+        .unwrap();
     assert_eq!(
         server.connect().ask("set a 0 0 7\r\nbob too"),
         "STORED",

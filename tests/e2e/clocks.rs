@@ -3,9 +3,13 @@
 
 use std::ops::RangeInclusive;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+
+use ringcache_test_support::cluster::{CHANGE_TIMEOUT, Cluster};
 
 use crate::server::{Connection, Directory, Server};
-use crate::wait::await_that;
+use crate::wait::{await_that, holds_within};
 
 /// Errors of a clock in seconds: an hour and two days, in both directions.
 const STEPS: [i64; 4] = [3600, -3600, 172_800, -172_800];
@@ -116,4 +120,25 @@ fn replicas_and_backups_accept_the_records_of_a_wrong_clock() {
             }
         }
     }
+}
+
+/// Goal: the version up to which all nodes flush overtakes a node whose clients keep writing.
+#[test]
+fn a_flush_reaches_a_busy_node_whose_clock_is_ahead() {
+    let nodes = Cluster::formed(2, &["-t", "1", "-o", "relaxed_privileges"]);
+    let (key, is_done) = (nodes.key_of(1), AtomicBool::new(false));
+    let [mut client, mut writer] = [0, 1].map(|at| nodes.node(at).connect());
+    debugtime(&mut writer, "w2");
+    let writes = format!("set {key} 0 0 1 noreply\r\nx\r\n").repeat(2000);
+    thread::scope(|scope| {
+        scope.spawn(|| {
+            while !is_done.load(Ordering::Relaxed) {
+                writer.send(&writes);
+            }
+        });
+        let flushes = || (0..3).all(|_| client.ask("flush_all") == "OK");
+        let succeeds = holds_within(CHANGE_TIMEOUT, flushes);
+        is_done.store(true, Ordering::Relaxed);
+        assert!(succeeds);
+    });
 }

@@ -8,7 +8,7 @@ use ringcache_test_support::writers::{WriterPlan, Writers};
 use serde_json::Value;
 
 use crate::server::{Connection, Server};
-use crate::wait::{await_that, await_value};
+use crate::wait::{holds_within, poll};
 
 #[test]
 fn nodes_form_one_cluster_and_remember_it() {
@@ -38,10 +38,12 @@ fn a_node_with_another_list_is_named() {
     nodes.start_with(1, &own.replace(&own, &format!("{own},{first}")));
     let waits =
         |at: usize| status(nodes.node(at))["waits_for"].as_str().unwrap_or_default().to_owned();
-    await_value(
+    poll(
+        CHANGE_TIMEOUT,
         || [0, 1].map(waits),
         |all| all.iter().all(|it| it.contains("was started with another --cluster")),
-    );
+    )
+    .unwrap();
 }
 
 /// Goal: for a client, three nodes are one cache, whichever it is connected to.
@@ -115,6 +117,24 @@ fn a_node_without_a_majority_can_stop_to_serve() {
     assert!(!is_returned(), "it serves again");
 }
 
+#[test]
+fn the_keys_of_a_silent_node_wait_for_as_long_as_the_setting_says() {
+    let nodes = Cluster::formed(3, &["-t", "1"]);
+    nodes.await_that("the format has risen", |status| status["format"] == 3);
+    nodes.set("crash-wait", "600");
+    let (key, mut client) = (nodes.key_of(2), nodes.node(0).connect());
+    assert_eq!(client.ask(&format!("set {key} 0 0 1\r\nx")), "STORED");
+    let mut answers =
+        |reply: &str, time| holds_within(time, || client.ask(&format!("mg {key}")) == reply);
+    nodes.node(2).signal("STOP");
+    assert!(!answers("EN", Duration::from_secs(7)), "the default would have given the group up");
+    nodes.node(2).signal("CONT");
+    assert!(answers("HD", CHANGE_TIMEOUT));
+    nodes.node(2).signal("STOP");
+    nodes.set("crash-wait", "0");
+    assert!(answers("EN", CHANGE_TIMEOUT));
+}
+
 /// Goal: `flush_all` does not succeed while an unreachable node could return with its records.
 #[test]
 fn a_flush_fails_while_a_node_is_suspended() {
@@ -129,7 +149,7 @@ fn a_flush_fails_while_a_node_is_suspended() {
         assert!(reply.starts_with("SERVER_ERROR"), "{reply}");
     }
     nodes.node(2).signal("CONT");
-    await_that("the node returns", || client.ask("flush_all") == "OK");
+    assert!(holds_within(CHANGE_TIMEOUT, || client.ask("flush_all") == "OK"), "the node returns");
     assert_eq!(client.ask(&format!("get {key}")), "END");
 }
 

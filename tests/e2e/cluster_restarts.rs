@@ -135,8 +135,7 @@ impl WarmNodes {
     /// Writers that have stored records, and wait for [`WarmNodes::change`].
     fn fill(&self) -> Writers {
         let plan = WriterPlan { count: 1, keys: 2_000, batch_max: 40, ..WriterPlan::default() };
-        // A replica logs a touch with its own clock, which can cost a full copy after a restart.
-        let writers = Writers::start(WriterPlan { touches: false, ..plan }, Vec::new());
+        let writers = Writers::start(plan, Vec::new());
         self.change(0, &writers);
         writers
     }

@@ -1,7 +1,7 @@
 //! The memory of all connections together is limited, and clients that use little of it are not
 //! affected.
 
-use crate::server::{Connection, Server};
+use crate::server::{Connection, Directory, Server};
 use crate::wait::await_that;
 
 const MEMORY_MIB: u64 = 64;
@@ -98,4 +98,24 @@ fn unread_replies_are_limited() {
     drop(greedy);
     drop(server);
     sends.into_iter().for_each(|send| send.join().expect("the thread does not panic"));
+}
+
+/// Goal: the limit holds although one read from flash wakes all sessions at once.
+#[test]
+fn unread_replies_from_flash_are_limited() {
+    let directory = Directory::create();
+    let flags = ["-m", "64", "-t", "1", "-c", "4000"];
+    let server = Server::ringcached_on_flash(&directory.path().join("flash"), &flags);
+    let mut honest = server.connect();
+    honest.send(set(0, 15_000));
+    assert_eq!(honest.receive_line(), "STORED");
+    await_that("it is on flash", || server.stat_number("extstore_objects_used") == 1);
+    let mut greedy: Vec<Connection> = (0..700).map(|_| server.connect()).collect();
+    await_that("all are accepted", || server.stat_number("curr_connections") > 700);
+    server.signal("STOP");
+    greedy.iter_mut().for_each(|connection| connection.send("mg key0 v\r\n".repeat(20)));
+    server.signal("CONT");
+    await_that("all have replies", || server.stat_number("get_hits") >= 1400);
+    let peak = server.peak_mib();
+    assert!(peak <= OVERHEAD_MIB + 16, "{peak} MiB were resident");
 }

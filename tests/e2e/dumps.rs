@@ -5,8 +5,8 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use crate::server::{Connection, Server};
-use crate::wait::await_that;
+use crate::server::{Connection, REPLY_TIMEOUT, Server};
+use crate::wait::holds_within;
 
 const BUSY: &str = "BUSY currently processing crawler request";
 
@@ -95,9 +95,10 @@ fn a_dump_ends_with_its_connection() {
     assert_eq!(leaving.receive_line(), "OK");
     assert_eq!(other.ask("lru_crawler mgdump all"), BUSY);
     drop(leaving);
-    await_that("the dump of a closed connection ends", || {
-        other.ask("lru_crawler crawl all") == "OK"
-    });
+    assert!(
+        holds_within(REPLY_TIMEOUT, || { other.ask("lru_crawler crawl all") == "OK" }),
+        "the dump of a closed connection ends"
+    );
 }
 
 /// Like `echo "lru_crawler metadump all" | nc`.

@@ -6,15 +6,17 @@ use ringcache_test_support::text;
 use serde_json::Value;
 
 use crate::certificates::Authority;
-use crate::server::Server;
-use crate::wait::{await_that, await_value};
+use crate::server::{REPLY_TIMEOUT, Server};
+use crate::wait::{await_that, poll};
 
 /// Waits until a node's log has all of these words on one line.
 fn await_log(node: &Server, words: &[&str]) {
-    await_value(
+    poll(
+        REPLY_TIMEOUT,
         || node.stderr(),
         |log| log.lines().any(|line| words.iter().all(|word| line.contains(word))),
-    );
+    )
+    .unwrap();
 }
 
 fn flags<'a>(tls: &'a [String], more: &[&'a str]) -> Vec<&'a str> {

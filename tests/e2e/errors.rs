@@ -167,13 +167,13 @@ fn a_get_line_may_be_long() {
 }
 
 #[test]
-fn a_key_line_over_the_limit_closes_the_connection() {
+fn a_key_line_of_megabytes_is_answered() {
     let server = Server::ringcached(&["-t", "1"]);
     let mut connection = server.connect();
     connection.send("get ");
     let keys = "key ".repeat(16 * 1024);
-    let sent = (0..64).find(|_| connection.try_send(&keys).is_err());
-    connection.receive_to_end();
+    let sent = (0..80).find(|_| connection.try_send(&keys).is_err());
+    assert_eq!(connection.ask("key"), "END");
     let mut other = server.connect();
     assert_eq!(other.ask("mn"), "MN");
     assert!(

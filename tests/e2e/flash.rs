@@ -64,7 +64,8 @@ fn a_full_file_evicts_its_oldest_records() {
     ledger.fill(&node, 0..3 * RECORDS);
     let held = ledger.count_held(&node);
     assert!((RECORDS * 2 / 3..RECORDS * 3 / 2).contains(&held), "{held}");
-    assert!(node.stat_number("evictions") > RECORDS);
+    assert!(node.stat_number("extstore_objects_evicted") > RECORDS);
+    assert_eq!(node.stat_number("evictions"), 0);
     assert!(result(&node, &["status"])["flash"]["records"].as_u64() > Some(RECORDS / 3));
 }
 

@@ -1,13 +1,13 @@
 //! `ringctl hot`, `keys` and `explain-miss`, for one node and in a cluster.
 
-use ringcache_test_support::cluster::Cluster;
+use ringcache_test_support::cluster::{CHANGE_TIMEOUT, Cluster};
 use ringcache_test_support::text;
 use serde_json::{Value, json};
 
 use crate::frames::Frame;
 use crate::frames::code::GET;
 use crate::server::Server;
-use crate::wait::await_value;
+use crate::wait::poll;
 
 fn output(node: &Server, command: &str) -> String {
     let output = node.ringctl(&command.split(' ').collect::<Vec<_>>());
@@ -49,7 +49,10 @@ fn await_hottest(node: &Server, command: &str, key: &str, mut load: impl FnMut()
         load();
         output(node, command)
     };
-    await_value(tables, |tables| tables.lines().nth(3).is_some_and(|row| row.ends_with(key)));
+    poll(CHANGE_TIMEOUT, tables, |tables| {
+        tables.lines().nth(3).is_some_and(|row| row.ends_with(key))
+    })
+    .unwrap();
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::frames::{Frame, code};
 use crate::server::{Connection, REPLY_TIMEOUT, Server, Transport};
-use crate::wait::{await_value, poll};
+use crate::wait::{await_value, holds_within};
 
 /// The number of connections to open, if the limit on open files allows it.
 const CONNECTIONS: usize = 10_000;
@@ -184,9 +184,8 @@ fn a_connection_over_the_limit_gets_an_error() {
     assert!(connections.len() <= MAX, "{} were accepted", connections.len());
     assert_eq!(connections[0].ask("mn"), "MN", "the others are served");
     drop(connections);
-    assert!(eventually(
-        || Connection::open(server.address()).is_ok_and(|mut again| again.ask("mn") == "MN")
-    ));
+    assert!(holds_within(REPLY_TIMEOUT, || Connection::open(server.address())
+        .is_ok_and(|mut again| again.ask("mn") == "MN")));
     assert!(server.stat_number("rejected_connections") >= 1);
 }
 
@@ -208,10 +207,10 @@ fn the_server_survives_a_storm_of_connections() {
         }
     });
     assert!(server.is_running(), "{}", server.stderr());
-    assert!(eventually(|| server.connect().ask("mn") == "MN"));
+    assert!(holds_within(REPLY_TIMEOUT, || server.connect().ask("mn") == "MN"));
     // The connection that requests the statistics is counted too.
     assert!(
-        eventually(|| server.stat_number("curr_connections") <= 5),
+        holds_within(REPLY_TIMEOUT, || server.stat_number("curr_connections") <= 5),
         "{}",
         server.stat("curr_connections")
     );
@@ -232,7 +231,10 @@ fn the_server_survives_a_lack_of_descriptors() {
     std::thread::sleep(Duration::from_millis(200));
     assert!(server.is_running(), "{}", server.stderr());
     drop(connections);
-    assert!(eventually(|| replies_in_time(&server)), "new connections are served again");
+    assert!(
+        holds_within(REPLY_TIMEOUT, || replies_in_time(&server)),
+        "new connections are served again"
+    );
 }
 
 #[test]
@@ -334,10 +336,6 @@ fn replies_in_time(server: &Server) -> bool {
     let Ok(mut connection) = Connection::open(server.address()) else { return false };
     connection.set_timeouts(Duration::from_millis(500));
     connection.try_send("mn\r\n").is_ok() && connection.receive_line() == "MN"
-}
-
-fn eventually(condition: impl Fn() -> bool) -> bool {
-    poll(REPLY_TIMEOUT, condition, |holds| *holds).is_ok()
 }
 
 /// How many sockets this process may still open.

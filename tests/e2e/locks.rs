@@ -93,8 +93,40 @@ fn all_protocols_share_the_locks_of_a_cluster() {
     }
 }
 
+/// Goal: what libraries do with a plain key works with a lock, also on its replica.
+#[test]
+fn a_touch_renews_a_lock_and_a_unix_time_acquires_one() {
+    let nodes = formed(2, &["--replicas", "1", "--replication-mode", "semi-sync"]);
+    let [mut client, mut binary] = [0, 1].map(|at| nodes.node(at).connect());
+    let left = |client: &mut Connection, key: &str| -> u32 {
+        client.ask(&format!("mg {key} t")).trim_start_matches("HD t").parse().expect("a number")
+    };
+    for (number, key) in keys("touched").iter().enumerate() {
+        assert_eq!(client.ask(&format!("touch {key} 30")), "NOT_FOUND");
+        let soon = nodes.node(0).stat_number("time") + 12;
+        assert_eq!(client.ask(&format!("add {key} 7 {soon} 3\r\nann")), "STORED");
+        let token = look(&mut client, key).expect("it is held");
+        assert!(left(&mut client, key) <= 14);
+        let touch = |opcode| Frame::request(opcode).extras(30_u32.to_be_bytes()).key(key);
+        match number % 4 {
+            0 => assert_eq!(client.ask(&format!("touch {key} 30")), "TOUCHED"),
+            1 => assert_eq!(client.ask(&format!("mg {key} T30 c")), format!("HD c{token}")),
+            2 => assert_eq!(ask_frame(&mut binary, touch(code::TOUCH)).status, 0),
+            _ => assert_eq!(ask_frame(&mut binary, touch(code::GAT)).cas, token),
+        }
+        assert_eq!(client.ask(&format!("touch {key} 1")), "TOUCHED");
+        assert!(left(&mut client, key) > 14, "a touch never shortens a lock");
+        let value = exchange(&mut client, format!("gets {key}\r\n"), "END\r\n");
+        assert_eq!(value, format!("VALUE {key} 7 3 {token}\r\nann\r\nEND\r\n"));
+        assert_eq!(client.ask(&format!("add {key} 0 30 3\r\nbob")), "NOT_STORED");
+    }
+    await_that("both have the locks", || {
+        nodes.running().all(|node| node.stat_number("ringcache_locks") >= 20)
+    });
+}
+
 /// Other writes to `KEY`, whose token is `TOKEN`, and a word of their errors.
-const REFUSED: [(&str, &str); 26] = [
+const REFUSED: [(&str, &str); 29] = [
     ("set KEY 0 10 1\r\nx", "is a lock"),
     ("replace KEY 0 10 1\r\nx", "is a lock"),
     ("append KEY 0 10 1\r\nx", "is a lock"),
@@ -121,6 +153,9 @@ const REFUSED: [(&str, &str); 26] = [
     ("cas KEY 0 0 3 TOKEN\r\nann", "time to live"),
     ("cas KEY 0 1700000000 3 TOKEN\r\nann", "time to live"),
     ("ms KEY 3 CTOKEN\r\nann", "time to live"),
+    ("touch KEY 0", "time to live"),
+    ("touch KEY 31", "time to live"),
+    ("mg KEY T31", "time to live"),
 ];
 
 #[test]
@@ -151,6 +186,8 @@ fn other_writes_flushes_and_full_memory_change_no_lock() {
             assert_eq!(ask_frame(&mut binary, request).status, status::INVALID.0);
         }
     }
+    let invalid: u64 = nodes.running().map(|it| it.stat_number("ringcache_lock_invalid")).sum();
+    assert!(invalid >= 12 * REFUSED.len() as u64, "{invalid}");
     assert_eq!(client.ask("flush_all"), "OK");
     for number in 0..400 {
         assert_eq!(client.ask(&store(format!("set fill{number} 0 30"), 100_000)), "STORED");

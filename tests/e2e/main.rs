@@ -51,6 +51,8 @@ mod hash_seed;
 mod http;
 /// Hot keys, lists of keys, and why a key is missing.
 mod inspection;
+/// The writers of the test kit, which must notice wrong records.
+mod kit;
 /// Writes to the shards of sleeping workers.
 mod lent_shards;
 /// Many connections, too many, idle ones, and ones that never read.
@@ -101,6 +103,7 @@ mod shutdown;
 /// Flags, exit codes, pid file, port file, socket mode.
 mod startup;
 /// What `ringctl` shows on a terminal, and the forms of keys and names that it accepts.
+mod surroundings;
 mod terminal;
 /// The classic text commands.
 mod text;

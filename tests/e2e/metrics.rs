@@ -98,8 +98,9 @@ fn every_series_of_the_table_exists() {
     let table = include_str!("../../net/monitor/src/metrics/table.txt").lines();
     let declared = ringcache_node::stats::declared::all().filter_map(|statistic| statistic.metric);
     for series in table.filter_map(|line| Some(line.split_once(' ')?.0)).chain(declared) {
-        let is_optional =
-            ["#", "_tls_", "_upstream_", "_open_fds"].iter().any(|part| series.contains(part));
+        let is_optional = ["#", "_tls_", "_certificate_", "_upstream_", "_open_fds"]
+            .iter()
+            .any(|part| series.contains(part));
         assert!(is_optional || metrics.contains_key(series), "{series}");
     }
 }
@@ -108,9 +109,9 @@ fn every_series_of_the_table_exists() {
 struct Prometheus(Server);
 
 impl Prometheus {
-    fn start(nodes: &Cluster) -> Self {
+    fn start<'a>(nodes: impl Iterator<Item = &'a Server>) -> Self {
         let directory = Directory::create();
-        let targets = nodes.running().map(|node| format!("127.0.0.1:{}", http_port(node)));
+        let targets = nodes.map(|node| format!("127.0.0.1:{}", http_port(node)));
         let targets: Vec<_> = targets.collect();
         let job = json!({ "job_name": "cache", "static_configs": [{ "targets": targets }] });
         let global = json!({ "scrape_interval": "2s", "evaluation_interval": "1s" });
@@ -164,8 +165,15 @@ fn every_panel_has_data_and_failures_raise_alerts() {
     let Some(_) = peer_program("prometheus") else { return };
     let mut nodes = Cluster::formed(4, &["--http", "-1", "--replicas", "1", "-t", "1", "-m", "8"]);
     nodes.running().for_each(await_ready);
-    let prometheus = Prometheus::start(&nodes);
-    prometheus.await_data("sum(up) == 4");
+    let authority = ringcache_test_support::certificates::Authority::create();
+    let links = authority.link_flags();
+    let flags = [
+        &["--http", "-1", "-o", "ext_path={node}.flash:8m"][..],
+        &links.each_ref().map(String::as_str),
+    ];
+    let with_flash = Server::primary(&flags.concat());
+    let prometheus = Prometheus::start(nodes.running().chain([&with_flash]));
+    prometheus.await_data("sum(up) == 5");
     (0..3).for_each(|round| load(&mut nodes.node(0).connect(), round));
     let mut queries = dashboard_queries();
     assert!(queries.len() > 25, "{queries:?}");

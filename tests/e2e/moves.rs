@@ -1,14 +1,14 @@
 //! Slots that move between the nodes of a cluster while clients read and write their keys.
 
 use ringcache_test_support::cluster::health::is_balanced;
-use ringcache_test_support::cluster::{Cluster, status};
+use ringcache_test_support::cluster::{CHANGE_TIMEOUT, Cluster, status};
 use ringcache_test_support::error::or_panic;
 use ringcache_test_support::records::{await_records, fill, read_filled};
 use ringcache_test_support::text;
 use ringcache_test_support::writers::Writers;
 use serde_json::Value;
 
-use crate::wait::{await_some, await_that};
+use crate::wait::{await_some, holds_within};
 
 /// Goal: a cluster grows while clients use it. They see no error, and no record is lost or returns.
 #[test]
@@ -117,7 +117,10 @@ fn a_flush_misses_no_record_that_moves() {
     nodes.start_with(3, &list);
     await_move(&nodes, "to_group");
     for round in 0..20 {
-        await_that("the flush succeeds", || connection.ask("flush_all") == "OK");
+        assert!(
+            holds_within(CHANGE_TIMEOUT, || connection.ask("flush_all") == "OK"),
+            "the flush succeeds"
+        );
         for key in (0..5_000).step_by(if round == 0 { 1 } else { 100 }) {
             assert_eq!(connection.ask(&format!("get fixed{key}")), "END", "round {round}");
         }
@@ -162,7 +165,10 @@ fn a_node_that_was_away_for_too_long_forgets_its_records() {
         status["slots_without_group"] == 0
             && status["groups"].as_array().is_some_and(|groups| groups.len() == 2)
     };
-    await_that("another node takes over its slots", || is_replaced(status(nodes.node(0))));
+    assert!(
+        holds_within(CHANGE_TIMEOUT, || is_replaced(status(nodes.node(0)))),
+        "another node takes over its slots"
+    );
     nodes.node(2).signal("CONT");
     let keys: String = (0..300).map(|key| format!(" k{key}")).collect();
     client.send(format!("get{keys}\r\n"));

@@ -15,7 +15,7 @@ use crate::server::{
     Connection, Directory, REPLY_TIMEOUT, Server, ServerAddress, Transport, is_root,
     ringcached_command, run, run_ringcached,
 };
-use crate::wait::poll;
+use crate::wait::holds_within;
 
 #[test]
 fn the_version_is_one_that_scripts_parse() {
@@ -125,12 +125,15 @@ fn a_daemon_detaches_and_removes_its_pid_file() {
             .current_dir(directory.path())
             .env("MEMCACHED_PORT_FILENAME", &ports);
         assert_eq!(run(&mut command).status.code(), Some(0), "the first process ends");
-        assert!(wait_for(|| ports.exists() && pid_file.exists()), "the daemon starts");
+        assert!(
+            holds_within(REPLY_TIMEOUT, || ports.exists() && pid_file.exists()),
+            "the daemon starts"
+        );
         let pid = fs::read_to_string(&pid_file).expect("written").trim().to_owned();
         let cwd = fs::read_link(format!("/proc/{pid}/cwd")).expect("the process is running");
         assert_eq!(cwd, if stays { directory.path() } else { Path::new("/") }, "{flags}");
         assert!(run(Command::new("kill").args(["-s", "TERM", &pid])).status.success());
-        assert!(wait_for(|| !pid_file.exists()), "the pid file is removed");
+        assert!(holds_within(REPLY_TIMEOUT, || !pid_file.exists()), "the pid file is removed");
     }
 }
 
@@ -155,7 +158,7 @@ fn a_closed_log_pipe_does_not_end_the_server() {
         Connection::open(&ServerAddress::Unix(socket.clone()))
             .is_ok_and(|mut c| c.ask("mn") == "MN")
     };
-    let starts = wait_for(answers);
+    let starts = holds_within(REPLY_TIMEOUT, answers);
     drop(child.stderr.take());
     let hangup = run(Command::new("kill").args(["-s", "HUP", &child.id().to_string()]));
     // The server logs another line. If that caused a panic, the process would end slightly later.
@@ -178,7 +181,10 @@ fn a_unix_socket_belongs_to_the_user_of_the_server() {
     let mut command = ringcached_command();
     command.args(["-u", "nobody", "-s"]).arg(&path);
     let _server = Process::spawn(directory.path(), command);
-    assert!(wait_for(|| path.exists()) && fs::metadata(&path).is_ok_and(|it| it.uid() != 0));
+    assert!(
+        holds_within(REPLY_TIMEOUT, || path.exists())
+            && fs::metadata(&path).is_ok_and(|it| it.uid() != 0)
+    );
 }
 
 /// With locked memory (`-k`), unused memory is still returned to the kernel.
@@ -260,8 +266,4 @@ fn settings_show_the_flags() {
     ] {
         assert_eq!(connection.stat("stats settings", name).as_deref(), Some(value), "{name}");
     }
-}
-
-fn wait_for(condition: impl Fn() -> bool) -> bool {
-    poll(REPLY_TIMEOUT, condition, |holds| *holds).is_ok()
 }

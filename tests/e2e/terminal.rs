@@ -26,7 +26,7 @@ impl Terminal {
     /// The exit code, and the output to both streams. `TERM=dumb` turns progress bars and colors
     /// off, so every control character is a fault.
     #[track_caller]
-    fn run(&self, prefix: &str, node: &Server, arguments: &[&str]) -> (i32, String) {
+    pub fn run(&self, prefix: &str, node: &Server, arguments: &[&str]) -> (i32, String) {
         let (program, socket) = (ringctl_path(), node.admin.socket().display().to_string());
         let words = [&[program.to_str().expect("UTF-8"), "--socket", &socket], arguments].concat();
         let mut command = Command::new(&self.0);

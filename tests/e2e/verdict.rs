@@ -4,11 +4,13 @@ use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 
 use ringcache_test_support::cluster::{Cluster, status};
+use ringcache_test_support::proxy::Proxy;
 use ringcache_test_support::text;
+use serde_json::Value;
 
 use crate::http::get;
 use crate::server::{Directory, Server, ringctl_path};
-use crate::wait::await_value;
+use crate::wait::{await_that, await_value};
 
 /// The exit code, stdout and stderr of `ringctl cluster`.
 fn ringctl(node: &Server, words: &str) -> (i32, String, String) {
@@ -114,4 +116,70 @@ fn repair_spreads_groups_over_machines_that_were_added() {
         "{table}{reasons}"
     );
     assert_eq!(status(nodes.node(3))["verdict"]["next_failures"][1]["lost_slots"], 0, "{table}");
+}
+
+/// The text of the problem of this kind, or none.
+fn problem(status: &Value, kind: &str) -> String {
+    let mut all = status["verdict"]["problems"].as_array().into_iter().flatten();
+    all.find(|problem| problem["kind"] == kind).map_or(String::new(), |it| it["text"].to_string())
+}
+
+/// Goal: a firewall that spares open connections is named before it matters, and when it does.
+#[test]
+fn failures_that_heartbeats_miss_are_named() {
+    let mut nodes = Cluster::new(2, &["-t", "1"]);
+    nodes.proxies = nodes.ports.iter().copied().map(Proxy::start).collect();
+    nodes.form();
+    let is_healthy = |it: &Value| it["verdict"]["health"] == "healthy" && it["format"] == 3;
+    nodes.await_that("all is well", is_healthy);
+    let (key, link) = (nodes.key_of(1), format!("{} -> {}", nodes.address(0), nodes.address(1)));
+    nodes.proxies[1].set_refusing(true);
+    nodes.await_that("both warn", |status| problem(status, "connections_fail").contains(&link));
+    assert_eq!(ringctl(nodes.node(0), "wait --timeout 0").0, 1);
+    await_value(|| nodes.node(0).stderr(), |log| log.contains("only the open connections"));
+
+    let mut client = nodes.node(0).connect();
+    let mut write = || client.ask(&format!("set {key} 0 0 1\r\nx"));
+    for (at, share) in [(0, "Commands for 50 % of the keys fail."), (1, "fail at other nodes")] {
+        await_that("the failures count", || {
+            assert!(write().starts_with("SERVER_ERROR"));
+            let status = status(nodes.node(at));
+            problem(&status, "commands_fail").contains(&link)
+                && status["verdict"]["summary"].to_string().contains(share)
+        });
+    }
+    nodes.proxies[1].set_refusing(false);
+    await_that("the key is served", || write() == "STORED");
+    nodes.await_that("all is well again", is_healthy);
+}
+
+#[test]
+fn nodes_of_one_size_form_a_group_and_a_small_replica_is_named() {
+    let formed = |sizes: &[&str]| {
+        let mut nodes = Cluster::new(sizes.len(), &[]);
+        for (at, size) in sizes.iter().enumerate() {
+            let flags = format!("-t 1 --replicas 1 --balance off --machine m{at} -m {size}");
+            nodes.flags = flags.split(' ').map(str::to_owned).collect();
+            nodes.start(at);
+        }
+        nodes.await_formed();
+        nodes
+    };
+    let mut groups = formed(&["64", "8", "64", "8"]).groups().unwrap();
+    groups.iter_mut().for_each(|group| group.sort_unstable());
+    assert_eq!(groups, [[0, 2], [1, 3]]);
+
+    let nodes = formed(&["64", "8"]);
+    let (mut client, value) = (nodes.node(0).connect(), "x".repeat(100_000));
+    for key in 0..160 {
+        let set = format!("set {key} 0 0 100000\r\n{value}");
+        await_that("it is stored", || client.ask(&set) == "STORED");
+    }
+    nodes.await_that("the loss is known", |status| {
+        let lost = status["verdict"]["next_failures"][0]["lost_slots"].as_u64();
+        problem(status, "small_replica").contains(&nodes.address(1))
+            && lost.is_some_and(|slots| (7000..10_000).contains(&slots))
+    });
+    let (code, answer, _) = ringctl(nodes.node(0), "wait");
+    assert!(code == 0 && answer.contains("no room") && answer.contains("are lost"), "{answer}");
 }

@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::server::{
-    Connection, Directory, Server, io_flags, is_root, ringcached_command, ringcached_path, run,
-    run_ringcached,
+    Connection, Directory, REPLY_TIMEOUT, Server, io_flags, is_root, ringcached_command,
+    ringcached_path, run, run_ringcached,
 };
-use crate::wait::await_that;
+use crate::wait::holds_within;
 
 /// A directory with a memory file in it.
 struct MemoryDirectory {
@@ -353,7 +353,10 @@ fn a_daemon_keeps_its_records_too() {
             .current_dir(files.directory.path())
             .status();
         assert!(status.expect("the binary was just built").success());
-        await_that("the daemon starts", || pid_file.exists() && port_file.exists());
+        assert!(
+            holds_within(REPLY_TIMEOUT, || pid_file.exists() && port_file.exists()),
+            "the daemon starts"
+        );
         let ports = fs::read_to_string(&port_file).expect("written");
         let port: u16 =
             ports.trim().rsplit(' ').next().expect("a number").parse().expect("a number");
@@ -367,7 +370,7 @@ fn a_daemon_keeps_its_records_too() {
         fs::remove_file(&port_file).expect("written");
         let status = std::process::Command::new("kill").args(["-s", "USR1", &pid]).status();
         assert!(status.expect("kill is installed").success());
-        await_that("the daemon ends", || !pid_file.exists());
+        assert!(holds_within(REPLY_TIMEOUT, || !pid_file.exists()), "the daemon ends");
         connection = start();
         check(&mut connection, 100, 0);
     }
@@ -376,7 +379,7 @@ fn a_daemon_keeps_its_records_too() {
         .args(["-s", "TERM", &pid])
         .status()
         .expect("kill is installed");
-    await_that("the daemon ends", || !pid_file.exists());
+    assert!(holds_within(REPLY_TIMEOUT, || !pid_file.exists()), "the daemon ends");
 }
 
 /// Skipped unless the tests may mount a small file system, which needs root and is forbidden in

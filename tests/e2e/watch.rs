@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use crate::certificates::Authority;
 use crate::frames::{Frame, code};
-use crate::server::{Connection, Server, ServerAddress};
-use crate::wait::await_that;
+use crate::server::{Connection, REPLY_TIMEOUT, Server, ServerAddress};
+use crate::wait::{await_that, holds_within};
 
 /// The next event without its time and number.
 fn event(watcher: &mut Connection) -> String {
@@ -271,7 +271,10 @@ fn at_most_twenty_watchers_are_accepted() {
     assert_eq!(late.ask("watch"), "WATCHER_TOO_MANY log watcher limit reached");
     assert_eq!(late.stat("stats", "log_watchers").as_deref(), Some("20"));
     watchers.pop();
-    await_that("a closed watcher is no longer counted", || late.ask("watch") == "OK");
+    assert!(
+        holds_within(REPLY_TIMEOUT, || late.ask("watch") == "OK"),
+        "a closed watcher is no longer counted"
+    );
 }
 
 #[test]

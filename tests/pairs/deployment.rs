@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use ringcache_test_support::certificates::Authority;
 use ringcache_test_support::cluster::Cluster;
+use ringcache_test_support::disk::Disk;
 use ringcache_test_support::error::or_panic;
 use ringcache_test_support::etcd::EtcdCluster;
 use ringcache_test_support::process::Signal;
@@ -21,10 +22,16 @@ const WORKERS: usize = 2;
 const SLOW_BYTES_PER_SECOND: u64 = 250_000;
 const BURST_VALUES: usize = 30;
 const BURST_VALUE_BYTES: usize = 100_000;
+/// Longer than a disk needs to count as stalled, and a node as silent.
+const DISK_PAUSE: Duration = Duration::from_secs(4);
+/// Starts a program with a full pipe as its stderr.
+const WITH_FULL_LOG: &str =
+    "mkfifo $0$$; exec 3<>$0$$; dd if=/dev/zero of=$0$$ bs=4k oflag=nonblock || exec \"$@\" 2>&3";
 
 /// The nodes of one setup.
 pub struct Deployment {
     pub nodes: Cluster,
+    disk: Option<Disk>,
     setup: Setup,
     /// The primary or peer that clients use, or any running node of a cluster.
     serving: usize,
@@ -38,11 +45,17 @@ pub fn small_memory_mib(values: Values) -> u64 {
 }
 
 impl Deployment {
-    /// Starts the nodes and waits until they are ready. Returns `None` if etcd is missing.
+    /// Starts the nodes and waits until they are ready. Returns `None` if a requirement is missing.
     pub fn start(setup: Setup) -> Option<Self> {
-        let Setup(shape, _, _, transport, _) = setup;
+        let Setup(shape, _, _, transport, event) = setup;
         let count = if setup.is_cluster() { 4 } else { 1 + usize::from(shape != Shape::Single) };
-        let launch = Launch { listen: Listen::Port(0), ..Launch::ringcached(&[]) };
+        let mut launch = Launch { listen: Listen::Port(0), ..Launch::ringcached(&[]) };
+        let folder = &launch.directory;
+        let disk = if event == Event::Pause { Some(Disk::mount(folder, 1_024)?) } else { None };
+        if event == Event::StalledLog {
+            let pipe = folder.path().join("pipe").into();
+            launch.wrapper = vec!["sh".into(), "-ec".into(), WITH_FULL_LOG.into(), pipe];
+        }
         let mut nodes = Cluster::of(count, launch);
         let mut etcd = if shape == Shape::Etcd { Some(EtcdCluster::installed()?) } else { None };
         if let Some(etcd) = &mut etcd {
@@ -53,7 +66,7 @@ impl Deployment {
             nodes.proxies = nodes.ports.iter().copied().map(Proxy::start).collect();
         }
         let authority = (transport == Transport::Tls).then(Authority::create);
-        let mut new = Self { nodes, setup, serving: 0, authority, _etcd: etcd };
+        let mut new = Self { nodes, disk, setup, serving: 0, authority, _etcd: etcd };
         (0..count).for_each(|at| new.start_node(at));
         new.settle();
         Some(new)
@@ -87,7 +100,11 @@ impl Deployment {
             Shape::Replica | Shape::Single => own,
         };
         let mode = if self.is_semi_sync() { "--replication-mode semi-sync" } else { "" };
-        let file = if event == Event::Restart { "-e {node}.memory" } else { "" };
+        let file = if matches!(event, Event::Restart | Event::Reboot | Event::Renew) {
+            "-e {node}.memory"
+        } else {
+            ""
+        };
         format!("-v -t {WORKERS} {memory} {transport} {role} {mode} {file}")
     }
 
@@ -175,11 +192,42 @@ impl Deployment {
         }
     }
 
+    /// Stops the disk for some seconds, and waits until the nodes have noticed its return.
+    pub fn pause_disk(&self) {
+        let disk = self.disk.as_ref().expect("the event has a disk");
+        disk.pause_during(|| std::thread::sleep(DISK_PAUSE));
+        for node in self.nodes.running().filter(|_| self.setup.1 == Memory::Flash) {
+            await_value(|| node.stat_number("ringcache_flash_stalled"), |count| *count == 0);
+        }
+    }
+
+    /// Deletes the memory file of a node that has ended.
+    pub fn lose_memory(&self, victim: usize) {
+        for extension in ["memory", "memory.meta", "memory.with"] {
+            _ = std::fs::remove_file(self.nodes.node(victim).launch.file(extension));
+        }
+    }
+
+    /// Writes certificates of another authority, and waits until all nodes have loaded them.
+    pub fn renew_certificates(&self) {
+        let (old, new) = (self.authority.as_ref().expect("links in TLS"), Authority::create());
+        for name in ["ca.pem", "chain.pem", "key.pem"] {
+            std::fs::copy(new.path(name), old.path(name)).expect("writable");
+        }
+        for node in self.nodes.running() {
+            await_value(|| node.stderr(), |log| log.contains("changed: certificates for other"));
+        }
+    }
+
     /// Makes another node serve the keys of a primary that has ended.
     pub fn fail_over(&mut self, victim: usize) {
         self.serving = (victim + 1) % self.nodes.nodes.len();
         match self.setup.0 {
             Shape::Single => self.start_node(victim),
+            // A burst can exceed the log of a small primary, which then begins a full copy.
+            Shape::Replica if !self.is_semi_sync() => {
+                self.serving().control(&["promote", "--force"]);
+            }
             Shape::Replica => drop(self.serving().control(&["promote"])),
             Shape::Peers => {}
             Shape::Voters | Shape::Etcd => {

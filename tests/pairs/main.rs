@@ -60,6 +60,7 @@ impl Run {
             may_evict: matches!(memory, Memory::Evicting | Memory::Unequal)
                 || (shape, memory) == (Shape::Peers, Memory::Flash),
             may_lack_memory: memory == Memory::Refusing,
+            may_miss: (memory, event) == (Memory::Flash, Event::Pause),
             ..WriterPlan::busy(2, seed)
         };
         let writers = Writers::start(plan, deployment.targets());
@@ -81,10 +82,12 @@ impl Run {
             self.writers.await_changes(self.changes / 4);
         }
         let is_complete = self.disturb(victim);
+        // On a slow link, reads of large values at other nodes time out.
+        self.deployment.nodes.proxies.iter().for_each(|proxy| proxy.limit(0));
         self.writers.redirect(Vec::new());
         let (found, _) = self.writers.assert_nothing_wrong(self.deployment.serving());
-        let keeps_records =
-            shape != Shape::Single || !matches!(event, Event::Kill | Event::Terminate);
+        let keeps_records = shape != Shape::Single
+            || !matches!(event, Event::Kill | Event::Terminate | Event::StalledLog | Event::Reboot);
         if keeps_records && is_complete {
             let gone = &found.gone;
             assert!(gone.is_empty(), "{} records are lost, such as {}", gone.len(), gone[0]);
@@ -109,19 +112,26 @@ impl Run {
     fn disturb(&mut self, victim: usize) -> bool {
         let Setup(_, memory, _, _, event) = self.setup;
         match event {
-            Event::Kill | Event::Terminate => {
-                let signal = if event == Event::Kill { Signal::KILL } else { Signal::TERM };
+            Event::Kill | Event::Terminate | Event::StalledLog | Event::Reboot => {
+                let signal = match event {
+                    Event::Kill => Signal::KILL,
+                    Event::Terminate | Event::StalledLog => Signal::TERM,
+                    _ => Signal::USR1,
+                };
                 self.deployment.stop(victim, signal);
+                self.deployment.lose_memory(victim);
                 if !self.setup.is_cluster() {
                     self.writers.redirect(Vec::new());
                 }
                 self.deployment.fail_over(victim);
             }
-            Event::Restart => {
+            Event::Restart | Event::Renew => {
+                (event == Event::Renew).then(|| self.deployment.renew_certificates());
                 self.deployment.stop(victim, Signal::USR1);
                 self.writers.redirect(Vec::new());
                 self.deployment.heal(victim);
             }
+            Event::Pause => self.deployment.pause_disk(),
             Event::Move | Event::Drain => {
                 let deployment = &self.deployment;
                 std::thread::scope(|scope| {
@@ -189,12 +199,15 @@ short_round! {
     a_replica_that_lags_after_a_burst_takes_over: Etcd Roomy Expiring SlowLink Kill;
     a_backup_of_flash_fits_into_an_equal_node: Single Flash Large Uring Restore;
     a_full_peer_that_only_receives_has_no_lag: Peers Evicting Medium Uring Flush;
+    a_full_cluster_without_evictions_fails_over: Voters Refusing Expiring Uring Kill;
+    a_paused_disk_loses_no_record: Voters Flash Medium Uring Pause;
+    a_primary_stops_while_no_log_is_read: Voters Roomy Small Epoll StalledLog;
 }
 
 /// `RINGCACHE_PAIRS_SEED` chooses the setups and the operations. With `RINGCACHE_PAIRS`, all
 /// possible setups with these words run instead, such as `Flash Restore`.
 #[test]
-#[ignore = "takes about eight minutes"]
+#[ignore = "takes about ten minutes"]
 fn all_pairs() {
     let seed = std::env::var("RINGCACHE_PAIRS_SEED").map_or(1, |it| it.parse().expect("a number"));
     let mut setups = table::covering(seed);

@@ -34,8 +34,10 @@ axis! {
     Transport: Uring, Epoll, Tls, SlowLink
 }
 axis! {
-    /// What happens to a primary. `Restart` keeps its records with `-e`.
-    Event: Kill, Terminate, Restart, Move, Drain, Restore, Flush
+    /// What happens to a primary. `Restart` keeps its records with `-e`, and `Reboot` loses that
+    /// file. `Renew` replaces the authority and all certificates before a restart. `Pause` stops
+    /// the disk with the files of all nodes. `StalledLog` is `Terminate` while no log is read.
+    Event: Kill, Terminate, Restart, Move, Drain, Restore, Flush, Reboot, Renew, Pause, StalledLog
 }
 
 /// One value of each axis.
@@ -52,6 +54,7 @@ impl Setup {
         let needs_links =
             memory == Memory::Unequal || matches!(transport, Transport::Tls | Transport::SlowLink);
         (shape != Shape::Single || !needs_links)
+            && (event != Event::Renew || transport == Transport::Tls)
             && (self.is_cluster() || !matches!(event, Event::Move | Event::Drain))
     }
 
@@ -101,5 +104,5 @@ fn few_setups_have_every_possible_pair() {
     let chosen = covering(1);
     let pairs = |all: &[Setup]| BTreeSet::from_iter(all.iter().flat_map(|setup| setup.pairs()));
     assert_eq!(pairs(&chosen), pairs(&all()));
-    assert!(chosen.len() < 80, "{} setups", chosen.len());
+    assert!(chosen.len() < 110, "{} setups", chosen.len());
 }

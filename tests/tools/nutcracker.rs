@@ -4,9 +4,11 @@
 use std::path::{Path, PathBuf};
 
 use ringcache_test_support::ports::free_port;
-use ringcache_test_support::wait::await_that;
+use ringcache_test_support::wait::holds_within;
 
-use crate::server::{Connection, Directory, Launch, Server, ServerAddress, peer_program};
+use crate::server::{
+    Connection, Directory, Launch, REPLY_TIMEOUT, Server, ServerAddress, peer_program,
+};
 
 const KEYS: usize = 200;
 
@@ -31,15 +33,21 @@ fn two_servers_behind_a_proxy() {
     // Without the second server, the first one gets all keys, and those of the second one are
     // misses.
     drop(second);
-    await_that("the proxy sees the loss", || found(&mut proxy.connect()) == counts[0]);
+    assert!(
+        holds_within(REPLY_TIMEOUT, || found(&mut proxy.connect()) == counts[0]),
+        "the proxy sees the loss"
+    );
     let second = Server::ringcached_at(&socket);
-    await_that("the proxy comes back", || {
-        let mut connection = proxy.connect();
-        for key in 0..KEYS {
-            connection.ask(&format!("set key{key} {key} 0 5\r\nvalue"));
-        }
-        found(&mut connection) == KEYS && second.stat_number("curr_items") as usize == counts[1]
-    });
+    assert!(
+        holds_within(REPLY_TIMEOUT, || {
+            let mut connection = proxy.connect();
+            for key in 0..KEYS {
+                connection.ask(&format!("set key{key} {key} 0 5\r\nvalue"));
+            }
+            found(&mut connection) == KEYS && second.stat_number("curr_items") as usize == counts[1]
+        }),
+        "the proxy comes back"
+    );
 }
 
 fn each_command_arrives(connection: &mut Connection) {

@@ -3,8 +3,7 @@
 //!
 //! `guarantees.rs` starts the nodes and disturbs them. Meanwhile one client thread per node reads
 //! and writes the same 12 keys. `registers.rs` then checks the history of each key. Writes in doubt
-//! do not count, because a failover can undo them after a read. `--features porcupine` adds a
-//! second checker.
+//! do not count, because a failover can undo them after a read.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -13,9 +13,6 @@
 //!
 //! If no two values contradict each other, no longer cycle of values does.
 
-#[cfg(feature = "porcupine")]
-mod porcupine;
-
 use std::collections::{BTreeMap, HashSet};
 
 /// An operation on a key.
@@ -66,14 +63,7 @@ pub fn find_contradiction(operations: &[RegisterOperation]) -> Option<String> {
         .filter(|operation| !in_doubt.contains(&operation.value))
         .copied()
         .collect();
-    let contradiction = compare_values(&certain);
-    #[cfg(feature = "porcupine")]
-    assert_eq!(
-        porcupine::is_linearizable(&certain),
-        contradiction.is_none(),
-        "the checkers disagree about {certain:?}"
-    );
-    contradiction
+    compare_values(&certain)
 }
 
 fn compare_values(operations: &[RegisterOperation]) -> Option<String> {

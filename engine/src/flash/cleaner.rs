@@ -6,7 +6,6 @@ use super::entry::Entry;
 use super::io::{FlashBuffer, FlashIo, Origin, SpareBuffers};
 use super::log::FlashLog;
 use super::options::FLASH_BLOCK_BYTES;
-use super::reads::is_overdue;
 use super::seal::{SEAL_BYTES, SEALED_HEADER_BYTES, sealed_length};
 use super::segments::Loss;
 use crate::record::RecordView;
@@ -83,10 +82,6 @@ impl Cleaner {
         let written = log.segments.shared(job.segment).written();
         let stop = match job.reading_since {
             _ if !job.is_needed(log) => return self.end(log),
-            Some(since) if is_overdue(since.seconds, now.seconds) => {
-                log.note_error(now.seconds);
-                return self.end(log);
-            }
             Some(_) => return false,
             None => job.copy_records(log, flushed, turns, now),
         };
@@ -105,8 +100,7 @@ impl Cleaner {
         let position = log.flash.layout.position(log.shard, job.segment, start);
         self.reads += 1;
         job.reading_since = Some(now);
-        let (origin, number) = (Origin::Cleaner, self.reads);
-        self.unsent = Some(FlashIo { origin, number, position, buffer, length });
+        self.unsent = Some(FlashIo::new((Origin::Cleaner, self.reads), position, buffer, length));
         false
     }
 
@@ -211,7 +205,7 @@ impl Job {
         if place.entry.is_fetched() {
             view.set_fetched();
         }
-        log.append(class, Entry::key_of(hash), view, turns);
+        log.append(class, Entry::key_of(hash), view, (turns, now));
         log.counters().rescued.add(1);
         true
     }

@@ -6,6 +6,7 @@ use super::layout::FilePosition;
 use super::options::FLASH_BLOCK_BYTES;
 use crate::memory::{Arena, Reservation};
 use crate::record::{Location, RecordView};
+use crate::time::Seconds;
 
 /// Memory that is aligned for direct I/O, and that does not move with this value.
 pub(crate) struct FlashBuffer {
@@ -98,9 +99,20 @@ pub struct FlashIo {
     pub(super) position: FilePosition,
     pub(super) buffer: FlashBuffer,
     pub(super) length: u32,
+    /// Set when it is passed to the caller.
+    pub(super) started: Seconds,
 }
 
 impl FlashIo {
+    pub(super) fn new(
+        (origin, number): (Origin, u64),
+        position: FilePosition,
+        buffer: FlashBuffer,
+        length: u32,
+    ) -> Self {
+        Self { origin, number, position, buffer, length, started: Seconds(0) }
+    }
+
     /// Whether to write [`FlashIo::bytes`]. Otherwise, read into [`FlashIo::bytes_mut`].
     pub fn is_write(&self) -> bool {
         self.origin == Origin::Writer

@@ -14,6 +14,8 @@ use crate::record::RECORD_ALIGN;
 const BLOCK: u64 = FLASH_BLOCK_BYTES as u64;
 /// With this many segments, the free and the half filled ones cost about 1 % of the space.
 const SEGMENTS_WANTED: u64 = 128;
+/// Segments grow for the sake of large items until this few are left.
+const SEGMENTS_FEW: u64 = 32;
 /// Three segments can be open, and two are kept free.
 const SEGMENTS_MIN: u64 = 8;
 const SEGMENT_BYTES_MIN: u64 = 16 * 1024;
@@ -77,9 +79,17 @@ impl Layout {
         let largest = options.segment_bytes_max.clamp(SEGMENT_BYTES_MIN, SEGMENT_BYTES_MAX);
         let for_items = (u64::from(item_bytes_max) + 2 * BLOCK).min(SEGMENT_BYTES_MAX);
         let count = SEGMENTS_WANTED.max(total.div_ceil(largest)).min(total / for_items);
+        let for_several = for_items * u64::from(options.items_per_segment.max(1));
+        let count = count.min(SEGMENTS_FEW.max(total / for_several));
         // Each file can waste almost a segment.
         let least = SEGMENTS_MIN + options.file_bytes.len().saturating_sub(1) as u64;
         let segment_bytes = (total / count.max(least)).min(SEGMENT_BYTES_MAX) / BLOCK * BLOCK;
+        let is_possible = |bytes: &u64| {
+            (SEGMENT_BYTES_MIN..=(total / least).min(SEGMENT_BYTES_MAX)).contains(bytes)
+                && bytes.is_multiple_of(BLOCK)
+        };
+        let given = options.segment_bytes.map(u64::from).filter(is_possible);
+        let segment_bytes = given.unwrap_or(segment_bytes);
         if segment_bytes < SEGMENT_BYTES_MIN {
             let least_bytes = u64::from(shards) * least * SEGMENT_BYTES_MIN + BLOCK;
             return Err(FlashLayoutError::TooSmall { shards, least_bytes });

@@ -3,7 +3,7 @@
 use super::entry::FlashPlace;
 use super::io::{FlashIo, Origin};
 use super::log::FlashLog;
-use super::reads::{ReadFault, ReadRecord, Reads, is_overdue, slots_in};
+use super::reads::{ReadFault, ReadRecord, Reads};
 use crate::hash::ShardId;
 use crate::record::RecordView;
 use crate::time::Seconds;
@@ -32,8 +32,6 @@ pub struct FlashRequest {
     record: Option<ReadRecord>,
     /// The reader's slot that waits for the reply.
     pub(super) slot: Option<usize>,
-    /// When the owner first saw the request.
-    since: Option<Seconds>,
 }
 
 impl FlashRequest {
@@ -43,7 +41,7 @@ impl FlashRequest {
         record: Option<ReadRecord>,
         slot: Option<usize>,
     ) -> Self {
-        Self { place, need, record, slot, since: None }
+        Self { place, need, record, slot }
     }
 
     /// The shard that has the record.
@@ -76,7 +74,6 @@ pub(crate) enum Purpose {
 struct Load {
     place: FlashPlace,
     purpose: Purpose,
-    since: Seconds,
     slot: Option<usize>,
     record: Option<ReadRecord>,
 }
@@ -113,8 +110,8 @@ impl Loads {
     }
 
     /// Adds a load, unless the record has one.
-    pub(super) fn request(&mut self, place: FlashPlace, purpose: Purpose, now: Seconds) {
-        self.add(Load { place, purpose, since: now, slot: None, record: None });
+    pub(super) fn request(&mut self, place: FlashPlace, purpose: Purpose) {
+        self.add(Load { place, purpose, slot: None, record: None });
     }
 
     fn add(&mut self, load: Load) {
@@ -134,22 +131,19 @@ impl Loads {
         turns: &Turns,
         now: Seconds,
     ) -> bool {
-        let (place, since) = (request.place, *request.since.get_or_insert(now));
+        let place = request.place;
         let (segment, offset) = log.flash.layout.split(place.entry.address());
         match request.need {
             _ if !log.flash.is_current(place) => {}
             Need::Removal(fault) => log.discard(place, fault, turns, now),
+            // The reader's lookup then misses.
+            _ if log.flash.is_stalled(log.shard) => {}
             Need::Write if log.flash.is_written(place) => {}
-            Need::Write if log.writer.buffered(segment, offset).is_none() => {
-                if !is_overdue(since, now) {
-                    return false;
-                }
-                log.discard(place, ReadFault::Unreadable, turns, now);
-            }
+            Need::Write if log.writer.buffered(segment, offset).is_none() => return false,
             Need::Write | Need::Load => {
                 let waits = request.needs_reply();
                 let purpose = if waits { Purpose::Command } else { Purpose::Recache };
-                self.add(Load { place, purpose, since, slot: None, record: request.record.take() });
+                self.add(Load { place, purpose, slot: None, record: request.record.take() });
                 return !waits;
             }
         }
@@ -160,11 +154,6 @@ impl Loads {
     /// one has ended.
     pub(super) fn poll(&mut self, log: &mut FlashLog, turns: &Turns, now: Seconds) -> bool {
         let (before, reads) = (self.pending.len(), &mut self.reads);
-        for slot in slots_in(reads.expire(!0, now)) {
-            log.discard(reads.place(slot), ReadFault::Unreadable, turns, now);
-            reads.free(slot);
-            self.pending.retain(|load| load.slot != Some(slot));
-        }
         self.pending.retain_mut(|load| {
             if load.slot.is_none() && load.record.is_none() {
                 let started = match log.flash.is_current(load.place) {
@@ -172,10 +161,8 @@ impl Loads {
                     false => return false,
                 };
                 match started {
-                    Ok(None) if !is_overdue(load.since, now) => {}
-                    Ok(Some(slot)) => load.slot = Some(slot),
-                    Ok(None) | Err(_) => {
-                        let fault = started.err().unwrap_or(ReadFault::Unreadable);
+                    Ok(slot) => load.slot = slot,
+                    Err(fault) => {
                         log.discard(load.place, fault, turns, now);
                         return false;
                     }
@@ -200,7 +187,7 @@ impl Loads {
         turns: &Turns,
         now: Seconds,
     ) {
-        if let Some((slot, Err(fault))) = self.reads.finish(io, length) {
+        if let (slot, Err(fault)) = self.reads.finish(io, length) {
             log.discard(self.reads.place(slot), fault, turns, now);
             self.reads.free(slot);
             self.pending.retain(|load| load.slot != Some(slot));

@@ -5,14 +5,14 @@ use std::sync::Arc;
 use super::FlashShared;
 use super::entry::{Entry, EntryKey, FlashPlace};
 use super::index::{Directory, FlashIndex};
-use super::reads::{ReadFault, Reads, Room, SlotMask};
+use super::reads::{ReadFault, Reads, SlotMask};
 use super::segments::{Loss, SegmentState, Segments};
 use super::stats::FlashCounters;
 use super::wear::Wear;
 use super::writer::Writer;
 use crate::hash::ShardId;
 use crate::record::RecordView;
-use crate::time::Seconds;
+use crate::time::{Now, Seconds};
 use crate::turn::Turns;
 
 /// A step of the sweep ends after the page in which it has removed this many entries.
@@ -61,9 +61,11 @@ impl FlashLog {
         class: usize,
         key: EntryKey,
         view: RecordView<'_>,
-        turns: &Turns,
+        (turns, now): (&Turns, Now),
     ) {
         let entry = self.writer.append(&mut self.segments, class, key, view);
+        let segment = self.segments.get_mut(self.segments.number_of(entry));
+        segment.lifetimes.add(view.expiry(), entry.bytes(), now);
         self.wear.spend(self.flash.layout.stored_bytes(view.total()));
         let directory = &self.flash.shard(self.shard).directory;
         match directory.find(key) {
@@ -149,11 +151,8 @@ impl FlashLog {
         if buffered.is_none() && !self.flash.is_written(place) {
             return Ok(None);
         }
-        let slot = match reads.reserve(Reads::sized(&self.flash, place), is_urgent, kept, now) {
-            Room::Slot(slot) => slot,
-            Room::Later => return Ok(None),
-            Room::Never => return Err(ReadFault::Unreadable),
-        };
+        let sized = Reads::sized(&self.flash, place);
+        let Some(slot) = reads.reserve(sized, is_urgent, kept, now) else { return Ok(None) };
         let started = match buffered {
             Some(bytes) => reads.copy(slot, bytes),
             None => reads.start(&self.flash, slot).then_some(()).ok_or(ReadFault::Unreadable),

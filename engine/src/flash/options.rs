@@ -17,6 +17,12 @@ pub struct FlashOptions {
     pub identity: u64,
     /// The largest segment. A segment is the unit in which space is reused.
     pub segment_bytes_max: u64,
+    /// A segment has room for this many of the largest items, unless that leaves fewer than 32
+    /// segments. The end of a segment is unused if the next record does not fit there.
+    pub items_per_segment: u32,
+    /// Overrides the size that follows from the other options: see
+    /// [`Engine::saved_flash_layout`](crate::Engine::saved_flash_layout).
+    pub segment_bytes: Option<u32>,
     /// The write buffers of each shard, in addition to the memory limit.
     pub write_buffer_bytes: u64,
     /// Reads start and end at multiples of this: a power of two up to [`FLASH_BLOCK_BYTES`].
@@ -35,6 +41,8 @@ impl FlashOptions {
             file_bytes,
             identity,
             segment_bytes_max: 64 << 20,
+            items_per_segment: 1,
+            segment_bytes: None,
             write_buffer_bytes: 4 << 20,
             read_alignment: FLASH_BLOCK_BYTES,
             wait_millis: 100,

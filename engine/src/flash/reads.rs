@@ -11,9 +11,8 @@ use crate::record::{RecordView, parse};
 use crate::time::Seconds;
 
 const READS_MAX: usize = SlotMask::BITS as usize;
-/// A read fails after the steady clock has ticked this often, which takes one to two seconds. A
-/// record that nobody has used is forgotten after the same time.
-const READ_TICKS_MAX: u32 = 2;
+/// A record that nobody has used is forgotten after the steady clock has ticked this often.
+const UNUSED_TICKS_MAX: u32 = 2;
 
 /// One bit for each slot of a table.
 pub(super) type SlotMask = u128;
@@ -21,10 +20,6 @@ pub(super) type SlotMask = u128;
 /// The limit for the buffers of one table, in a shard with this much memory.
 pub(super) fn budget(memory_bytes: u64) -> u64 {
     (memory_bytes / 8).clamp(512 * 1024, 16 << 20)
-}
-
-pub(super) fn is_overdue(since: Seconds, now: Seconds) -> bool {
-    now.0 >= since.0 + READ_TICKS_MAX
 }
 
 /// The slots in a mask.
@@ -39,7 +34,7 @@ pub(super) fn slots_in(mut mask: SlotMask) -> impl Iterator<Item = usize> {
 /// Why a record cannot be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReadFault {
-    /// The read failed or took too long.
+    /// The read failed.
     Unreadable,
     /// The bytes are not the record. That is no error if the record has moved meanwhile.
     Mismatch,
@@ -82,19 +77,11 @@ struct Read {
     place: FlashPlace,
     /// Unique in its table. The remainder by [`READS_MAX`] is its slot.
     number: u64,
+    /// The last time at which it was not ready.
     since: Seconds,
     /// The capacity of its buffer.
     bytes: u64,
     state: ReadState,
-}
-
-/// The result of [`Reads::reserve`].
-pub(super) enum Room {
-    Slot(usize),
-    /// Other reads have to end first.
-    Later,
-    /// The disk has not returned the buffers of overdue reads, and there are no others.
-    Never,
 }
 
 pub(super) struct Reads {
@@ -104,7 +91,7 @@ pub(super) struct Reads {
     ready: SlotMask,
     /// Reads that were started.
     count: u64,
-    /// Capacity of all buffers, including those of overdue reads.
+    /// Capacity of all buffers.
     bytes: u64,
     bytes_max: u64,
     spare: SpareBuffers,
@@ -141,6 +128,10 @@ impl Reads {
         self.occupied
     }
 
+    pub(super) fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
     pub(super) fn ready(&self) -> SlotMask {
         self.ready
     }
@@ -163,33 +154,21 @@ impl Reads {
 
     /// Occupies a slot for a record, with room for `bytes`. An urgent read displaces records that
     /// are ready and not in `kept`. Others leave a quarter of the table to urgent ones.
+    /// Returns `None` if other reads have to end first.
     pub(super) fn reserve(
         &mut self,
         (place, bytes): (FlashPlace, u32),
         is_urgent: bool,
         kept: SlotMask,
         now: Seconds,
-    ) -> Room {
+    ) -> Option<usize> {
         let (bytes, quarters) = (SpareBuffers::capacity_for(bytes), if is_urgent { 4 } else { 3 });
         while self.occupied.count_ones() as usize >= READS_MAX / 4 * quarters
             || self.bytes > 0 && self.bytes + bytes > self.bytes_max / 4 * quarters as u64
         {
             let unused = slots_in(self.ready & !kept).min_by_key(|slot| self.get(*slot).number);
-            match unused.filter(|_| is_urgent) {
-                Some(slot) => self.free(slot),
-                None if is_urgent && self.occupied == 0 => return Room::Never,
-                None => return Room::Later,
-            }
+            self.free(unused.filter(|_| is_urgent)?);
         }
-        Room::Slot(self.occupy(place, bytes, now))
-    }
-
-    /// Occupies a slot after [`Room::Never`]. Its read cannot be started.
-    pub(super) fn reserve_unread(&mut self, place: FlashPlace, now: Seconds) -> usize {
-        self.occupy(place, 0, now)
-    }
-
-    fn occupy(&mut self, place: FlashPlace, bytes: u64, now: Seconds) -> usize {
         let slot = self.occupied.trailing_ones() as usize;
         self.count += 1;
         let number = self.count * READS_MAX as u64 + slot as u64;
@@ -197,7 +176,7 @@ impl Reads {
         self.slots[slot] = Some(Read { place, number, since: now, bytes, state });
         self.occupied |= 1 << slot;
         self.bytes += bytes;
-        slot
+        Some(slot)
     }
 
     /// The first and last offset of the read of a record, in its segment.
@@ -216,14 +195,12 @@ impl Reads {
 
     /// Starts the read for a reserved slot. Returns false if there is no memory.
     pub(super) fn start(&mut self, flash: &FlashShared, slot: usize) -> bool {
-        let Read { place, number, bytes, .. } = *self.get(slot);
+        let Read { place, number, .. } = *self.get(slot);
         let (segment, offset) = flash.layout.split(place.entry.address());
         let (start, end) = Self::extent(flash, place);
-        let Some(buffer) = (bytes > 0).then(|| self.spare.take(end - start)).flatten() else {
-            return false;
-        };
-        let (origin, position) = (self.origin, flash.layout.position(place.shard, segment, start));
-        self.unsent.push_back(FlashIo { origin, number, position, buffer, length: end - start });
+        let Some(buffer) = self.spare.take(end - start) else { return false };
+        let position = flash.layout.position(place.shard, segment, start);
+        self.unsent.push_back(FlashIo::new((self.origin, number), position, buffer, end - start));
         self.set_state(slot, ReadState::Reading((offset - start) as usize));
         true
     }
@@ -252,46 +229,33 @@ impl Reads {
         self.unsent.pop_front()
     }
 
-    /// Accepts a completed read, and returns its slot unless it was overdue. The slot of a failed
-    /// read stays occupied.
+    /// Accepts a completed read, and returns its slot. That of a failed read stays occupied.
     pub(super) fn finish(
         &mut self,
         io: FlashIo,
         length: Option<usize>,
-    ) -> Option<(usize, Result<(), ReadFault>)> {
+    ) -> (usize, Result<(), ReadFault>) {
         let slot = io.number as usize % READS_MAX;
-        let read = self.slots[slot].as_ref().filter(|read| read.number == io.number);
-        let Some(&Read { state: ReadState::Reading(offset), .. }) = read else {
-            self.bytes -= io.buffer.capacity();
-            self.spare.put(io.buffer);
-            return None;
+        let ReadState::Reading(offset) = self.set_state(slot, ReadState::Elsewhere) else {
+            unreachable!("a read keeps its slot until it has ended")
         };
-        self.set_state(slot, ReadState::Elsewhere);
         if length != Some(io.length as usize) {
             self.spare.put(io.buffer);
-            return Some((slot, Err(ReadFault::Unreadable)));
+            return (slot, Err(ReadFault::Unreadable));
         }
-        Some((slot, self.accept(slot, io.buffer, (offset, io.length as usize))))
+        (slot, self.accept(slot, io.buffer, (offset, io.length as usize)))
     }
 
-    /// Stops waiting for the reads that take too long, and returns their slots. Forgets old
-    /// records, except those in `kept`.
-    pub(super) fn expire(&mut self, kept: SlotMask, now: Seconds) -> SlotMask {
-        let mut failed = 0;
+    /// Forgets old records, except those in `kept`.
+    pub(super) fn expire(&mut self, kept: SlotMask, now: Seconds) {
         for slot in slots_in(self.occupied) {
             let read = self.slots[slot].as_mut().expect("the slot is occupied");
-            match read.state {
-                _ if !is_overdue(read.since, now) => {}
-                ReadState::Reading(_) => {
-                    // The buffer counts until the disk returns it.
-                    (read.state, read.bytes) = (ReadState::Elsewhere, 0);
-                    failed |= 1 << slot;
-                }
-                ReadState::Ready(_) if kept & 1 << slot == 0 => self.free(slot),
-                ReadState::Ready(_) | ReadState::Elsewhere => {}
+            if self.ready & 1 << slot == 0 {
+                read.since = now;
+            } else if now.0 >= read.since.0 + UNUSED_TICKS_MAX && kept & 1 << slot == 0 {
+                self.free(slot);
             }
         }
-        failed
     }
 
     /// Takes the record out of its slot, which stays occupied.

@@ -15,6 +15,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::entry::Entry;
+use super::lifetimes::Lifetimes;
 use super::stats::SegmentStats;
 use super::{FlashShard, FlashShared};
 use crate::expiry::ExpirySpan;
@@ -99,6 +100,8 @@ pub(crate) struct Segment {
     pub(super) entries: u64,
     pub(super) writes_in_flight: u32,
     pub(super) expiry: ExpirySpan,
+    /// Empty for a segment of an earlier process.
+    pub(super) lifetimes: Lifetimes,
     pub(super) version_min: Version,
     pub(crate) version_max: Version,
     /// The marks of full copies that count on its records. Any other one is read as zero.
@@ -113,6 +116,7 @@ impl Segment {
             entries: 0,
             writes_in_flight: 0,
             expiry: ExpirySpan::EMPTY,
+            lifetimes: Lifetimes::default(),
             version_min: Version(u64::MAX),
             version_max: Version::ZERO,
             marks: Marks::default(),
@@ -146,12 +150,17 @@ pub(crate) struct Losses {
     pub(crate) reclaimed: u64,
     /// At least the highest version among them.
     pub(crate) version: Version,
+    /// At least the highest version that was ever evicted. Counting the losses does not reset it.
+    pub(crate) evicted_version: Version,
 }
 
 impl Losses {
     pub(super) fn add(&mut self, loss: Loss, records: u64, version: Version) {
         match loss {
-            Loss::Evicted | Loss::Failed => self.evicted += records,
+            Loss::Evicted | Loss::Failed => {
+                self.evicted += records;
+                self.evicted_version = self.evicted_version.max(version);
+            }
             Loss::Expired | Loss::Flushed => self.reclaimed += records,
         }
         self.version = self.version.max(version);
@@ -345,12 +354,17 @@ impl Segments {
         oldest.inspect(|number| self.drop(*number, Loss::Evicted)).is_some()
     }
 
-    /// The segment on the disk with the lowest share of live bytes, and that share.
-    pub(super) fn sparsest(&self) -> Option<(u32, f64)> {
+    /// The segment on the disk with the lowest share of live bytes, and that share. It assumes
+    /// that records are overwritten regardless of their expiry.
+    pub(super) fn sparsest(&self, now: Now) -> Option<(u32, f64)> {
         let is_written =
             |it: &Segment| it.state == SegmentState::Closed && it.writes_in_flight == 0;
         let written = self.readable().filter(|(_, segment)| is_written(segment));
-        let shares = written.map(|(number, _)| (number, self.shared(number).live_share()));
+        let shares = written.map(|(number, segment)| {
+            let (shared, expired) = (self.shared(number), segment.lifetimes.expired_bytes(now));
+            let expired_share = expired as f64 / shared.added.value().max(1) as f64;
+            (number, shared.live_share() * (1.0 - expired_share))
+        });
         shares.min_by(|one, other| one.1.total_cmp(&other.1))
     }
 

@@ -16,6 +16,12 @@ macro_rules! flash_stats {
             $($(#[$gauge_doc])* pub $gauge: u64,)*
             /// Reads of clients that a record on flash has answered.
             pub hits: u64,
+            /// Reads of clients that were misses because the disk had stalled.
+            pub late_misses: u64,
+            /// Shards and readers with a read or write that has taken over a second.
+            pub stalled: u64,
+            /// The part of [`ShardStats::evictions`](crate::ShardStats) that was never on flash.
+            pub evicted_from_memory: u64,
             /// Reads from the disk, for any purpose.
             pub reads: u64,
             /// Bytes of these reads.
@@ -81,7 +87,7 @@ flash_stats! {
         not_rescued,
         /// Reads and writes that failed or took too long.
         errors,
-        /// Records that were removed because their read failed or took too long.
+        /// Records that were removed because their read failed.
         unreadable,
         /// Records that were removed because they did not match their checksums.
         corrupted,
@@ -102,6 +108,9 @@ flash_stats! {
 #[derive(Default)]
 pub(super) struct ReadCounters {
     pub(super) hits: Counter,
+    pub(super) late_misses: Counter,
+    late: Counter,
+    stalled: Counter,
     reads: Counter,
     read_bytes: Counter,
     in_flight: Counter,
@@ -114,6 +123,11 @@ impl ReadCounters {
             self.reads.add(1);
             self.read_bytes.add(io.length.into());
         }
+    }
+
+    pub(super) fn note_late(&self, count: u32, is_stalled: bool) {
+        self.late.add(count.into());
+        self.stalled.set(is_stalled.into());
     }
 
     pub(super) fn note_finished(&self) {
@@ -136,6 +150,9 @@ pub struct SegmentStats {
 impl FlashStats {
     fn add_reads(&mut self, counters: &ReadCounters) {
         self.hits += counters.hits.value();
+        self.late_misses += counters.late_misses.value();
+        self.errors += counters.late.value();
+        self.stalled += counters.stalled.value();
         self.reads += counters.reads.value();
         self.read_bytes += counters.read_bytes.value();
         self.in_flight += counters.in_flight.value();

@@ -2,6 +2,7 @@
 //! passes each I/O to the part that it belongs to.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::FlashShared;
@@ -9,6 +10,7 @@ use super::cleaner::Cleaner;
 use super::entry::{Entry, FlashPlace};
 use super::index::FlashIndex;
 use super::io::{FlashIo, Origin};
+use super::lateness::Lateness;
 use super::loads::{FlashRequest, Loads, Purpose, Returning};
 use super::log::FlashLog;
 use super::segments::{Loss, Losses, Segment, SegmentState};
@@ -54,6 +56,7 @@ pub(crate) struct FlashTier {
     loads: Loads,
     walks: Walks,
     cleaner: Cleaner,
+    lateness: Lateness,
     /// A record has been refused with [`Admission::Later`], and nothing has changed since.
     is_blocked: bool,
     /// Something has happened that a write, a request or a cursor may have waited for.
@@ -72,6 +75,7 @@ impl FlashTier {
             loads: Loads::new(flash.read_bytes),
             walks: Walks::new(flash.read_bytes),
             cleaner: Cleaner::new(),
+            lateness: Lateness::default(),
             log: FlashLog::new(flash, shard),
             is_blocked: false,
             has_advanced: false,
@@ -99,6 +103,26 @@ impl FlashTier {
 
     pub(crate) fn corrupted(&self) -> u64 {
         self.log.counters().corrupted.value()
+    }
+
+    /// The records that were removed because they could not be read.
+    pub(crate) fn unreadable(&self) -> u64 {
+        self.log.counters().unreadable.value() + self.corrupted()
+    }
+
+    pub(crate) fn is_stalled(&self) -> bool {
+        self.lateness.is_stalled()
+    }
+
+    pub(crate) fn is_writing(&self) -> bool {
+        !self.log.writer.is_idle()
+    }
+
+    /// Tells readers and the statistics whether the disk has stalled.
+    fn publish_stall(&self, newly_late: u32) {
+        let part = self.log.flash.shard(self.log.shard);
+        part.is_stalled.store(self.is_stalled(), Ordering::Relaxed);
+        part.counters.reads.note_late(newly_late, self.is_stalled());
     }
 
     pub(crate) fn is_too_small(&self, view: RecordView<'_>) -> bool {
@@ -157,7 +181,7 @@ impl FlashTier {
 
     /// Copies a record to flash after [`Admission::Ready`]. Remove it from memory afterwards.
     pub(crate) fn demote(&mut self, view: RecordView<'_>, hash: KeyHash, turns: &Turns, now: Now) {
-        self.log.append(class_of(view.expiry(), now), Entry::key_of(hash), view, turns);
+        self.log.append(class_of(view.expiry(), now), Entry::key_of(hash), view, (turns, now));
         self.log.counters().demoted.add(1);
     }
 
@@ -171,8 +195,8 @@ impl FlashTier {
         self.log.remove(entry.key(), turns);
     }
 
-    pub(crate) fn load(&mut self, place: FlashPlace, purpose: Purpose, now: Now) {
-        self.loads.request(place, purpose, now.seconds);
+    pub(crate) fn load(&mut self, place: FlashPlace, purpose: Purpose) {
+        self.loads.request(place, purpose);
     }
 
     pub(crate) fn serve(&mut self, request: &mut FlashRequest, turns: &Turns, now: Now) -> bool {
@@ -248,9 +272,9 @@ impl FlashTier {
         self.checked = (now.seconds, flushed);
         let log = &mut self.log;
         log.segments.drop_ended(flushed, now);
-        (0..log.writer.fail_overdue(&mut log.segments, now))
-            .for_each(|_| log.note_error(now.seconds));
         log.wear.tick(now.seconds);
+        let newly_late = self.lateness.tick(now.seconds);
+        self.publish_stall(newly_late);
         (self.may_clean, self.has_advanced) = (true, true);
     }
 
@@ -304,7 +328,7 @@ impl FlashTier {
         if log.segments.free() > 0
             && std::mem::take(&mut self.may_clean)
             && log.wear.allowance() == Allowance::All
-            && let Some((segment, live_share)) = log.segments.sparsest()
+            && let Some((segment, live_share)) = log.segments.sparsest(now)
             && live_share < f64::from(log.flash.settings.live_share_max()).min(LIVE_SHARE_MAX)
         {
             self.cleaner.start(log, segment);
@@ -321,7 +345,7 @@ impl FlashTier {
         let io = self.loads.next_io().or_else(|| self.log.writer.next_io());
         let io = io.or_else(|| self.cleaner.next_io()).or_else(|| self.walks.next_io())?;
         self.log.counters().reads.note_started(&io);
-        Some(io)
+        Some(self.lateness.start(io))
     }
 
     pub(crate) fn finish_io(
@@ -331,6 +355,8 @@ impl FlashTier {
         turns: &Turns,
         now: Now,
     ) {
+        self.lateness.finish(&io);
+        self.publish_stall(0);
         let log = &mut self.log;
         let is_complete = length == Some(io.length as usize);
         log.counters().reads.note_finished();
@@ -355,7 +381,7 @@ impl FlashTier {
 
     /// Whether a write that was told to try again should wait until the tier has advanced.
     pub(crate) fn is_waiting(&self) -> bool {
-        self.is_blocked || !self.loads.is_empty()
+        self.is_blocked || !self.loads.is_empty() && !self.is_stalled()
     }
 
     pub(crate) fn is_blocked(&self) -> bool {
@@ -377,8 +403,14 @@ impl FlashTier {
         std::mem::take(&mut self.has_advanced)
     }
 
+    /// At least the highest version among all records that were evicted.
+    pub(crate) fn evicted_version(&self) -> Version {
+        self.log.segments.losses.evicted_version
+    }
+
     pub(crate) fn take_losses(&mut self) -> Losses {
-        std::mem::take(&mut self.log.segments.losses)
+        let next = Losses { evicted_version: self.evicted_version(), ..Losses::default() };
+        std::mem::replace(&mut self.log.segments.losses, next)
     }
 
     /// The entries that were lost since the last call.

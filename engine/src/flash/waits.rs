@@ -7,8 +7,9 @@ use std::sync::Arc;
 use super::FlashShared;
 use super::entry::FlashPlace;
 use super::io::{FlashIo, Origin};
+use super::lateness::Lateness;
 use super::loads::{FlashRequest, Need};
-use super::reads::{ReadFault, Reads, Room, SlotMask, slots_in};
+use super::reads::{ReadFault, Reads, SlotMask, slots_in};
 use super::stats::ReadCounters;
 use crate::record::RecordView;
 use crate::time::Seconds;
@@ -47,6 +48,8 @@ pub(crate) struct FlashWaits {
     reads: Reads,
     /// In the order of the calls. Those that find no room stay.
     wishes: RefCell<VecDeque<Wish>>,
+    wished_bytes: Cell<u64>,
+    lateness: Lateness,
     waiters: Vec<Waiter>,
     woken: VecDeque<u64>,
     /// Waiters for the shard of the same worker.
@@ -68,6 +71,8 @@ impl FlashWaits {
             flash,
             number,
             wishes: RefCell::default(),
+            wished_bytes: Cell::new(0),
+            lateness: Lateness::default(),
             waiters: Vec::new(),
             woken: VecDeque::new(),
             blocked: RefCell::default(),
@@ -98,7 +103,22 @@ impl FlashWaits {
         self.counters().hits.add(1);
     }
 
+    /// Whether a lookup should not wait for this record, because the disk has stalled.
+    pub(crate) fn is_stalled(&self, place: FlashPlace) -> bool {
+        self.lateness.is_stalled() || self.flash.is_stalled(place.shard)
+    }
+
+    pub(crate) fn count_late_miss(&self) {
+        self.counters().late_misses.add(1);
+    }
+
+    /// The bytes of the records that were wished for, and that no lookup has returned yet.
+    pub(crate) fn expected_bytes(&self) -> u64 {
+        self.wished_bytes.get() + self.reads.bytes()
+    }
+
     pub(crate) fn wish(&self, waiter: u64, record: UnreadRecord, is_ahead: bool) {
+        self.wished_bytes.set(self.wished_bytes.get() + record.bytes() as u64);
         self.wishes.borrow_mut().push_back(Wish { waiter, record, is_ahead });
     }
 
@@ -114,17 +134,25 @@ impl FlashWaits {
     pub(crate) fn poll(&mut self, now: Seconds) {
         slots_in(self.used.take()).for_each(|slot| self.release(slot));
         if std::mem::replace(&mut self.checked, now) != now {
-            let overdue = self.reads.expire(self.awaited(), now);
-            slots_in(overdue).for_each(|slot| self.ask(slot, Need::Removal(ReadFault::Unreadable)));
+            self.reads.expire(self.awaited(), now);
+            let late = self.lateness.tick(now);
+            self.counters().note_late(late, self.lateness.is_stalled());
+        }
+        if self.lateness.is_stalled() {
+            return self.wake_all();
         }
         if self.wishes.get_mut().is_empty() {
             return;
         }
         let mut awaited = self.awaited();
         while let Some(wish) = self.wishes.get_mut().pop_front() {
-            match (self.start(&wish, awaited, now), self.waiters.last_mut()) {
-                (None, _) if wish.is_ahead => continue,
-                (None, _) => return self.wishes.get_mut().push_front(wish),
+            let started = self.start(&wish, awaited, now);
+            if started.is_none() && !wish.is_ahead {
+                return self.wishes.get_mut().push_front(wish);
+            }
+            *self.wished_bytes.get_mut() -= wish.record.bytes() as u64;
+            match (started, self.waiters.last_mut()) {
+                (None, _) => continue,
                 (Some(slot), Some(last)) if wish.is_ahead && last.id == wish.waiter => {
                     last.slots |= slot;
                 }
@@ -133,6 +161,14 @@ impl FlashWaits {
             }
             awaited |= self.waiters.last().map_or(0, |last| last.slots);
         }
+    }
+
+    /// Ends all waits for records. The repeated lookups miss those that have not arrived.
+    fn wake_all(&mut self) {
+        self.woken.extend(self.waiters.drain(..).map(|waiter| waiter.id));
+        let wishes = self.wishes.get_mut().drain(..).filter(|wish| !wish.is_ahead);
+        self.woken.extend(wishes.map(|wish| wish.waiter));
+        self.wished_bytes.set(0);
     }
 
     fn awaited(&self) -> SlotMask {
@@ -154,11 +190,7 @@ impl FlashWaits {
             return Some(1 << slot);
         }
         let sized = Reads::sized(&self.flash, place);
-        let slot = match self.reads.reserve(sized, !wish.is_ahead, awaited, now) {
-            Room::Slot(slot) => slot,
-            Room::Later => return None,
-            Room::Never => self.reads.reserve_unread(place, now),
-        };
+        let slot = self.reads.reserve(sized, !wish.is_ahead, awaited, now)?;
         if needs_load {
             self.ask(slot, Need::Load);
         } else if !self.flash.is_written(place) {
@@ -198,13 +230,17 @@ impl FlashWaits {
     }
 
     pub(crate) fn next_io(&mut self) -> Option<FlashIo> {
-        self.reads.next_io().inspect(|io| self.counters().note_started(io))
+        let io = self.lateness.start(self.reads.next_io()?);
+        self.counters().note_started(&io);
+        Some(io)
     }
 
     pub(crate) fn finish_io(&mut self, io: FlashIo, length: Option<usize>) {
         self.counters().note_finished();
+        self.lateness.finish(&io);
+        self.counters().note_late(0, self.lateness.is_stalled());
         self.has_changed = true;
-        if let Some((slot, Err(fault))) = self.reads.finish(io, length) {
+        if let (slot, Err(fault)) = self.reads.finish(io, length) {
             self.ask(slot, Need::Removal(fault));
         }
     }

@@ -9,7 +9,7 @@ use super::entry::{Entry, FlashPlace};
 use super::index::FlashIndex;
 use super::io::{FlashIo, Origin};
 use super::log::FlashLog;
-use super::reads::{ReadFault, Reads, SlotMask, slots_in};
+use super::reads::{Reads, SlotMask, slots_in};
 use super::segments::Segment;
 use crate::record::RecordView;
 use crate::time::Seconds;
@@ -116,9 +116,8 @@ impl Walks {
     /// a cursor can advance without waiting for one of them.
     pub(super) fn poll(&mut self, log: &mut FlashLog, turns: &Turns, now: Seconds) -> bool {
         slots_in(self.used.take()).for_each(|slot| self.reads.free(slot));
-        let overdue = self.reads.expire(0, now);
-        slots_in(overdue).for_each(|slot| self.fail(log, slot, ReadFault::Unreadable, turns, now));
-        let mut has_advanced = overdue != 0;
+        self.reads.expire(0, now);
+        let mut has_advanced = false;
         for (place, waits) in self.wishes.get_mut().drain(..) {
             self.awaited &= self.reads.occupied();
             let started = match self.reads.find(place) {
@@ -144,18 +143,6 @@ impl Walks {
         has_advanced
     }
 
-    fn fail(
-        &mut self,
-        log: &mut FlashLog,
-        slot: usize,
-        fault: ReadFault,
-        turns: &Turns,
-        now: Seconds,
-    ) {
-        log.discard(self.reads.place(slot), fault, turns, now);
-        self.reads.free(slot);
-    }
-
     /// Whether a cursor has asked for a record that has not arrived.
     pub(super) fn is_waiting(&self) -> bool {
         self.awaited & self.reads.occupied() & !self.reads.ready() != 0
@@ -173,8 +160,9 @@ impl Walks {
         turns: &Turns,
         now: Seconds,
     ) {
-        if let Some((slot, Err(fault))) = self.reads.finish(io, length) {
-            self.fail(log, slot, fault, turns, now);
+        if let (slot, Err(fault)) = self.reads.finish(io, length) {
+            log.discard(self.reads.place(slot), fault, turns, now);
+            self.reads.free(slot);
         }
     }
 }

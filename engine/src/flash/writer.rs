@@ -22,8 +22,6 @@ pub(super) const CLASSES: usize = 3;
 const BUFFER_BYTES_MAX: u64 = 512 * 1024;
 /// Each class can fill a buffer while others are being written.
 const BUFFERS_MIN: u64 = 8;
-/// After this time a write counts as failed, so that reads stop waiting for it.
-const WRITE_SECONDS_MAX: u32 = 10;
 
 pub(super) fn class_of(expiry: Expiry, now: Now) -> usize {
     ttl_class(expiry, now, true).saturating_sub(TTL_CLASSES - CLASSES)
@@ -155,7 +153,7 @@ impl Writer {
         let write =
             PendingWrite { number, segment, start: *start, end, since: now, is_done: false };
         self.pending.push_back(write);
-        self.unsent.push_back(FlashIo { origin: Origin::Writer, number, position, buffer, length });
+        self.unsent.push_back(FlashIo::new((Origin::Writer, number), position, buffer, length));
         segments.get_mut(segment).writes_in_flight += 1;
         (*start, *filled) = (end, 0);
     }
@@ -199,17 +197,9 @@ impl Writer {
         });
     }
 
-    /// Drops the segments of writes that take too long. Returns their number.
-    pub(super) fn fail_overdue(&self, segments: &mut Segments, now: Now) -> u32 {
-        let mut failed = 0;
-        for write in self.pending.iter().filter(|write| !write.is_done) {
-            let is_overdue = now.seconds.0 >= write.since.seconds.0 + WRITE_SECONDS_MAX;
-            if is_overdue && segments.get(write.segment).is_readable() {
-                segments.drop(write.segment, Loss::Failed);
-                failed += 1;
-            }
-        }
-        failed
+    /// Whether every write has completed.
+    pub(super) fn is_idle(&self) -> bool {
+        self.pending.is_empty()
     }
 
     /// The time that the oldest write has taken; `None` if all have completed.

@@ -36,6 +36,8 @@ impl Reader {
     /// Looks up a key in both tiers. A hit on flash is a copy, so taking its win token has no
     /// effect: `changes` tells whether the caller would do that.
     ///
+    /// While the disk has stalled, a record that has not been read is a miss, although it stays.
+    ///
     /// Errors: the record is on flash, and this reader has not read it, or `changes` has returned
     /// true. Repeat the lookup after [`Reader::await_flash`].
     pub fn get_with_flash(
@@ -51,14 +53,21 @@ impl Reader {
             Some(Tier::Flash(place)) => place,
         };
         let waits = self.flash.as_deref().expect("it has found the record");
-        let view = waits.record(place).ok_or(UnreadRecord { place, needs_load: false })?;
+        let unread = |needs_load| {
+            if !waits.is_stalled(place) {
+                return Err(UnreadRecord { place, needs_load });
+            }
+            waits.count_late_miss();
+            Ok(Lookup::Miss(Miss::Absent))
+        };
+        let Some(view) = waits.record(place) else { return unread(false) };
         if !view.has_key(key) {
             return Ok(Lookup::Miss(Miss::Absent));
         }
         let found = self.classify_checked(hash, view, now);
         if let Lookup::Hit(record) = &found {
             if changes(record) {
-                return Err(UnreadRecord { place, needs_load: true });
+                return unread(true);
             }
             waits.count_hit();
         }
@@ -77,6 +86,14 @@ impl Reader {
     pub fn on_flash(&self, hash: KeyHash) -> Option<UnreadRecord> {
         let place = self.flash.as_ref()?.flash.find(hash.shard(self.shards()), hash)?;
         Some(UnreadRecord { place, needs_load: false })
+    }
+
+    /// Whether the value of a record could not be [pinned](RecordRef::pin) after the reads that
+    /// this reader has asked for. It should then not be read yet.
+    pub fn is_pin_limit_near(&self, record: UnreadRecord) -> bool {
+        let expected = self.flash.as_ref().map_or(0, |waits| waits.expected_bytes());
+        let bytes = record.bytes() as u64;
+        bytes > self.shared.medium_bytes_max && self.shared.lacks_pin_room(expected + bytes)
     }
 
     /// Asks for a record, and for those that the caller will need `next`, as far as they find

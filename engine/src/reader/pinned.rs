@@ -18,6 +18,8 @@ enum PinnedMemory {
     },
     /// The copy of a record on flash. No record is at the offset zero.
     Copy(Box<FlashBuffer>),
+    /// The value of a record on flash, which counts as pinned.
+    Value(Box<(Arc<Shared>, Box<[u8]>)>),
 }
 
 impl PinnedValue {
@@ -29,6 +31,11 @@ impl PinnedValue {
         Self(PinnedMemory::Extent { shared: Arc::clone(shared), location: view.location() })
     }
 
+    pub(super) fn of_value(shared: &Arc<Shared>, value: &[u8]) -> Self {
+        shared.pinned.fetch_add(value.len() as u64, Ordering::Relaxed);
+        Self(PinnedMemory::Value(Box::new((Arc::clone(shared), value.into()))))
+    }
+
     /// Copies a record; `None` if the kernel has no memory.
     pub(crate) fn copy_of(view: RecordView<'_>) -> Option<Self> {
         let mut buffer = FlashBuffer::new(RECORD_ALIGN + view.total())?;
@@ -38,7 +45,10 @@ impl PinnedValue {
 
     /// The value.
     pub fn bytes(&self) -> &[u8] {
-        self.view().value()
+        match &self.0 {
+            PinnedMemory::Value(copy) => &copy.1,
+            _ => self.view().value(),
+        }
     }
 
     /// The record that contains the value.
@@ -46,13 +56,21 @@ impl PinnedValue {
         match &self.0 {
             PinnedMemory::Extent { shared, location } => RecordView::at(&shared.arena, *location),
             PinnedMemory::Copy(buffer) => buffer.record(RECORD_ALIGN),
+            PinnedMemory::Value(_) => unreachable!("only replies have no record"),
         }
     }
 }
 
 impl Drop for PinnedValue {
     fn drop(&mut self) {
-        let PinnedMemory::Extent { shared, location } = &self.0 else { return };
+        let (shared, location) = match &self.0 {
+            PinnedMemory::Extent { shared, location } => (shared, location),
+            PinnedMemory::Copy(_) => return,
+            PinnedMemory::Value(copy) => {
+                copy.0.pinned.fetch_sub(copy.1.len() as u64, Ordering::Relaxed);
+                return;
+            }
+        };
         let bytes = self.view().total() as u64;
         let before = shared.pins_at(location.offset()).fetch_sub(1, Ordering::AcqRel);
         assert!(before > 0, "a pinned value was released twice");

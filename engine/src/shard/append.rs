@@ -64,6 +64,24 @@ impl Owner {
         self.put_within(shared, hash, draft, present, shared.limit_for_writes(), now)
     }
 
+    /// Retries a store in the overdraft, if `shortage` is permanent and the node does not evict.
+    #[cold]
+    pub(super) fn overdraw(
+        &mut self,
+        shared: &Shared,
+        hash: KeyHash,
+        draft: &Draft<'_>,
+        shortage: Shortage,
+        now: Now,
+    ) -> Result<Location, Shortage> {
+        if shared.options.evictions || matches!(shortage, Shortage::Temporary) {
+            return Err(shortage);
+        }
+        let reserved = self.index_bytes_held(shared);
+        let bytes_max = shared.pool.hard_limit_for_large().saturating_sub(reserved);
+        self.put_within(shared, hash, draft, self.find(shared, hash, draft.key), bytes_max, now)
+    }
+
     /// Like [`Owner::put_over`], unless the node would then use more than `bytes_max` bytes.
     #[inline(always)]
     pub(super) fn put_within(

@@ -6,7 +6,7 @@ use crate::shard::Owner;
 use crate::shard::store::Known;
 use crate::shared::Shared;
 use crate::time::Now;
-use crate::write::{Arithmetic, Outcome, Status, Store, Write};
+use crate::write::{Arithmetic, Outcome, Status, Store, Write, matches_cas};
 
 impl Owner {
     pub(super) fn arithmetic(
@@ -23,7 +23,10 @@ impl Owner {
         if view.value().is_empty() {
             return Outcome::bare(Status::NonNumeric);
         }
-        if arithmetic.compare.is_some_and(|requested| requested != 0 && requested != view.cas()) {
+        if arithmetic
+            .compare
+            .is_some_and(|requested| requested != 0 && !matches_cas(requested, view.cas()))
+        {
             return Outcome::bare(Status::Exists);
         }
         let Some(present) = parse_counter(view.value()) else {

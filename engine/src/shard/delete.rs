@@ -2,14 +2,14 @@
 
 use crate::index::Place;
 use crate::record::{
-    DEAD_MARK, Draft, RecordKind, RecordView, TOKEN_DELETED, TOKEN_DISCARDED, TOKEN_LOST,
-    TOKEN_STALE, tombstone_cause,
+    DEAD_MARK, Draft, RecordKind, RecordView, TOKEN_DELETED, TOKEN_DISCARDED, TOKEN_EVICTED,
+    TOKEN_LOST, TOKEN_STALE, tombstone_cause,
 };
 use crate::shard::{Owner, RemovalReason};
 use crate::shared::Shared;
 use crate::time::{Expiry, Now};
 use crate::version::Version;
-use crate::write::{Delete, Outcome, Status, Write};
+use crate::write::{Delete, Outcome, Status, Write, matches_cas};
 
 impl Owner {
     pub(super) fn delete(
@@ -30,7 +30,7 @@ impl Owner {
             return Outcome::bare(Status::NotFound);
         };
         let view = RecordView::at(&shared.arena, place.location);
-        if delete.compare.is_some_and(|requested| requested != view.cas()) {
+        if delete.compare.is_some_and(|requested| !matches_cas(requested, view.cas())) {
             return Outcome::bare(Status::Exists);
         }
         let outcome = Outcome {
@@ -54,7 +54,11 @@ impl Owner {
         if !shared.options.log_changes || !shared.options.evictions {
             return;
         }
-        let has_entry = self.find(shared, write.hash, write.key).is_some();
+        // The tombstone of an eviction does not count, because peers keep their record despite it.
+        let has_entry = self.find(shared, write.hash, write.key).is_some_and(|place| {
+            let view = RecordView::at(&shared.arena, place.location);
+            view.kind() != RecordKind::Tombstone || tombstone_cause(view.token()) != TOKEN_EVICTED
+        });
         if !has_entry && self.part(shared).counters.snapshot().lost() > 0 {
             self.remove(shared, write, TOKEN_DISCARDED, now);
         }

@@ -8,6 +8,7 @@ use crate::flash::{
 };
 use crate::hash::{KeyHash, Order, ShardId};
 use crate::index::Place;
+use crate::limits::TOMBSTONE_SECONDS;
 use crate::reader::{RecordState, state};
 use crate::record::{
     CREDIT_OF_A_STORE, CREDIT_OF_AN_ACCESS, Draft, Location, RecordKind, RecordView, TOKEN_LATE,
@@ -36,6 +37,8 @@ pub(crate) struct ShardFlash {
     pub(crate) copies: Arc<()>,
     /// The time of the latest poll, for calls that have none.
     pub(crate) polled: Now,
+    /// The time of the first poll in Unix milliseconds; 0 before it.
+    started_millis: u64,
 }
 
 impl ShardFlash {
@@ -47,6 +50,7 @@ impl ShardFlash {
             charged: 0,
             copies: Arc::default(),
             polled: Now::from_unix_millis(0),
+            started_millis: 0,
         })
     }
 }
@@ -74,6 +78,9 @@ impl Shard {
         let flushed = owner.flushed(shared);
         let Some(flash) = &mut owner.flash else { return false };
         flash.polled = now;
+        if flash.started_millis == 0 {
+            flash.started_millis = now.unix_millis;
+        }
         flash.tier.review_wait(now);
         let has_work = flash.tier.poll(flushed, half_share(shared), &shared.turns, now);
         let is_postponed = !owner.store_loaded(shared, now);
@@ -126,6 +133,17 @@ impl Shard {
     /// The number of this shard's records that were read from flash with a wrong checksum.
     pub fn corrupted_on_flash(&self) -> u64 {
         self.owner.flash.as_ref().map_or(0, |flash| flash.tier.corrupted())
+    }
+
+    /// Like [`Shard::corrupted_on_flash`], with the records whose read has failed.
+    pub fn unreadable_on_flash(&self) -> u64 {
+        self.owner.flash.as_ref().map_or(0, |flash| flash.tier.unreadable())
+    }
+
+    /// Whether a write to flash has not completed.
+    /// [`Engine::save_flash`](crate::Engine::save_flash) leaves its records out.
+    pub fn is_writing_flash(&self) -> bool {
+        self.owner.flash.as_ref().is_some_and(|flash| flash.tier.is_writing())
     }
 
     /// The length of the key's record if it is on flash, rounded up by at most an eighth. It may
@@ -192,8 +210,7 @@ impl Owner {
         if view.kind() != RecordKind::Value || view.is_lock() {
             return None;
         }
-        // Dropping a segment leaves no tombstones for peers.
-        if self.may_be_restored(view) {
+        if self.may_be_restored(view) && self.needs_tombstone(shared, view, now) {
             return (!self.flash.as_ref()?.tier.is_too_small(view)).then_some(Admission::Skipped);
         }
         let flash = self.flash.as_mut()?;
@@ -201,6 +218,29 @@ impl Owner {
             return Some(Admission::TooLarge);
         }
         Some(flash.tier.admit(view, hash, half_share(shared), now))
+    }
+
+    /// Whether a record that peers may lack must stay off flash, because a dropped segment leaves
+    /// no tombstones. A write of this node's clients needs one to remove older values at the peers.
+    /// A record that expires soon needs one to reject older values here. For all other records,
+    /// see [`Owner::may_have_dropped_newer`].
+    fn needs_tombstone(&self, shared: &Shared, view: RecordView<'_>, now: Now) -> bool {
+        let (started, version) = (self.flash.as_ref().map(|it| it.started_millis), view.version());
+        // Clients may write shortly before the first poll.
+        let is_recent = started.is_some_and(|started| version.unix_millis() + 1000 >= started);
+        version.node() == shared.options.node && is_recent
+            || view.expiry().left(now).is_some_and(|left| left < TOMBSTONE_SECONDS)
+    }
+
+    /// Whether a peer's record may be outdated, because flash may have dropped a newer one of its
+    /// key. Call this only if the key has no record in memory.
+    pub(super) fn may_have_dropped_newer(&self, hash: KeyHash, draft: &Draft<'_>) -> bool {
+        let Some((exchanged, flash)) = self.exchanged.zip(self.flash.as_ref()) else {
+            return false;
+        };
+        flash.tier.evicted_version() > exchanged.max(draft.version)
+            && draft.kind == RecordKind::Value
+            && self.on_flash(hash).is_none()
     }
 
     /// Whether the eviction of a record has to wait until the disk has caught up.
@@ -322,7 +362,7 @@ impl Owner {
             self.note_removal(entry.partial_hash(), reason, at);
         }
         let (losses, counters) = (flash.tier.take_losses(), &self.part(shared).counters);
-        counters.evictions.add(losses.evicted);
+        counters.lost_on_flash.add(losses.evicted);
         counters.reclaimed.add(losses.reclaimed);
         self.untrack(losses.version);
         let bytes = flash.tier.index_bytes();

@@ -1,7 +1,8 @@
 //! Writes to keys whose records are on flash.
 //!
 //! A write that does not depend on the present record replaces its entry without I/O. Any other
-//! starts a load and is told to try again. It then finds the record in memory.
+//! starts a load and is told to try again. It then finds the record in memory. While the disk has
+//! stalled, it starts no load, and its caller may give up: see [`Outcome::is_stalled`].
 
 use crate::flash::{FlashPlace, Purpose, Segment};
 use crate::hash::KeyHash;
@@ -18,14 +19,20 @@ impl Shard {
         let (owner, shared) = (&mut self.owner, &*self.shared);
         if let Some(place) = owner.on_flash(hash)
             && owner.needs_record(shared, place, op, now)
+            && !owner.is_flash_stalled()
         {
-            owner.load(place, Purpose::Command, now);
+            owner.load(place, Purpose::Command);
         }
     }
 
     #[inline(never)]
     pub(super) fn apply_with_flash(&mut self, write: &Write<'_>, now: Now) -> Outcome {
         self.owner.observe_flush(&self.shared, now);
+        if self.owner.is_flash_stalled()
+            && let Some(outcome) = self.apply_while_stalled(write, now)
+        {
+            return outcome;
+        }
         if !self.owner.begin_write(&self.shared, write, now) {
             return Outcome::bare(Status::TryAgain);
         }
@@ -34,11 +41,29 @@ impl Shard {
         self.owner.publish_items(&self.shared);
         outcome
     }
+
+    /// The outcome of a write that needs a record from the stalled disk; `None` for other writes.
+    #[cold]
+    fn apply_while_stalled(&mut self, write: &Write<'_>, now: Now) -> Option<Outcome> {
+        let place = self.owner.on_flash(write.hash)?;
+        self.owner.needs_record(&self.shared, place, &write.op, now).then_some(())?;
+        if !matches!(write.op, Op::Touch { expiry, .. } if expiry.is_past(now)) {
+            return Some(Outcome::STALLED);
+        }
+        // A `gat` reports a refusal as a miss, after which this record must not return.
+        let op = Op::Delete(Delete { is_discard: true, ..Delete::default() });
+        self.apply_with_flash(&Write { op, ..*write }, now);
+        Some(Outcome::bare(Status::NotFound))
+    }
 }
 
 impl Owner {
-    pub(crate) fn load(&mut self, place: FlashPlace, purpose: Purpose, now: Now) {
-        self.flash.iter_mut().for_each(|flash| flash.tier.load(place, purpose, now));
+    pub(crate) fn load(&mut self, place: FlashPlace, purpose: Purpose) {
+        self.flash.iter_mut().for_each(|flash| flash.tier.load(place, purpose));
+    }
+
+    fn is_flash_stalled(&self) -> bool {
+        self.flash.as_ref().is_some_and(|flash| flash.tier.is_stalled())
     }
 
     fn segment_of(&self, place: FlashPlace) -> &Segment {
@@ -51,9 +76,10 @@ impl Owner {
                 false
             }
             Op::Delete(Delete { is_discard: true, .. }) => false,
-            // The reply depends on whether the record is alive.
+            // The reply depends on whether the record is alive, which is not worth a long wait.
             Op::Delete(Delete { compare: None, invalidate: false, clear: false, .. }) => {
                 !self.segment_of(place).is_all_alive(self.flushed(shared), now)
+                    && !self.is_flash_stalled()
             }
             _ => true,
         }
@@ -63,7 +89,7 @@ impl Owner {
     /// false if the write has to try again.
     fn begin_write(&mut self, shared: &Shared, write: &Write<'_>, now: Now) -> bool {
         let needs = |owner: &Self, place| owner.needs_record(shared, place, &write.op, now);
-        self.begin_change(write.hash, needs, now)
+        self.begin_change(write.hash, needs)
     }
 
     /// Like [`Owner::begin_write`], for a received record.
@@ -89,22 +115,21 @@ impl Owner {
             let lacks_mark = mode.copy.is_some_and(|mark| !segment.marks.has(mark));
             is_special || draft.version <= segment.version_max && !lacks_mark
         };
-        self.begin_change(hash, needs, now)
+        self.begin_change(hash, needs)
     }
 
     /// Like [`Owner::begin_write`], for a change that always needs the present record.
-    pub(super) fn begin_in_memory(&mut self, hash: KeyHash, now: Now) -> bool {
-        self.begin_change(hash, |_, _| true, now)
+    pub(super) fn begin_in_memory(&mut self, hash: KeyHash) -> bool {
+        self.begin_change(hash, |_, _| true)
     }
 
     fn begin_change(
         &mut self,
         hash: KeyHash,
         needs_record: impl FnOnce(&Self, FlashPlace) -> bool,
-        now: Now,
     ) -> bool {
         if let Some(place) = self.on_flash(hash).filter(|place| needs_record(self, *place)) {
-            self.load(place, Purpose::Command, now);
+            self.load(place, Purpose::Command);
             return false;
         }
         self.flash.iter_mut().for_each(|flash| flash.writing = Some(hash));

@@ -85,7 +85,12 @@ impl Owner {
     fn grant_growth(&mut self, shared: &Shared) -> bool {
         let index = &self.part(shared).index;
         let Some(bytes) = self.index.bytes_to_grant(index) else { return true };
-        let is_granted = shared.pool.charge(bytes, shared.limit_for_writes());
+        let bytes_max = match shared.options.evictions {
+            true => shared.limit_for_writes(),
+            // Received records may be in the overdraft, and have left this much room.
+            false => shared.pool.hard_limit_for_large(),
+        };
+        let is_granted = shared.pool.charge(bytes, bytes_max);
         if is_granted {
             self.index.grant(index);
         }

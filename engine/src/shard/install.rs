@@ -169,6 +169,9 @@ impl Owner {
                 RelativeAge::Older => {}
             }
         }
+        if found.is_none() && self.may_have_dropped_newer(hash, draft) {
+            return InstallOutcome::Older;
+        }
         let draft = &Draft {
             token: draft.token
                 | if draft.version <= self.log.issued.max(mode.known) { TOKEN_LATE } else { 0 }
@@ -199,10 +202,14 @@ impl Owner {
         let room = self.make_room(shared, draft.shape().total(), draft.expiry, now);
         // Making room can move or remove the key's record, but it adds no key.
         let present = found.and_then(|_| self.find(shared, hash, draft.key));
-        match room.and_then(|()| self.put_over(shared, hash, draft, present, now)) {
+        let stored = room.and_then(|()| self.put_over(shared, hash, draft, present, now));
+        // The sender had room for the record, and has told its client so. Its layout differs from
+        // this node's, and the overdraft makes up for that.
+        let stored = stored.or_else(|shortage| self.overdraw(shared, hash, draft, shortage, now));
+        match stored {
             Ok(_) => return InstallOutcome::Applied,
             Err(Shortage::Temporary) => return InstallOutcome::TryAgain,
-            Err(Shortage::Permanent) => self.part(shared).counters.no_memory.add(1),
+            Err(Shortage::Permanent) => {}
         }
         if let Some(place) = self.find(shared, hash, draft.key) {
             self.remove_key(shared, place);
@@ -211,6 +218,10 @@ impl Owner {
             RemovalReason::of_tombstone(draft.kind, draft.token).unwrap_or(RemovalReason::NoRoom);
         self.note_removal(hash, reason, Some(now.wall));
         self.forget(draft.version);
+        if draft.kind == RecordKind::Tombstone {
+            return InstallOutcome::Applied;
+        }
+        self.part(shared).counters.no_memory.add(1);
         InstallOutcome::NoMemory
     }
 

@@ -103,6 +103,13 @@ impl Shard {
         owner.flush_if_due(shared, now);
     }
 
+    /// Moves the clock to the present and publishes it. A flush on another shard must cover the
+    /// loaded records, and positions must pass the versions that a replica gave its touches.
+    pub(crate) fn end_load(&mut self, now: Now) {
+        self.owner.clock.next(now.unix_millis);
+        self.owner.publish_latest(&self.shared);
+    }
+
     /// Installs the live records of previous slabs that belong to this shard. The slabs must be
     /// verified.
     pub(crate) fn install_slabs(

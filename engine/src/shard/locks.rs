@@ -26,19 +26,50 @@ impl Shard {
     /// Any other write changes nothing and is [`Status::NotStored`]. A grant is
     /// [`Status::NoMemory`] if locks would take more than [`LOCK_PERCENT`] of the shard's memory.
     pub fn apply_to_lock(&mut self, write: &Write<'_>, token: u64, now: Now) -> Outcome {
-        let (owner, shared) = (&mut self.owner, &*self.shared);
-        owner.observe_flush(shared, now);
-        owner.expire_locks(shared, now);
-        if !owner.begin_in_memory(write.hash, now) {
-            return Outcome::bare(Status::TryAgain);
-        }
-        let outcome = match &write.op {
+        self.change_lock(write.hash, now, |owner, shared| match &write.op {
             Op::Store(store) => owner.store_lock(shared, write, store, token, now),
             Op::Delete(delete) if !delete.is_discard => {
                 owner.release_lock(shared, write, delete.compare, now)
             }
             _ => Outcome::bare(Status::NotStored),
-        };
+        })
+    }
+
+    /// Renews the lock of `write`'s key until at least `expiry`, whoever owns it. The outcome is
+    /// [`Status::Touched`], or [`Status::NotFound`] if the key has no lock.
+    pub fn touch_lock(&mut self, write: &Write<'_>, expiry: Expiry, now: Now) -> Outcome {
+        self.change_lock(write.hash, now, |owner, shared| {
+            let Some(held) = owner.find_lock(shared, write, now) else {
+                return Outcome::bare(Status::NotFound);
+            };
+            // Making room can move the record, so its value is copied.
+            let mut value = std::mem::take(&mut owner.locks.spare_value);
+            value.clear();
+            value.extend_from_slice(held.value());
+            let compare = Some(held.cas());
+            let renewal = Store { compare, ..Store::set(&value, held.flags(), expiry) };
+            let outcome = owner.store_lock(shared, write, &renewal, 0, now);
+            owner.locks.spare_value = value;
+            match outcome.status {
+                Status::Stored => Outcome { status: Status::Touched, ..outcome },
+                _ => outcome,
+            }
+        })
+    }
+
+    fn change_lock(
+        &mut self,
+        hash: KeyHash,
+        now: Now,
+        change: impl FnOnce(&mut Owner, &Shared) -> Outcome,
+    ) -> Outcome {
+        let (owner, shared) = (&mut self.owner, &*self.shared);
+        owner.observe_flush(shared, now);
+        owner.expire_locks(shared, now);
+        if !owner.begin_in_memory(hash) {
+            return Outcome::bare(Status::TryAgain);
+        }
+        let outcome = change(owner, shared);
         owner.end_change(shared, false);
         owner.publish_items(shared);
         owner.publish_latest(shared);
@@ -52,6 +83,16 @@ impl Shard {
 }
 
 impl Owner {
+    fn find_lock<'s>(
+        &mut self,
+        shared: &'s Shared,
+        write: &Write<'_>,
+        now: Now,
+    ) -> Option<RecordView<'s>> {
+        let place = self.find_live(shared, write, now)?;
+        Some(RecordView::at(&shared.arena, place.location)).filter(|it| it.is_lock())
+    }
+
     fn store_lock(
         &mut self,
         shared: &Shared,
@@ -60,9 +101,7 @@ impl Owner {
         token: u64,
         now: Now,
     ) -> Outcome {
-        let held = self.find_live(shared, write, now);
-        let held =
-            held.map(|at| RecordView::at(&shared.arena, at.location)).filter(|it| it.is_lock());
+        let held = self.find_lock(shared, write, now);
         let mut lock =
             Draft { token: TOKEN_LOCK, explicit_cas: Some(token), ..draft(write, store, now) };
         let bytes = lock.shape().total() as u64;

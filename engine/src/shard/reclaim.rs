@@ -244,8 +244,8 @@ impl Owner {
         if self.part(shared).counters.tombstones.value() == 0 {
             return None;
         }
-        let id =
-            self.slabs.take_oldest_tombstones(shared.share_bytes() * TOMBSTONE_PERCENT / 100)?;
+        let percent = if shared.is_overdrawn() { 0 } else { TOMBSTONE_PERCENT };
+        let id = self.slabs.take_oldest_tombstones(shared.share_bytes() * percent / 100)?;
         Some(Job::new(id, Purpose::Purge))
     }
 

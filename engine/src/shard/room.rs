@@ -122,11 +122,15 @@ impl Owner {
         };
         while !has_hole(self) {
             self.recycle(shared);
-            let limit = shared.pool.limit().saturating_sub(self.index_bytes_held(shared));
+            let reserved = match shared.options.evictions {
+                true => 0,
+                false => self.index_bytes_held(shared) + shared.margin_bytes(),
+            };
+            let limit = shared.pool.limit().saturating_sub(reserved);
             if shared.pool.has(bytes, limit) || has_hole(self) {
                 break;
             }
-            shared.pool.add_demand(bytes);
+            shared.pool.add_demand(bytes + reserved);
             let parts = self.slabs.used() + self.extents.count().div_ceil(RECORDS_PER_ROUND as u64);
             let is_forced =
                 self.reclaimer.rounds.since_success > ROUNDS_BEFORE_FORCE * (parts + 16);
@@ -171,10 +175,7 @@ impl Owner {
 
     /// Bytes reserved for the growth of the index. Without evictions slabs could use all memory,
     /// and the index could never grow: so memory is reserved once the next table is close.
-    fn index_bytes_held(&self, shared: &Shared) -> u64 {
-        if shared.options.evictions {
-            return 0;
-        }
+    pub(super) fn index_bytes_held(&self, shared: &Shared) -> u64 {
         self.index.upcoming_bytes(&self.part(shared).index, shared.small_table_bytes())
     }
 
@@ -294,12 +295,16 @@ impl Owner {
     /// Evicts if this shard has to. Shards above their share come first.
     fn evict_in_background(&mut self, shared: &Shared, now: Now) -> bool {
         let must_evict = shared.is_short()
-            && (self.bytes_held() > shared.final_share_bytes() || shared.must_all_evict());
+            && (self.bytes_held() > shared.final_share_bytes()
+                || !shared.options.evictions
+                || shared.must_all_evict());
         let records =
             if shared.pool.left() == 0 { RECORDS_PER_TURN_OVER_LIMIT } else { RECORDS_PER_TURN };
         let evicts = must_evict
             && self.relieve_or_release(shared, now, records, false) != Relief::Impossible;
-        self.part(shared).is_drained.store(must_evict && !evicts, Ordering::Relaxed);
+        let is_drained =
+            must_evict && !evicts && (shared.options.evictions || shared.is_overdrawn());
+        self.part(shared).is_drained.store(is_drained, Ordering::Relaxed);
         evicts
     }
 
@@ -313,8 +318,7 @@ impl Owner {
     ) -> Relief {
         // In a full node without evictions, every write runs out of memory. Releasing all held
         // records each time would force followers into full copies, so half the overdraft is kept.
-        let overdraft = shared.pool.hard_limit().saturating_sub(shared.pool.limit());
-        let for_log = overdraft / 2 / u64::from(shared.options.shards);
+        let for_log = shared.pool.overdraft() / 2 / u64::from(shared.options.shards);
         let bytes_kept = if shared.options.evictions { 0 } else { for_log };
         match self.relieve(shared, now, records, force) {
             Relief::Impossible if self.release_beyond(shared, bytes_kept) => Relief::Progress,

@@ -10,7 +10,7 @@ use crate::record::{
 use crate::shard::Owner;
 use crate::shared::{Shared, Shortage};
 use crate::time::{Expiry, Now};
-use crate::write::{Outcome, Status, Store, StoreMode, Write};
+use crate::write::{Outcome, Status, Store, StoreMode, Write, matches_cas};
 
 /// The result of a CAS comparison.
 enum CasCheck {
@@ -245,7 +245,7 @@ fn compare(shared: &Shared, place: Place, store: &Store<'_>) -> CasCheck {
     let present = RecordView::at(&shared.arena, place.location).cas();
     match store.compare {
         None => CasCheck::Passed,
-        Some(requested) if requested == present && requested != 0 => CasCheck::Passed,
+        Some(requested) if matches_cas(requested, present) && requested != 0 => CasCheck::Passed,
         // No record has the CAS 0, so it is not an older one either.
         Some(requested) if store.invalidate && requested != 0 && requested < present => {
             CasCheck::Stale

@@ -3,7 +3,8 @@
 
 use crate::index::Place;
 use crate::record::{
-    Draft, ExpiryChange, RecordView, TOKEN_LOADED, TOKEN_LOCK, TOKEN_OF_CLIENTS, TOKEN_RESTORED,
+    Draft, ExpiryChange, RecordView, TOKEN_DISCARDED, TOKEN_LOADED, TOKEN_LOCK, TOKEN_OF_CLIENTS,
+    TOKEN_RESTORED,
 };
 use crate::shard::Owner;
 use crate::shared::{Shared, Shortage};
@@ -48,7 +49,12 @@ impl Owner {
         match self.rewrite_with_expiry(shared, write, expiry, now) {
             Ok(true) => outcome,
             Err(Shortage::Temporary) => Outcome::bare(Status::TryAgain),
-            Ok(false) | Err(Shortage::Permanent) => Outcome::bare(Status::NotFound),
+            Ok(false) => Outcome::bare(Status::NotFound),
+            Err(Shortage::Permanent) => {
+                // A touch has no out-of-memory reply. It reports a miss, so the key must be gone.
+                self.remove(shared, write, TOKEN_DISCARDED, now);
+                Outcome::bare(Status::NotFound)
+            }
         }
     }
 
@@ -96,10 +102,14 @@ impl Owner {
             }
         };
         let Some(place) = self.find_live(shared, write, now) else { return Ok(false) };
-        self.make_room(shared, new_draft(self, place).shape().total(), expiry, now)?;
+        let room = self.make_room(shared, new_draft(self, place).shape().total(), expiry, now);
+        if matches!(room, Err(Shortage::Temporary)) {
+            return Err(Shortage::Temporary);
+        }
         // Making room may have moved or evicted the record.
         let Some(place) = self.find_live(shared, write, now) else { return Ok(false) };
         let draft = Draft { version: self.clock.next(now.unix_millis), ..new_draft(self, place) };
-        self.put(shared, write.hash, &draft, now).map(|_| true)
+        let stored = room.and_then(|()| self.put(shared, write.hash, &draft, now));
+        stored.or_else(|it| self.overdraw(shared, write.hash, &draft, it, now)).map(|_| true)
     }
 }

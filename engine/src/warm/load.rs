@@ -23,6 +23,8 @@ const STRIDE_BYTES: u64 = 16 << 20;
 /// A stride is also at most `1 / STRIDES_MIN` of the memory limit, because the file contains its
 /// records twice while they are installed.
 const STRIDES_MIN: u64 = 32;
+/// More than the index needs for a key.
+const INDEX_BYTES_PER_KEY: u64 = 16;
 
 /// Creates an engine from a memory file. After an error the file must be emptied.
 pub(super) fn load(
@@ -30,15 +32,31 @@ pub(super) fn load(
     slab_bytes: u64,
     readers_max: u16,
     memory: &MemoryFile,
-    metadata: &Metadata,
+    (metadata, loads_all): (&Metadata, bool),
     now: Now,
 ) -> Result<LoadedEngine, LoadRefusal> {
+    let needed = if loads_all { memory_needed(metadata) } else { 0 };
+    let roomy = EngineOptions { memory_bytes: options.memory_bytes.max(needed), ..options.clone() };
     let has_same_keys = metadata.shards.len() == usize::from(options.shards)
         && metadata.seed == Some(HashSeed::own());
-    if has_same_keys && metadata.slab_bytes == slab_bytes && has_separate_heaps(metadata) {
-        return load_in_place(options, readers_max, memory, metadata, now);
+    let (engine, mut shards, loaded) =
+        match has_same_keys && metadata.slab_bytes == slab_bytes && has_separate_heaps(metadata) {
+            true => load_in_place(options, readers_max, memory, metadata, now)?,
+            false => reinstall(&roomy, slab_bytes, readers_max, memory, metadata, now)?,
+        };
+    if roomy.memory_bytes > options.memory_bytes {
+        engine.shared.pool.set_limit(options.memory_bytes);
     }
-    reinstall(options, slab_bytes, readers_max, memory, metadata, now)
+    shards.iter_mut().for_each(|shard| shard.end_load(now));
+    Ok((engine, shards, loaded))
+}
+
+/// A memory limit under which all saved records can be installed without an eviction.
+fn memory_needed(metadata: &Metadata) -> u64 {
+    let slabs = metadata.shards.iter().flat_map(|shard| &shard.slabs);
+    let bytes: u64 = slabs.map(|slab| metadata.range_of(slab)).map(|it| it.end - it.start).sum();
+    let keys: u64 = metadata.shards.iter().map(ShardMetadata::keys).sum();
+    bytes + bytes / 4 + keys * INDEX_BYTES_PER_KEY
 }
 
 /// Whether each slab of address space has only extents of one heap, as in every file that a node

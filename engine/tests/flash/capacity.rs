@@ -1,6 +1,9 @@
 //! What a tier holds and costs: under fast writes, overwrites, expiry and a wear limit.
 
-use ringcache_engine::{Expiry, KeyHash, Op, RemovalReason, Seconds, Store, Version};
+use ringcache_engine::{
+    Expiry, InstallOutcome, KeyHash, LogCursor, LogStep, Op, RemovalReason, Seconds, Store,
+    Version, record_bytes,
+};
 
 use crate::disk::Faults;
 use crate::harness::Random;
@@ -81,6 +84,39 @@ fn records_that_a_peer_may_lack_are_evicted_and_counted() {
     assert_eq!((node.stats().records, node.stats().skipped), (0, evicted));
 }
 
+/// Goal: a peer that returns fills its flash, and a late write does not replace a dropped record.
+#[test]
+fn records_of_other_peers_move_to_flash() {
+    let mut source = FlashNode::open(&Setup::new(1, 64 << 20, &[16 << 20]), Faults::NONE, 0);
+    let (mut cursor, mut log) = (LogCursor::new(Version::ZERO), Vec::new());
+    for (numbers, bytes) in [(0..1, 1000), (0..12_000, 2000)] {
+        fill(&mut source, numbers, bytes);
+        let (shard, now) = (&mut source.shards[0], source.now);
+        while !matches!(cursor.read(shard, now, 1 << 20, &mut log), LogStep::CaughtUp(_)) {}
+        source.pass(1000);
+    }
+    let mut node = FlashNode::open(&Setup::new(1, 1 << 20, &[16 << 20]), Faults::NONE, 0);
+    node.pass(10_000);
+    node.shards[0].set_exchanged(Some(Version::ZERO));
+    node.turn();
+    let install = |node: &mut FlashNode, mut records: &[u8], count| {
+        for _ in 0..count {
+            let (_, length) = node.until(1, |node| {
+                let installed = node.shards[0].install(records, node.now).ok();
+                installed.filter(|(outcome, _)| *outcome != InstallOutcome::TryAgain)
+            });
+            records = &records[length..];
+        }
+    };
+    let (old, new) = log.split_at(record_bytes(&log).unwrap());
+    install(&mut node, new, 1000);
+    assert_eq!(held(&mut node, 0..1000, 2000), 1000);
+    install(&mut node, new, 12_000);
+    assert_eq!(node.get(&key(0)), None);
+    install(&mut node, old, 1);
+    assert_eq!(node.get(&key(0)), None);
+}
+
 #[test]
 fn cleaning_keeps_all_records_that_fill_two_thirds_of_the_file() {
     let setup = Setup::new(1, 1 << 20, &[16 << 20]);
@@ -119,6 +155,29 @@ fn expired_and_flushed_segments_are_freed_without_a_read() {
     let stats = node.stats();
     assert_eq!((stats.records, stats.segments_used, stats.reads, stats.evicted), (0, 0, 0, 0));
     assert!(stats.index_bytes < 4096, "{stats:?}");
+}
+
+#[test]
+fn expired_records_make_room_before_live_ones_are_dropped() {
+    let mut node = FlashNode::open(&Setup::new(1, 1 << 20, &[16 << 20]), Faults::NONE, 0);
+    for number in 0..30_000 {
+        let seconds = if number % 10 == 0 { 600 } else { 5 };
+        let expiry = Expiry::at(Seconds(node.now.seconds.0 + seconds));
+        node.apply(&key(number), Op::Store(Store::set(&value(number, 2000), 0, expiry)));
+        node.pass(2);
+        node.turn();
+    }
+    node.pass(5_000);
+    assert_eq!(held(&mut node, 0..30_000, 2000), 3000, "{:?}", node.stats());
+}
+
+#[test]
+fn values_above_half_of_the_largest_item_fill_three_quarters_of_the_file() {
+    let mut setup = Setup::new(1, 4 << 20, &[16 << 20]);
+    setup.flash.items_per_segment = 4;
+    let mut node = FlashNode::open(&setup, Faults::NONE, 0);
+    fill(&mut node, 0..400, 75_000);
+    assert!(node.stats().records * 75_000 > 12 << 20, "{:?}", node.stats());
 }
 
 #[test]

@@ -1,7 +1,8 @@
 //! Disks that fail, hang or return other bytes, and saved indexes that do not fit.
 
 use ringcache_engine::{
-    Delete, Expiry, FlashLoadError, Op, RemovalReason, Status, Store, StoreMode,
+    Delete, Expiry, FlashLoadError, KeyHash, Lookup, Op, RemovalReason, SlotCursor, Status, Store,
+    StoreMode, Write,
 };
 
 use crate::capacity::{fill, held, key, value};
@@ -36,20 +37,20 @@ fn a_failing_disk_pauses_demotion_for_a_minute_while_memory_keeps_serving() {
 }
 
 #[test]
-fn a_hanging_disk_delays_no_command_for_more_than_a_few_seconds() {
+fn a_hanging_disk_delays_commands_once_and_loses_no_record() {
     let mut node = filled(400);
     node.disk.is_hanging = true;
+    let began = node.now.unix_millis;
     for number in 0..300 {
-        let began = node.now.unix_millis;
-        if number % 2 == 0 {
-            assert_eq!(node.get_within(&key(number), 100), None);
-        } else {
-            let op = Op::Store(Store { mode: StoreMode::Add, ..Store::set(b"", 0, Expiry::NEVER) });
-            assert_eq!(node.until(100, |it| it.try_apply(&key(number), op)).status, Status::Stored);
-        }
-        assert!(node.now.unix_millis - began <= 2500);
+        let op = Op::Store(Store { mode: StoreMode::Add, ..Store::set(b"", 0, Expiry::NEVER) });
+        let key = key(number);
+        let write = Write { hash: KeyHash::of(&key), key: &key, op };
+        assert_eq!(node.get_within(&key, 100), None);
+        node.until(100, |it| it.shards[0].apply(&write, it.now).is_stalled().then_some(()));
     }
-    assert!(node.stats().in_flight <= 256, "{:?}", node.stats());
+    assert!(node.now.unix_millis - began <= 4500);
+    assert_eq!(node.apply(&key(398), Op::Delete(Delete::default())).status, Status::Deleted);
+    node.apply(&key(399), Op::Touch { expiry: Expiry::PAST, fetches: false });
     node.pass(60_000);
     let began = node.now.unix_millis;
     for number in 400..20_000 {
@@ -59,9 +60,47 @@ fn a_hanging_disk_delays_no_command_for_more_than_a_few_seconds() {
         });
     }
     assert!(node.now.unix_millis - began < 1000 && node.stats().skipped > 0);
+    node.pass(60_000);
+    node.turn();
+    let stats = node.stats();
+    assert!(stats.stalled > 0 && stats.in_flight <= 256, "{stats:?}");
     node.disk.is_hanging = false;
     node.turn();
-    assert_eq!(held(&mut node, 300..400, 1000), 100);
+    assert_eq!((node.stats().stalled, node.stats().records), (0, stats.demoted - 3));
+    assert_eq!(held(&mut node, 0..400, 1000), 398);
+}
+
+/// Each read of this disk takes a minute.
+#[test]
+fn a_scan_waits_for_a_slow_disk_and_is_complete() {
+    let (mut node, mut cursor, mut seen) = (filled(200), SlotCursor::all(), 0);
+    node.disk.faults.delay = 60;
+    node.until(1000, |node| {
+        cursor.visit(&node.shards[0], node.now, |_| {
+            seen += 1;
+            true
+        });
+        cursor.is_done().then_some(())
+    });
+    assert_eq!((seen, node.stats().records), (200, 200));
+}
+
+#[test]
+fn large_values_from_flash_share_the_limit_for_pinned_values() {
+    let mut node = FlashNode::open(&setup(), Faults::NONE, 0);
+    fill(&mut node, 0..1, 60_000);
+    node.demote_all();
+    let (key, hash) = (key(0), KeyHash::of(&key(0)));
+    assert!(node.try_get(&key, 1, false).is_none());
+    node.turn();
+    let found = node.reader.get_with_flash(hash, &key, node.now, |_| false);
+    let Ok(Lookup::Hit(record)) = found else { panic!("it was read") };
+    let pinned: Vec<_> = std::iter::from_fn(|| record.pin()).take(100).collect();
+    assert_eq!((pinned.len(), pinned[0].bytes()), (8, &value(0, 60_000)[..]));
+    let unread = node.reader.on_flash(hash).expect("it is on flash");
+    assert!(node.reader.is_pin_limit_near(unread));
+    drop(pinned);
+    assert!(!node.reader.is_pin_limit_near(unread));
 }
 
 #[test]

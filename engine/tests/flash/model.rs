@@ -107,10 +107,14 @@ impl World {
     fn attempt(&mut self, number: usize, Client { key, command, .. }: &Client) -> Option<Wait> {
         let op = match *command {
             Command::Get { loads } => {
+                let late_misses = self.node.stats().late_misses;
                 let Some(found) = self.node.try_get(key, number as u64, loads) else {
                     return Some(Wait::ForReader);
                 };
-                self.check(key, found.as_ref());
+                // Only the miss of a stalled disk leaves its record in place.
+                if self.node.stats().late_misses == late_misses {
+                    self.check(key, found.as_ref());
+                }
                 return None;
             }
             Command::Store { mode, compare, ref value, flags, expiry } => {
@@ -165,7 +169,8 @@ impl World {
                 VisibleRecord { value, flags, expiry, cas }
             }
             (Command::Delete, Status::Deleted) => {
-                present();
+                // A stalled disk cannot tell whether the record had expired.
+                (self.node.stats().stalled == 0).then(present);
                 return self.forget(key);
             }
             (Command::Touch(expiry), Status::Touched) => VisibleRecord { expiry, ..present() },
@@ -241,8 +246,11 @@ impl World {
         assert!((0..5000).any(|_| self.turn(false)), "a client waits forever");
         self.scan = None;
         for key in (0..self.keys).map(|number| format!("key:{number}").into_bytes()) {
+            let late_misses = self.node.stats().late_misses;
             let found = self.node.get_within(&key, 1);
-            self.check(&key, found.as_ref());
+            if self.node.stats().late_misses == late_misses {
+                self.check(&key, found.as_ref());
+            }
         }
     }
 }

@@ -121,16 +121,15 @@ impl Node {
         bytes: &[u8],
         mark: Option<CopyMark>,
     ) -> (InstallOutcome, usize) {
-        let shard = &mut self.shards[shard];
-        let installed = match mark {
-            Some(mark) => shard.install_in_mode(
-                bytes,
-                InstallMode::of_link(Some(mark), ClockGap::default()),
-                self.now,
-            ),
-            None => shard.install(bytes, self.now),
-        };
-        installed.expect("an intact record")
+        let mode = InstallMode::of_link(mark, ClockGap::default());
+        for _ in 0..10_000 {
+            let installed = self.shards[shard].install_in_mode(bytes, mode, self.now);
+            match installed.expect("an intact record") {
+                (InstallOutcome::TryAgain, _) => self.maintain(),
+                installed => return installed,
+            }
+        }
+        panic!("a record waits for memory without end")
     }
 
     pub fn evictions(&self) -> u64 {

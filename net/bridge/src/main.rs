@@ -54,6 +54,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Parser;
+use ringcache_uring::queued_stderr::{self, QueuedStderr};
 use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::prelude::*;
 
@@ -95,20 +96,18 @@ fn main() -> ExitCode {
     let muted = ["lapin", "object_store", "quinn", "rdkafka", "rustls_platform_verifier"]
         .map(|library| (library, LevelFilter::OFF));
     let filter = Targets::new().with_default(LevelFilter::INFO).with_targets(muted);
-    let log = tracing_subscriber::fmt().with_writer(std::io::stderr).with_target(false);
+    let log = tracing_subscriber::fmt().with_writer(|| QueuedStderr).with_target(false);
     log.finish().with(filter).init();
+    // Without its thread, the log is written directly.
+    _ = queued_stderr::start();
     let result = pipeline::block_on(async {
         let result = execute(command).await;
         cancel::before_exit().await;
         result
     });
-    match result {
-        Ok(code) => code,
-        Err(error) => {
-            tracing::error!("{error}");
-            ExitCode::FAILURE
-        }
-    }
+    let code = result.inspect_err(|error| tracing::error!("{error}")).unwrap_or(ExitCode::FAILURE);
+    queued_stderr::flush();
+    code
 }
 
 async fn execute(command: Command) -> Result<ExitCode> {

@@ -4,6 +4,7 @@ use std::net::TcpListener;
 use std::sync::Arc;
 
 use ringcache_http::{HttpRequest, HttpResponse, HttpServer, Site, StatusCode};
+use ringcache_uring::queued_stderr::dropped_lines;
 
 use crate::error::{ErrorContext, Result};
 use crate::pipeline::{PipelineContext, spawn_thread};
@@ -54,6 +55,9 @@ impl MetricsSite {
                 }
             }
         }
+        let (name, count) = ("ringcache_bridge_log_lines_dropped_total", dropped_lines());
+        text += &format!("# HELP {name} Lines of the log that nobody read in time.\n");
+        text += &format!("# TYPE {name} counter\n{name} {count}\n");
         HttpResponse::ok("text/plain; version=0.0.4", text)
     }
 

@@ -63,6 +63,8 @@ impl TlsConfig {
             (None, None) => Ok(None),
             (Some(cert), Some(key)) => {
                 let key = PrivateKeyDer::from_pem_slice(&read_pem(key)?).or_stop(key.display())?;
+                // Like OpenSSL, trust the contents of a key more than its label.
+                let key = PrivateKeyDer::try_from(key.secret_der().to_vec()).unwrap_or(key);
                 Ok(Some((certificates(cert)?, key)))
             }
             _ => Err(Error::fatal("`tls` needs both `cert` and `key`, or neither")),

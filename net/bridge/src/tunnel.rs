@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use quinn::{Connection, Endpoint, Incoming, RecvStream, SendStream};
 use ringcache_engine::{OncePerSecond, Seconds};
+use ringcache_uring::watched_files::{CHECK_INTERVAL, WatchedFiles};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{Mutex, Semaphore};
@@ -44,7 +45,7 @@ pub(crate) struct TunnelOptions {
     /// Accept links on the loopback address LISTEN, and forward them to TUNNEL; can be repeated
     #[arg(long, value_name = "LISTEN=TUNNEL", value_parser = route)]
     connect: Vec<Route>,
-    /// The certificate of this end (PEM); SIGHUP reads all three files again
+    /// The certificate of this end (PEM); all three files are read again when they change
     #[arg(long, value_name = "FILE")]
     cert: PathBuf,
     /// The private key of --cert (PEM)
@@ -82,6 +83,8 @@ struct Tunnel {
 /// Serves all routes until SIGTERM or SIGINT.
 pub(crate) async fn run(options: TunnelOptions) -> Result<()> {
     let TunnelOptions { accept, connect, cert, key, ca } = options;
+    let files = WatchedFiles::new([&cert, &key, &ca].map(Clone::clone));
+    files.note_load();
     let tls = TlsConfig { ca: Some(ca), cert: Some(cert), key: Some(key) };
     let server = quic::server_config(&tls)?;
     let mut stop = StopSignals::new()?;
@@ -109,8 +112,11 @@ pub(crate) async fn run(options: TunnelOptions) -> Result<()> {
     loop {
         tokio::select! {
             () = stop.next() => return Ok(()),
-            _ = reload.recv() => renew_certificates(&tls, &endpoints),
+            _ = reload.recv() => {}
+            () = tokio::time::sleep(CHECK_INTERVAL) => if !files.have_changed() { continue },
         }
+        files.note_load();
+        renew_certificates(&tls, &endpoints);
     }
 }
 

@@ -5,10 +5,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::format;
+use crate::heartbeat::Intent;
 use crate::ids::{Address, ClusterId, NodeId, Time, VoterId};
 use crate::observations::Observations;
 use crate::timing;
 use crate::topology::{Topology, VoterEntry};
+use crate::troubles::Troubles;
 
 /// This node's own experience with the addresses of others.
 #[derive(Debug, Default)]
@@ -21,6 +23,7 @@ pub(crate) struct Contacts {
     unreachable: BTreeSet<NodeId>,
     /// The last node of another cluster that has answered.
     foreign: Option<(Address, ClusterId, Time)>,
+    pub troubles: Troubles,
     last_tick: Time,
 }
 
@@ -84,6 +87,12 @@ impl Contacts {
                 self.unreachable.remove(&node.id);
             }
         }
+        let should_work = |node| {
+            topology.is_up(node)
+                && !self.unreachable.contains(&node)
+                && heard.report(node).is_none_or(|report| report.intent == Intent::Stay)
+        };
+        self.troubles.tick(should_work, now);
     }
 
     /// Whether an address has answered within the failure timeout.

@@ -18,17 +18,21 @@
 //! | 28 | settings | `restart-wait`, in seconds |
 //! | 30 to 32 | settings, heartbeats | the validation of moves (`difference.rs`) |
 //! | 33 to 36 | settings, heartbeats | see `fields/warming.rs` |
-//! | 37 to 42 | settings, the topology, heartbeats | see `fields/locks.rs` |
+//! | 37 to 43 | settings, the topology, heartbeats | see `fields/locks.rs` |
+//! | 44, 45 | heartbeats | the ids of the nodes to which commands fail, and new connections |
+//! | 46 | members, heartbeats, introductions | `-m` at the start, in bytes |
+//! | 47 | settings | `crash-wait`, in seconds |
 
 mod locks;
 mod restarts;
 mod warming;
 
-pub(crate) use locks::QuietPeriod;
+pub(crate) use locks::{QuietPeriod, SparedLocks};
 pub(crate) use restarts::{RestartReport, StopMark};
 
 use crate::format::OptionalFields;
 use crate::ids::{Address, MachineId, NodeId, VoterId};
+use crate::troubles::LinkTrouble;
 
 const ZONE: u16 = 16;
 const MACHINE: u16 = 17;
@@ -37,9 +41,12 @@ const CLIENT_ADDRESS: u16 = 19;
 const CONDITION: u16 = 20;
 const UNREACHABLE: u16 = 21;
 const REPAIR: u16 = 22;
+const FAILED_COMMANDS: u16 = 44;
+const FAILED_CONNECTIONS: u16 = 45;
+const MEMORY: u16 = 46;
 
 /// The fields that a member takes from the heartbeats of its node.
-const PROFILE: [u16; 4] = [ZONE, MACHINE, DIRECTORY, CLIENT_ADDRESS];
+const PROFILE: [u16; 5] = [ZONE, MACHINE, DIRECTORY, CLIENT_ADDRESS, MEMORY];
 /// Length of the longest name of a zone.
 const ZONE_BYTES_MAX: usize = 63;
 
@@ -55,6 +62,8 @@ pub struct NodeProfile {
     pub is_machine_named: bool,
     /// `--advertise-client`.
     pub client_address: Option<Address>,
+    /// `-m`. Nodes of a similar size are preferred for one group.
+    pub memory_bytes: Option<u64>,
 }
 
 /// What keeps a running node from doing its work.
@@ -82,6 +91,13 @@ fn is_zone(name: &[u8]) -> bool {
     (1..=ZONE_BYTES_MAX).contains(&name.len()) && name.iter().all(is_allowed)
 }
 
+fn tag_of(trouble: LinkTrouble) -> u16 {
+    match trouble {
+        LinkTrouble::Commands => FAILED_COMMANDS,
+        LinkTrouble::Connections => FAILED_CONNECTIONS,
+    }
+}
+
 impl NodeProfile {
     /// The fields of a node with this profile and this voter file.
     pub fn to_fields(&self, directory: Option<VoterId>) -> OptionalFields {
@@ -90,6 +106,7 @@ impl NodeProfile {
         fields.set(MACHINE, Some(&self.machine.0.to_le_bytes()));
         fields.set(DIRECTORY, directory.map(|id| id.0.to_le_bytes()).as_ref().map(|id| &id[..]));
         fields.set(CLIENT_ADDRESS, self.client_address.as_deref().map(str::as_bytes));
+        fields.set_number(MEMORY, self.memory_bytes);
         fields
     }
 }
@@ -114,6 +131,10 @@ impl OptionalFields {
     pub fn client_address(&self) -> Option<&str> {
         let text = self.get(CLIENT_ADDRESS).filter(|text| text.iter().all(u8::is_ascii_graphic));
         std::str::from_utf8(text?).ok()
+    }
+
+    pub(crate) fn memory_bytes(&self) -> Option<u64> {
+        self.number(MEMORY)
     }
 
     fn number(&self, tag: u16) -> Option<u64> {
@@ -153,13 +174,30 @@ impl OptionalFields {
 
     /// The nodes that do not answer the sender of a heartbeat.
     pub(crate) fn unreachable(&self) -> impl Iterator<Item = NodeId> {
-        let (ids, _) = self.get(UNREACHABLE).unwrap_or_default().as_chunks();
-        ids.iter().map(|id| NodeId(u64::from_le_bytes(*id)))
+        self.nodes(UNREACHABLE)
     }
 
     pub(crate) fn set_unreachable(&mut self, nodes: impl Iterator<Item = NodeId>) {
+        self.set_nodes(UNREACHABLE, nodes);
+    }
+
+    /// The nodes with which the sender of a heartbeat has this trouble.
+    pub(crate) fn troubled(&self, trouble: LinkTrouble) -> impl Iterator<Item = NodeId> {
+        self.nodes(tag_of(trouble))
+    }
+
+    pub(crate) fn set_troubled(&mut self, trouble: LinkTrouble, to: impl Iterator<Item = NodeId>) {
+        self.set_nodes(tag_of(trouble), to);
+    }
+
+    fn nodes(&self, tag: u16) -> impl Iterator<Item = NodeId> {
+        let (ids, _) = self.get(tag).unwrap_or_default().as_chunks();
+        ids.iter().map(|id| NodeId(u64::from_le_bytes(*id)))
+    }
+
+    fn set_nodes(&mut self, tag: u16, nodes: impl Iterator<Item = NodeId>) {
         let ids: Vec<u8> = nodes.flat_map(|node| node.0.to_le_bytes()).collect();
-        self.set(UNREACHABLE, Some(&ids[..]).filter(|ids| !ids.is_empty()));
+        self.set(tag, Some(&ids[..]).filter(|ids| !ids.is_empty()));
     }
 
     /// Whether these settings order a repair of the placement.

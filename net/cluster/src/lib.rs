@@ -19,6 +19,7 @@
 //!
 //! ```text
 //! ids timing random format        identifiers, timeouts, seeded random numbers, formats
+//! troubles                        failures between nodes whose heartbeats arrive
 //! fields location                 the fields of format 3; which nodes fail together
 //! topology                        the record: nodes, groups, slots, hand-overs, settings
 //! locks                           fencing tokens, and the slots that may grant a lock
@@ -65,6 +66,7 @@ pub mod status;
 mod store;
 pub mod timing;
 mod topology;
+mod troubles;
 pub mod verdict;
 mod warming;
 
@@ -98,4 +100,5 @@ pub use topology::{
     Balancing, ControlPlane, Group, Handover, HandoverToken, Member, MoveReason, Placement,
     Settings, SlotMap, SlotPin, SlotRange, Topology, Transfer, VoterEntry, WithoutMajority, limits,
 };
+pub use troubles::LinkTrouble;
 pub use warming::WarmingReport;

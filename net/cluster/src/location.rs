@@ -15,6 +15,8 @@ pub(crate) struct Location {
     pub zone: u64,
     pub machine: u64,
     host: u64,
+    /// The binary logarithm of its memory, or 0. It only breaks ties.
+    pub size: u32,
 }
 
 /// How many pairs of nodes share a zone, a machine and a host name, compared in this order. Lower
@@ -26,7 +28,16 @@ impl Location {
     pub fn of(address: &str, fields: &OptionalFields) -> Self {
         let host = digest(host(address));
         let machine = fields.machine().map_or(host, |machine| machine.0);
-        Self { zone: digest(fields.zone().unwrap_or_default()), machine, host }
+        let size = fields.memory_bytes().and_then(u64::checked_ilog2).unwrap_or(0);
+        Self { zone: digest(fields.zone().unwrap_or_default()), machine, host, size }
+    }
+
+    /// How badly this node's size suits a replica of `primary`. Too small is worse than too large.
+    pub fn misfit(self, primary: Self) -> (u32, u32) {
+        let are_known = self.size > 0 && primary.size > 0;
+        let lack =
+            |of: Self, than: Self| if are_known { than.size.saturating_sub(of.size) } else { 0 };
+        (lack(self, primary), lack(primary, self))
     }
 
     /// The closeness to each of `others`, summed up.

@@ -222,7 +222,7 @@ impl ClusterNode {
     /// none, or if locks are off.
     pub fn quiet_slots(&self, now: Time) -> Option<(Vec<SlotRange>, Time)> {
         let topology = self.topology().filter(|it| it.settings.fields.has_locks())?;
-        let period = topology.fields.quiet_period()?;
+        let period = topology.fields.quiet_period().filter(|it| !it.bounds.is_empty())?;
         let passed = self.observations.time_in_quiet(period.term, now);
         Some((quiet::slots(topology), period.duration.saturating_sub(passed)))
     }

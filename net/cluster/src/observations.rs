@@ -34,6 +34,8 @@ pub struct Observations {
     learned_at: Time,
     /// The term of a quiet period, and since when all nodes that are up have known it.
     quiet: Option<(Epoch, Time)>,
+    /// The wall clock of this node. It may be wrong.
+    pub(crate) unix_seconds: u64,
     last_tick: Time,
 }
 
@@ -91,6 +93,7 @@ impl Observations {
             hot_pins: BTreeMap::new(),
             learned_at: now,
             quiet: None,
+            unix_seconds: 0,
             last_tick: now,
         }
     }

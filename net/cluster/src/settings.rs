@@ -12,7 +12,7 @@ use crate::topology::limits::{ADDRESS_BYTES_MAX, NODES_MAX};
 use crate::topology::{Balancing, Settings, WithoutMajority};
 
 /// The settings that operators can change.
-pub const NAMES: [&str; 12] = [
+pub const NAMES: [&str; 13] = [
     "replicas",
     "replication-mode",
     "min-replicas",
@@ -25,12 +25,13 @@ pub const NAMES: [&str; 12] = [
     "restart-wait",
     "verify-moves",
     "lock-floor",
+    "crash-wait",
 ];
 /// The settings that also have a flag, with which a cluster is formed.
 pub const FLAG_NAMES: &[&str] = NAMES.split_at(9).0;
 /// Highest limit for moves, in megabytes per second.
 const MOVE_RATE_MAX: u64 = 100_000;
-/// Longest `restart-wait`, in seconds.
+/// Longest `restart-wait` and `crash-wait`, in seconds.
 const RESTART_WAIT_MAX: u64 = 86_400;
 /// Most servers of `warm-from`. Each miss is a request to every one of them.
 pub const WARM_SERVERS_MAX: usize = 32;
@@ -79,7 +80,8 @@ pub fn set(settings: &mut Settings, name: &str, value: &str) -> Result<(), Strin
             };
             settings.move_rate = rate.ok_or_else(wrong)?;
         }
-        ("restart-wait", _) => settings.fields.set_restart_wait(parse_restart_wait(value)?),
+        ("restart-wait", _) => settings.fields.set_restart_wait(parse_wait(name, value)?),
+        ("crash-wait", _) => settings.fields.set_crash_wait(parse_wait(name, value)?),
         ("lock-prefix", "off") => settings.fields.set_lock_prefixes(&[]),
         ("lock-prefix", _) => settings.fields.set_lock_prefixes(&parse_lock_prefixes(value)?),
         ("lock-ttl-max", _) => settings.fields.set_lock_ttl_max(parse_lock_ttl_max(value)?),
@@ -92,11 +94,11 @@ pub fn set(settings: &mut Settings, name: &str, value: &str) -> Result<(), Strin
     Ok(())
 }
 
-fn parse_restart_wait(value: &str) -> Result<u64, String> {
+fn parse_wait(name: &str, value: &str) -> Result<u64, String> {
     let seconds = value.strip_suffix('s').unwrap_or(value).parse().ok();
     seconds
         .filter(|seconds| *seconds <= RESTART_WAIT_MAX)
-        .ok_or_else(|| format!("restart-wait takes 0 to {RESTART_WAIT_MAX} seconds, not {value}"))
+        .ok_or_else(|| format!("{name} takes 0 to {RESTART_WAIT_MAX} seconds, not {value}"))
 }
 
 fn parse_lock_prefixes(list: &str) -> Result<Vec<&str>, String> {
@@ -221,6 +223,7 @@ pub fn describe(settings: &Settings) -> SettingValues {
         ("balance", balance.into()),
         ("move-rate", settings.move_rate.into()),
         ("restart-wait", settings.fields.restart_wait().as_secs().into()),
+        ("crash-wait", settings.fields.crash_wait().as_secs().into()),
         ("warm-from", list(settings.fields.warm_from().join(","))),
         ("lock-prefix", list(settings.fields.lock_prefixes().join(","))),
         ("lock-ttl-max", settings.fields.lock_ttl_max().into()),
@@ -251,6 +254,7 @@ mod tests {
             "30",
             "off",
             "12345",
+            "20",
         ]) {
             set(&mut settings, name, value).expect("a valid value");
         }
@@ -270,6 +274,7 @@ mod tests {
             ("move-rate", "1.5"),
             ("restart-wait", "86401"),
             ("restart-wait", "2m"),
+            ("crash-wait", "-1"),
             ("balance", "1"),
             ("warm-from", "a:1,b"),
             ("warm-from", "a:1 b:2"),

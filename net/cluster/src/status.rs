@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 
 use crate::heartbeat::NodeLoad;
 use crate::ids::{NodeId, Time};
+use crate::locks::quiet;
 use crate::node::ClusterNode;
 use crate::settings;
 use crate::topology::limits::NODES_MAX;
@@ -109,6 +110,7 @@ fn describe_locks(node: &ClusterNode, now: Time) -> QuietSlots {
         quiet_slots: ranges.iter().map(|range| range.count).sum(),
         quiet_ranges: ranges.iter().map(SlotRange::to_string).collect(),
         quiet_seconds: left.as_secs_f64(),
+        spared_prefixes: node.topology().map_or(vec![], |it| quiet::wholly_spared(it)),
     }
 }
 

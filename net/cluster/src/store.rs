@@ -188,12 +188,14 @@ impl StoreClient {
         let content = reply.content?;
         let found = content.topology.clone();
         if let Some(known) = request.known {
-            let is_foreign = found.as_ref().is_some_and(|found| found.cluster != known.cluster);
+            let is_other = found.as_ref().is_some_and(|found| found.cluster != known.cluster);
+            // An invitation of another node shows that the key was missing.
+            let is_foreign = is_other && !found.as_deref().is_some_and(is_invitation);
             let is_current = found.as_ref().is_some_and(|found| found.epoch >= known.epoch);
             self.lost = (!is_foreign && !is_current).then_some(content.revision);
             if is_foreign || !is_current {
                 self.content = None;
-                return found.filter(|_| is_foreign).map(|found| (request.sent_at, found));
+                return found.filter(|_| is_other).map(|found| (request.sent_at, found));
             }
         }
         self.content = Some(content);
@@ -201,6 +203,12 @@ impl StoreClient {
         self.earliest = now;
         found.map(|found| (request.sent_at, found))
     }
+}
+
+/// Whether the key has an invitation to form a cluster. Only the epoch identifies it, because a
+/// real cluster can also lose all its nodes.
+pub(crate) fn is_invitation(topology: &Topology) -> bool {
+    topology.epoch == 0
 }
 
 #[cfg(test)]
@@ -239,6 +247,7 @@ mod tests {
         assert_eq!(ask(None, 1_000 * MS), (None, Some(9), None, false));
         assert_eq!(ask(Some(topology(1, 4)), 1_600 * MS), (None, Some(9), None, false));
         assert_eq!(ask(Some(topology(2, 9)), 1_700 * MS), (Some(2), None, None, false));
+        assert_eq!(ask(Some(topology(2, 0)), 1_750 * MS), (Some(2), Some(9), None, false));
         assert_eq!(ask(Some(topology(1, 5)), 1_800 * MS), (Some(1), None, Some(9), true));
     }
 

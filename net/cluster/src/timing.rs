@@ -20,7 +20,7 @@ pub const LEASE: Duration = Duration::from_millis(500);
 /// A leader waits for this time before it replaces a node that may hold a lease. It is 1 % longer
 /// than the lease, to allow for clock drift.
 pub const LEASE_WAIT: Duration = Duration::from_millis(505);
-/// A group without a live replica is given up after this time.
+/// The default of `crash-wait`: a group without a live replica is given up after this time.
 pub const GIVE_UP_AFTER: Duration = Duration::from_secs(5);
 /// The default of `restart-wait`: the same time for a node that has saved its records.
 pub const RESTART_WAIT: Duration = Duration::from_secs(120);
@@ -46,6 +46,10 @@ pub const INVITATION_TIME: Duration = Duration::from_secs(1);
 pub const SHARED_NAME_QUIET: Duration = Duration::from_secs(2);
 /// The same if the name has only one address: the others may be missing in DNS.
 pub const SHARED_NAME_QUIET_ALONE: Duration = Duration::from_secs(5);
+/// Longest time that an exiting node waits for another node to take over its vote.
+pub const VOTE_RETURN_MAX: Duration = Duration::from_secs(2);
+/// Longest time that an exiting primary waits for a replica to catch up and take over.
+pub const ROLE_RETURN_MAX: Duration = Duration::from_secs(20);
 /// A hand-over is cancelled when its source has been fenced for this time.
 pub const FENCE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Longest pause of moving slots whose target cannot keep up with the writes.

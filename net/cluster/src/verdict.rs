@@ -13,6 +13,7 @@ mod restarts;
 mod result;
 mod risk;
 mod sight;
+mod traffic;
 
 use serde::{Deserialize, Serialize};
 
@@ -170,6 +171,7 @@ impl ClusterVerdict {
         let mut problems = restarts::problems(&sight);
         problems.extend(control::problems(&sight));
         problems.extend(nodes::problems(&sight));
+        problems.extend(traffic::problems(&sight));
         problems.extend(moves::problems(&sight));
         problems.extend(locks::problems(&sight));
         problems.extend(placement::problems(&sight, &next_failures));
@@ -238,7 +240,8 @@ impl ClusterVerdict {
     /// The sentences on what one more failure would cost.
     pub fn risk(&self) -> String {
         // The costs assume that the remaining nodes reach each other.
-        let has_broken_link = self.problems.iter().any(|problem| problem.kind == "broken_link");
+        let kinds = ["broken_link", "commands_fail", "connections_fail"];
+        let has_broken_link = self.problems.iter().any(|problem| kinds.contains(&problem.kind));
         let may_reassure = !has_broken_link && self.failing_slots < SLOTS;
         let costs = self.next_failures.iter().filter(|cost| may_reassure || !cost.is_harmless());
         risk::describe(&costs.cloned().collect::<Vec<_>>(), self.failing_slots > 0)

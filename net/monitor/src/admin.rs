@@ -29,8 +29,8 @@ pub use results::{
     ListedLock, ListingEnd, MissExplanation, MissReason,
 };
 pub use status::{
-    ConnectionStatus, FlashStatus, LagPercentiles, LinkStatus, NodeStatus, ReceivingStatus,
-    ReplicaLinkStatus, ReplicationStatus, SendingStatus, SourceStatus, WatchEnd,
+    CertificateStatus, ConnectionStatus, FlashStatus, LagPercentiles, LinkStatus, NodeStatus,
+    ReceivingStatus, ReplicaLinkStatus, ReplicationStatus, SendingStatus, SourceStatus, WatchEnd,
 };
 pub use stop::{SaveOutcome, SaveProgress, StopSummary, StoppedNode};
 
@@ -295,6 +295,9 @@ pub enum AdminReply {
         /// The same for programs. Older nodes send none.
         code: Option<FailureCode>,
     },
+    /// An event of a newer version, which readers skip.
+    #[serde(other)]
+    Other,
 }
 
 impl From<AdminFailure> for AdminReply {

@@ -205,7 +205,7 @@ const SYMPTOMS: [Symptom; 11] = [
     ),
     Symptom::problem(
         |node| node.flash_errors,
-        "lost records on flash, because its disk failed, hung or returned other bytes.",
+        "missed records on flash, because its disk failed, hung or returned other bytes.",
         "look for disk errors in its log, and with `journalctl -k` on its machine",
     ),
     Symptom::problem(

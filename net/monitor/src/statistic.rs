@@ -54,4 +54,6 @@ pub enum StatScope {
     Warming,
     /// Those with a flash tier.
     Flash,
+    /// Those with a certificate for clients or for other nodes.
+    Certificate,
 }

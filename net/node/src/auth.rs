@@ -1,16 +1,17 @@
 //! The users who may send commands, from the files of `-S` (SASL) or `-Y` (text). They are read at
-//! the start and at SIGHUP.
+//! the start, when the file changes, and at SIGHUP.
 //!
 //! Passwords are checked once per connection, not per request, so a lock is fast enough.
 //! `auth/users.rs` parses the files and compares passwords.
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::RwLock;
+use std::sync::{Arc, RwLock};
 
 use ringcache_engine::{OncePerSecond, Seconds};
+use ringcache_uring::watched_files::WatchedFiles;
 
-use crate::files;
+use crate::files::{self, ReloadCause};
 use crate::limits::{USER_DOUBTS_SHOWN_MAX, USER_FILE_BYTES_MAX};
 
 pub mod users;
@@ -28,6 +29,9 @@ pub enum UserFileError {
         /// The kernel's reason.
         source: io::Error,
     },
+    /// The file has become empty, as it does on a full volume.
+    #[error("{0} is empty: to remove all users, send SIGHUP")]
+    Emptied(PathBuf),
     /// The file has an invalid line.
     #[error("{path}, {reason}")]
     Malformed {
@@ -42,6 +46,8 @@ pub enum UserFileError {
 /// failed logins.
 pub struct Auth {
     file: Option<(PathBuf, UserFileFormat)>,
+    /// The same file.
+    pub watched: Arc<WatchedFiles>,
     users: RwLock<Users>,
     failed_logins: OncePerSecond,
 }
@@ -55,7 +61,8 @@ impl Auth {
             (None, Some(path)) => Some((absolute(path), UserFileFormat::Fields)),
             (None, None) => None,
         };
-        Self { file, users: RwLock::default(), failed_logins: OncePerSecond::default() }
+        let watched = Arc::new(WatchedFiles::new(file.iter().map(|(path, _)| path.clone())));
+        Self { file, watched, users: RwLock::default(), failed_logins: OncePerSecond::default() }
     }
 
     /// Whether clients have to log in.
@@ -65,11 +72,15 @@ impl Auth {
 
     /// Reads the file, if there is one, and returns the number of users. After an error the
     /// previous users remain valid.
-    pub fn load(&self) -> Result<usize, UserFileError> {
+    pub fn load(&self, cause: ReloadCause) -> Result<usize, UserFileError> {
         let Some((path, format)) = &self.file else { return Ok(0) };
+        self.watched.note_load();
         let text = files::read(path, USER_FILE_BYTES_MAX);
         let text =
             text.map_err(|source| UserFileError::Unreadable { path: path.clone(), source })?;
+        if text.is_empty() && cause == ReloadCause::Changed {
+            return Err(UserFileError::Emptied(path.clone()));
+        }
         let users = Users::parse(&text, *format)
             .map_err(|reason| UserFileError::Malformed { path: path.clone(), reason })?;
         let count = users.count();
@@ -84,8 +95,8 @@ impl Auth {
     }
 
     /// Like [`Auth::load`], but returns messages for the log.
-    pub fn reload(&self) -> Result<String, String> {
-        match self.load() {
+    pub fn reload(&self, cause: ReloadCause) -> Result<String, String> {
+        match self.load(cause) {
             Ok(count) => Ok(format!("{count} users read")),
             Err(error) => Err(format!("{error}; the previous users remain valid")),
         }

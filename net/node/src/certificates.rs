@@ -1,13 +1,15 @@
-//! The server's certificates and keys, loaded at the start, at SIGHUP and by `refresh_certs`.
+//! The server's certificates and keys, loaded at the start, when their files change, at SIGHUP and
+//! by `refresh_certs`.
 //!
 //! New connections use the latest certificates; existing ones keep theirs. If any file is invalid,
 //! the previous set stays in use.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, RwLock};
+use std::sync::{Arc, Mutex, RwLock};
 
 use ringcache_engine::OncePerSecond;
 use ringcache_uring::sys;
+use ringcache_uring::watched_files::WatchedFiles;
 use ringcache_worker::options::Encryption;
 use rustls::crypto::CryptoProvider;
 use rustls::crypto::ring;
@@ -17,14 +19,17 @@ use rustls::server::{NoClientAuth, NoServerSessionStorage, WebPkiClientVerifier}
 use rustls::sign::SingleCertAndKey;
 use rustls::{RootCertStore, ServerConfig, SupportedProtocolVersion, version};
 
+use crate::files::ReloadCause;
 use files::TlsFileError;
 use key_pair::KeyPairError;
 use options::{TlsOptions, VerifyMode};
+use validity::{CertificateUse, OutOfDate, Validity};
 
 mod ciphers;
 pub mod files;
 pub mod key_pair;
 pub mod options;
+pub mod validity;
 
 /// Why certificates could not be loaded.
 #[derive(Debug, thiserror::Error)]
@@ -44,6 +49,9 @@ pub enum TlsError {
     /// The key does not match the certificate or has an unsupported type.
     #[error("Error validating the certificate: {0}")]
     KeyPair(#[from] KeyPairError),
+    /// The certificate is not valid now.
+    #[error("Error validating the certificate: {0}")]
+    OutOfDate(#[from] OutOfDate),
     /// The keys for session tickets could not be created, because the system has no random numbers.
     #[error("cannot create keys for sessions: {0}")]
     Tickets(rustls::Error),
@@ -63,9 +71,13 @@ pub enum TlsError {
 /// TLS state of a node: the current certificates and the counters.
 pub struct Tls {
     options: TlsOptions,
+    /// The files of the options.
+    pub files: Arc<WatchedFiles>,
     /// Whether a listener requires client certificates regardless of `ssl_verify_mode`.
     has_mutual: bool,
     current: RwLock<Option<ServerConfigs>>,
+    /// Held during a load, so that older files cannot replace newer ones.
+    loading: Mutex<()>,
     /// When the certificates were last loaded, in seconds of the monotonic clock.
     refreshed_seconds: AtomicU32,
     /// A second of the monotonic clock, shifted left by 8 bits, and the number of loads in that
@@ -103,6 +115,7 @@ struct ServerConfigs {
     server_only: Arc<ServerConfig>,
     /// `None` if no listener requires client certificates: it cannot be built without authorities.
     mutual: Option<Arc<ServerConfig>>,
+    validity: Option<Validity>,
 }
 
 impl Tls {
@@ -115,10 +128,13 @@ impl Tls {
         {
             *path = std::path::absolute(&*path).unwrap_or_else(|_| path.clone());
         }
+        let paths = [&options.chain, &options.key, &options.authorities].map(Clone::clone);
         Self {
+            files: Arc::new(WatchedFiles::new(paths.into_iter().flatten())),
             options,
             has_mutual,
             current: RwLock::default(),
+            loading: Mutex::default(),
             refreshed_seconds: AtomicU32::new(0),
             loads: AtomicU64::new(0),
             new_sessions: AtomicU64::new(0),
@@ -132,7 +148,7 @@ impl Tls {
     /// Loads the files. After an error, the previous certificates stay in use.
     ///
     /// Cost: a few file operations and about a millisecond.
-    pub fn load(&self) -> Result<(), TlsError> {
+    pub fn load(&self, cause: ReloadCause) -> Result<(), TlsError> {
         if !self.options.enabled {
             return Err(TlsError::Disabled);
         }
@@ -140,7 +156,10 @@ impl Tls {
         if !self.may_load() {
             return Err(TlsError::TooOften);
         }
+        let _loading = self.loading.lock();
+        self.files.note_load();
         let configs = ServerConfigs::read(&self.options, self.has_mutual)?;
+        validity::replace(CertificateUse::Clients, configs.validity, cause)?;
         *self.current.write().expect("no thread panics while it holds the lock") = Some(configs);
         self.refreshed_seconds.store(monotonic_seconds() as u32, Ordering::Relaxed);
         Ok(())
@@ -156,8 +175,8 @@ impl Tls {
     }
 
     /// Calls [`Tls::load`] and returns a message for the log.
-    pub fn reload(&self) -> Result<String, String> {
-        match self.load() {
+    pub fn reload(&self, cause: ReloadCause) -> Result<String, String> {
+        match self.load(cause) {
             Ok(()) => Ok("certificates read".to_owned()),
             Err(error) => Err(format!("{error}; the previous certificates stay in use")),
         }
@@ -221,6 +240,7 @@ impl ServerConfigs {
     fn read(options: &TlsOptions, has_mutual: bool) -> Result<Self, TlsError> {
         let provider = Arc::new(ciphers::provider(options.ciphers.as_deref())?);
         let chain = read_chain(options)?;
+        let validity = Validity::of_chain(&chain);
         let certificate = key_pair::join(chain, read_key(options)?, &provider)?;
         let authorities = options.authorities.as_deref().map(files::read_authorities).transpose();
         let authorities = authorities.map_err(TlsError::Authorities)?;
@@ -237,6 +257,7 @@ impl ServerConfigs {
             by_flags: config(by_flags)?,
             server_only: config(no_verifier())?,
             mutual: if has_mutual { Some(config(verifier(true)?)?) } else { None },
+            validity,
         })
     }
 }

@@ -225,6 +225,7 @@ impl Config {
     fn read_switches(&mut self, flags: &Flags) -> Result<(), ConfigError> {
         self.memory.evictions = !flags.given("disable-evictions");
         self.sessions.cas = !flags.given("disable-cas");
+        self.sessions.small_cas = flags.given("small-cas");
         self.sessions.admin_enabled = !flags.given("disable-admin");
         self.sessions.flush_enabled =
             self.sessions.admin_enabled && !flags.given("disable-flush-all");

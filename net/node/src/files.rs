@@ -11,6 +11,15 @@ use ringcache_uring::sys;
 
 use crate::retry;
 
+/// Why files are loaded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReloadCause {
+    /// The node is starting, or an operator has requested a reload.
+    Requested,
+    /// The files have changed. That may be an accident, so the reload must not lock clients out.
+    Changed,
+}
+
 /// Reads a file of at most `bytes_max` bytes, or a pipe, such as the shell's `<(command)`.
 ///
 /// Errors: the file is missing, unreadable or larger; a pipe sends nothing for a second.
@@ -109,6 +118,10 @@ pub fn remove(path: &Path) -> io::Result<bool> {
     match fs::remove_file(path) {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
+        // A read-only file system refuses even that.
+        Err(_) if fs::symlink_metadata(path).is_err_and(|it| it.kind() == ErrorKind::NotFound) => {
+            Ok(false)
+        }
         Err(error) => Err(error),
     }
 }
@@ -179,6 +192,12 @@ pub fn lock(file: &File) -> Result<(), PrivateFileError> {
         TryLockError::WouldBlock => PrivateFileError::Locked,
         TryLockError::Error(error) => error.into(),
     })
+}
+
+/// The Unix time in milliseconds at which a file was last changed; `None` if it is empty.
+pub fn changed_at(metadata: &fs::Metadata) -> Option<u64> {
+    let millis = metadata.mtime() * 1000 + metadata.mtime_nsec() / 1_000_000;
+    u64::try_from(millis).ok().filter(|_| metadata.len() > 0)
 }
 
 /// `path` with `suffix` appended.

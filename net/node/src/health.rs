@@ -15,6 +15,9 @@ use ringcache_worker::shared::WorkerShared;
 use crate::cluster::Cluster;
 use crate::limits::LINK_DIAL_TIME;
 
+/// `/healthz` fails if a worker or the cluster thread has had no turn for this long.
+pub const BLOCKED_AFTER: Duration = Duration::from_secs(10);
+
 /// Why a node is not alive or not ready. The texts name no other node, because anyone may read
 /// them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -22,6 +25,8 @@ use crate::limits::LINK_DIAL_TIME;
 pub enum Unready {
     #[error("a worker is blocked")]
     Blocked,
+    #[error("the cluster thread is stuck")]
+    Stuck,
     #[error("the node is stopping")]
     Stopping,
     #[error("the node is leaving its cluster")]
@@ -67,9 +72,11 @@ impl NodeHealth {
         self.has_blocked_worker.store(is_blocked, Ordering::Relaxed);
     }
 
-    /// Fails only if a restart would help. Cost: one load.
+    /// Fails only if a restart would help.
     pub fn check_alive(&self) -> Result<(), Unready> {
-        require(!self.has_blocked_worker.load(Ordering::Relaxed), Unready::Blocked)
+        require(!self.has_blocked_worker.load(Ordering::Relaxed), Unready::Blocked)?;
+        let stuck_for = self.cluster.as_deref().and_then(Cluster::stuck_for);
+        require(stuck_for < Some(BLOCKED_AFTER), Unready::Stuck)
     }
 
     /// Succeeds if clients can use the node. In a cluster, this waits for the cluster thread.
@@ -102,6 +109,7 @@ fn has_caught_up(replication: &Replication, uptime: Duration) -> bool {
 }
 
 fn check_member(cluster: &Cluster, scope: ReadinessScope) -> Result<(), Unready> {
+    require(cluster.stuck_for().is_none(), Unready::Stuck)?;
     let state = cluster.call(|node, now| {
         Some((Arc::clone(node.topology()?), node.id(), LocalVerdict::of(node, now)?))
     });

@@ -41,5 +41,5 @@ pub mod retry;
 pub mod server;
 pub mod socket_file;
 pub mod stats;
-mod threads;
+pub mod threads;
 mod upstream;

@@ -1,27 +1,29 @@
 //! The log on stderr: warnings by default, more with each `-v`. The `verbosity` command changes the
 //! level.
 
-use std::io;
 use std::sync::OnceLock;
 
+use ringcache_uring::queued_stderr::QueuedStderr;
 use tracing_subscriber::filter::LevelFilter;
 use tracing_subscriber::layer::SubscriberExt;
-use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{Registry, fmt, reload};
 
 /// The level of the process's log.
 static LEVEL: OnceLock<reload::Handle<LevelFilter, Registry>> = OnceLock::new();
 
-/// Starts the log of this process. Events that cannot be written are dropped: an error report would
-/// also go to stderr and panic, and a closed pipe or a full disk must not stop a cache.
+/// Starts the log of this process. It gets its thread in `server::serve`.
 ///
 /// # Panics
 ///
 /// If the log was already started.
 pub fn start(verbosity: u8) {
     let (filter, handle) = reload::Layer::new(level(verbosity));
-    let print = fmt::layer().with_writer(io::stderr).with_ansi(false).log_internal_errors(false);
-    tracing_subscriber::registry().with(filter).with(print).init();
+    let print =
+        fmt::layer().with_writer(|| QueuedStderr).with_ansi(false).log_internal_errors(false);
+    // Not `init`: in a build with the bridge, it also forwards the `log` crate, through which
+    // glommio reports a harmless probe of a disk as an error.
+    let subscriber = tracing_subscriber::registry().with(filter).with(print);
+    tracing::subscriber::set_global_default(subscriber).expect("the log is started once");
     LEVEL.set(handle).expect("the log is started once");
 }
 

@@ -1,11 +1,15 @@
 //! `ringcached`, the server: parses the command line and runs the node.
 
 use std::io::{self, Write};
-use std::panic;
-use std::process;
+use std::time::Duration;
+use std::{panic, process, thread};
 
 use ringcache_node::config::{Config, StartMode};
 use ringcache_node::{log, server};
+use ringcache_uring::queued_stderr::{self, QueuedStderr};
+
+/// Time for printing a panic with its backtrace.
+const PANIC_TIME_MAX: Duration = Duration::from_secs(5);
 
 fn main() {
     abort_on_any_panic();
@@ -26,10 +30,12 @@ fn main() {
     if !config.ignored_options.is_empty() {
         tracing::info!("accepted without effect: {}", config.ignored_options.join(" "));
     }
-    if let Err(error) = server::serve(config) {
-        eprintln!("{error}");
-        process::exit(error.exit_code());
+    let result = server::serve(config);
+    if let Err(error) = &result {
+        _ = QueuedStderr.write_all(format!("{error}\n").as_bytes());
     }
+    queued_stderr::flush();
+    process::exit(result.map_or_else(|error| error.exit_code(), |()| 0));
 }
 
 /// Aborts the process when any thread panics: a supervisor restarts a process only when it has
@@ -37,6 +43,12 @@ fn main() {
 fn abort_on_any_panic() {
     let print = panic::take_hook();
     panic::set_hook(Box::new(move |panic| {
+        // Printing blocks if nobody reads stderr.
+        _ = thread::Builder::new().spawn(|| {
+            thread::sleep(PANIC_TIME_MAX);
+            process::abort();
+        });
+        queued_stderr::flush();
         print(panic);
         process::abort();
     }));

@@ -43,7 +43,7 @@ pub struct Node {
     pub tls: Arc<Tls>,
     /// The cluster of this node, with `--cluster`.
     pub cluster: Option<Arc<Cluster>>,
-    /// Files that SIGHUP reloads.
+    /// Files that are reloaded when they change, and at SIGHUP.
     pub reload: Arc<Reload>,
     /// The replies of `stats`.
     pub stats: Arc<NodeStats>,
@@ -95,6 +95,7 @@ impl Node {
             started,
             began: Instant::now(),
             stopping: AtomicBool::new(false),
+            saves_records: AtomicBool::new(false),
             draining: AtomicU16::new(workers),
             clients: Clients::new(workers),
             memory_warnings: OncePerSecond::default(),

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use ringcache_uring::sys;
 
-use crate::retry;
+use crate::{files, retry};
 
 /// The file of a listening socket. Dropping it removes the file, unless another process has
 /// replaced it.
@@ -64,10 +64,12 @@ fn remove_unused(path: &Path) -> io::Result<()> {
         let reason = "a file that is not a socket exists there: remove it or choose another path";
         return Err(io::Error::new(io::ErrorKind::AlreadyExists, reason));
     }
-    if is_used(path)? {
+    // Its owner may remove the file at any time.
+    let is_gone = |error: &io::Error| error.kind() == io::ErrorKind::NotFound;
+    if is_used(path).or_else(|error| if is_gone(&error) { Ok(false) } else { Err(error) })? {
         return Err(io::Error::new(io::ErrorKind::AddrInUse, "another process listens there"));
     }
-    fs::remove_file(path)
+    files::remove(path).map(drop)
 }
 
 /// Whether a process has the socket at `path` open. A datagram socket cannot connect to a listening

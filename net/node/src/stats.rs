@@ -26,6 +26,7 @@ use ringcache_worker::counters::{Baseline, CounterSums};
 use ringcache_worker::routes::Routes;
 use ringcache_worker::shared::WorkerShared;
 
+use crate::certificates::validity::{self, Validity};
 use crate::certificates::{Tls, TlsCounts};
 use crate::config::Config;
 use flash::FlashSnapshot;
@@ -113,6 +114,7 @@ struct Snapshot<'n> {
     counts_prefixes: bool,
     watch: WatchCounts,
     tls: TlsCounts,
+    certificate: Option<Validity>,
     /// Number of shards that read from the upstream; `None`: there is no upstream.
     warm_open: Option<usize>,
     /// The routes of a node in a cluster.
@@ -149,6 +151,7 @@ impl<'n> Snapshot<'n> {
             counts_prefixes: stats.shared.sessions.observers.counts_prefixes(),
             watch: stats.shared.sessions.observers.watch_counts(),
             tls: stats.tls.counts(),
+            certificate: validity::first_to_expire(),
             warm_open: stats.shared.sessions.fetchable.as_ref().map(FetchableShards::count),
             routes: stats.shared.routing.as_ref().map(|routing| routing.routes()),
             unix_seconds: now.wall.0,

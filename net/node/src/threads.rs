@@ -1,8 +1,9 @@
 //! Starts threads.
 
 use std::io;
-use std::sync::RwLock;
+use std::sync::{RwLock, mpsc};
 use std::thread::{self, Thread};
+use std::time::Duration;
 
 use glommio::{LocalExecutorBuilder, Placement};
 
@@ -14,6 +15,16 @@ use crate::limits::{EXECUTOR_BYTES, EXECUTOR_PREEMPT_TIME, EXECUTOR_RING_DEPTH};
 pub fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> io::Result<Thread> {
     let handle = thread::Builder::new().name(name.to_owned()).spawn(run)?;
     Ok(handle.thread().clone())
+}
+
+/// Runs `run` on a thread that may hang. Returns `None` if it has no result after `time`.
+pub fn within<T: Send + 'static>(
+    time: Duration,
+    run: impl FnOnce() -> T + Send + 'static,
+) -> Option<T> {
+    let (result, received) = mpsc::channel();
+    spawn("bounded", move || _ = result.send(run())).ok()?;
+    received.recv_timeout(time).ok()
 }
 
 /// Prepares a thread with a glommio executor. It needs io_uring, and starts a second thread. Call

@@ -130,6 +130,7 @@ impl<'a> SessionContext<'a> {
             counters: self.counters,
             sampler: self.sampler,
             cas: self.shared.options.cas,
+            small_cas: self.shared.options.small_cas,
             observer: self.observer(),
             fetchable: self.shared.fetchable.as_ref(),
             may_wait: true,

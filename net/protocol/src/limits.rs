@@ -3,13 +3,15 @@
 use ringcache_engine::limits::{ITEM_FIXED_BYTES, KEY_BYTES_MAX};
 pub use ringcache_engine::limits::{ITEM_FLAGS_BYTES, OUTPUT_BYTES_HIGH};
 
-/// Maximum length of a line; a longer one closes the connection. `get` and `gets` lines may have
-/// [`KEY_LINE_BYTES_MAX`].
+/// Maximum length of a line; a longer one closes the connection. Lists of keys have no limit.
 pub const LINE_BYTES_MAX: usize = 2048;
 /// Minimum length of a command line, including its end.
 pub const LINE_BYTES_MIN: usize = 4;
-/// Longest `get` or `gets` line: about 4,000 keys of the maximum length.
-pub const KEY_LINE_BYTES_MAX: usize = 1 << 20;
+/// A longer list of keys is answered piece by piece. A shorter one only while memory is short,
+/// because its client may not read before it has sent the whole line.
+pub const KEY_LINE_BYTES_WHOLE: usize = 4 << 20;
+/// Bytes that the reads of one batch fetch from flash at the same time.
+pub const FLASH_AHEAD_BYTES_MAX: usize = 4 << 20;
 /// Maximum number of spaces before a `get` that is longer than [`LINE_BYTES_MAX`].
 pub const LEADING_SPACES_MAX: usize = 100;
 /// Maximum number of tokens on a meta command's line.

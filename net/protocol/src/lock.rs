@@ -19,6 +19,9 @@ pub trait Locks {
     /// Executes a write to a lock of this worker's shard. [`lock_command`] has accepted it.
     fn apply(&mut self, shard: &mut Shard, write: &Write<'_>, now: Now) -> Outcome;
 
+    /// Counts a write that was refused for its form.
+    fn count_invalid(&self);
+
     /// Whether another session of this worker may wait for a lock.
     fn may_wait(&self) -> bool;
 
@@ -64,7 +67,7 @@ impl PrefixFilter {
 pub enum LockRefusal {
     /// The write does not acquire, renew or release.
     NoLockCommand,
-    /// The time to live is missing, too long, or a Unix time.
+    /// The time to live is missing or too long.
     TimeToLive,
     /// The value is too long.
     Owner,
@@ -107,14 +110,17 @@ impl LockRefusal {
     pub fn line(self) -> &'static [u8] {
         let line = match self {
             Self::NoLockCommand => {
-                "CLIENT_ERROR this key is a lock: acquire it with add, renew it with cas, release \
-                 it with cas or delete\r\n"
+                "CLIENT_ERROR this key is a lock: acquire it with add, renew it with cas or touch, \
+                 release it with cas or delete\r\n"
             }
             Self::TimeToLive => {
                 "CLIENT_ERROR a lock needs a time to live in seconds, from 1 to lock-ttl-max\r\n"
             }
             Self::Owner => "CLIENT_ERROR the value of a lock has at most 256 bytes\r\n",
-            Self::NoCas => "SERVER_ERROR locks need CAS uniques: start this node without -C\r\n",
+            Self::NoCas => {
+                "SERVER_ERROR locks need CAS uniques: start this node without -C and \
+                 --small-cas\r\n"
+            }
             Self::NoLease => {
                 "SERVER_ERROR no majority of the cluster confirms this node: the lock is \
                  unchanged\r\n"
@@ -144,15 +150,23 @@ pub fn lock_command(op: Op<'_>, ttl_max: u32, now: Now) -> Result<Op<'_>, LockRe
             if store.value.len() > LOCK_OWNER_BYTES_MAX {
                 return Err(LockRefusal::Owner);
             }
-            let expiry = match store.expiry.left(now).filter(|_| !store.expiry.is_wall()) {
-                _ if is_cas && store.expiry == Expiry::PAST => Expiry::PAST,
-                Some(seconds) if (1..=ttl_max).contains(&seconds) => lock_expiry(seconds, now),
-                _ => return Err(LockRefusal::TimeToLive),
-            };
+            let is_release = is_cas && store.expiry == Expiry::PAST;
+            let expiry = if is_release { Expiry::PAST } else { end(store.expiry, ttl_max, now)? };
             Ok(Op::Store(Store { expiry, ..store }))
+        }
+        Op::Touch { expiry, fetches } if expiry != Expiry::PAST => {
+            Ok(Op::Touch { expiry: end(expiry, ttl_max, now)?, fetches })
         }
         _ => Err(LockRefusal::NoLockCommand),
     }
+}
+
+/// The end of a lock with this expiry. A Unix time is converted at once, so that no later change of
+/// the clock ends the lock. It may exceed the maximum by the second that clocks are rounded to.
+fn end(expiry: Expiry, ttl_max: u32, now: Now) -> Result<Expiry, LockRefusal> {
+    let allowed = 1..=ttl_max + u32::from(expiry.is_wall());
+    let seconds = expiry.left(now).filter(|seconds| allowed.contains(seconds));
+    Ok(lock_expiry(seconds.ok_or(LockRefusal::TimeToLive)?.min(ttl_max), now))
 }
 
 /// Whether the flags of an `mg` ask to wait for a lock.

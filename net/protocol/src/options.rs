@@ -23,6 +23,8 @@ pub struct SessionOptions {
     pub binding: Binding,
     /// Whether clients see CAS uniques. Otherwise they see zeros.
     pub cas: bool,
+    /// Whether they see uniques of 31 bits (`--small-cas`).
+    pub small_cas: bool,
     /// The largest record that clients may store, in bytes as memcached counts them.
     pub item_bytes_max: u32,
     /// Maximum number of requests that one call into a session executes (`-R`).
@@ -63,6 +65,7 @@ impl Default for SessionOptions {
         Self {
             binding: Binding::Auto,
             cas: true,
+            small_cas: false,
             item_bytes_max: 1 << 20,
             requests_limit: u32::MAX,
             text_login: false,

@@ -16,7 +16,7 @@ use crate::context::upload::Upload;
 use crate::context::write_prefetch::WritePrefetch;
 use crate::context::{CommandContext, Flow, KeyList, Login, SessionContext};
 use crate::dump::DumpStep;
-use crate::limits::{LINE_BYTES_MIN, LOOKUP_BATCH};
+use crate::limits::{LINE_BYTES_MAX, LINE_BYTES_MIN, LOOKUP_BATCH};
 use crate::node_control::Misuse;
 use crate::observe::events::CloseReason;
 use crate::options::Binding;
@@ -28,6 +28,7 @@ use crate::wire::{line, scan};
 
 pub mod datagram;
 pub mod dialect;
+mod long_line;
 mod outcomes;
 pub mod relayed;
 #[cfg(test)]
@@ -379,22 +380,28 @@ impl Session {
             return flow;
         }
         let Some(end) = scan::find(b'\n', &rest[scanned..]) else {
-            self.scanned = rest.len();
-            return if line::may_grow(rest) {
-                Flow::NeedInput(rest.len() + 1)
-            } else {
-                Flow::Close(CloseReason::Error)
+            let flow = match rest.len() > LINE_BYTES_MAX {
+                true => long_line::run(context, rest, &mut self.keys),
+                false => Flow::NeedInput(rest.len() + 1),
             };
+            self.scanned = if matches!(flow, Flow::NeedInput(_)) { rest.len() } else { 0 };
+            return flow;
         };
         let end = scanned + end;
         let line = rest[..end].strip_suffix(b"\r").unwrap_or(&rest[..end]);
         let line_bytes = end + 1;
         match self.keys.take() {
+            // The start of this line was answered before its end had arrived.
+            keys @ Some(_) if !line::are_keys(line) => {
+                self.keys = keys;
+                long_line::fail(context, BAD_FORMAT)
+            }
             Some(keys) => text::get::execute_keys(
                 context,
                 CommandLine { args: line, input: rest, line_bytes },
                 line,
                 keys,
+                true,
             ),
             None if line_bytes < LINE_BYTES_MIN => context.reply(BAD_FORMAT, line_bytes),
             None => command::run_line(context, line, rest, line_bytes),

@@ -55,6 +55,7 @@ pub struct Replication {
     pub(crate) copy_ids: CopyIds,
     histories: Mutex<Histories>,
     refuses_empty: AtomicBool,
+    emptied_at: AtomicU64,
     floor: AtomicU64,
     exchanged: AtomicU64,
 }
@@ -95,6 +96,7 @@ impl Replication {
                 began_empty: true,
             }),
             refuses_empty: AtomicBool::new(false),
+            emptied_at: AtomicU64::new(0),
             floor: AtomicU64::new(0),
             exchanged: AtomicU64::new(0),
         }
@@ -133,6 +135,18 @@ impl Replication {
         let highest = histories.former.as_ref().map(ReplicationState::highest).unwrap_or_default();
         self.floor.fetch_max(highest.0, Ordering::Relaxed);
         *self.histories() = histories;
+        self.set_emptied_at(0);
+    }
+
+    /// The Unix time in milliseconds at which this node last started without its records. It
+    /// survives warm restarts. 0 after a change of role, or after a start from a backup.
+    pub fn emptied_at(&self) -> u64 {
+        self.emptied_at.load(Ordering::Relaxed)
+    }
+
+    /// Sets [`Replication::emptied_at`]. Call this after setting the histories, which resets it.
+    pub fn set_emptied_at(&self, unix_millis: u64) {
+        self.emptied_at.store(unix_millis, Ordering::Relaxed);
     }
 
     /// Sets the histories at the start. `saved` is the state that an earlier process has saved with

@@ -9,6 +9,8 @@
 //! ```text
 //! limits connection    buffer sizes, and the ids of connections
 //! sys                  system calls outside of the ring
+//! queued_stderr        a log that never blocks its callers
+//! watched_files        noticing that files were replaced
 //! queue sleep_flag     lock-free messages between two workers, without lost wake-ups
 //! loan                 using a value of another worker while that one sleeps
 //! wakers               waking a worker that sleeps in the kernel
@@ -22,9 +24,11 @@ pub mod driver;
 pub mod limits;
 pub mod loan;
 pub mod queue;
+pub mod queued_stderr;
 pub mod sleep_flag;
 pub mod sys;
 pub mod wakers;
+pub mod watched_files;
 
 /// The synchronization primitives of the queue, the sleep flag and loans. `tests/mesh_model.rs`
 /// replaces them with loom's.

@@ -20,8 +20,8 @@ pub use children::{Reaped, adopt_orphans, reap, send_signal};
 pub use clocks::{boot_time, cpu_times, monotonic_millis, thread_cpu_time, unix_millis};
 pub use events::{Poller, await_input, drain_event, event, signal_event};
 pub use files::{
-    free_bytes, ignore_file_size_signal, lock_contents, map_file, reserve_files, reserve_space,
-    set_umask, use_direct_io, use_page_cache,
+    free_bytes, ignore_file_size_signal, lock_contents, map_file, overwrite_in_place,
+    reserve_files, reserve_space, set_umask, use_direct_io, use_page_cache,
 };
 pub use liveness::{has_hung_up, reset_on_close, set_acknowledge_timeout, set_keepalive};
 pub use machine::{host_name, interface_addresses, kernel_release};

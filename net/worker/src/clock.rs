@@ -168,14 +168,9 @@ impl Clock {
     /// (all of them if there is no valid saved clock). Without a reboot since then, the elapsed
     /// time comes from the monotonic clock, otherwise from the wall clock.
     pub fn resume<'b>(&self, bytes: &'b [u8]) -> &'b [u8] {
-        let Some((saved, rest)) = bytes.split_at_checked(SAVED_BYTES) else { return bytes };
-        let (fields, crc) = saved.split_at(SAVED_BYTES - 4);
-        if !fields.starts_with(&SAVED_MAGIC) || crc32c(fields).to_le_bytes() != crc {
+        let Some(([steady, unix, monotonic, boot], rest)) = Self::parse(bytes) else {
             return bytes;
-        }
-        let word =
-            |at: usize| u64::from_le_bytes(fields[at..at + 8].try_into().expect("eight bytes"));
-        let (steady, unix, monotonic, boot) = (word(8), word(16), word(24), word(32));
+        };
         let time = read(self.debug.as_ref());
         let elapsed = if boot == boot_id() {
             time.monotonic.saturating_sub(monotonic)
@@ -186,6 +181,21 @@ impl Clock {
         let offset = continued.cast_signed() - time.monotonic.cast_signed();
         self.steady_offset.store(offset, Ordering::Relaxed);
         rest
+    }
+
+    /// The Unix time in milliseconds of the clock that is saved at the start of `bytes`.
+    pub fn saved_at(bytes: &[u8]) -> Option<u64> {
+        Self::parse(bytes).map(|([_, unix, ..], _)| unix)
+    }
+
+    /// The words of a saved clock, and the bytes after it.
+    fn parse(bytes: &[u8]) -> Option<([u64; 4], &[u8])> {
+        let (saved, rest) = bytes.split_at_checked(SAVED_BYTES)?;
+        let (fields, crc) = saved.split_at(SAVED_BYTES - 4);
+        let word =
+            |at: usize| u64::from_le_bytes(fields[at..at + 8].try_into().expect("eight bytes"));
+        let is_valid = fields.starts_with(&SAVED_MAGIC) && crc32c(fields).to_le_bytes() == crc;
+        is_valid.then(|| ([8, 16, 24, 32].map(word), rest))
     }
 
     /// Stops both clocks; they can still be moved.

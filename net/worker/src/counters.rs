@@ -155,6 +155,8 @@ counters! {
         lock_quiet_refusals: Total, Cluster;
         /// Lock commands that failed for lack of a majority, or because of too many locks.
         lock_errors: Total, Cluster;
+        /// Writes to locks that were refused as invalid, most often for their time to live.
+        lock_invalid: Total, Cluster;
         /// Reads that wait for a lock to become free.
         lock_waiters: Number, Cluster => "ringcache_lock_waiters";
 

@@ -54,6 +54,8 @@ pub const HOLDERS_PER_TURN: usize = 64;
 pub const HOLDERS_PAUSE: Duration = Duration::from_millis(10);
 /// Sessions waiting for memory that are retried in one turn.
 pub const STARVING_PER_TURN: usize = 16;
+/// After this many of them have found memory, the rest is left for the other workers.
+pub const STARVING_SERVED_PER_TURN: usize = 4;
 /// Longest pause before these sessions are retried.
 pub const STARVING_PAUSE: Duration = Duration::from_millis(1);
 /// Empty output buffers that a worker keeps for its connections.

@@ -4,7 +4,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
-use ringcache_cluster::Time;
+use ringcache_cluster::limits::NODES_MAX;
+use ringcache_cluster::{NodeId, Time};
 use ringcache_uring::sys;
 
 use crate::routes::{Routes, SlotOwner};
@@ -27,6 +28,34 @@ pub struct Routing {
     dial: OnceLock<DialForwarding>,
     /// What the workers report about the warming.
     pub upstream: Arc<UpstreamState>,
+    /// What they report about forwarded commands.
+    pub failures: FailedOwners,
+}
+
+/// The nodes to which commands have failed, each at its index in [`Routes::owners`]; zero for none.
+/// A report can be overwritten when the routes change, which only delays the verdict.
+pub struct FailedOwners([AtomicU64; NODES_MAX]);
+
+impl Default for FailedOwners {
+    fn default() -> Self {
+        Self([const { AtomicU64::new(0) }; NODES_MAX])
+    }
+}
+
+impl FailedOwners {
+    /// Records that a command to this owner has failed.
+    pub fn note(&self, routes: &Routes, node: NodeId) {
+        let mut places = routes.owners.iter().zip(&self.0);
+        if let Some((_, place)) = places.find(|(owner, _)| owner.node == node) {
+            place.store(node.0, Ordering::Relaxed);
+        }
+    }
+
+    /// Removes and returns the recorded nodes.
+    pub fn take(&self) -> impl Iterator<Item = NodeId> {
+        let used = self.0.iter().filter(|place| place.load(Ordering::Relaxed) != 0);
+        used.map(|place| NodeId(place.swap(0, Ordering::Relaxed)))
+    }
 }
 
 /// Connects a worker to a node that serves slots, for forwarded commands.

@@ -34,6 +34,8 @@ pub struct WorkerShared {
     /// Set by a signal, which the `shutdown` command also sends; every worker then drains and
     /// stops.
     pub stopping: AtomicBool,
+    /// Set before `stopping` if the records will be saved for the next start.
+    pub saves_records: AtomicBool,
     /// Workers that have not sent their last reply. Decreases once the node stops.
     pub draining: AtomicU16,
     /// Connected clients.

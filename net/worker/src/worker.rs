@@ -159,6 +159,10 @@ impl Worker {
         self.handle_messages();
         while let Some(waiter) = self.local.reader.next_woken() {
             self.deliveries().woken(ConnectionId::from_bits(waiter));
+            // One record can wake thousands of sessions. The limits of memory apply between turns.
+            if self.clients.has_replied_enough() {
+                break;
+            }
         }
         self.handle_completions();
         self.clients.resume_waiting(host!(self));

@@ -1,6 +1,6 @@
 <?php
 
-// Uses the locks of Symfony and Laravel, unchanged. Arguments: a port, and `text` or `binary`.
+// Uses the locks of Symfony, Laravel and sessions. Arguments: a port, and `text` or `binary`.
 
 declare(strict_types=1);
 
@@ -44,4 +44,15 @@ $expect($first->get(), 'Laravel: the next owner');
 $second->forceRelease();
 $expect(!$store->lock($name)->get(), 'Laravel: a lock without a time to live is refused');
 $expect($second->get(), 'Laravel: a forced release');
+// This sends a Unix time.
+$expect($store->add("$name-add", 1, 60) && !$store->add("$name-add", 2, 60), 'Laravel: add');
+$expect($isLock("lock:$name-add"), 'Laravel: add acquires a lock');
+
+ini_set('session.save_handler', 'memcached');
+ini_set('session.save_path', "127.0.0.1:$port");
+ini_set('memcached.sess_binary_protocol', $protocol === 'binary' ? '1' : '0');
+ini_set('memcached.sess_lock_expire', '30');
+session_id($protocol);
+$expect(session_start() && $isLock("memc.sess.key.lock.$protocol"), 'sessions: a lock');
+$expect(session_write_close() && !$client->get("memc.sess.key.lock.$protocol"), 'sessions: end');
 echo "ok\n";

@@ -3,13 +3,15 @@
 use std::fs::{self, File};
 use std::io::{Read, Write};
 use std::path::Path;
+use std::process::Command;
 
 use flate2::Compression;
 use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
 
 use super::ledger::{FlashFile, Ledger, RECORDS, borrowed};
-use crate::server::Server;
+use crate::server::{Launch, Listen, Server, is_root};
+use crate::startup::machine::in_namespace;
 use crate::wait::await_that;
 
 pub fn stop(mut server: Server, signal: &str) {
@@ -100,9 +102,111 @@ fn a_memory_file_of_a_later_stop_discards_the_flash() {
     ledger.change(&server, 0);
     stop(server, "USR1");
     let server = file.start(&flags);
-    assert!(server.stderr().contains("memory file of the same stop"), "{}", server.stderr());
+    assert!(server.stderr().contains("replaced or used since"), "{}", server.stderr());
     // The full memory may have moved a few records there since the start.
     assert!(server.stat_number("extstore_objects_used") < RECORDS / 10);
+}
+
+#[test]
+fn flash_outlasts_a_lost_memory_file_and_a_change_of_the_item_size() {
+    let file = FlashFile::new();
+    let memory = file.beside("memory");
+    let server = file.start(&["-e", &memory]);
+    let (ledger, on_flash) = (Ledger::filled(&server), server.stat_number("extstore_objects_used"));
+    stop(server, "USR1");
+    ["", ".meta", ".with"].iter().for_each(|end| fs::remove_file(memory.clone() + end).unwrap());
+    assert!(ledger.count_held(&file.start(&["-e", &memory, "-I", "2m"])) >= on_flash);
+}
+
+/// Goal: a run in between is noticed by its flash file, or else by its address.
+#[test]
+fn a_run_without_the_memory_file_outdates_it() {
+    let file = FlashFile::new();
+    let (memory, state) = (file.beside("memory"), format!("STATE_DIRECTORY={}", file.beside("")));
+    for (flags, reason) in [(file.flags(&[]), "used the flash file"), (vec![], "this address")] {
+        let (listen, wrapper) = (Listen::Port(crate::ports::free_port()), ["env", &state]);
+        let start = |more: &[&str]| {
+            let launch = Launch::ringcached(&[&borrowed(&flags), more].concat());
+            let wrapper = wrapper.map(Into::into).into();
+            Server::start(Launch { listen: listen.clone(), wrapper, ..launch })
+        };
+        let (server, mut ledger) = (start(&["-e", &memory]), Ledger::default());
+        ledger.fill(&server, 0..FEW_RECORDS);
+        stop(server, "USR1");
+        let server = start(&["-e", &memory]);
+        ledger.check(&server);
+        stop(server, "USR1");
+        stop(start(&[]), "KILL");
+        assert_starts_empty(&start(&["-e", &memory]), &ledger, reason);
+    }
+}
+
+#[test]
+fn records_beyond_a_smaller_memory_move_to_flash() {
+    let file = FlashFile::new();
+    let flags = ["-e", &file.beside("memory")];
+    let (server, mut ledger) = (Server::verbose(&flags), Ledger::default());
+    ledger.fill(&server, 0..RECORDS);
+    stop(server, "USR1");
+    ledger.check(&file.start(&flags));
+}
+
+#[test]
+fn a_replica_keeps_its_records_if_its_primary_has_lost_its_flash() {
+    let (mut file, port) = (FlashFile::new(), crate::ports::free_port());
+    let flags = ["-e", &file.beside("memory"), "--replication-port", &port.to_string()];
+    let (primary, replica) = (file.start(&flags), Server::replica_of(port, &[]));
+    let ledger = Ledger::filled(&primary);
+    await_that("the replica has all", || replica.stat_number("curr_items") == RECORDS);
+    stop(primary, "USR1");
+    file.size = "96m";
+    let primary = file.start(&flags);
+    await_that("it waits", || replica.status()["replication"]["refuses_empty_primary"] == true);
+    stop(primary, "USR1");
+    let primary = file.start(&flags);
+    await_that("it is refused again", || primary.stderr().contains("replica refused"));
+    ledger.check(&replica);
+}
+
+#[test]
+fn the_index_is_saved_in_the_file_if_it_has_no_place_beside_it() {
+    let file = FlashFile::new();
+    fs::create_dir(file.beside("flash.meta.new")).unwrap();
+    let (mut server, ledger) = with_all_on_flash(&file);
+    for _ in 0..2 {
+        stop(server, "USR1");
+        server = file.start(&[]);
+        ledger.check(&server);
+    }
+    stop(server, "KILL");
+    assert_starts_empty(&file.start(&[]), &ledger, "saved no index");
+}
+
+/// Goal: a file that takes most of its disk is overwritten in place, and opens again.
+#[test]
+fn flash_restarts_on_each_file_system() {
+    let known = fs::read_to_string("/proc/filesystems").unwrap();
+    for (kind, disk_mib, size) in [("ext4", 64, "40m"), ("xfs", 320, "180m"), ("btrfs", 200, "80m")]
+    {
+        if !is_root() || !known.contains(kind) || !Path::new("/dev/loop-control").exists() {
+            ringcache_test_support::report_skipped(&format!("this machine cannot mount {kind}"));
+            continue;
+        }
+        let (file, mkfs) = (FlashFile::of_size(size), format!("mkfs.{kind}"));
+        let (image, folder) = (file.beside("image"), file.beside(""));
+        File::create(&image).unwrap().set_len(disk_mib << 20).unwrap();
+        _ = Command::new(mkfs).args(["-q", &image]).output();
+        let mount = format!("mount -o loop {image} {folder}");
+        let Some(wrapper) = in_namespace("--mount", &mount) else { continue };
+        let start = || Server::wrapped(&wrapper, &borrowed(&file.flags(&[])));
+        let server = start();
+        let ledger = Ledger::filled(&server);
+        let on_flash = server.stat_number("extstore_objects_used");
+        stop(server, "USR1");
+        let server = start();
+        assert!(ledger.count_held(&server) >= on_flash, "{kind}: {}", server.stderr());
+        assert!(!server.stderr().contains("copies on write"), "{kind}: {}", server.stderr());
+    }
 }
 
 const FEW_RECORDS: u64 = 200;

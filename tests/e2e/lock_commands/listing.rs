@@ -5,7 +5,7 @@ use std::os::unix::net::UnixListener;
 use std::process::Command;
 use std::thread;
 
-use ringcache_test_support::cluster::Cluster;
+use ringcache_test_support::cluster::{Cluster, status};
 use ringcache_test_support::text;
 use serde_json::{Value, json};
 
@@ -70,7 +70,21 @@ fn locks_are_listed_and_counted_once() {
     let table = terminal.expect(node, &["locks", "--limit", "1"], "KEY ");
     assert!(table.contains("\nlock:é") && table.contains(r"  \x1b[2J\x20a  "), "{table}");
     let set = terminal.expect(node, &["cluster", "set", "lock-ttl-max", "60"], "Set lock-ttl-max");
-    assert!(set.contains("to 60 s") && set.contains("Locks pause for about 6"), "{set}");
+    assert!(set.contains("to 60 s") && !set.contains("Locks"), "{set}");
+    let set = terminal.expect(node, &["cluster", "set", "lock-prefix", "lock:,b:"], "Set lock-");
+    assert!(
+        set.contains("new prefix begin in about 6") && set.contains("lock:, job/ work"),
+        "{set}"
+    );
+    assert_eq!(node.connect().ask("add b:1 0 5 1\r\nx"), "NOT_STORED");
+    assert_ends(&run(&mut lock_at(node, "a --wait 0", "true")), 0, "");
+    let floor = ["cluster", "set", "lock-floor", "8000000000000000", "--yes"];
+    // The input of the terminal has ended, which is no consent.
+    let (code, screen) = terminal.run("", node, &floor[..4]);
+    assert!(code == 1 && screen.contains("ends all locks, and grants none for 63 s"), "{screen}");
+    assert_ne!(status(node)["settings"]["lock-floor"].to_string(), floor[3]);
+    let set = terminal.expect(node, &floor, "Set lock-floor");
+    assert!(set.contains("Locks pause for about 6"), "{set}");
     assert_ends(&node.ringctl(&["locks"]), 0, "in 16384 slots (0-16383)");
     assert_ends(&run(&mut lock_at(node, "a --wait 0", "true")), 75, "quiet");
     assert_eq!(scrape(node)["ringcache_cluster_quiet_slots"], 16384.0);

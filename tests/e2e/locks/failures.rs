@@ -1,11 +1,15 @@
 //! What moves, failovers, restarts and settings do to locks.
 
+use std::fs;
+use std::process::Command;
+
+use ringcache_cluster::locks::floor_at;
 use ringcache_test_support::cluster::{Cluster, status};
 use ringcache_test_support::text;
 use serde_json::Value;
 
 use super::{acquire, await_granted, formed, keys, look, renew};
-use crate::server::Connection;
+use crate::server::{Connection, run};
 use crate::wait::{await_that, await_value};
 
 fn is_in_sync(status: &Value) -> bool {
@@ -113,4 +117,23 @@ fn a_running_cluster_gets_locks_when_no_node_holds_its_format_back() {
     assert!(await_granted(&mut client, "lock:job", 1) < 1 << 53, "the old value is no lock");
     nodes.set("lock-prefix", "off");
     await_that("it is ordinary again", || client.ask("set lock:job 0 0 1\r\nx") == "STORED");
+}
+
+/// Goal: a restored copy of the voter's files or of etcd repeats no token.
+#[test]
+fn tokens_grow_after_the_state_is_restored_from_a_copy() {
+    let mut nodes = formed(1, &["--lock-ttl-max", "1"]);
+    let (state, copy) = (nodes.voter_directory(0), nodes.directory().path().join("copy"));
+    assert!(run(Command::new("cp").arg("-a").arg(&state).arg(&copy)).status.success());
+    for seconds in ["2", "1", "2", "1"] {
+        nodes.set("lock-ttl-max", seconds);
+    }
+    let before = await_granted(&mut nodes.node(0).connect(), "lock:job", 1);
+    await_that("the clock has passed these generations", || {
+        floor_at(nodes.node(0).stat_number("time")) > before
+    });
+    nodes.kill(0);
+    fs::remove_dir_all(&state).and_then(|()| fs::rename(&copy, &state)).expect("they exist");
+    nodes.start(0);
+    assert!(await_granted(&mut nodes.node(0).connect(), "lock:job", 1) > before);
 }

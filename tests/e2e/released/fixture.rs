@@ -107,8 +107,9 @@ impl Records {
                 (ttl, _) => ttl.is_none() && left == "-1",
             };
             assert!(is_right, "{case}: {key} has {left} seconds left of {ttl:?}");
-            let length = length.parse().expect("a length");
-            let value: Vec<u8> = pattern.bytes().cycle().take(length).chain(*b"\r\n").collect();
+            let length: usize = length.parse().expect("a length");
+            let repeated = pattern.repeat(length / pattern.len().max(1) + 1);
+            let value = [&repeated.as_bytes()[..length], b"\r\n"].concat();
             assert!(connection.receive(value.len()) == value, "{case}: the value of {key}");
             present += 1;
         }

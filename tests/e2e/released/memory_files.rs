@@ -64,14 +64,16 @@ fn a_nearly_full_cache_keeps_every_record() {
 
 #[test]
 fn records_that_do_not_fit_are_reported() {
-    for flags in ["-t 2 -m 4", "-t 2 -m 4 -M"] {
+    // Without evictions, saved records may also use the overdraft.
+    for (flags, percent) in [("-t 2 -m 4", 33..67), ("-t 2 -m 4 -M", 1..33)] {
         let fixture = Fixture::unpack(RELEASES[0], "full-cache");
         let node = start(&fixture, 0, flags);
         let log = node.server.stderr();
         let warning = log.lines().find(|line| line.contains("do not fit")).expect(&log);
         let dropped: u64 = warning.rsplit('=').next().and_then(|n| n.parse().ok()).expect(warning);
         let saved = fixture.records("records").present();
-        assert!((saved / 3..saved * 2 / 3).contains(&dropped), "{flags}: {dropped} of {saved}");
+        assert!(percent.contains(&(100 * dropped / saved)), "{flags}: {dropped} of {saved}");
+        assert_eq!(node.server.stat("curr_items"), (saved - dropped).to_string(), "{flags}");
     }
 }
 

@@ -58,7 +58,7 @@ pub enum Mistake {
     AsyncFailoverIsNotQuiet,
     LostGroupIsNotQuiet,
     ModeChangeIsNotQuiet,
-    TtlChangeIsNotQuiet,
+    LowerTtlIsForgotten,
     MoveEndsQuiet,
     QuietCountsFromCommit,
     QuietIgnoresLease,

@@ -8,6 +8,8 @@
 //!   for the longest time to live and a lease, counted from when all nodes that are up know it.
 //! - A quiet period that replaces another is at least as long. The locks that the first one waits
 //!   for may be longer than the settings allow by then.
+//! - A lower maximum begins a period without slots, for the same reason. A higher one, and the
+//!   switch to `async`, begin none.
 //! - A copy of a lock may end later than its original, but never earlier.
 //!
 //! There is one lock. Node 0 is its primary, node 1 the replica, and node 2 another group. A crash
@@ -48,6 +50,7 @@ pub enum LockAction {
     MoveSlot(usize),
     ChangeMode,
     LowerTtlMax,
+    RaiseTtlMax,
     StartCountdown,
     EndQuiet,
 }
@@ -92,7 +95,7 @@ impl Model for Locks {
 
     fn actions(&self, state: &LockState, actions: &mut Vec<LockAction>) {
         actions.extend([Tick, SendRelease, MarkPrimaryDown, PromoteReplica, DropReplica]);
-        actions.extend([ChangeMode, LowerTtlMax, StartCountdown, EndQuiet]);
+        actions.extend([ChangeMode, LowerTtlMax, RaiseTtlMax, StartCountdown, EndQuiet]);
         for (n, node) in state.nodes.iter().enumerate() {
             let steps = [Release, Learn, RenewLease, Replicate, GiveUpGroup, MoveSlot];
             actions.extend(steps.map(|step| step(n)));
@@ -144,7 +147,7 @@ impl Locks {
     fn acquire(&self, s: &mut LockState, n: usize, ttl: u8) -> Option<()> {
         spend(&mut s.budget.grants)?;
         let node = &mut s.nodes[n];
-        require(self.may_grant(node, n) && node.view.quiet.is_none() && node.stored.is_none())?;
+        require(self.may_grant(node, n) && !node.view.is_quiet() && node.stored.is_none())?;
         let epoch = if self.mistake == TokenLacksEpoch { 0 } else { node.view.epoch };
         let count = if epoch == node.newest.epoch { node.newest.count + 1 } else { 1 };
         node.newest = Token { epoch, count };
@@ -158,7 +161,7 @@ impl Locks {
         spend(&mut s.budget.renewals)?;
         let node = &mut s.nodes[n];
         require(self.may_grant(node, n))?;
-        require(node.view.quiet.is_none() || self.mistake == RenewsWhileQuiet)?;
+        require(!node.view.is_quiet() || self.mistake == RenewsWhileQuiet)?;
         let stored = node.stored.as_mut()?;
         stored.left = if self.mistake == RenewalShortens { ttl } else { stored.left.max(ttl) };
         let lock = Lock { left: ttl, ..*stored };
@@ -223,12 +226,19 @@ impl Locks {
             ChangeMode => {
                 spend(&mut s.budget.mode_changes)?;
                 s.topology.is_semi_sync = !old.is_semi_sync;
-                self.begin_quiet(s, old.ttl_max, ModeChangeIsNotQuiet);
+                if s.topology.is_semi_sync {
+                    self.begin_quiet(s, old.ttl_max, ModeChangeIsNotQuiet);
+                }
             }
             LowerTtlMax => {
                 require(old.ttl_max > 1).and(spend(&mut s.budget.ttl_changes))?;
                 s.topology.ttl_max = 1;
-                self.begin_quiet(s, old.ttl_max, TtlChangeIsNotQuiet);
+                self.begin_quiet(s, old.ttl_max, LowerTtlIsForgotten);
+                s.topology.quiet.iter_mut().for_each(|period| period.has_slot = old.is_quiet());
+            }
+            RaiseTtlMax => {
+                require(old.ttl_max == 1).and(spend(&mut s.budget.ttl_changes))?;
+                s.topology.ttl_max = 3;
             }
             EndQuiet => {
                 require(s.countdown.take()? == 0)?;
@@ -247,7 +257,7 @@ impl Locks {
         let own = ttl_max + if self.mistake == QuietIgnoresLease { 0 } else { LEASE_TICKS };
         let earlier = s.topology.quiet.filter(|_| self.mistake != QuietForgetsDuration);
         let duration = own.max(earlier.map_or(0, |quiet| quiet.duration));
-        s.topology.quiet = Some(QuietPeriod { term: s.topology.epoch, duration });
+        s.topology.quiet = Some(QuietPeriod { term: s.topology.epoch, duration, has_slot: true });
         s.countdown = None;
     }
 }

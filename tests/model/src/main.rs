@@ -193,6 +193,7 @@ fn check_locks() {
         ("locks, to semi-sync", model(false, 2, LockBudget { mode_changes: 1, ..failure })),
         ("locks, to async", model(true, 2, LockBudget { mode_changes: 1, ..failure })),
         ("locks, a lower maximum", model(false, 3, LockBudget { ttl_changes: 1, ..failure })),
+        ("locks, a higher maximum", model(false, 1, LockBudget { ttl_changes: 2, ..failure })),
     ];
     scenarios.iter().for_each(|(name, model)| assert!(!fails!(name, *model), "locks are unsafe"));
     for (mistake, scenario) in [
@@ -205,9 +206,9 @@ fn check_locks() {
         (AsyncFailoverIsNotQuiet, 0),
         (LostGroupIsNotQuiet, 1),
         (ModeChangeIsNotQuiet, 4),
-        (TtlChangeIsNotQuiet, 6),
+        (LowerTtlIsForgotten, 6),
         (MoveEndsQuiet, 2),
-        (QuietCountsFromCommit, 6),
+        (QuietCountsFromCommit, 4),
         (QuietIgnoresLease, 0),
         (QuietForgetsDuration, 6),
     ] {

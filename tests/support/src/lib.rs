@@ -7,7 +7,7 @@
 //! ```text
 //! error random wait ports frames     errors, and modules that use no others
 //! process network proxy admin        child processes, links between them, the admin socket
-//! server certificates etcd           one server, and connections to it
+//! server certificates etcd disk      one server, connections to it, and its disk
 //! writers                            clients that check each reply against a model
 //! cluster                            several nodes, and when they are ready
 //! records                            fixed records, and waits until nodes have them
@@ -19,6 +19,7 @@ pub mod admin;
 #[cfg(feature = "tls")]
 pub mod certificates;
 pub mod cluster;
+pub mod disk;
 pub mod error;
 pub mod etcd;
 pub mod frames;

@@ -163,10 +163,15 @@ impl Proxy {
 
     /// With true, closes all connections and refuses new ones. False accepts them again.
     pub fn set_blocked(&self, is_blocked: bool) {
-        self.state.is_blocked.store(is_blocked, Ordering::SeqCst);
+        self.set_refusing(is_blocked);
         if is_blocked {
             self.cut();
         }
+    }
+
+    /// With true, refuses new connections and keeps the open ones, as a firewall does.
+    pub fn set_refusing(&self, is_refusing: bool) {
+        self.state.is_blocked.store(is_refusing, Ordering::SeqCst);
     }
 
     /// Limits the speed of each connection; 0 removes the limit.

@@ -253,6 +253,11 @@ impl Server {
         self.process.as_ref().and_then(Process::resident_bytes).expect("the server runs")
     }
 
+    /// The highest resident memory so far.
+    pub fn peak_mib(&self) -> u64 {
+        self.process.as_ref().and_then(Process::peak_mib).expect("the server runs")
+    }
+
     /// Limits its open files while it runs.
     pub fn limit_descriptors(&self, count: usize) {
         let limit = Rlimit { current: Some(count as u64), ..getrlimit(Resource::Nofile) };

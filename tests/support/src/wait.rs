@@ -32,6 +32,12 @@ pub fn await_some<T>(what: &str, attempt: impl FnMut() -> Option<T>) -> T {
     value.unwrap_or_else(|| panic!("{what}: not within {TIMEOUT:?}"))
 }
 
+/// Polls `condition`, and returns whether it became true within `timeout`.
+#[must_use]
+pub fn holds_within(timeout: Duration, condition: impl FnMut() -> bool) -> bool {
+    poll(timeout, condition, |holds| *holds).is_ok()
+}
+
 /// Calls `pending_reason` until it returns `None`. After a minute, the error has the last reason.
 pub fn await_condition(pending_reason: impl FnMut() -> Option<String>) -> Result<(), KitError> {
     poll(TIMEOUT, pending_reason, Option::is_none).map(drop).map_err(|reason| {

@@ -46,8 +46,6 @@ pub struct WriterPlan {
     pub pause: Duration,
     /// Whether each writer begins by storing each of its keys.
     pub fills: bool,
-    /// Whether the writers send `touch` commands.
-    pub touches: bool,
     /// Whether some records expire after a few seconds.
     pub has_short_expiries: bool,
     /// Whether nodes may replace each other at any time, which can undo writes that were in doubt.
@@ -56,6 +54,8 @@ pub struct WriterPlan {
     pub may_evict: bool,
     /// Whether nodes may be full with `-M`. As in memcached, an `append` is then `NOT_STORED`.
     pub may_lack_memory: bool,
+    /// Whether a read may miss a record that exists, as it does while a disk is stalled.
+    pub may_miss: bool,
     /// Determines the operations.
     pub seed: u64,
 }
@@ -70,11 +70,11 @@ impl Default for WriterPlan {
             batch_max: 4,
             pause: Duration::from_millis(3),
             fills: false,
-            touches: true,
             has_short_expiries: false,
             may_fail_over: true,
             may_evict: false,
             may_lack_memory: false,
+            may_miss: false,
             seed: 1,
         }
     }

@@ -23,7 +23,8 @@ pub enum RemovalCause {
 pub enum RemovalReason {
     /// A client deleted it.
     Deleted,
-    /// A set of its key failed, or the node discarded it because it was corrupted.
+    /// A set of its key failed, a change found it missing, or the node discarded it because it was
+    /// corrupted.
     Discarded,
     /// The source of a full copy did not have it.
     NotInCopy,

@@ -57,7 +57,9 @@ pub(crate) async fn verify(options: &VerifyOptions) -> Result<ExitCode> {
     inventory().await?.check_servers(&cache, transfer.timeout()).await?;
     let comparison = compare(&backup, &cache, transfer.timeout())?;
     tracing::info!("compared: {comparison}");
-    let evicted = comparison.missing.min(inventory().await?.evictions);
+    let CacheInventory { evictions, used_bytes, memory_bytes, .. } = inventory().await?;
+    // A cache that is far from full has lost its records in another way, such as a flush.
+    let evicted = comparison.missing.min(if used_bytes > memory_bytes / 4 { evictions } else { 0 });
     if evicted > 0 {
         tracing::warn!("the cache has evicted records, which can explain {evicted} missing ones");
     }

@@ -118,6 +118,7 @@ impl LossCounters {
                 let started = stats.number("time")?.saturating_sub(stats.number("uptime")?);
                 let state = (stats.number("pid")?, stats.number("cmd_flush")?, started);
                 counters.evictions += stats.number("evictions")?;
+                counters.evictions += stats.number("extstore_objects_evicted").unwrap_or(0);
                 counters.primaries.insert(address, state);
             }
             Some(counters)

@@ -64,7 +64,7 @@ impl CacheInventory {
         let number = |name| stats.number(name).unwrap_or(0);
         self.records += number("curr_items");
         self.used_bytes += number("bytes") + number("extstore_bytes_used");
-        self.evictions += number("evictions");
+        self.evictions += number("evictions") + number("extstore_objects_evicted");
         // A proxy reports no limit.
         let memory_bytes = stats.number("limit_maxbytes").filter(|bytes| *bytes > 0);
         let memory_bytes =

@@ -30,9 +30,10 @@ impl NewCacheState {
 
     async fn add_node(&mut self, url: &ServerUrl, address: &str) -> Result<()> {
         let mut node = CacheConnection::open(&url.access, address).await?;
-        let [records, evictions] = read_stats(&mut node, ["curr_items", "evictions"]).await?;
+        let names = ["curr_items", "evictions", "extstore_objects_evicted"];
+        let [records, evictions, dropped] = read_stats(&mut node, names).await?;
         self.has_records |= records != Some(0);
-        self.has_evicted |= evictions > Some(0);
+        self.has_evicted |= evictions.max(dropped) > Some(0);
         let reply = node.request(DUMP_PROBE).await?;
         self.forbids_dumps |= reply.starts_with(b"CLIENT_ERROR") || reply.ends_with(b"not allowed");
         Ok(())

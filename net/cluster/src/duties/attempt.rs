@@ -259,7 +259,7 @@ impl CopyState {
             false => ValidationNeed::Nothing,
         };
         self.is_confirming = need == ValidationNeed::Confirmation;
-        let is_near = |replica: &NodeId| input.followers.is_within_lag(*replica, REPLICA_LAG_MAX);
+        let is_near = |replica: &NodeId| input.followers.is_close_behind(*replica, REPLICA_LAG_MAX);
         let may_fence =
             || stage != CopyStage::Copying && node.counted_replicas().iter().all(is_near);
         let request = match need {

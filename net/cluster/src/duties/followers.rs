@@ -41,6 +41,11 @@ impl Followers {
         (0..self.shards).all(is_near)
     }
 
+    /// Like [`Followers::is_within_lag`], apart from the lag that the node's distance causes.
+    pub(super) fn is_close_behind(&self, node: NodeId, lag_max: Duration) -> bool {
+        self.is_within_lag(node, lag_max + 2 * self.round_trip(node))
+    }
+
     /// The lowest round-trip time of all links to a node; zero if none is known.
     pub(super) fn round_trip(&self, node: NodeId) -> Duration {
         let links = self.links.range((node, 0)..=(node, u16::MAX));
@@ -53,5 +58,21 @@ impl Followers {
             self.links.get(&(node, shard)).is_some_and(|link| link.position >= *position)
         };
         (0..).zip(positions).all(has_reached)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_allowed_lag_grows_with_the_distance() {
+        let ms = Duration::from_millis;
+        let is_near = |round_trip| {
+            let link = FollowerLink { position: 1, progress: 1, lag: ms(160), round_trip };
+            let followers = Followers { shards: 1, links: [((NodeId(1), 0), link)].into() };
+            followers.is_close_behind(NodeId(1), ms(20))
+        };
+        assert_eq!([None, Some(ms(1)), Some(ms(150))].map(is_near), [false, false, true]);
     }
 }

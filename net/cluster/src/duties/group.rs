@@ -164,7 +164,7 @@ impl GroupKeeper {
         let can_join = |replica: &&NodeId| {
             node.is_acting_primary()
                 && is_present(node, topology, **replica)
-                && followers.is_within_lag(**replica, CANDIDATE_LAG_MAX)
+                && followers.is_close_behind(**replica, CANDIDATE_LAG_MAX)
         };
         let chosen: BTreeSet<NodeId> =
             group.replicas.difference(&group.in_sync).filter(can_join).copied().collect();
@@ -213,6 +213,11 @@ impl GroupKeeper {
         });
         let token = topology.token(handover?).filter(|_| node.is_acting_primary())?;
         self.fence.take_if(|fence| fence.token != token);
+        // With a lagging replica the fence would time out, and a retry waits for 10 s or more.
+        let is_near = |it: &NodeId| followers.is_close_behind(*it, timing::FENCE_TIMEOUT / 2);
+        if self.fence.is_none() && !group.in_sync.iter().all(is_near) {
+            return None;
+        }
         let fence = self.fence.get_or_insert(Fence { token, since: now, written: None });
         let Some(written) = &fence.written else {
             return node.fence(token, now).then_some(GroupStep::FinishWrites);

@@ -1,4 +1,4 @@
-//! The optional fields for restarts that keep the records.
+//! The optional fields for restarts that keep the records, and the waits for nodes that are down.
 
 use std::time::Duration;
 
@@ -12,6 +12,7 @@ const STOP_REQUEST: u16 = 25;
 const STOP_MARK: u16 = 26;
 const RESUMED: u16 = 27;
 const RESTART_WAIT: u16 = 28;
+const CRASH_WAIT: u16 = 47;
 
 /// The part of a heartbeat that concerns restarts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -106,6 +107,16 @@ impl OptionalFields {
     /// The setting `restart-wait`: how long a group waits for a node that has saved its records.
     pub fn restart_wait(&self) -> Duration {
         self.number(RESTART_WAIT).map_or(timing::RESTART_WAIT, Duration::from_secs)
+    }
+
+    /// The setting `crash-wait`: the same for a node that has fallen silent.
+    pub fn crash_wait(&self) -> Duration {
+        self.number(CRASH_WAIT).map_or(timing::GIVE_UP_AFTER, Duration::from_secs)
+    }
+
+    pub(crate) fn set_crash_wait(&mut self, seconds: u64) {
+        let is_default = seconds == timing::GIVE_UP_AFTER.as_secs();
+        self.set_number(CRASH_WAIT, (!is_default).then_some(seconds));
     }
 
     /// The default is not stored, so that format 2 can hold it.

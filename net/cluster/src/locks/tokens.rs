@@ -5,8 +5,8 @@
 //! ```
 //!
 //! Every change of a slot's primary raises the generation, and the voters store it, so tokens grow
-//! without a clock. They stay below 2^53, which clients that keep numbers as doubles can tell
-//! apart.
+//! without a clock. A new generation is also at least the clock's, for the case that the stored one
+//! is lost. Tokens stay below 2^53, which clients that keep numbers as doubles can tell apart.
 
 use crate::topology::Topology;
 
@@ -28,8 +28,13 @@ pub fn floor_at(unix_seconds: u64) -> u64 {
 
 /// The generation of the tokens that nodes with this topology grant.
 pub(crate) fn generation(topology: &Topology) -> u64 {
-    let above_floor = (topology.settings.fields.lock_floor() >> COUNT_BITS) + 1;
+    let above_floor = generation_above(topology.settings.fields.lock_floor());
     topology.fields.lock_generation().max(above_floor).min(TOKEN_END >> COUNT_BITS)
+}
+
+/// The first generation whose tokens are all above this one.
+pub(crate) fn generation_above(token: u64) -> u64 {
+    (token >> COUNT_BITS) + 1
 }
 
 /// The source of tokens for one shard. A key belongs to one shard, so shards need not agree.

@@ -9,7 +9,7 @@ use super::{ClusterMessage, ClusterNode, Effect};
 use crate::format::OptionalFields;
 use crate::ids::{ClusterId, NodeId, Time};
 use crate::plan::form;
-use crate::store::{StoreContent, StoreReply};
+use crate::store::{StoreContent, StoreReply, is_invitation};
 use crate::timing;
 use crate::topology::{
     ControlPlane, Placement, Settings, SlotMap, Topology, VoterEntry, WithoutMajority, limits,
@@ -20,8 +20,17 @@ impl ClusterNode {
     pub fn receive_from_store(&mut self, reply: StoreReply, now: Time) {
         let Backend::Store(store) = &mut self.backend else { return };
         let found = store.receive(reply, now);
-        if let Some((sent_at, found)) = found.filter(|(_, found)| !is_invitation(found)) {
-            self.learn_stored(&found, sent_at, now);
+        match (found, self.topology().cloned()) {
+            (Some((sent_at, found)), _) if !is_invitation(&found) => {
+                self.learn_stored(&found, sent_at, now);
+            }
+            // The store has lost the key. The inviter must join this cluster instead of a new one.
+            (Some((_, found)), Some(known)) if found.cluster != known.cluster => {
+                for inviter in &found.voters {
+                    self.send(&inviter.address, ClusterMessage::Topology(known.clone()));
+                }
+            }
+            _ => {}
         }
         self.needs_plan = true;
         self.run_pending(now);
@@ -169,9 +178,4 @@ fn invitation(cluster: ClusterId, joining: &Joining, settings: &Settings) -> Top
         handovers: vec![],
         fields: OptionalFields::default(),
     }
-}
-
-/// Only the epoch identifies an invitation, because a real cluster can also lose all its nodes.
-fn is_invitation(topology: &Topology) -> bool {
-    topology.epoch == 0
 }

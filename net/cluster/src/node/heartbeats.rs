@@ -12,6 +12,7 @@ use crate::heartbeat::{Heartbeat, HeartbeatAnswer, Intent, NodeReport};
 use crate::ids::{Address, Time};
 use crate::timing;
 use crate::topology::Topology;
+use crate::troubles::LinkTrouble;
 
 impl ClusterNode {
     pub(super) fn send_heartbeat(&mut self, topology: &Arc<Topology>, now: Time) {
@@ -59,6 +60,9 @@ impl ClusterNode {
         fields.set_condition(self.condition(now));
         fields.set_unreachable(self.contacts.unreachable().iter().copied());
         fields.set_validation(&self.differences);
+        for trouble in [LinkTrouble::Commands, LinkTrouble::Connections] {
+            fields.set_troubled(trouble, self.contacts.troubles.lasting(trouble));
+        }
         fields
     }
 

@@ -1,6 +1,8 @@
 //! What the rest of the process tells a node: its load and condition, its addresses, and the wishes
 //! of its operator.
 
+use std::time::Duration;
+
 use super::ClusterNode;
 use super::backend::Backend;
 use crate::difference::MoveDifference;
@@ -9,7 +11,9 @@ use crate::heartbeat::{Intent, NodeLoad, RequestRate, SettingsRequest};
 use crate::ids::{Address, NodeId, Time};
 use crate::locks;
 use crate::plan::FormatTooOld;
+use crate::timing;
 use crate::topology::{HandoverToken, limits};
+use crate::troubles::LinkTrouble;
 
 impl ClusterNode {
     /// Reports the log position of the slowest shard.
@@ -29,6 +33,29 @@ impl ClusterNode {
         if self.topology().is_some_and(|known| locks::generation(known) == generation) {
             self.profile_fields.set_scarce_generation(generation);
         }
+    }
+
+    /// Reports that something has failed on the way to another node.
+    pub fn report_trouble(&mut self, trouble: LinkTrouble, to: NodeId, now: Time) {
+        self.contacts.troubles.note_failure(trouble, to, now);
+    }
+
+    /// Reports that a trial of a new connection has succeeded.
+    pub fn report_connected(&mut self, to: NodeId) {
+        self.contacts.troubles.note_connected(to);
+    }
+
+    /// The members to which new connections should succeed, because they answer on old ones.
+    pub fn answering_members(&self) -> Vec<(NodeId, Address)> {
+        let members = self.topology().into_iter().flat_map(|topology| &topology.nodes);
+        let others = members.filter(|it| it.is_up && it.id != self.id());
+        let answering = others.filter(|it| !self.contacts.unreachable().contains(&it.id));
+        answering.map(|member| (member.id, member.address.clone())).collect()
+    }
+
+    /// Reports the wall clock, which only sets a floor for the tokens of locks.
+    pub fn report_unix_seconds(&mut self, unix_seconds: u64) {
+        self.observations.unix_seconds = unix_seconds;
     }
 
     /// Reports the copies that have differed from their sources, and the hand-over that the leader
@@ -94,10 +121,12 @@ impl ClusterNode {
 
     /// Whether a node that has announced its exit still waits for others to take over its role or
     /// its vote, or to learn that it is suspended or that the cluster is stopped.
-    pub fn is_needed_before_exit(&self, now: Time) -> bool {
+    /// `waited` is the time since the announcement.
+    pub fn is_needed_before_exit(&self, waited: Duration, now: Time) -> bool {
         let Some(topology) = self.topology() else { return false };
+        let is_late = waited >= timing::VOTE_RETURN_MAX;
         if self.is_stopped() {
-            return self.has_stop_to_announce(topology);
+            return !is_late && self.has_stop_to_announce(topology);
         }
         let others = || self.observations.live_heartbeats(now).filter(|it| it.node != self.id());
         // A replica that is not in sync yet may be so in a moment.
@@ -107,6 +136,9 @@ impl ClusterNode {
         };
         let has_successor =
             topology.led_by(self.id()).is_some_and(|it| it.replicas.iter().any(stays));
+        if is_late {
+            return has_successor && waited < timing::ROLE_RETURN_MAX && !self.lacks_majority(now);
+        }
         let informed = others().filter(|it| it.voters_term >= topology.voters_term);
         let is_replaced = topology.voter(self.voter()).is_none()
             && topology.is_majority(&informed.filter_map(|it| it.voter).collect());

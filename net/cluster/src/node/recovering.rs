@@ -31,13 +31,14 @@ impl ClusterNode {
     pub fn recover(&mut self, now: Time) -> Result<(), RecoveryError> {
         let known = self.topology().cloned().ok_or(RecoveryError::NoCluster)?;
         let lacks_majority = self.lacks_majority(now);
+        let (address, unix_seconds) = (&self.options.address, self.observations.unix_seconds);
         match &mut self.backend {
             Backend::Register { voter, .. } => {
                 let newest = voter.newest_accepted().ok_or(RecoveryError::NoCluster)?;
                 if !lacks_majority {
                     return Err(RecoveryError::HasMajority);
                 }
-                let next = Arc::new(recovered(newest, voter.id(), &self.options.address));
+                let next = Arc::new(recovered(newest, voter.id(), address, unix_seconds));
                 let write = voter.learn(&next, now);
                 self.unannounced = write.as_ref().map(|write| (write.number, next));
                 self.effects.extend(write.map(Effect::Persist));
@@ -46,7 +47,7 @@ impl ClusterNode {
                 let current = store.revision_of(&known).filter(|_| lacks_majority);
                 let revision = store.lost().or(current).ok_or(RecoveryError::HasMajority)?;
                 let voter = store.voter();
-                let next = recovered(&known, voter, &self.options.address);
+                let next = recovered(&known, voter, address, unix_seconds);
                 let request = store.request(Some((revision, Arc::new(next))), Some(&known), now);
                 self.effects.push(Effect::SendToStore(request));
             }
@@ -56,9 +57,14 @@ impl ClusterNode {
 }
 
 /// The lost voters may have committed changes that moved or lost locks.
-fn recovered(topology: &Topology, voter: VoterId, address: &Address) -> Topology {
+fn recovered(
+    topology: &Topology,
+    voter: VoterId,
+    address: &Address,
+    unix_seconds: u64,
+) -> Topology {
     let mut next = with_only_voter(topology, SKIPPED_EPOCHS, voter, address);
-    crate::plan::distrust_locks(topology, &mut next);
+    crate::plan::distrust_locks(topology, &mut next, unix_seconds);
     next
 }
 

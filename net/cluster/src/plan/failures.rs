@@ -93,7 +93,8 @@ pub(super) fn is_lost(view: &View<'_>, group: &Group, node: NodeId) -> bool {
     }
     // While there was no majority, no node could be marked as up.
     let could_return = view.observations.time_as_judge(view.now) >= timing::RETURN_TIME;
-    could_return && view.time_in_state(node) >= timing::GIVE_UP_AFTER || view.was_restarted(member)
+    let wait = view.topology.settings.fields.crash_wait();
+    could_return && view.time_in_state(node) >= wait || view.was_restarted(member)
 }
 
 pub(super) fn remove_group(next: &mut Topology, id: crate::ids::GroupId) {

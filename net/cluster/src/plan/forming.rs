@@ -130,17 +130,18 @@ fn form_groups(founders: &[(&Founder, Location)], replicas: u8) -> Vec<Group> {
 type Spare = (NodeId, Location);
 
 /// The primary and the replicas of another group, or `None` if there are too few spares. The
-/// primary is far from the other `primaries`, and each replica from the rest of its group.
+/// primary is far from the other `primaries`, and each replica from the rest of its group. Where
+/// that leaves a choice, the largest nodes form it.
 pub(super) fn choose_group(
     spares: &[Spare],
     primaries: &[Location],
     replicas: u8,
 ) -> Option<(NodeId, BTreeSet<NodeId>)> {
     let mut rest = spares.to_vec();
-    let (primary, location) = take_farthest(&mut rest, primaries)?;
+    let (primary, location) = take_farthest(&mut rest, primaries, replicas > 0)?;
     let (mut chosen, mut used) = (BTreeSet::new(), vec![location]);
     for _ in 0..replicas {
-        let (replica, location) = take_farthest(&mut rest, &used)?;
+        let (replica, location) = take_farthest(&mut rest, &used, true)?;
         used.push(location);
         chosen.insert(replica);
     }
@@ -149,11 +150,13 @@ pub(super) fn choose_group(
 
 /// Removes the spare that shares least with `others`. Ties go to the place with the most spares, so
 /// that the last group does not end up in a single one.
-fn take_farthest(spares: &mut Vec<Spare>, others: &[Location]) -> Option<Spare> {
+fn take_farthest(spares: &mut Vec<Spare>, others: &[Location], by_size: bool) -> Option<Spare> {
     let rank = |at: &usize| {
         let (_, location) = spares[*at];
         let among_spares = location.closeness(spares.iter().map(|(_, other)| *other));
-        (location.closeness(others.iter().copied()), Reverse(among_spares))
+        let near = location.closeness(others.iter().copied());
+        let size = if by_size { location.size } else { 0 };
+        (near, Reverse(among_spares), Reverse(size))
     };
     (0..spares.len()).min_by_key(rank).map(|at| spares.remove(at))
 }

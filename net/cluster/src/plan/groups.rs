@@ -79,7 +79,7 @@ fn is_gone(view: &View<'_>, group: &Group, replica: NodeId) -> bool {
 }
 
 /// A spare becomes a replica of a group with the fewest. It is not in sync until the primary
-/// requests that. Ties go to the place with the most spares.
+/// requests that. Ties go to a suitable size, and then to the place with the most spares.
 pub(super) fn add_replica(view: &View<'_>, next: &mut Topology) -> bool {
     let wanted = usize::from(next.settings.replicas);
     let staying =
@@ -93,7 +93,8 @@ pub(super) fn add_replica(view: &View<'_>, next: &mut Topology) -> bool {
         let members = group.members().filter(|id| !view.topology.is_drained(*id));
         let near = view.location(*spare).closeness(members.map(|id| view.location(id)));
         let spares = view.location(*spare).closeness(view.spares().map(|it| view.location(it.id)));
-        (staying(group), near, Reverse(spares))
+        let misfit = view.location(*spare).misfit(view.location(group.primary));
+        (staying(group), near, misfit, Reverse(spares))
     };
     let Some((at, _, spare)) = pairs.filter(is_linked).min_by_key(rank) else { return false };
     next.groups[at].replicas.insert(spare);

@@ -2,17 +2,17 @@
 //! docs/internals/cluster.md).
 
 use super::View;
-use crate::locks::{self, LockRules, quiet};
+use crate::locks::{self, LockPause, LockRules, quiet};
 use crate::topology::{Group, SlotRange, Topology};
 
 /// Completes any change with its consequences for locks. It compares the two topologies, so that a
 /// new rule that replaces a primary makes slots quiet unless it is known to keep their locks.
-pub(super) fn follow(old: &Topology, next: &mut Topology) {
+pub(super) fn follow(old: &Topology, next: &mut Topology, unix_seconds: u64) {
     let (before, after) = (&old.settings, &next.settings);
     if !before.fields.has_locks() && !after.fields.has_locks() {
         // A floor that is set now must still count after it is lowered.
         if before.fields.lock_floor() > after.fields.lock_floor() {
-            raise_generation(old, next);
+            raise_generation(old, next, unix_seconds);
         }
         return;
     }
@@ -20,7 +20,7 @@ pub(super) fn follow(old: &Topology, next: &mut Topology) {
         || before.fields.lock_floor() != after.fields.lock_floor()
         || before.is_semi_sync != after.is_semi_sync
     {
-        return distrust_all(old, next);
+        return follow_settings(old, next, unix_seconds);
     }
     let (mut has_new_primary, mut lost) = (false, vec![]);
     for (range, former) in old.slots.ranges() {
@@ -34,10 +34,27 @@ pub(super) fn follow(old: &Topology, next: &mut Topology) {
         }
     }
     if has_new_primary {
-        raise_generation(old, next);
+        raise_generation(old, next, unix_seconds);
     }
     if !lost.is_empty() {
-        quiet::begin(next, lost, old.settings.fields.lock_ttl_max());
+        quiet::begin(next, &lost, old.settings.fields.lock_ttl_max());
+    }
+}
+
+/// Pauses the locks that other settings put in doubt.
+fn follow_settings(old: &Topology, next: &mut Topology, unix_seconds: u64) {
+    raise_generation(old, next, unix_seconds);
+    let (before, after) = (&old.settings.fields, &next.settings.fields);
+    match LockPause::of_change(&old.settings, &next.settings) {
+        Some((LockPause::All, ttl_max)) => quiet::begin(next, &[SlotRange::ALL], ttl_max),
+        Some((LockPause::NewPrefixes, ttl_max)) => {
+            quiet::begin_except(next, before.lock_prefixes(), ttl_max)
+        }
+        // Earlier locks outlive the setting that has allowed them.
+        None if !after.has_locks() || after.lock_ttl_max() < before.lock_ttl_max() => {
+            quiet::begin(next, &[], before.lock_ttl_max())
+        }
+        None => {}
     }
 }
 
@@ -52,24 +69,26 @@ fn may_lose_locks(old: &Topology, former: Option<&Group>, present: Option<&Group
     !(is_move || is_heir && (is_hand_over || old.settings.is_semi_sync))
 }
 
-/// Begins a new generation if the cluster has ever had one, and makes all slots quiet if locks are
-/// on before or after the change.
-pub(crate) fn distrust_all(old: &Topology, next: &mut Topology) {
-    let with_locks = [&old.settings, &next.settings].map(LockRules::of).into_iter().flatten();
-    let ttl_max = with_locks.map(|rules| rules.ttl_max).max();
+/// After a recovery: begins a new generation if the cluster has ever had one, and makes all slots
+/// quiet if locks are on.
+pub(crate) fn distrust_all(old: &Topology, next: &mut Topology, unix_seconds: u64) {
+    let rules = LockRules::of(&old.settings);
     // Locks that are off here may have been on in the epochs that a recovery skips.
     let has_generation = old.fields.lock_generation() > 0 || old.settings.fields.lock_floor() > 0;
-    if ttl_max.is_some() || has_generation {
-        raise_generation(old, next);
+    if rules.is_some() || has_generation {
+        raise_generation(old, next, unix_seconds);
     }
-    if let Some(ttl_max) = ttl_max {
-        quiet::begin(next, vec![SlotRange::ALL], ttl_max);
+    if let Some(rules) = rules {
+        quiet::begin(next, &[SlotRange::ALL], rules.ttl_max);
     }
 }
 
-/// Each epoch may raise it once, so epochs that a recovery skips count too.
-fn raise_generation(old: &Topology, next: &mut Topology) {
-    next.fields.set_lock_generation(locks::generation(old) + (next.epoch - old.epoch));
+/// Each epoch may raise it once, so epochs that a recovery skips count too. The clock helps when
+/// `old` is from a restored copy, and later topologies are forgotten.
+fn raise_generation(old: &Topology, next: &mut Topology, unix_seconds: u64) {
+    let by_clock = locks::generation_above(locks::floor_at(unix_seconds));
+    let by_epoch = locks::generation(old) + (next.epoch - old.epoch);
+    next.fields.set_lock_generation(by_epoch.max(by_clock));
 }
 
 /// Ends the quiet period when its time has passed.
@@ -87,7 +106,7 @@ pub(super) fn renew_tokens(view: &View<'_>, next: &mut Topology) -> bool {
     let mut reported = view.live().filter_map(|heartbeat| heartbeat.fields.scarce_generation());
     let is_scarce = reported.any(|scarce| scarce == locks::generation(view.topology));
     if is_scarce {
-        raise_generation(view.topology, next);
+        raise_generation(view.topology, next, view.observations.unix_seconds);
     }
     is_scarce
 }

@@ -13,7 +13,9 @@ use crate::topology::{Member, Topology};
 pub(super) fn add(view: &View<'_>, next: &mut Topology) -> bool {
     let mut has_changed = false;
     let is_new = |heartbeat: &&Heartbeat| {
+        // A heartbeat with a term predates its sender's removal, so the sender may have exited.
         heartbeat.report.intent != Intent::Exit
+            && heartbeat.node_term.is_none()
             && !heartbeat.fields.condition().is_blocked
             && view.topology.node(heartbeat.node).is_none()
             && view.topology.claimed_by(heartbeat).is_none()

@@ -209,3 +209,57 @@ fn slots_move_only_once() {
     }
     assert_eq!((sizes(&topology), moved), (vec![4096; 4], 4096));
 }
+
+/// Goal: after a quick restart, keys do not fail until the old process counts as silent.
+#[test]
+fn group_of_an_exited_process_is_given_up_as_soon_as_it_has_a_successor() {
+    let mut topology = topology(WithoutMajority::Serve);
+    let group = &mut topology.groups[0];
+    let (id, old, new) = (group.id, group.primary, group.replicas.pop_first().expect("a replica"));
+    group.in_sync.clear();
+    let address = topology.node(old).expect("a member").address.clone();
+    for member in topology.nodes.iter_mut().filter(|it| [old, new].contains(&it.id)) {
+        (member.address, member.is_up) = (address.clone(), member.id == new);
+    }
+    let is_given_up = |intent| {
+        let next = plan_after(&topology, old, NodeReport { intent, ..NodeReport::default() });
+        next.is_some_and(|next| next.groups.iter().all(|group| group.id != id))
+    };
+    assert!(is_given_up(Intent::Exit));
+    assert!(!is_given_up(Intent::Stay));
+}
+
+/// The plan of a leader that has heard all members, and this heartbeat last.
+fn plan_with(topology: &Topology, last: Heartbeat) -> Option<Topology> {
+    let mut observations = Observations::new(NOW);
+    observations.learn(None, topology, NOW);
+    for member in &topology.nodes {
+        observations.record_heartbeat(&heartbeat(topology, member.id, NodeReport::default()), NOW);
+    }
+    observations.record_heartbeat(&Heartbeat { number: 2, ..last }, NOW);
+    plan(topology, &observations, topology.leader, NOW)
+}
+
+#[test]
+fn heartbeat_from_before_its_removal_adds_no_node() {
+    let topology = topology(WithoutMajority::Serve);
+    let is_added = |node_term| {
+        let usual = heartbeat(&topology, NodeId(0), NodeReport::default());
+        let (node, address) = (NodeId(9), "host9:9".into());
+        let next =
+            plan_with(&topology, Heartbeat { node, address, voter: None, node_term, ..usual });
+        next.is_some_and(|next| next.node(node).is_some())
+    };
+    assert_eq!([is_added(None), is_added(Some(1))], [true, false]);
+}
+
+#[test]
+fn nodes_get_no_vote_until_they_answer_after_a_recovery() {
+    let mut topology = topology(WithoutMajority::Serve);
+    topology.voters.retain(|voter| voter.id == topology.leader);
+    for (voters_term, has_changed) in [(1, true), (1001, false)] {
+        (topology.epoch, topology.voters_term) = (voters_term, voters_term);
+        let next = plan_with(&topology, heartbeat(&topology, NodeId(0), NodeReport::default()));
+        assert_eq!(next.is_some_and(|next| next.voters != topology.voters), has_changed);
+    }
+}

@@ -109,7 +109,7 @@ impl<'a> View<'a> {
     }
 
     /// Whether the node is down, another process has its address, its directory or its memory file,
-    /// and no claim is open.
+    /// and no claim is open. Recent heartbeats disprove that, unless the last announced the exit.
     pub fn was_restarted(&self, node: &Member) -> bool {
         let is_successor = |other: &Member| {
             let directory = node.fields.directory();
@@ -119,7 +119,7 @@ impl<'a> View<'a> {
                     || directory.is_some() && other.fields.directory() == directory)
         };
         !node.is_up
-            && !self.is_live(node.id)
+            && (!self.is_live(node.id) || self.intent(node.id) == Intent::Exit)
             && !self.is_claimed(node.id)
             && (self.topology.nodes.iter().any(is_successor)
                 || self.observations.has_successor(node))

@@ -29,6 +29,8 @@ struct Choice {
     is_live: bool,
     is_primary: bool,
     has_settled: bool,
+    /// The node is a voter, or has sent a heartbeat since the voters last changed.
+    has_answered: bool,
 }
 
 /// Gives voters the addresses at which they are heard. Their votes and leases stay valid.
@@ -73,6 +75,10 @@ pub(super) fn change(view: &View<'_>, next: &mut Topology) -> bool {
     };
     if is_same(&chosen) {
         spread(&mut chosen, pool, next.leader);
+    }
+    // A node that has failed together with the former voters still seems to be live for a moment.
+    if !chosen.iter().all(|choice| choice.has_answered) {
+        return false;
     }
     let live = || chosen.iter().filter(|choice| choice.is_live).map(|choice| choice.entry.id);
     let leader = live().min_by_key(|id| *id != next.leader);
@@ -137,6 +143,7 @@ fn incumbent(view: &View<'_>, voter: &VoterEntry) -> Option<Choice> {
         is_live: live.is_some(),
         is_primary: node.is_some_and(|node| view.topology.led_by(node).is_some()),
         has_settled: true,
+        has_answered: true,
     })
 }
 
@@ -157,6 +164,7 @@ fn add_candidates(view: &View<'_>, pool: &mut Vec<Choice>) {
                 is_live: true,
                 is_primary: view.topology.led_by(node).is_some(),
                 has_settled: view.is_calm(),
+                has_answered: heartbeat.voters_term >= view.topology.voters_term,
             });
         }
     }

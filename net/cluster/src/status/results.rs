@@ -294,6 +294,8 @@ pub struct QuietSlots {
     pub quiet_ranges: Vec<String>,
     /// The time until the last of them grants locks again.
     pub quiet_seconds: f64,
+    /// The prefixes whose locks work although all slots are quiet for a new prefix.
+    pub spared_prefixes: Vec<String>,
 }
 
 /// The result of `locks`. Other nodes get only the two fields about the list.

@@ -3,6 +3,7 @@
 use super::Sight;
 use crate::ids::NodeId;
 use crate::topology::{Group, HandoverToken, Transfer};
+use crate::troubles::LinkTrouble;
 
 /// Numbers of slots whose reads or writes fail.
 pub(super) struct FailingSlots {
@@ -18,7 +19,10 @@ pub(super) fn failing(sight: &Sight<'_>) -> FailingSlots {
     for group in &topology.groups {
         let all = topology.slots.count(Some(group.id));
         let everywhere = if is_serving(sight, group) { fenced(sight, group) } else { all };
-        let is_cut = |from: NodeId| sight.misses(from, group.primary);
+        let is_cut = |from: NodeId| {
+            sight.misses(from, group.primary)
+                || sight.has_trouble(LinkTrouble::Commands, from, group.primary)
+        };
         let proxies =
             topology.nodes.iter().filter(|it| sight.is_alive(it.id) && it.client_port > 0);
         let fails_here = is_cut(me) || sight.is_blocked(me);

@@ -2,6 +2,7 @@
 
 use super::ClusterHealth::Degraded;
 use super::{ClusterProblem, Sight, list, share_of_keys};
+use crate::locks::quiet;
 use crate::topology::Group;
 
 pub(super) fn problems(sight: &Sight<'_>) -> Vec<ClusterProblem> {
@@ -9,11 +10,17 @@ pub(super) fn problems(sight: &Sight<'_>) -> Vec<ClusterProblem> {
     let mut problems = vec![];
     if let Some((slots, left)) = sight.node.quiet_slots(sight.now) {
         let share = share_of_keys(slots.iter().map(|range| range.count).sum());
-        let text = format!(
-            "locks are refused for {share} for about {} s, because an earlier lock may have been \
-             lost or a setting has changed",
-            left.as_secs() + 1
-        );
+        let (seconds, spared) = (left.as_secs() + 1, quiet::wholly_spared(topology));
+        let text = match spared.is_empty() {
+            true => format!(
+                "locks are refused for {share} for about {seconds} s, because an earlier lock may \
+                 have been lost or a setting has changed"
+            ),
+            false => format!(
+                "locks with a new prefix are refused for about {seconds} s; those with {} work",
+                list(spared)
+            ),
+        };
         let advice = "none is needed: this ends when all earlier locks have expired";
         problems.push(ClusterProblem::new(Degraded, "quiet_locks", text, advice));
     }

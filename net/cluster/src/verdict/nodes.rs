@@ -58,13 +58,16 @@ fn outage(sight: &Sight<'_>, group: &Group) -> Option<ClusterProblem> {
         if is_store_at_fault { "repair etcd first" } else { "restore the majority first" };
     let wait = if sight.has_majority() { "wait a moment" } else { restore };
     let restart = restarts::outage(sight, group);
+    let seconds = sight.topology.settings.fields.crash_wait().as_secs();
+    let loss =
+        format!("unless it returns within {seconds} s, other nodes take its keys over, empty");
     let (kind, cause, advice) = if let Some((cause, advice)) = &restart {
         ("primary_restarts", cause.clone(), advice.as_str())
     } else if !sight.is_working(group.primary) {
         let advice = match (sight.has_majority(), has_successor) {
             (false, _) => restore,
             (true, true) => "wait a moment: its replica takes over",
-            (true, false) => "unless it returns within 5 s, other nodes take its keys over, empty",
+            (true, false) => &loss,
         };
         let state = if sight.is_blocked(group.primary) { "blocked" } else { "down" };
         ("primary_down", format!("its primary {primary} is {state}"), advice)

@@ -1,16 +1,29 @@
-//! Problems with the zones and machines in which the nodes run.
+//! Problems with the choice of the nodes of a group: their zones, machines and sizes.
 
 use std::collections::BTreeSet;
 
 use super::ClusterHealth::{Exposed, Healthy};
-use super::{ClusterProblem, FailureCost, FailureUnit, Sight, list};
+use super::{ClusterProblem, FailureCost, FailureUnit, Sight, list, risk};
 use crate::plan::improvable_groups;
 use crate::topology::{Balancing, Group, Member};
 
 pub(super) fn problems(sight: &Sight<'_>, failures: &[FailureCost]) -> Vec<ClusterProblem> {
     let shared = confined_unit(sight, failures).map(|unit| confined(sight, unit));
     let voters = || concentrated_voters(sight, failures);
-    [missing_zones(sight), shared.or_else(voters), few_zones(sight)].into_iter().flatten().collect()
+    let all =
+        [small_replicas(sight), missing_zones(sight), shared.or_else(voters), few_zones(sight)];
+    all.into_iter().flatten().collect()
+}
+
+/// Replicas that count as in sync, but have had to evict records of their primaries.
+fn small_replicas(sight: &Sight<'_>) -> Option<ClusterProblem> {
+    let groups = sight.topology.groups.iter();
+    let pairs = groups.flat_map(|group| group.in_sync.iter().map(move |it| (group, *it)));
+    let small = pairs.filter(|(group, it)| risk::slots_without_room(sight, group, *it) > 0);
+    let names = list(small.map(|(_, replica)| sight.address(replica)));
+    let text = format!("these replicas have no room for all records of their primaries: {names}");
+    let advice = "give the nodes of a group the same -m and flash, and free the disks of their -e";
+    (!names.is_empty()).then(|| ClusterProblem::new(Exposed, "small_replica", text, advice))
 }
 
 /// The smallest unit that has all nodes of some group.

@@ -143,6 +143,27 @@ fn cost(
         FailureUnit::Machine => host(&sample.address),
         FailureUnit::Zone => sample.fields.zone().unwrap_or("(none)"),
     };
-    let (lost_slots, failing_slots) = (slots(&is_lost), slots(&would_fail));
+    let replaced = topology.groups.iter().filter(|group| fails(group.primary) && !is_lost(group));
+    let overflow = |group: &Group| {
+        let heirs = group.in_sync.iter().filter(|it| sight.is_working(**it) && !fails(**it));
+        heirs.map(|heir| slots_without_room(sight, group, *heir)).max().unwrap_or(0)
+    };
+    let lost_slots: u16 = slots(&is_lost) + replaced.map(overflow).sum::<u16>();
+    let failing_slots = slots(&would_fail);
     FailureCost { unit, name: name.to_owned(), lost_slots, stops_failover, failing_slots }
+}
+
+/// The share of a group's records, in slots, for which a smaller replica has no room.
+pub(super) fn slots_without_room(sight: &Sight<'_>, group: &Group, replica: NodeId) -> u16 {
+    let load = |node| sight.node.observations().activity(node).load;
+    let (primary, room) = (load(group.primary), load(replica).memory_bytes);
+    // Zero is no report. Nodes of about the same size differ as two full caches always do.
+    let is_smaller = room > 0 && room < primary.memory_bytes / 10 * 9;
+    let excess = u128::from(primary.record_bytes.saturating_sub(room));
+    let slots = u128::from(sight.topology.slots.count(Some(group.id)));
+    if is_smaller {
+        (slots * excess).div_ceil(primary.record_bytes.max(1).into()) as u16
+    } else {
+        0
+    }
 }

@@ -9,6 +9,7 @@ use crate::ids::{NodeId, Time, VoterId};
 use crate::location::Location;
 use crate::node::ClusterNode;
 use crate::topology::{ControlPlane, Member, Topology, VoterEntry, WithoutMajority};
+use crate::troubles::LinkTrouble;
 
 pub(crate) struct Sight<'a> {
     pub(super) node: &'a ClusterNode,
@@ -60,6 +61,16 @@ impl<'a> Sight<'a> {
     /// Whether the first node reports that the second one does not answer.
     pub(super) fn misses(&self, from: NodeId, to: NodeId) -> bool {
         self.unreachable.get(&from).is_some_and(|missing| missing.contains(&to))
+    }
+
+    /// Whether the first node reports this trouble with the second one, which runs and answers it.
+    pub(super) fn has_trouble(&self, trouble: LinkTrouble, from: NodeId, to: NodeId) -> bool {
+        let is_reported = match self.heard.get(&from) {
+            Some(heartbeat) => heartbeat.fields.troubled(trouble).any(|node| node == to),
+            None if from != self.node.id() => false,
+            None => self.node.contacts().troubles.lasting(trouble).any(|node| node == to),
+        };
+        is_reported && self.is_alive(to) && !self.misses(from, to)
     }
 
     /// Whether the node answers this one.

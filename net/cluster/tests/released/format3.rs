@@ -17,6 +17,7 @@ fn profile() -> OptionalFields {
         machine: MachineId(0x0102_0304_0506_0708),
         is_machine_named: true,
         client_address: Some("cache.example:31211".into()),
+        memory_bytes: None,
     };
     profile.to_fields(Some(VoterId(201)))
 }

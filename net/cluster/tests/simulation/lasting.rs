@@ -110,14 +110,16 @@ impl World {
     /// Stops a node as SIGTERM does.
     pub fn stop(&mut self, at: usize) {
         self.announce(at, Intent::Restart);
+        let since = self.now;
         let is_needed = |world: &Self| {
             let (machine, now) = (&world.machines[at], world.now);
+            let waited = std::time::Duration::from_micros(now - since);
             machine
                 .process
                 .as_ref()
-                .is_some_and(|it| it.node.is_needed_before_exit(machine.clock(now)))
+                .is_some_and(|it| it.node.is_needed_before_exit(waited, machine.clock(now)))
         };
-        for _ in 0..100 {
+        loop {
             self.write_for(20);
             if !is_needed(self) {
                 break;

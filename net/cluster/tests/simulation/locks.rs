@@ -11,7 +11,7 @@ pub mod workers;
 
 use std::sync::Mutex;
 
-use ringcache_cluster::locks::FLOOR_MAX;
+use ringcache_cluster::locks::{FLOOR_MAX, LockRules};
 use ringcache_cluster::{SettingsRequest, Topology, settings};
 
 use crate::cluster::random_options;
@@ -23,6 +23,8 @@ use crate::scenarios::newest;
 use crate::store::with_store;
 use crate::world::{World, WorldOptions};
 
+/// The name of all simulated locks, which differ in their slots.
+const KEY: &[u8] = b"lock:job";
 /// This test runs one seed for this number of seeds of the others.
 const SEED_DIVISOR: u64 = 5;
 /// The highest `lock-ttl-max`. With longer locks, most slots would be quiet for a whole run.
@@ -90,12 +92,17 @@ impl World {
         process.node.request_settings(SettingsRequest::of(wanted), now).expect("no format is new");
     }
 
+    /// Whether the keys of the clients are locks.
+    fn has_locks(&self) -> bool {
+        LockRules::of(&newest(self).settings).is_some_and(|rules| rules.covers(KEY))
+    }
+
     fn request_random_setting(&mut self, at: usize) {
-        let (name, value) = match self.random.index(8) {
+        let (name, value) = match self.random.index(10) {
             0..3 => ("replication-mode", self.random.pick(&["async", "semi-sync"]).to_string()),
             3..6 => ("lock-ttl-max", (1 + self.random.below(TTL_MAX)).to_string()),
             6 => ("lock-floor", self.random.below(FLOOR_MAX).to_string()),
-            _ => ("lock-prefix", "off".to_string()),
+            _ => ("lock-prefix", self.random.pick(&["off", "b:", "lock:,b:", "lo,c:"]).to_string()),
         };
         self.request_setting(at, name, &value);
     }
@@ -118,7 +125,7 @@ impl World {
                 0 => self.request_random_setting(at),
                 1..20 => self.move_slots(),
                 20..40 => self.start_if_stopped(at),
-                40..50 if !newest(self).settings.fields.has_locks() => {
+                40..50 if !self.has_locks() => {
                     self.request_setting(at, "lock-prefix", "lock:");
                 }
                 _ => {}
@@ -175,7 +182,7 @@ impl World {
         let (before, end) = (self.lock_oracle.grants, self.now + GRANT_TIME);
         while let Some(key) = (0..KEYS).find(|key| self.lock_oracle.grants[*key] == before[*key]) {
             assert!(self.now < end, "lock {key} is not granted");
-            if !newest(self).settings.fields.has_locks() {
+            if !self.has_locks() {
                 self.request_setting(0, "lock-prefix", "lock:");
             }
             self.start_exited();

@@ -1,14 +1,14 @@
 //! The memory file of a machine: how a process saves its records and exits, and how the next one
 //! loads them.
 
+use std::time::Duration;
+
 use ringcache_cluster::{Claim, Intent, StopError};
 
 use crate::machine::{MS, Micros};
 use crate::records::SavedLog;
 use crate::world::World;
 
-/// A node waits for this time at most before it announces its exit.
-const RETIRE_TIME_MAX: Micros = 2_000 * MS;
 /// From this announcement until the workers have ended.
 const EXIT_TIME: Micros = 20 * MS;
 const DROP_TIME: Micros = 50 * MS;
@@ -21,7 +21,7 @@ pub struct MemoryFile {
     pub load_time: Micros,
 }
 
-/// What a process is doing with its memory file, and until when.
+/// What a process is doing with its memory file, and until when; for `retiring`, since when.
 #[derive(Default)]
 pub struct FileWork {
     loading: Option<(Micros, Option<SavedLog>)>,
@@ -42,7 +42,7 @@ impl FileWork {
     /// Takes effect in the next tick.
     pub fn suspend(&mut self, now: Micros) {
         if !self.is_leaving() {
-            self.retiring = Some(now + RETIRE_TIME_MAX);
+            self.retiring = Some(now);
         }
     }
 
@@ -89,9 +89,9 @@ impl World {
             process.records.load(SavedLog::default(), now);
             node.records_dropped(now);
         }
-        if let Some(deadline) = work.retiring {
+        if let Some(since) = work.retiring {
             node.announce(Intent::Suspend, now);
-            if real >= deadline || !node.is_needed_before_exit(now) {
+            if !node.is_needed_before_exit(Duration::from_micros(real - since), now) {
                 node.announce(Intent::Exit, now);
                 (work.retiring, work.exiting) = (None, Some(real + EXIT_TIME));
                 process.has_left = true;

@@ -2,6 +2,7 @@
 
 use ringcache_engine::{KeyHistory, Now, RecordRef, RemovalCause, RemovalReason};
 use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
 
 use crate::key_text::escape;
 
@@ -22,6 +23,9 @@ pub struct ListedKey {
     /// Only in a list of locks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lock: Option<ListedLock>,
+    /// The fields of a newer version.
+    #[serde(flatten)]
+    pub others: Map<String, Value>,
 }
 
 /// The value and the CAS unique of a lock.
@@ -31,6 +35,9 @@ pub struct ListedLock {
     pub owner: String,
     /// The fencing token.
     pub token: u64,
+    /// The fields of a newer version.
+    #[serde(flatten)]
+    pub others: Map<String, Value>,
 }
 
 impl ListedKey {
@@ -43,13 +50,18 @@ impl ListedKey {
             idle_seconds: record.idle_seconds(now.seconds),
             on_flash: record.is_on_flash(),
             lock: None,
+            others: Map::new(),
         }
     }
 
     /// Describes a lock at the time `now`; `None` for other records.
     pub fn of_lock(record: &RecordRef<'_>, now: Now) -> Option<Self> {
         record.is_lock().then(|| Self {
-            lock: Some(ListedLock { owner: escape(record.value()), token: record.cas() }),
+            lock: Some(ListedLock {
+                owner: escape(record.value()),
+                token: record.cas(),
+                others: Map::new(),
+            }),
             ..Self::of(record, now)
         })
     }
@@ -87,13 +99,28 @@ pub struct MissExplanation {
 #[serde(tag = "state", rename_all = "snake_case")]
 #[expect(missing_docs, reason = "the names are those of `KeyHistory` and `RemovalCause`")]
 pub enum KeyState {
-    Present { record: ListedKey },
-    Deleted { seconds_ago: Option<u32> },
-    Expired { seconds_ago: Option<u32> },
-    Evicted { seconds_ago: Option<u32> },
-    Flushed { seconds_ago: Option<u32> },
+    Present {
+        record: ListedKey,
+    },
+    Deleted {
+        seconds_ago: Option<u32>,
+    },
+    Expired {
+        seconds_ago: Option<u32>,
+    },
+    Evicted {
+        seconds_ago: Option<u32>,
+    },
+    Flushed {
+        seconds_ago: Option<u32>,
+    },
     NeverSeen,
-    Unknown { remembered: usize },
+    Unknown {
+        remembered: usize,
+    },
+    /// A state of a newer version.
+    #[serde(other)]
+    Other,
 }
 
 impl KeyState {

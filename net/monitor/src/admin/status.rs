@@ -39,6 +39,8 @@ pub struct NodeStatus {
     pub memory_limit_bytes: u64,
     /// With a flash tier.
     pub flash: Option<FlashStatus>,
+    /// The first of the node's own certificates to expire, if it has any.
+    pub certificate: Option<CertificateStatus>,
     /// The last backup since the start.
     pub last_backup: Option<BackupResult>,
     /// Whether the log keeps what an incremental backup needs.
@@ -62,6 +64,18 @@ pub struct FlashStatus {
     pub paused: bool,
     /// Whether a shard has reached `--flash-write-limit`.
     pub limited: bool,
+    /// Whether a read or write has taken over a second.
+    pub stalled: Option<bool>,
+}
+
+/// How long a certificate is valid.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct CertificateStatus {
+    /// 0 if it has expired.
+    pub seconds_left: u64,
+    /// The time for which it was issued.
+    pub lifetime_seconds: u64,
 }
 
 /// The role, sources and links of a node.

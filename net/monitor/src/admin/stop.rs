@@ -26,6 +26,9 @@ pub enum SaveOutcome {
         /// Why no outcome has arrived.
         reason: String,
     },
+    /// An outcome of a newer version.
+    #[serde(other)]
+    Other,
 }
 
 /// A sign of life of a node whose save is awaited.

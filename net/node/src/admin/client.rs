@@ -47,6 +47,7 @@ impl<S: Read + Write> AdminClient<S> {
             line.clear();
             self.stream.by_ref().take(self.line_bytes_max).read_until(b'\n', &mut line)?;
             match ReplyLine::decode(&line)? {
+                ReplyLine::Interim(AdminReply::Other) => {}
                 ReplyLine::Interim(reply) => receive(reply)?,
                 ReplyLine::Result(result) => return Ok(result),
             }

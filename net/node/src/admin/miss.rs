@@ -2,6 +2,7 @@
 //! history of the node that serves it.
 
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use ringcache_engine::limits::KEY_BYTES_MAX;
 use ringcache_engine::{HashRange, KeyHash, KeyTrace, Seconds, SlotCursor};
@@ -13,9 +14,12 @@ use ringcache_worker::tasks::ShardContext;
 use super::{AdminError, KeyContext};
 use crate::limits::MEMBER_SILENCE_MAX;
 
+/// The time to wait for a record on flash.
+const READ_TIME_MAX: Duration = Duration::from_secs(2);
+
 /// Explains a key of this node, or with `asks_others` of any node of its cluster.
 ///
-/// Errors: the key is invalid; no node serves it; its node does not answer.
+/// Errors: the key is invalid; no node serves it; its node or its disk does not answer.
 pub(super) fn explain(
     context: KeyContext<'_>,
     started: Seconds,
@@ -45,7 +49,8 @@ pub(super) fn explain(
     }
     let slot = routes.map(|_| hash.slot().0);
     let (shard, key) = (hash.shard(context.tasks.workers()).0, Arc::<[u8]>::from(key));
-    loop {
+    let began = Instant::now();
+    while began.elapsed() < READ_TIME_MAX {
         let key = Arc::clone(&key);
         let step = move |worker: &mut ShardContext<'_>| {
             Some(MissExplanation {
@@ -65,6 +70,9 @@ pub(super) fn explain(
             return Ok(explanation);
         }
     }
+    Err(AdminError::new(
+        "the record is on flash, and its disk does not respond: reads of it are misses",
+    ))
 }
 
 /// Returns `None` until a record on flash has been read.

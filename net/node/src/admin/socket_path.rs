@@ -49,7 +49,7 @@ pub fn default_for_port(port: u16, service: Option<&Path>) -> io::Result<PathBuf
 }
 
 /// Whether only this user and root can create files in the directory.
-fn is_private(metadata: &Metadata) -> bool {
+pub fn is_private(metadata: &Metadata) -> bool {
     metadata.is_dir() && metadata.uid() == sys::user_id() && metadata.mode() & 0o022 == 0
 }
 

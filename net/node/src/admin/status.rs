@@ -3,12 +3,13 @@
 use std::sync::atomic::Ordering;
 
 use ringcache_engine::ShardId;
-use ringcache_monitor::admin::{FlashStatus, NodeStatus};
+use ringcache_monitor::admin::{CertificateStatus, FlashStatus, NodeStatus};
 use ringcache_monitor::memory::FlashUsage;
 use ringcache_protocol::MEMCACHED_VERSION;
 use ringcache_worker::shared::WorkerShared;
 
 use super::replication::ReplicationCommands;
+use crate::certificates::validity;
 
 /// Returns the status of a node. Cost: a few atomic loads per worker.
 pub fn report(
@@ -26,6 +27,7 @@ pub fn report(
         usage: FlashUsage::of(stats),
         paused: stats.paused_shards > 0,
         limited: stats.limited_shards > 0,
+        stalled: Some(stats.stalled > 0),
     });
     NodeStatus {
         version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -41,6 +43,10 @@ pub fn report(
         memory_used_bytes: shared.engine.memory_used(),
         memory_limit_bytes: shared.engine.memory_limit(),
         flash,
+        certificate: validity::first_to_expire().map(|it| CertificateStatus {
+            seconds_left: it.seconds_left(shared.clock.now().wall.0),
+            lifetime_seconds: it.lifetime_seconds(),
+        }),
         last_backup: shared.backups.last(),
         logs_changes,
         stopping: shared.stopping.load(Ordering::Relaxed),

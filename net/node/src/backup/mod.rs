@@ -50,6 +50,12 @@ pub enum BackupError {
     /// The node does not have all records that the backup should contain, for this reason.
     #[error("nothing was backed up: {0}")]
     Incomplete(String),
+    /// The disk has failed to return this many records.
+    #[error(
+        "{0} records could not be read from flash, and were removed: check the disk; another \
+         backup will be without them"
+    )]
+    Unreadable(u64),
     /// Another backup is running.
     #[error("another backup is running")]
     Busy,

@@ -225,7 +225,7 @@ fn next_batch(
 }
 
 /// Does the background work and the I/O of a shard without a worker. Returns whether work is left.
-fn maintain_alone(shard: &mut Shard, flash_files: &[File], now: Now) -> bool {
+pub fn maintain_alone(shard: &mut Shard, flash_files: &[File], now: Now) -> bool {
     let has_more = shard.maintain(now) | shard.poll_flash(now);
     while let Some(io) = shard.next_flash_io() {
         let (io, result) = execute_file_io(flash_files, io);

@@ -8,7 +8,7 @@ use ringcache_engine::{
     LargeRecord, LogCursor, LogStep, SlotCursor, Version, head_to_unix_time, records_to_unix_time,
 };
 use ringcache_uring::sys;
-use ringcache_worker::tasks::{PendingResult, ShardContext, TaskSender};
+use ringcache_worker::tasks::{PendingResult, ShardContext, Stopped, TaskSender};
 
 use super::{BackupError, BackupWriter, FileFault};
 use crate::limits::BACKUP_STEP_BYTES;
@@ -27,13 +27,24 @@ pub fn write_all<W: Write + Send>(
     let run = || {
         sys::set_idle_priority();
         let mut backup = RunningBackup { tasks, writer, after_step: &mut after_step };
-        (0..).zip(walks).map(|(shard, walk)| backup.walk(shard, walk)).collect()
+        let before = unreadable_on_flash(tasks)?;
+        let walked = (0..).zip(walks).map(|(shard, walk)| backup.walk(shard, walk));
+        let positions = walked.collect::<Result<_, _>>()?;
+        match unreadable_on_flash(tasks)? - before {
+            0 => Ok(positions),
+            records => Err(BackupError::Unreadable(records)),
+        }
     };
     thread::scope(|scope| {
         let thread = thread::Builder::new().name("backup".to_owned()).spawn_scoped(scope, run);
         let thread = thread.map_err(|error| BackupError::Records(error.into()))?;
         thread.join().unwrap_or_else(|cause| panic::resume_unwind(cause))
     })
+}
+
+fn unreadable_on_flash(tasks: &TaskSender) -> Result<u64, Stopped> {
+    let of = |worker| tasks.run_on(worker, |context| context.shard.unreadable_on_flash());
+    (0..tasks.workers()).map(of).sum()
 }
 
 /// How the records of a shard are read.

@@ -43,7 +43,7 @@ pub enum TlsFileError {
 pub fn read_chain(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsFileError> {
     let read: Result<Vec<_>, _> =
         CertificateDer::pem_slice_iter(&plain_text(&read_file(path)?)).collect();
-    let certificates = read.map_err(|error| malformed(path, error))?;
+    let certificates = read.map_err(|error| malformed_pem(path, error))?;
     if certificates.is_empty() {
         Err(malformed(path, "there is no certificate in it"))
     } else {
@@ -73,15 +73,26 @@ pub fn read_key(path: &Path, format: KeyFormat) -> Result<PrivateKeyDer<'static>
     if format == KeyFormat::Der {
         return PrivateKeyDer::try_from(bytes).map_err(|reason| malformed(path, reason));
     }
-    PrivateKeyDer::from_pem_slice(&bytes).map_err(|error| match error {
+    let key = PrivateKeyDer::from_pem_slice(&bytes).map_err(|error| match error {
         pem::Error::NoItemsFound => malformed(path, "there is no key in it"),
-        error => malformed(path, error),
-    })
+        error => malformed_pem(path, error),
+    })?;
+    // Like OpenSSL, trust the contents of a key more than its label.
+    Ok(PrivateKeyDer::try_from(key.secret_der().to_vec()).unwrap_or(key))
 }
 
 fn read_file(path: &Path) -> Result<Vec<u8>, TlsFileError> {
     let read = files::read(path, TLS_FILE_BYTES_MAX);
     read.map_err(|source| TlsFileError::Unreadable { path: path.to_owned(), source })
+}
+
+/// Rewords the parser's errors that would print a line as a list of byte values.
+fn malformed_pem(path: &Path, error: pem::Error) -> TlsFileError {
+    match error {
+        pem::Error::MissingSectionEnd { .. } => malformed(path, "it ends before its END line"),
+        pem::Error::IllegalSectionStart { .. } => malformed(path, "a BEGIN line is incomplete"),
+        error => malformed(path, error),
+    }
 }
 
 fn malformed(path: &Path, reason: impl ToString) -> TlsFileError {

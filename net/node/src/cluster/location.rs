@@ -15,6 +15,8 @@ pub struct NodeLocation {
     pub machine: Option<String>,
     /// `--advertise-client`.
     pub client_address: Option<Address>,
+    /// `-m`.
+    pub memory_bytes: Option<u64>,
 }
 
 impl NodeLocation {
@@ -31,6 +33,7 @@ impl NodeLocation {
             machine: MachineId(id),
             is_machine_named: self.machine.is_some(),
             client_address: self.client_address.clone(),
+            memory_bytes: self.memory_bytes,
         }
     }
 }

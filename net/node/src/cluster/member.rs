@@ -2,13 +2,14 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::Duration;
 
 use ringcache_cluster::locks::LockRules;
 use ringcache_cluster::{
-    Address, ClusterId, ClusterNode, Effect, Envelope, Intent, StoreRequest, Time, Topology,
-    VoterWrite, status,
+    Address, ClusterId, ClusterNode, Effect, Envelope, Intent, LinkTrouble, StoreRequest, Time,
+    Topology, VoterWrite, status,
 };
 use ringcache_replication::state::Replication;
 use ringcache_uring::sys::{self, Signal};
@@ -91,9 +92,11 @@ impl Member {
     pub fn run(mut self, events: &Receiver<Event>) {
         loop {
             self.execute_effects();
+            self.cluster.turns.fetch_add(1, Ordering::Relaxed);
             let event = events.recv_timeout(self.next_tick.saturating_sub(sys::boot_time()));
             let now = sys::boot_time();
             let workers = self.tasks.as_ref().map_or(0, TaskSender::workers);
+            self.node.report_unix_seconds(sys::unix_millis() / 1000);
             self.node.report_warming(self.cluster.routing.upstream.report(workers));
             match event {
                 Ok(event) => self.handle(event, now),
@@ -103,6 +106,9 @@ impl Member {
             if now >= self.next_tick {
                 self.next_tick = now + TICK;
                 self.node.report_scarce_tokens(self.cluster.routing.scarce_generation());
+                for owner in self.cluster.routing.failures.take() {
+                    self.node.report_trouble(LinkTrouble::Commands, owner, now);
+                }
                 self.node.tick(now);
                 self.report_problems(now);
             }

@@ -14,6 +14,7 @@
 //! - `addressing`: follows changes of that address, and of a name that all nodes share.
 //! - `location`: the zone and the machine of this node.
 //! - `peers`: connections to other nodes.
+//! - `trials`: tries whether new ones would succeed.
 //! - `startup`: opens the storage, and starts the threads.
 //! - `member`: the cluster thread.
 //! - `health_log`: logs lasting changes of the verdict.
@@ -47,11 +48,12 @@ pub mod peers;
 mod roles;
 mod save_report;
 mod startup;
+mod trials;
 mod voter_disk;
 
 use std::io;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{self, SyncSender, TrySendError};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
@@ -77,9 +79,8 @@ pub use save_report::{SaveReport, SaveWatch};
 pub use startup::{JoinedCluster, OpenedCluster};
 pub use voter_disk::VoterDiskError;
 
-/// How long a node that is shutting down waits for a replica to take over.
-const RETIRE_TIME_MAX: Duration = Duration::from_secs(2);
-/// How long it waits for its last message to be sent; also the poll interval of that wait.
+/// How long a node that is shutting down waits for its last message to be sent; also the poll
+/// interval while it hands over its role and vote.
 const SEND_DELAY: Duration = Duration::from_millis(20);
 
 /// `--cluster` and the flags that need it.
@@ -198,6 +199,10 @@ pub struct Cluster {
     pub holdings: Holdings,
     /// What has become of the records at the stop.
     pub saves: Arc<SaveReport>,
+    /// Counts the iterations of the cluster thread, which has at least one per tick.
+    turns: AtomicU64,
+    /// Since when that thread is stuck.
+    stuck_since: Mutex<Option<Instant>>,
     has_memory_file: AtomicBool,
     is_retiring: AtomicBool,
     /// Why the node must end.
@@ -213,6 +218,8 @@ impl Cluster {
             routing: Arc::default(),
             holdings: Holdings::default(),
             saves: Arc::default(),
+            turns: AtomicU64::new(0),
+            stuck_since: Mutex::default(),
             has_memory_file: AtomicBool::new(false),
             is_retiring: AtomicBool::new(false),
             failure: Mutex::default(),
@@ -241,6 +248,36 @@ impl Cluster {
         result.recv().map_err(|_| ClusterStopped)
     }
 
+    /// Tells the cluster whether a worker is blocked, without waiting. Returns false if the queue
+    /// of the cluster thread is full.
+    pub fn report_blocked(&self, is_blocked: bool) -> bool {
+        let call = move |node: &mut ClusterNode, now| node.set_blocked(is_blocked, now);
+        self.events.try_send(Event::Call(Box::new(call))).is_ok()
+    }
+
+    /// A number that grows every few milliseconds, unless the cluster thread is stuck.
+    pub fn turns(&self) -> u64 {
+        self.turns.load(Ordering::Relaxed)
+    }
+
+    /// Records whether the cluster thread is stuck, and returns whether that is news. A stuck
+    /// thread would not learn that this node was replaced, so the workers stop serving until its
+    /// next turn.
+    pub fn set_stuck(&self, is_stuck: bool) -> bool {
+        if is_stuck {
+            self.routing.set_serves_until(Some(Time::ZERO));
+        }
+        let mut since = self.stuck_since.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_news = since.is_some() != is_stuck;
+        *since = is_stuck.then(|| since.unwrap_or_else(Instant::now));
+        is_news
+    }
+
+    /// For how long the cluster thread has been stuck, if it is.
+    pub fn stuck_for(&self) -> Option<Duration> {
+        self.stuck_since.lock().unwrap_or_else(PoisonError::into_inner).map(|it| it.elapsed())
+    }
+
     /// Returns when the effects of earlier calls have been executed. Each worker sees new routes in
     /// its next turn.
     fn await_effects(&self) -> Result<(), ClusterStopped> {
@@ -249,16 +286,16 @@ impl Cluster {
 
     /// Hands the role and the vote of this node over, as far as others can take them, and tells
     /// them that the node is about to exit. If it `keeps_records` in a memory file, the cluster
-    /// then waits for its return. Takes 2 seconds at most.
+    /// then waits for its return. Takes 2 s at most, or 20 s while a replica catches up.
     pub fn retire(&self, keeps_records: bool) {
         self.is_retiring.store(true, Ordering::Relaxed);
         let returns = keeps_records && self.has_memory_file.load(Ordering::Relaxed);
         let intent = if returns { Intent::Suspend } else { Intent::Restart };
-        let deadline = Instant::now() + RETIRE_TIME_MAX;
+        let began = Instant::now();
         // If the cluster thread has ended, nobody has to be told.
         let _ = self.call(move |node, now| node.announce(intent, now));
-        while Instant::now() < deadline
-            && self.call(|node, now| node.is_needed_before_exit(now)) == Ok(true)
+        while self.call(move |node, now| node.is_needed_before_exit(began.elapsed(), now))
+            == Ok(true)
         {
             thread::sleep(SEND_DELAY);
         }
@@ -277,6 +314,11 @@ impl Cluster {
     pub fn leave_claim(&self) -> Result<Claim, SaveOutcome> {
         let claim = self.call(|node, _| claim::leave(node));
         claim.map_err(|stopped| SaveOutcome::Failed { reason: stopped.to_string() })?
+    }
+
+    /// Whether the cluster is known to keep replicas.
+    pub fn has_replicas(&self) -> bool {
+        self.call(|node, _| node.topology().is_some_and(|it| it.settings.replicas > 0)) == Ok(true)
     }
 
     /// Checks the claim of saved records. Returns `None` until the node has a topology.

@@ -63,7 +63,7 @@ pub trait MoveHost: Send + Sync {
     /// Size of all records of this node.
     fn record_bytes(&self) -> u64;
 
-    /// The memory limit of this node, and the size of its flash tier.
+    /// The memory that this node can use, and the size of its flash tier.
     fn memory_bytes(&self) -> u64;
 
     /// The sampled requests of each slot since the node started.

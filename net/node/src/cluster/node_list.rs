@@ -1,7 +1,7 @@
 //! The list of nodes for clients that shard keys themselves: `config get cluster`.
 
 use std::collections::{HashMap, HashSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use ringcache_cluster::{Member, Topology, host};
@@ -97,6 +97,15 @@ fn client_address(node: &Member) -> Option<(&str, u16)> {
     (port != 0).then_some((host.trim_matches(['[', ']']), port))
 }
 
+/// The first port for clients that is open on the host of `address`, as far as that is known
+/// without a lookup. 0 if the node has none.
+pub fn client_port(listening: &[SocketAddr], address: &str) -> u16 {
+    let (ip, is_local) = (literal_ip(host(address)), is_loopback_host(host(address)));
+    let is_open = |it: &SocketAddr| it.ip().is_unspecified() || Some(it.ip()) == ip;
+    let rank = |it: &&SocketAddr| (!is_open(it), !is_open(it) && it.ip().is_loopback() != is_local);
+    listening.iter().min_by_key(rank).map_or(0, SocketAddr::port)
+}
+
 /// The client port on the host of `advertised`, the address of the replication `port`. If that port
 /// is the default one and is mapped to another, the client port is assumed to keep its distance.
 pub fn mapped_client_port(client_port: u16, port: u16, advertised: &str) -> u16 {
@@ -167,5 +176,15 @@ mod tests {
         assert_eq!(mapped_client_port(11211, 12211, "a:443"), 11211);
         assert_eq!(mapped_client_port(11211, 7000, "a:32211"), 11211);
         assert_eq!(mapped_client_port(0, 1000, "a:32211"), 0);
+    }
+
+    #[test]
+    fn the_announced_port_is_open_on_the_announced_host() {
+        let listening = ["127.0.0.1:1", "10.0.0.1:2", "10.0.0.2:3"].map(|it| it.parse().unwrap());
+        let hosts = ["127.0.0.1:9", "localhost:9", "10.0.0.1:9", "cache-1:9", "10.0.0.2:9"];
+        assert_eq!(hosts.map(|address| super::client_port(&listening, address)), [1, 1, 2, 2, 3]);
+        let listening = ["127.0.0.1:1", "[::]:4"].map(|it| it.parse().unwrap());
+        assert_eq!(hosts.map(|address| super::client_port(&listening, address)), [1, 4, 4, 4, 4]);
+        assert_eq!(super::client_port(&[], "10.0.0.1:9"), 0);
     }
 }

@@ -60,15 +60,14 @@ enum Storage {
 
 impl OpenedCluster {
     /// Opens the voter file unless etcd stores the topology. `node` is the random ID of this node,
-    /// `listening` has the addresses of its replication port, and `client_port` is the port for
-    /// clients or 0.
+    /// `listening` has the addresses of its replication port, and `for_clients` the others.
     ///
     /// Errors: the file is damaged, belongs to another user or is in use; no address is known.
     pub fn open(
         cluster: &ClusterOptions,
         node: NodeId,
         listening: &[SocketAddr],
-        client_port: u16,
+        for_clients: &[SocketAddr],
     ) -> Result<Self, ClusterError> {
         let (storage, saved) = match &cluster.etcd {
             Some(options) => (Storage::Etcd(Box::new(Etcd::new(options))), None),
@@ -79,6 +78,7 @@ impl OpenedCluster {
         };
         let addressing = Addressing::new(cluster, listening, saved.as_ref())?;
         let (address, rules) = (addressing.address.clone(), &addressing.rules);
+        let client_port = node_list::client_port(for_clients, &address);
         let mut settings = cluster.settings.clone();
         settings::seed_lock_floor(&mut settings, sys::unix_millis() / 1000);
         let options = NodeOptions {
@@ -127,6 +127,8 @@ impl OpenedCluster {
         let (rules, watched) = (Arc::clone(&addressing.rules), Arc::clone(&cluster));
         threads::spawn("addresses", move || _ = addressing.watch(&watched))?;
         let dial = addressing::reporting(dial, Arc::clone(&rules), Arc::clone(&cluster));
+        let (tried, trial_dial) = (Arc::clone(&cluster), Arc::clone(&dial));
+        threads::spawn("trials", move || _ = super::trials::run(&tried, &trial_dial))?;
         let (writes, requests) = storage.start(&cluster)?;
         let host_names = Arc::new(Latest::default());
         let (events, names) = (cluster.events.clone(), Arc::clone(&host_names));

@@ -99,7 +99,7 @@ impl Config {
             etcd,
             settings: read_settings(flags)?,
             formats,
-            location: location::read(flags, formats)?,
+            location: location::read(flags, formats, self.memory.bytes)?,
             bound: None,
             is_witness: flags.given("witness"),
             directory: directory
@@ -142,6 +142,8 @@ impl Config {
             ))
         } else if cluster.settings.fields.has_locks() && !self.sessions.cas {
             Err(usage("--lock-prefix cannot be combined with -C: a lock's token is its CAS unique"))
+        } else if cluster.settings.fields.has_locks() && self.sessions.small_cas {
+            Err(usage("--lock-prefix cannot be combined with --small-cas: tokens must grow"))
         } else if cluster.formats.newest < cluster.settings.format_needed()
             && cluster.settings.fields.warm_from().is_empty()
         {

@@ -251,7 +251,7 @@ fn memory_flags() -> [Arg; 9] {
     ]
 }
 
-fn protocol_flags() -> [Arg; 11] {
+fn protocol_flags() -> [Arg; 12] {
     [
         with_value(
             "max-reqs-per-event",
@@ -261,6 +261,10 @@ fn protocol_flags() -> [Arg; 11] {
              (default: 16 KiB of them)",
         ),
         switch("disable-cas", 'C', "return 0 as every CAS unique"),
+        Arg::new("small-cas")
+            .long("small-cas")
+            .help("return CAS uniques of 31 bits, for clients that cut longer ones")
+            .action(ArgAction::SetTrue),
         with_value(
             "protocol",
             'B',

@@ -17,6 +17,10 @@ const FLAGS: [&str; 3] = ["flash-wait-ms", "flash-write-limit", "flash-buffered"
 pub(super) const APPLIED: [&str; 5] =
     ["ext_item_size", "ext_max_frag", "ext_page_size", "ext_wbuf_size", "ext_recache_rate"];
 const WAIT_MILLIS_MAX: u64 = 10_000;
+/// Larger write buffers would only take memory.
+const WRITE_BUFFER_BYTES_MAX: u64 = 64 << 20;
+/// With room for four of the largest items, at most a fifth of a segment is unused.
+const ITEMS_PER_SEGMENT: u32 = 4;
 
 /// The flash tier of a node. The settings that can change later are in `Config::tuning`.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -95,17 +99,27 @@ impl Config {
         if !self.tuning.is_set("ext_recache_rate") {
             self.tuning.set("ext_recache_rate", 100);
         }
+        if self.write_buffer_bytes()
+            > WRITE_BUFFER_BYTES_MAX.max(self.sessions.item_bytes_max.into())
+        {
+            self.warnings.push("-o ext_wbuf_size: a worker uses at most 64 MiB, or -I".into());
+        }
         let is_applied = |option: &str| APPLIED.iter().any(|name| option.contains(name));
         self.ignored_options.retain(|option| !is_applied(option));
         let checked = self.flash_options(0).check(self.workers, self.sessions.item_bytes_max);
         checked.map_err(|error| usage(format!("-o ext_path: {error}")))
     }
 
+    fn write_buffer_bytes(&self) -> u64 {
+        self.tuning.shown("ext_wbuf_size").parse().expect("it was checked")
+    }
+
     /// The engine's options for the files of `ext_path`.
     pub fn flash_options(&self, identity: u64) -> FlashOptions {
         let lengths = self.flash.files.iter().map(|(_, bytes)| *bytes);
         let mut options = FlashOptions::new(lengths.collect(), identity);
-        let buffers: u64 = self.tuning.shown("ext_wbuf_size").parse().expect("it was checked");
+        options.items_per_segment = ITEMS_PER_SEGMENT;
+        let buffers = self.write_buffer_bytes().min(WRITE_BUFFER_BYTES_MAX);
         options.write_buffer_bytes = buffers.max(self.sessions.item_bytes_max.into());
         let largest = self.flash.segment_bytes_max.filter(|bytes| *bytes > 0);
         options.segment_bytes_max = largest.unwrap_or(options.segment_bytes_max);

@@ -26,6 +26,8 @@ pub enum AdminSocket {
 pub struct ServiceManager {
     /// `RUNTIME_DIRECTORY`: a directory for this service alone.
     pub directory: Option<PathBuf>,
+    /// `STATE_DIRECTORY`: like `directory`, but it outlasts a stop.
+    pub state_directory: Option<PathBuf>,
     /// `NOTIFY_SOCKET`: the socket for the readiness notification. A path, or `@` and an abstract
     /// name.
     pub notify_socket: Option<String>,
@@ -48,9 +50,12 @@ impl Config {
             Some(path) => AdminSocket::At(path),
         };
         // systemd may pass several paths, separated by colons.
-        let service = env("RUNTIME_DIRECTORY").filter(|paths| !paths.is_empty());
-        self.process.service.directory =
-            service.and_then(|paths| paths.split(':').next().map(PathBuf::from));
+        let first = |name| {
+            let paths = env(name).filter(|paths| !paths.is_empty())?;
+            paths.split(':').next().map(PathBuf::from)
+        };
+        self.process.service.directory = first("RUNTIME_DIRECTORY");
+        self.process.service.state_directory = first("STATE_DIRECTORY");
         self.process.service.notify_socket = env("NOTIFY_SOCKET");
         self.memory.log_changes = flags.given("log-changes");
         self.restore.paths = flags.paths("restore");

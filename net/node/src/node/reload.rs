@@ -1,122 +1,71 @@
-//! The files that a node reloads while it runs, at SIGHUP and by `refresh_certs`. A dedicated
-//! thread does this, so that no worker waits for a file system.
+//! Requests to reload files, by SIGHUP and by `refresh_certs`. The threads of `server/reload.rs`
+//! execute them, so that no worker waits for a file system.
 
-use std::sync::mpsc;
+use std::sync::mpsc::{self, Receiver, Sender, SyncSender};
 use std::sync::{Mutex, PoisonError};
 
 use ringcache_protocol::node_control::DelayedReply;
 use ringcache_uring::connection::ConnectionId;
 
-/// Reloads one resource. Returns a message for the log: on success, what was loaded; on failure,
-/// why the old state remains in use.
-type Hook = Box<dyn Fn() -> Result<String, String> + Send + Sync>;
-
-/// The hooks that SIGHUP runs, in the order in which they were registered, and the requests to the
-/// thread that runs them.
+/// The queues of the threads that reload files.
 pub struct Reload {
-    hooks: Mutex<Vec<Hook>>,
-    sender: mpsc::Sender<ReloadRequest>,
+    watchers: Mutex<Vec<SyncSender<()>>>,
+    sender: Sender<Refresh>,
     /// `None` after the thread has started.
-    requests: Mutex<Option<mpsc::Receiver<ReloadRequest>>>,
+    refreshes: Mutex<Option<Receiver<Refresh>>>,
 }
 
-/// A request to the thread that reloads files.
-pub enum ReloadRequest {
-    /// Run all hooks.
-    All,
-    /// Load the certificates, then resume the session that waits for the reply.
-    Certificates {
-        /// Receives the result.
-        reply: DelayedReply,
-        /// The worker of the session.
-        worker: u16,
-        /// The connection of the session.
-        connection_id: ConnectionId,
-    },
+/// A `refresh_certs`: load the certificates, then resume the session that waits for the reply.
+pub struct Refresh {
+    /// Receives the result.
+    pub reply: DelayedReply,
+    /// The worker of the session.
+    pub worker: u16,
+    /// The connection of the session.
+    pub connection_id: ConnectionId,
 }
 
 impl Default for Reload {
     fn default() -> Self {
-        let (sender, requests) = mpsc::channel();
-        Self { hooks: Mutex::default(), sender, requests: Mutex::new(Some(requests)) }
+        let (sender, refreshes) = mpsc::channel();
+        Self { watchers: Mutex::default(), sender, refreshes: Mutex::new(Some(refreshes)) }
     }
 }
 
 impl Reload {
-    /// Registers a hook. It runs on the thread that reloads files, never on a worker, so it may
-    /// block. It must publish the new state itself.
-    pub fn register(&self, hook: impl Fn() -> Result<String, String> + Send + Sync + 'static) {
-        self.hooks().push(Box::new(hook));
+    /// Returns a queue that gets a message after each [`Reload::request_all`].
+    pub fn subscribe(&self) -> Receiver<()> {
+        let (sender, requests) = mpsc::sync_channel(1);
+        self.watchers.lock().unwrap_or_else(PoisonError::into_inner).push(sender);
+        requests
     }
 
-    /// Requests all hooks, as SIGHUP does.
+    /// Requests all files, as SIGHUP does.
     pub fn request_all(&self) {
-        self.request(ReloadRequest::All);
+        let watchers = self.watchers.lock().unwrap_or_else(PoisonError::into_inner);
+        if watchers.is_empty() {
+            tracing::info!("SIGHUP: nothing to reload");
+        }
+        // A full queue has a request already.
+        watchers.iter().for_each(|watcher| _ = watcher.try_send(()));
     }
 
     /// Requests new certificates for the session `connection_id` of `worker`. The session is
     /// resumed when the reply is complete.
     pub fn request_certificates(&self, worker: u16, connection_id: ConnectionId) -> DelayedReply {
         let reply = DelayedReply::default();
-        self.request(ReloadRequest::Certificates { reply: reply.clone(), worker, connection_id });
+        // The thread runs until the process ends.
+        let _ = self.sender.send(Refresh { reply: reply.clone(), worker, connection_id });
         reply
     }
 
-    fn request(&self, request: ReloadRequest) {
-        // The thread runs until the process ends.
-        let _ = self.sender.send(request);
-    }
-
-    /// Returns the receiving end of the requests, for the reload thread.
+    /// Returns the receiving end of [`Reload::request_certificates`].
     ///
     /// # Panics
     ///
     /// If it is called twice.
-    pub fn take_requests(&self) -> mpsc::Receiver<ReloadRequest> {
-        let requests = self.requests.lock().unwrap_or_else(PoisonError::into_inner).take();
-        requests.expect("a node is started once")
-    }
-
-    /// Runs all hooks and logs their results.
-    pub fn run(&self) {
-        let hooks = self.hooks();
-        if hooks.is_empty() {
-            tracing::info!("SIGHUP: nothing to reload");
-        }
-        for hook in hooks.iter() {
-            match hook() {
-                Ok(read) => tracing::info!("SIGHUP: {read}"),
-                Err(reason) => tracing::warn!("SIGHUP: {reason}"),
-            }
-        }
-    }
-
-    fn hooks(&self) -> std::sync::MutexGuard<'_, Vec<Hook>> {
-        // A hook that panicked has already ended the process, except in tests.
-        self.hooks.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::sync::Arc;
-    use std::sync::atomic::{AtomicU32, Ordering};
-
-    use super::Reload;
-
-    #[test]
-    fn a_failing_hook_does_not_stop_the_others() {
-        let reload = Reload::default();
-        let runs = Arc::new(AtomicU32::new(0));
-        for fails in [true, false] {
-            let runs = Arc::clone(&runs);
-            reload.register(move || {
-                runs.fetch_add(1, Ordering::Relaxed);
-                if fails { Err("it can't be read".to_owned()) } else { Ok("read".to_owned()) }
-            });
-        }
-        reload.run();
-        reload.run();
-        assert_eq!(runs.load(Ordering::Relaxed), 4);
+    pub fn take_refreshes(&self) -> Receiver<Refresh> {
+        let refreshes = self.refreshes.lock().unwrap_or_else(PoisonError::into_inner).take();
+        refreshes.expect("a node is started once")
     }
 }

@@ -6,6 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 
+use ringcache_uring::watched_files::WatchedFiles;
 use ringcache_worker::tls::explain;
 use rustls::client::{Resumption, WebPkiServerVerifier};
 use rustls::crypto::ring;
@@ -15,7 +16,8 @@ use rustls::{ClientConfig, ServerConfig, version};
 
 use crate::certificates::files::{TlsFileError, read_authorities, read_chain, read_key};
 use crate::certificates::options::KeyFormat;
-use crate::files;
+use crate::certificates::validity::{self, CertificateUse, Validity};
+use crate::files::{self, ReloadCause};
 use crate::limits::LINK_SECRET_BYTES_MAX;
 use shared_name::SharedNameVerifier;
 
@@ -44,6 +46,9 @@ pub enum CredentialsError {
     /// The certificate cannot be read.
     #[error("the certificate for other nodes: {0}")]
     Certificate(TlsFileError),
+    /// The certificate is not valid now.
+    #[error("the certificate for other nodes: {0}")]
+    OutOfDate(#[from] validity::OutOfDate),
     /// The private key cannot be read.
     #[error("the key for other nodes: {0}")]
     Key(TlsFileError),
@@ -95,6 +100,8 @@ fn read_secret(path: &Path) -> Result<Vec<u8>, CredentialsError> {
 /// The current certificates. New connections use those that were read last.
 pub struct Certificates {
     files: TlsFiles,
+    /// The same files.
+    pub watched: Arc<WatchedFiles>,
     shared_name: Arc<OnceLock<ServerName<'static>>>,
     current: RwLock<TlsConfigs>,
 }
@@ -116,9 +123,13 @@ impl Certificates {
             authorities: absolute(&files.authorities),
         };
         let shared_name = Arc::default();
+        let paths = [&files.certificate, &files.key, &files.authorities].map(Clone::clone);
+        let watched = Arc::new(WatchedFiles::new(paths));
+        watched.note_load();
         Ok(Self {
-            current: RwLock::new(TlsConfigs::read(&files, &shared_name)?),
+            current: RwLock::new(TlsConfigs::read(&files, &shared_name, ReloadCause::Requested)?),
             files,
+            watched,
             shared_name,
         })
     }
@@ -133,8 +144,9 @@ impl Certificates {
 
     /// Reads the files again. Returns a message for the log. After an error the old certificates
     /// stay in use.
-    pub fn reload(&self) -> Result<String, String> {
-        let configs = TlsConfigs::read(&self.files, &self.shared_name).map_err(|error| {
+    pub fn reload(&self, cause: ReloadCause) -> Result<String, String> {
+        self.watched.note_load();
+        let configs = TlsConfigs::read(&self.files, &self.shared_name, cause).map_err(|error| {
             format!("{error}; the previous certificates for other nodes stay in use")
         })?;
         *self.current.write().unwrap_or_else(PoisonError::into_inner) = configs;
@@ -156,8 +168,10 @@ impl TlsConfigs {
     fn read(
         files: &TlsFiles,
         shared_name: &Arc<OnceLock<ServerName<'static>>>,
+        cause: ReloadCause,
     ) -> Result<Self, CredentialsError> {
         let chain = read_chain(&files.certificate).map_err(CredentialsError::Certificate)?;
+        let validity = Validity::of_chain(&chain);
         let key = read_key(&files.key, KeyFormat::Pem).map_err(CredentialsError::Key)?;
         let authorities =
             read_authorities(&files.authorities).map_err(CredentialsError::Authorities)?;
@@ -187,6 +201,7 @@ impl TlsConfigs {
             .with_single_cert(chain, key)?;
         accepting.session_storage = Arc::new(NoServerSessionStorage {});
         accepting.send_tls13_tickets = 0;
+        validity::replace(CertificateUse::Nodes, validity, cause)?;
         Ok(Self { dialling: Arc::new(dialling), accepting: Arc::new(accepting) })
     }
 }

@@ -1,5 +1,6 @@
 //! `ringctl cluster`: its arguments. `tables` formats the results, and `wait` polls the status.
 
+pub mod consent;
 mod tables;
 pub mod wait;
 
@@ -39,10 +40,13 @@ pub enum ClusterCommand {
     /// Change a setting of the whole cluster
     Set {
         /// replicas, replication-mode, min-replicas, without-majority, balance, move-rate,
-        /// warm-from, restart-wait, verify-moves, lock-prefix, lock-ttl-max or lock-floor
+        /// warm-from, restart-wait, crash-wait, verify-moves, lock-prefix, lock-ttl-max or lock-floor
         name: String,
         /// The new value, as for the server's flag of the same name
         value: String,
+        /// On a terminal, do not ask before a change that ends all locks
+        #[arg(long)]
+        yes: bool,
     },
     /// Move a node's records and roles to others, so that it can be removed
     Drain {
@@ -89,7 +93,7 @@ impl ClusterCommand {
             ClusterCommand::Explain { key } => {
                 AdminRequest::ClusterExplain { key: keys::without_escapes(key) }
             }
-            ClusterCommand::Set { name, value } => {
+            ClusterCommand::Set { name, value, .. } => {
                 AdminRequest::ClusterSet { name: name.clone(), value: value.clone() }
             }
             ClusterCommand::Drain { node, cancel, options } => AdminRequest::ClusterDrain {

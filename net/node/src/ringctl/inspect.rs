@@ -153,7 +153,9 @@ fn duration(seconds: u32) -> String {
 fn because(reason: Option<MissReason>) -> Option<&'static str> {
     Some(match reason? {
         MissReason::Delete => "by a client",
-        MissReason::Discarded => "because a set of it failed or its memory was corrupted",
+        MissReason::Discarded => {
+            "because a set of it failed, a change found it missing, or its memory was corrupted"
+        }
         MissReason::NotInCopy => "because a full copy from the primary did not contain it",
         MissReason::SlotCleared => "because its slot was cleared for a move between nodes",
         MissReason::MemoryLimit => "because its memory was needed",
@@ -166,7 +168,7 @@ fn because(reason: Option<MissReason>) -> Option<&'static str> {
         MissReason::Corrupted => "because its memory was corrupted",
         MissReason::FlashFull => "from flash, because its file or its half of the memory was full",
         MissReason::FlashFailed => "because it could not be written to flash or read from there",
-        MissReason::Other => return None,
+        MissReason::Other => "for a reason that only a newer ringctl knows",
     })
 }
 
@@ -196,6 +198,7 @@ fn explanation(answer: &MissExplanation) -> String {
         KeyState::Flushed { seconds_ago } => {
             format!("was removed by flush_all {}", ago(seconds_ago))
         }
+        KeyState::Other => "is in a state that only a newer ringctl knows".to_owned(),
         KeyState::NeverSeen => {
             format!("was never seen since the node started {} ago", duration(answer.uptime_seconds))
         }

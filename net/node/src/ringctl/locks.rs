@@ -104,13 +104,19 @@ fn remarks(listing: &LockListing) -> Vec<String> {
 /// Describes the quiet slots, if there are any.
 pub fn quiet_slots(locks: &QuietSlots) -> Option<String> {
     let slots = Some(locks.quiet_slots).filter(|slots| *slots > 0)?;
+    let seconds = locks.quiet_seconds as u64 + 1;
+    if !locks.spared_prefixes.is_empty() {
+        let spared = printable(&locks.spared_prefixes.join(", ")).to_string();
+        return Some(format!(
+            "Locks with a new prefix begin in about {seconds} s. Those with {spared} work."
+        ));
+    }
     let mut ranges: Vec<_> = locks.quiet_ranges.iter().map(String::as_str).collect();
     if ranges.len() > SHOWN_RANGES_MAX {
         ranges.splice(SHOWN_RANGES_MAX.., ["..."]);
     }
     Some(format!(
-        "Locks pause for about {} s: none is granted or renewed in {} ({}).",
-        locks.quiet_seconds as u64 + 1,
+        "Locks pause for about {seconds} s: none is granted or renewed in {} ({}).",
         units::slots(slots),
         ranges.join(", ")
     ))

@@ -297,6 +297,10 @@ fn run(cli: Cli, printer: &Printer) -> Result<ExitCode, RequestError> {
         }
         Command::Watch { .. } if printer.is_for_people() => watch(&cli, printer)?,
         _ => {
+            if let Command::Cluster(ClusterCommand::Set { name, value, yes: false }) = &cli.command
+            {
+                cluster::consent::ask((name, value), || connect(&cli), printer)?;
+            }
             let executed = execute(&cli, &cli.command.request()?, printer)?;
             if let Command::Cluster(ClusterCommand::Set { name, .. }) = &cli.command
                 && let TypedResult::Settings(change) = &executed.result

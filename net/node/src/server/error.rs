@@ -82,7 +82,7 @@ pub enum ServeError {
         source: FlashFileError,
     },
     /// A node of a cluster was asked to keep its records, and has failed.
-    #[error("-e: the records were not saved, so the next start is empty: {0}")]
+    #[error("-e: the records were not saved, so the next start lacks them: {0}")]
     Save(String),
     /// The backups of `--restore` cannot be used.
     #[error("--restore: {0}")]

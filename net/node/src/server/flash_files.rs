@@ -6,8 +6,10 @@
 //!             and the next start
 //! ```
 //!
+//! If the start cannot reserve room for `FILE.meta`, the first file ends with room for the index.
+//!
 //! Deletes and overwrites do not change the files. So the records are usable only with the index of
-//! the stop that wrote them last, and a start deletes that index before it serves.
+//! the stop that wrote them last, and a start invalidates that index before it serves.
 
 mod saved;
 
@@ -22,16 +24,23 @@ use ringcache_engine::{Engine, FLASH_BLOCK_BYTES, FlashOptions, HashSeed, Shard}
 use ringcache_uring::sys;
 use ringcache_worker::clock::Clock;
 
+use super::restart::companion::Companion;
+use super::restart::{Discard, SavedStop, TierFiles};
 use super::{ServeError, hash_seed};
 use crate::config::Config;
 use crate::files::{self, PRIVATE_MODE, PrivateFileError};
 use crate::retry;
-use saved::{Label, SavedIndex, StopHeader};
+use saved::{IndexPlace, Label, OwnLabel, SavedIndex, StopHeader};
 
 /// Size of the blocks that `st_blocks` counts.
 const STAT_BLOCK_BYTES: u64 = 512;
 /// Reads through the page cache need no alignment, but short copies gain nothing.
 const BUFFERED_ALIGNMENT: u32 = 64;
+/// The saved index has 12 bytes for a record, and 72 for a segment.
+const SAVED_ENTRY_BYTES: u64 = 12;
+const SHARD_INDEX_BYTES: u64 = 16 << 10;
+/// The bytes of a record on flash without its value: seal, header and a short key.
+const RECORD_BYTES_MIN: u64 = 40;
 
 /// Why a file cannot be used for the flash tier.
 #[derive(Debug, thiserror::Error)]
@@ -56,6 +65,12 @@ pub enum FlashFileError {
     /// The file is a backup, a memory file or the like.
     #[error("it is another file of Ringcache, such as a backup or the file of -e")]
     OtherPurpose,
+    /// The disk has not completed the last writes.
+    #[error("its disk is not responding, so some of its records were not saved")]
+    Unwritten,
+    /// The index has no place.
+    #[error("{0}, and the file is too small to hold its index itself")]
+    NoIndex(io::Error),
     /// The index could not be written.
     #[error("its records were not saved, so the next start is empty: {0}")]
     Save(io::Error),
@@ -76,6 +91,14 @@ pub(super) struct FlashFiles {
     identity: u128,
     /// The index of the last stop, or why it cannot be used. `None` if there is nothing to report.
     saved: Option<Result<SavedIndex, String>>,
+    /// What the files have shown when they were locked.
+    pub found: TierFiles,
+    /// The most bytes that the index can need, and where it will be written.
+    index: (u64, IndexPlace),
+    /// The length of each file.
+    file_bytes: Vec<u64>,
+    workers: u16,
+    item_bytes_max: u32,
 }
 
 impl FlashFiles {
@@ -93,8 +116,24 @@ impl FlashFiles {
         let Some(first) = paths.first() else { return Ok(None) };
         let identity = u128::from_le_bytes(hash_seed::random());
         let options = config.flash_options(identity as u64);
+        let saved = saved::read(first, &files[0], labels[0]);
+        let mut found = tier_files(&labels, saved.as_ref());
+        let fits = |saved: SavedIndex| {
+            saved.check(&labels, &options.file_bytes)?;
+            match Engine::saved_flash_layout(saved.index()) {
+                Some((shards, _)) if shards == u32::from(config.workers) => Ok(saved),
+                _ => Err("the number of workers has changed".to_owned()),
+            }
+        };
+        let saved = saved.map(|saved| saved.and_then(fits));
+        found.is_loadable = matches!(saved, Some(Ok(_)));
         Ok(Some(Self {
-            saved: saved::read(first, &labels, &options.file_bytes),
+            saved,
+            found,
+            index: (index_bytes_max(config, &options), IndexPlace::Beside(None)),
+            file_bytes: options.file_bytes.clone(),
+            workers: config.workers,
+            item_bytes_max: config.sessions.item_bytes_max,
             files: files.into(),
             is_buffered: config.flash.is_buffered,
             has_replication: config.replication.port.is_some()
@@ -110,34 +149,51 @@ impl FlashFiles {
         Some(self.saved.as_ref()?.as_ref().ok()?.header.seed)
     }
 
-    /// Adds the tier to a new engine, with the saved records if that is safe. Returns whether they
-    /// were loaded. `memory` is `None` without `-e`, and otherwise has the saved clock of the stop
-    /// whose memory was loaded.
+    /// Whether this process replicates, or the one that has saved the index did.
+    pub fn replicates(&self) -> bool {
+        self.has_replication || matches!(&self.saved, Some(Ok(it)) if it.header.had_replication)
+    }
+
+    /// Gives up the saved records.
+    pub fn discard(&mut self, reason: Discard) {
+        if let Some(saved @ Ok(_)) = &mut self.saved {
+            *saved = Err(reason.to_string());
+        }
+    }
+
+    /// Whether `path` is the first file.
+    pub fn begins_with(&self, path: &Path) -> bool {
+        self.paths[0] == path
+    }
+
+    /// Adds the tier to a new engine, with the saved records unless they were discarded. Returns
+    /// whether they were loaded.
     ///
     /// Errors: the files cannot be written.
     pub fn open(
         &mut self,
         (engine, shards): (&Engine, &mut [Shard]),
-        memory: Option<Option<&[u8]>>,
         clock: &Clock,
     ) -> Result<bool, ServeError> {
-        let (saved, first) = (self.saved.take(), &self.paths[0]);
-        saved::remove(first).map_err(|error| failed(first, error.into()))?;
+        let has_seed = |saved: SavedIndex| match saved.header.seed == HashSeed::own() {
+            true => Ok(saved),
+            false => Err("the hash seed has changed".to_owned()),
+        };
+        let saved = self.saved.take().map(|saved| saved.and_then(has_seed));
+        let kept = saved.as_ref().and_then(|saved| saved.as_ref().ok());
+        self.place_index(kept).map_err(|error| failed(&self.paths[0], error))?;
         self.options.read_alignment = BUFFERED_ALIGNMENT;
         for number in 0..self.files.len() {
-            let alignment =
-                self.begin(number).map_err(|it| failed(&self.paths[number], it.into()))?;
+            let begun = self.begin(number, clock.now().unix_millis);
+            let alignment = begun.map_err(|it| failed(&self.paths[number], it.into()))?;
             self.options.read_alignment = self.options.read_alignment.max(alignment);
         }
         engine.add_flash(shards, &self.options).expect("the configuration was checked");
         let load = |saved: SavedIndex| {
-            self.check_stop(&saved.header, memory)?;
-            if memory.is_none() {
-                clock.resume(&saved.header.clock);
-            }
+            clock.resume(&saved.header.clock);
             engine.load_flash(shards, saved.index(), clock.now()).map_err(|why| why.to_string())
         };
-        let (outcome, file) = (saved.map(|saved| saved.and_then(load)), first.display());
+        let (outcome, file) = (saved.map(|saved| saved.and_then(load)), self.paths[0].display());
         match &outcome {
             None => tracing::info!(%file, "no saved records on flash"),
             Some(Err(reason)) => tracing::warn!(%file, "the flash tier starts empty: {reason}"),
@@ -149,26 +205,54 @@ impl FlashFiles {
         Ok(outcome == Some(Ok(())))
     }
 
-    /// Refuses the saved records if there is a sign of writes since their stop.
-    fn check_stop(&self, stop: &StopHeader, memory: Option<Option<&[u8]>>) -> Result<(), &str> {
-        match memory {
-            Some(clock) if clock != Some(&stop.clock) => {
-                Err("the memory file of the same stop was not loaded")
+    /// Deletes the index of the last stop, and reserves room for the next. Records that are `kept`
+    /// keep their layout.
+    fn place_index(&mut self, kept: Option<&SavedIndex>) -> Result<(), FlashFileError> {
+        let (first, (bytes, place), options) = (&self.paths[0], &mut self.index, &mut self.options);
+        if let Some(kept) = kept {
+            options.segment_bytes = Engine::saved_flash_layout(kept.index()).map(|it| it.1);
+            options.file_bytes.clone_from(&kept.header.file_bytes);
+            if options.segment_bytes.is_some_and(|it| it <= self.item_bytes_max) {
+                tracing::warn!("values near -I do not fit on flash until it starts empty");
             }
-            None if self.has_replication || stop.had_replication => {
-                Err("a node that replicates keeps its records only with -e")
-            }
-            _ if stop.seed != HashSeed::own() => Err("the hash seed has changed"),
-            _ => Ok(()),
         }
+        let reserve = || saved::remove(first).and_then(|()| IndexPlace::reserve(first, *bytes));
+        if options.file_bytes[0] == self.file_bytes[0] {
+            match (reserve(), kept) {
+                (Ok(reserved), _) => *place = reserved,
+                (Err(error), Some(_)) => {
+                    tracing::warn!(%error, "no room for the flash index: a stop may not save it");
+                }
+                (Err(error), None) => {
+                    let block = u64::from(FLASH_BLOCK_BYTES);
+                    options.file_bytes[0] =
+                        self.file_bytes[0].saturating_sub(*bytes) / block * block;
+                    tracing::info!(%error, "the flash file holds its index itself");
+                    let checked = options.check(self.workers, self.item_bytes_max);
+                    if checked.is_err() || options.file_bytes[0] == 0 {
+                        return Err(FlashFileError::NoIndex(error));
+                    }
+                }
+            }
+        }
+        if options.file_bytes[0] < self.file_bytes[0] {
+            *place = IndexPlace::Inside(options.file_bytes[0]);
+        }
+        Ok(())
     }
 
     /// Labels a file for this start. Returns the alignment that its reads need.
-    fn begin(&self, number: usize) -> io::Result<u32> {
+    fn begin(&self, number: usize, used_at: u64) -> io::Result<u32> {
         let (file, path) = (&self.files[number], self.paths[number].display());
+        let index_at = match self.index.1 {
+            IndexPlace::Inside(at) if number == 0 => Some(at),
+            _ => None,
+        };
+        let (identity, file_bytes) = (self.identity, self.file_bytes[number]);
+        let label = OwnLabel { identity, number: number as u32, file_bytes, used_at, index_at };
         file.set_permissions(Permissions::from_mode(PRIVATE_MODE))?;
-        file.set_len(self.options.file_bytes[number])?;
-        file.write_all_at(&saved::label(self.identity, number), 0)?;
+        file.set_len(file_bytes)?;
+        file.write_all_at(&label.encode(), 0)?;
         file.sync_data()?;
         let direct =
             (!self.is_buffered).then(|| sys::use_direct_io(file.as_fd(), FLASH_BLOCK_BYTES));
@@ -182,6 +266,8 @@ impl FlashFiles {
     /// Lets the next process open the files before this one has released all of its memory. No I/O
     /// may be in flight.
     pub fn unlock(self) {
+        // The next process reserves its room under the same name.
+        drop(self.index);
         for file in &*self.files {
             // A lock that stays ends with this process.
             _ = file.unlock().and_then(|()| sys::lock_contents(file.as_fd(), false));
@@ -195,7 +281,12 @@ impl FlashFiles {
 
     /// Saves the index for the next start, after the workers have ended. `clock` is the result of
     /// [`Clock::save`] that the memory file gets too.
-    pub fn save(&self, engine: &Engine, shards: &[Shard], clock: &[u8]) -> Result<(), ServeError> {
+    pub fn save(
+        &mut self,
+        engine: &Engine,
+        shards: &[Shard],
+        clock: &[u8],
+    ) -> Result<(), ServeError> {
         let header = StopHeader {
             identity: self.identity,
             seed: HashSeed::own(),
@@ -205,12 +296,67 @@ impl FlashFiles {
         };
         let first = &self.paths[0];
         let synced = self.files.iter().try_for_each(File::sync_data);
-        let saved = synced
-            .and_then(|()| saved::write(first, &header, |out| engine.save_flash(shards, out)));
+        let saved = synced.and_then(|()| {
+            self.index
+                .1
+                .write((first, &self.files[0]), &header, |out| engine.save_flash(shards, out))
+        });
         saved.map_err(|error| failed(first, FlashFileError::Save(error)))?;
+        if shards.iter().any(Shard::is_writing_flash) {
+            return Err(failed(first, FlashFileError::Unwritten));
+        }
         tracing::info!(file = %first.display(), "saved the index of the records on flash");
         Ok(())
     }
+
+    /// What the memory file of the stop at this time records about these files.
+    pub fn companion(&self, engine: &Engine, stop: u64, is_complete: bool) -> Companion {
+        let records = engine.flash_stats().unwrap_or_default().records;
+        Companion { stop, path: self.paths[0].clone(), records, is_complete }
+    }
+}
+
+/// A flash file that belongs to the records of a memory file, although the flags do not name it.
+pub(super) struct FormerFlash {
+    file: File,
+    pub found: TierFiles,
+}
+
+impl FormerFlash {
+    /// `None` if it is gone, or another process uses it.
+    pub fn open(path: &Path) -> Option<Self> {
+        let file = path.exists().then(|| files::open_private(path).ok())??;
+        file.try_lock().ok()?;
+        let label = Label::read(&file).ok()?;
+        Some(Self { found: tier_files(&[label], saved::read(path, &file, label).as_ref()), file })
+    }
+
+    /// Keeps later starts from loading the records that were saved at `stop`.
+    pub fn outdate(self, stop: Option<&SavedStop>) {
+        if self.found.stop.as_ref().is_some_and(|own| Some(own) == stop)
+            && let Err(error) = saved::invalidate(&self.file)
+        {
+            tracing::warn!(%error, "cannot mark the former flash file as outdated: delete it");
+        }
+    }
+}
+
+fn tier_files(labels: &[Label], saved: Option<&Result<SavedIndex, String>>) -> TierFiles {
+    let clock = saved.and_then(|it| it.as_ref().ok()).map(|it| it.header.clock.clone());
+    TierFiles {
+        stop: clock.and_then(|clock| Some(SavedStop { at: Clock::saved_at(&clock)?, clock })),
+        used_at: labels.iter().filter_map(|label| label.used_at()).max(),
+        is_loadable: false,
+    }
+}
+
+/// The size of the saved index if the files or the index's half of the memory are full.
+fn index_bytes_max(config: &Config, options: &FlashOptions) -> u64 {
+    let value_bytes: u64 = config.tuning.shown("ext_item_size").parse().expect("it was checked");
+    let total: u64 = options.file_bytes.iter().sum();
+    let entries = total / (value_bytes + RECORD_BYTES_MIN) * SAVED_ENTRY_BYTES;
+    let segments = total / 8192 + u64::from(config.workers) * SHARD_INDEX_BYTES;
+    entries.min(config.memory.bytes / 2) + segments
 }
 
 fn failed(path: &Path, source: FlashFileError) -> ServeError {
@@ -236,7 +382,14 @@ fn lock_one(path: &Path, bytes: u64) -> Result<(PathBuf, File, Label), FlashFile
     if let Some(free) = sys::free_bytes(file.as_fd())?.filter(|free| free + allocated < bytes) {
         return Err(FlashFileError::Full { free: free + allocated, needed: bytes });
     }
-    match sys::reserve_space(file.as_fd(), bytes) {
+    if !sys::overwrite_in_place(&file) {
+        tracing::warn!(
+            file = %path.display(),
+            "the file system copies on write, so flash can fill it: leave as much free as the file \
+             has, or on btrfs delete the file and start again"
+        );
+    }
+    match sys::reserve_space(&file, bytes) {
         Err(error) if error.kind() == io::ErrorKind::Unsupported => {
             tracing::warn!(file = %path.display(), "cannot reserve the space of the flash file");
         }

@@ -5,27 +5,37 @@ use std::time::Instant;
 
 use ring::hmac;
 use ring::rand::{SecureRandom, SystemRandom};
-use ringcache_engine::{Engine, HashSeed};
+use ringcache_engine::HashSeed;
 use ringcache_replication::state::ReplicationOptions;
 use ringcache_replication::verify::remote::RemoteNode;
 use ringcache_replication::verify::{ComparedNode, VerifyError};
 use ringcache_replication::wire::greeting::{Hello, Purpose};
 
-use crate::limits::LINK_GREETING_TIME;
-use crate::peer::PeerStream;
+use crate::limits::{LINK_DIAL_TIME, LINK_GREETING_TIME};
 use crate::peer::credentials::Credentials;
+use crate::peer::{PeerStream, names};
+use crate::threads;
 
 /// Returns the seed of the first replication source that answers. Each unreachable host delays the
-/// start by up to [`LINK_DIAL_TIME`](crate::limits::LINK_DIAL_TIME). After [`LINK_GREETING_TIME`]
-/// no further node is asked.
+/// start by up to [`LINK_DIAL_TIME`], and so does a resolver that hangs. After
+/// [`LINK_GREETING_TIME`] no further node is asked.
 pub(super) fn of_sources(
     options: &ReplicationOptions,
     workers: u16,
     credentials: &Credentials,
 ) -> Option<HashSeed> {
     let (sources, started) = (options.sources(), Instant::now());
-    let mut in_time = sources.iter().take_while(|_| started.elapsed() < LINK_GREETING_TIME);
-    in_time.find_map(|address| match request_seed(address, options, workers, credentials) {
+    let in_time = sources.iter().take_while(|_| started.elapsed() < LINK_GREETING_TIME);
+    let mut resolved = in_time.filter(|address| {
+        let name = (*address).clone();
+        // `names` caches the address, so the connection below does not wait for DNS again.
+        let is_resolved = threads::within(LINK_DIAL_TIME, move || names::resolve(&name)).is_some();
+        if !is_resolved {
+            tracing::warn!(source = *address, "the lookup of its name hangs");
+        }
+        is_resolved
+    });
+    resolved.find_map(|address| match request_seed(address, options, workers, credentials) {
         Ok(seed) => Some(seed),
         Err(error) => {
             tracing::info!(source = address, "cannot get the hash seed: {error}");
@@ -64,12 +74,9 @@ fn request_seed(
     Ok(RemoteNode::new(stream).answered_within(LINK_GREETING_TIME).position()?.seed)
 }
 
-/// Sets the seed of this process: `given`, else the one stored in the `metadata` of the memory
-/// file, else a new random one.
-pub(super) fn set(given: Option<HashSeed>, metadata: Option<&[u8]>) {
-    let saved = || metadata.and_then(Engine::seed_in);
-    let new = || HashSeed(u128::from_le_bytes(random()));
-    given.or_else(saved).unwrap_or_else(new).set_own();
+/// Sets the seed of this process: `given`, or else a new random one.
+pub(super) fn set(given: Option<HashSeed>) {
+    given.unwrap_or_else(|| HashSeed(u128::from_le_bytes(random()))).set_own();
 }
 
 pub(super) fn random<const BYTES: usize>() -> [u8; BYTES] {

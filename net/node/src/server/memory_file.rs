@@ -27,12 +27,13 @@ use ringcache_cluster::Claim;
 use ringcache_engine::{
     Engine, EngineOptions, HashSeed, MemoryFile, Shard, StartOutcome, UnsupportedFormat,
 };
-use ringcache_replication::history::ReplicationState;
 use ringcache_uring::sys;
 use ringcache_worker::clock::Clock;
 use ringcache_worker::identity::random_word;
 use ringcache_worker::shared::WorkerShared;
 
+use super::restart::companion::Companion;
+use super::restart::{Discard, SavedStop, TierFiles};
 use super::{ServeError, hash_seed, saved_claim, saved_state};
 use crate::cluster::WrongClaim;
 use crate::files::{self, PrivateFileError, with_suffix};
@@ -98,6 +99,8 @@ pub enum MemoryFileError {
 /// Holds the lock on the memory file while the process runs, and writes the metadata at a graceful
 /// stop.
 pub(super) struct OpenMemoryFile {
+    /// The absolute path.
+    pub path: PathBuf,
     metadata: ReservedMetadata,
     /// The open file, which holds the lock.
     file: File,
@@ -123,11 +126,11 @@ pub(super) struct InitialState {
     pub engine: Engine,
     pub shards: Vec<Shard>,
     /// The replication state that belongs to the loaded records; the default if there are none.
-    pub replication_state: ReplicationState,
+    pub replication_state: saved_state::SavedState,
     /// Whether the records of an earlier process were loaded.
     pub is_loaded: bool,
-    /// The saved clock of that process, which identifies its stop.
-    pub stop_clock: Option<Vec<u8>>,
+    /// Whether records of the last stop are missing, so that replicas must keep theirs.
+    pub lacks_records: bool,
     /// The memory file of the records; `None` without `-e`.
     pub memory_file: Option<OpenMemoryFile>,
 }
@@ -142,6 +145,12 @@ pub(super) struct LockedMemoryFile {
     pub claim: Option<Claim>,
     /// A node of a cluster loads no records without a claim.
     may_load: bool,
+    /// What the file has shown when it was locked.
+    pub found: TierFiles,
+    /// The flash file of the same stop.
+    pub companion: Option<Companion>,
+    /// Why the saved records are not loaded.
+    pub discards: Option<Discard>,
 }
 
 impl LockedMemoryFile {
@@ -165,7 +174,13 @@ impl LockedMemoryFile {
             let saved = read_metadata(&metadata, file.metadata()?.len()).unwrap_or_default();
             let claim = owner::check(&saved, cluster_seed).map_err(|it| refusal(path, it))?;
             let may_load = claim.is_some() || cluster_seed.is_none();
-            Ok(Self { path: path.to_owned(), metadata, file, claim, may_load })
+            let clock = &saved[..saved.len() - Clock::new(None).resume(&saved).len()];
+            let stop = Clock::saved_at(clock).map(|at| SavedStop { at, clock: clock.to_vec() });
+            let companion = stop.as_ref().and_then(|stop| Companion::read(&absolute, stop.at));
+            let used_at = files::changed_at(&file.metadata()?);
+            let found = TierFiles { stop, used_at, is_loadable: may_load && !saved.is_empty() };
+            let (path, discards) = (path.to_owned(), None);
+            Ok(Self { path, metadata, file, claim, may_load, found, companion, discards })
         };
         lock().map_err(|source| ServeError::MemoryFile { path: path.display().to_string(), source })
     }
@@ -177,30 +192,37 @@ impl LockedMemoryFile {
     }
 
     /// Opens an engine on the file and loads the records of an earlier process if possible. This
-    /// deletes the metadata, so no other start can load them afterwards.
+    /// deletes the metadata, so no other start can load them afterwards. With `flash_seed`, the
+    /// node has flash, which may have a seed and takes the records that exceed the memory limit.
     pub(super) fn open(
         self,
         options: &EngineOptions,
-        seed: Option<HashSeed>,
+        (seed, flash_seed): (Option<HashSeed>, Option<Option<HashSeed>>),
         clock: &Clock,
     ) -> Result<InitialState, ServeError> {
-        let Self { path, metadata, file, claim, may_load } = self;
+        let Self { path, metadata, file, claim, may_load, discards, .. } = self;
+        let absolute = metadata.with_extension("");
+        Companion::remove(&absolute);
         let take = || -> Result<_, MemoryFileError> {
             let saved = take_metadata(&metadata, &file)?;
             Ok((saved, MemoryFile { file: file.try_clone()?.into(), identity: random_identity() }))
         };
         let failed = |source| ServeError::MemoryFile { path: path.display().to_string(), source };
         let (saved, memory) = take().map_err(failed)?;
+        if let (Some(reason), Some(_)) = (discards, &saved) {
+            tracing::warn!(file = %path.display(), "its records are not loaded: {reason}");
+        }
+        let saved = saved.filter(|_| discards.is_none());
         let metadata = ReservedMetadata::new(metadata, options);
-        let split_clock = |saved: &'_ [u8]| saved.len() - clock.resume(saved).len();
-        let (stop_clock, saved) = saved.as_deref().map(|it| it.split_at(split_clock(it))).unzip();
+        let saved = saved.as_deref().map(|saved| clock.resume(saved));
         let (replication_state, saved) = saved.map(saved_state::split).unzip();
         let saved = saved.map(saved_claim::split).map(|(found, metadata)| {
             if may_load && found == claim { metadata } else { saved_claim::TRUNCATED }
         });
-        hash_seed::set(seed, saved);
-        let (engine, shards, outcome) =
-            Engine::open_in_file(options, options.shards, memory, saved, clock.now())?;
+        hash_seed::set(seed.or_else(|| saved.and_then(Engine::seed_in)).or(flash_seed.flatten()));
+        let open =
+            if flash_seed.is_some() { Engine::open_whole_file } else { Engine::open_in_file };
+        let (engine, shards, outcome) = open(options, options.shards, memory, saved, clock.now())?;
         let is_loaded = matches!(outcome, StartOutcome::Loaded(_));
         let evictions = shards.iter().map(|shard| engine.stats(shard.id()).evictions).sum();
         log_outcome(&path, outcome, evictions);
@@ -210,8 +232,8 @@ impl LockedMemoryFile {
             shards,
             replication_state,
             is_loaded,
-            stop_clock: stop_clock.filter(|_| is_loaded).map(<[u8]>::to_vec),
-            memory_file: Some(OpenMemoryFile { metadata, file }),
+            lacks_records: false,
+            memory_file: Some(OpenMemoryFile { path: absolute, metadata, file }),
         })
     }
 }

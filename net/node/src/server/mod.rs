@@ -4,9 +4,10 @@
 //!
 //! - Sockets: `sockets`, with `addresses` and `open_files`.
 //! - Threads: `worker_threads` for the workers, `handshakes` for TLS, `replication`, `upstream`,
-//!   `scrubbing` for corrupted memory, `signals`, `reload` (files, at SIGHUP), `watchdog` for
+//!   `scrubbing` for corrupted memory, `signals`, `reload` (changed files), `watchdog` for
 //!   blocked workers, `http`.
-//! - Records at the start: `records`, with `memory_file` (`-e`), `saved_state` and `saved_claim`
+//! - Records at the start: `records`, with `restart` (what may be loaded),
+//!   `memory_file` (`-e`), `saved_state` and `saved_claim`
 //!   (the replication state and a cluster's claim in it), `flash_files` (`-o ext_path`),
 //!   `restoring` (`--restore`), `hash_seed`.
 //! - Operation: `admin_socket` (for `ringctl`), `start_report` (pid file, port file and systemd),
@@ -25,6 +26,7 @@ mod permissions;
 mod records;
 mod reload;
 mod replication;
+mod restart;
 mod restoring;
 mod saved_claim;
 mod saved_state;
@@ -38,11 +40,13 @@ mod worker_threads;
 
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use ringcache_engine::{EngineOptions, Shard, ShardId};
 use ringcache_monitor::admin::SaveOutcome;
 use ringcache_protocol::limits::ITEM_CAS_BYTES;
 use ringcache_replication::credential_text::secret_warning;
+use ringcache_uring::queued_stderr;
 use ringcache_uring::sys::{self, Daemon, Resource};
 use ringcache_uring::wakers::Wakers;
 use ringcache_worker::clock::Clock;
@@ -58,6 +62,7 @@ use crate::admin::members::MemberDialler;
 use crate::admin::monitor::{Monitor, MonitorOptions};
 use crate::admin::replication::ReplicationCommands;
 use crate::config::Config;
+use crate::files::ReloadCause;
 use crate::http::{HttpAccess, NodeSite};
 use crate::machine::Capacity;
 use crate::node::{Node, NodeParts};
@@ -68,11 +73,12 @@ use admin_socket::AdminListener;
 pub use error::ServeError;
 use flash_files::FlashFiles;
 use handshakes::Handshakes;
-use memory_file::{InitialState, LockedMemoryFile, OpenMemoryFile};
+use memory_file::{InitialState, LockedMemoryFile};
 use open_files::{DescriptorNeeds, DescriptorShares};
-use records::{RecordSources, Records};
+use records::{RecordSources, Records, SavingFiles};
+use restart::trace::AddressTrace;
 use restoring::VerifiedBackups;
-use signals::StopRequest;
+use signals::{StopRequest, stop_step};
 use sockets::Sockets;
 use start_report::StartReport;
 use worker_threads::{RunningWorker, WorkerThread};
@@ -82,21 +88,21 @@ use worker_threads::{RunningWorker, WorkerThread};
 pub fn serve(mut config: Config) -> Result<(), ServeError> {
     sys::block_signals();
     sys::ignore_file_size_signal();
+    // A daemon loses its threads when it forks.
+    _ = (!config.process.daemonize).then(queued_stderr::start);
     config.process.io = Some(worker_threads::choose_io(config.process.io)?);
     let descriptors = fit_to_machine(&mut config)?;
     if config.process.core_dumps {
         allow_core_dumps()?;
     }
     let mut parts = NodeParts::new(&config);
+    let start_signals = || signals::start(Arc::clone(&parts.reload));
+    let early_stop = (!config.process.daemonize).then(start_signals).transpose()?;
     // Read before the privileges are dropped: the user of -u may not be allowed to read the keys.
     if config.tls.enabled {
-        parts.tls.load()?;
+        parts.tls.load(ReloadCause::Requested)?;
     }
-    let links = &config.replication;
-    let credentials = Credentials::read(links.secret_file.as_deref(), links.tls.as_ref())?;
-    if let Some(warning) = credentials.secret.as_deref().and_then(secret_warning) {
-        tracing::warn!("--replication-secret: {warning}");
-    }
+    let credentials = read_link_credentials(&config)?;
     let http_options = config.http.clone().unwrap_or_default();
     let (auth, tls) = (Arc::clone(&parts.auth), Arc::clone(&parts.tls));
     let http_access = HttpAccess::read(http_options, &credentials, auth, tls)?;
@@ -115,14 +121,15 @@ pub fn serve(mut config: Config) -> Result<(), ServeError> {
         config.workers,
         credentials,
         descriptors.links,
-        sockets.client_port(),
+        &sockets.client_addresses(),
     )?;
-    parts.auth.load()?;
+    parts.auth.load(ReloadCause::Requested)?;
     permissions::warn(&config.secret_files(), config.process.user.as_deref());
-    let (records, mut sources) = prepare_records(&config, &parts.clock)?;
+    let (records, mut sources) = prepare_records(&config, &sockets, &parts.clock)?;
     let start_report = StartReport::of(&sockets, become_daemon(&config)?);
     let worker_parts = WorkerParts::new(&config, sockets, http_access, sources.flash.as_ref())?;
-    let stop = signals::start(Arc::clone(&parts.reload))?;
+    let stop = early_stop.map_or_else(start_signals, Ok)?;
+    stop.has_records.store(true, Ordering::SeqCst);
     parts.replication = opened.as_ref().map(|opened| Arc::clone(&opened.replication));
     parts.cluster = opened.as_ref().and_then(|opened| opened.cluster());
     if let (Some(opened), Some(cluster)) = (&mut opened, &parts.cluster) {
@@ -132,28 +139,47 @@ pub fn serve(mut config: Config) -> Result<(), ServeError> {
             return Ok(());
         }
     }
-    let InitialState { engine, shards, replication_state, is_loaded, memory_file, .. } =
-        records.open(&mut sources, &config.tuning)?;
-    let end = EndParts { stop, memory_file, flash: sources.flash };
+    let has_replicas = parts.cluster.as_ref().is_some_and(|cluster| cluster.has_replicas());
+    let InitialState { engine, shards, replication_state, is_loaded, lacks_records, memory_file } =
+        records.open(&mut sources, &config.tuning, has_replicas)?;
+    let end =
+        (stop, SavingFiles { memory: memory_file, flash: sources.flash, trace: sources.trace });
     if let Some(opened) = &mut opened {
-        let mut stats = (0..config.workers).map(|id| engine.stats(ShardId(id)));
-        opened.begin(replication_state, is_loaded, stats.all(|shard| shard.items == 0));
+        let is_empty = (0..config.workers).all(|id| engine.stats(ShardId(id)).items == 0);
+        opened.begin(replication_state, is_loaded, is_empty || lacks_records);
     }
     let started = parts.clock.now().seconds;
     let node = Arc::new(Node::from_parts(parts, config, engine, started));
-    register_reloads(&node);
+    watch_files(&node)?;
     run(&node, shards, worker_parts, start_report, opened, admin_listener, end)
+}
+
+fn read_link_credentials(config: &Config) -> Result<Credentials, ServeError> {
+    let links = &config.replication;
+    let credentials = Credentials::read(links.secret_file.as_deref(), links.tls.as_ref())?;
+    if let Some(warning) = credentials.secret.as_deref().and_then(secret_warning) {
+        tracing::warn!("--replication-secret: {warning}");
+    }
+    Ok(credentials)
 }
 
 /// Performs the steps that can fail, while the process is still in the foreground and can report
 /// errors.
 fn prepare_records<'a>(
     config: &Config,
+    sockets: &Sockets,
     clock: &'a Clock,
 ) -> Result<(Records, RecordSources<'a>), ServeError> {
     let (options, seed) = (engine_options(config), config.replication.hash_seed);
     let backups = VerifiedBackups::check(&config.restore)?;
-    let sources = RecordSources { options, seed, backups, clock, flash: FlashFiles::lock(config)? };
+    let state = config.process.service.state_directory.as_deref();
+    // Clients cannot know a port that the kernel has chosen.
+    let is_known = config.sockets.port.is_some_and(|port| port != 0);
+    let ports = if is_known { sockets.client_addresses() } else { Vec::new() };
+    let socket = sockets.file.as_ref().map(SocketFile::path);
+    let trace = AddressTrace::of(&ports, socket, state, config.cluster.is_some());
+    let flash = FlashFiles::lock(config)?;
+    let sources = RecordSources { options, seed, backups, clock, flash, trace };
     let cluster_seed = seed.filter(|_| config.cluster.is_some());
     let records = match &config.memory.file {
         Some(path) => {
@@ -171,6 +197,8 @@ fn become_daemon(config: &Config) -> Result<Option<Daemon>, ServeError> {
     let daemon = config.process.daemonize.then(daemonize).transpose();
     let daemon =
         daemon.map_err(|source| ServeError::System { what: "cannot daemonize", source })?;
+    queued_stderr::start()
+        .map_err(|source| ServeError::System { what: "cannot start a thread", source })?;
     if config.memory.is_locked
         && let Err(error) = sys::lock_all_memory()
     {
@@ -210,23 +238,16 @@ fn open_sockets(config: &Config) -> Result<(Sockets, Option<AdminListener>), Ser
     Ok((sockets, admin_listener))
 }
 
-/// Registers the files of users and certificates, which SIGHUP reloads.
-fn register_reloads(node: &Node) {
-    if node.auth.has_file() {
-        let auth = Arc::clone(&node.auth);
-        node.reload.register(move || auth.reload());
+/// Reloads the files of users and certificates when they change.
+fn watch_files(node: &Node) -> Result<(), ServeError> {
+    let (auth, tls) = (Arc::clone(&node.auth), Arc::clone(&node.tls));
+    if auth.has_file() {
+        reload::watch(&node.reload, Arc::clone(&auth.watched), move |cause| auth.reload(cause))?;
     }
-    if node.config.tls.enabled {
-        let tls = Arc::clone(&node.tls);
-        node.reload.register(move || tls.reload());
+    if tls.is_enabled() {
+        reload::watch(&node.reload, Arc::clone(&tls.files), move |cause| tls.reload(cause))?;
     }
-}
-
-/// The parts that decide how the process ends.
-struct EndParts {
-    stop: Arc<StopRequest>,
-    memory_file: Option<OpenMemoryFile>,
-    flash: Option<FlashFiles>,
+    Ok(())
 }
 
 /// Runs the workers of a node until all of them have ended. Then it saves their records if that was
@@ -238,7 +259,7 @@ fn run(
     start_report: StartReport,
     opened: Option<replication::OpenedReplication>,
     admin_listener: Option<AdminListener>,
-    EndParts { stop, mut memory_file, flash }: EndParts,
+    (stop, mut files): (Arc<StopRequest>, SavingFiles),
 ) -> Result<(), ServeError> {
     let config = &node.config;
     let socket_file = worker_parts.socket_file.take();
@@ -252,11 +273,12 @@ fn run(
     let RunningWorkers { workers, wakers, tasks, requests } =
         start_workers(node, shards, worker_parts)?;
     let (shared, cluster) = (&node.shared, node.cluster.as_deref());
-    reload::start(Arc::clone(&node.reload), Arc::clone(&node.tls), requests.clone())?;
+    reload::serve_refreshes(&node.reload, Arc::clone(&node.tls), requests.clone())?;
     let admin = admin_context(node, &tasks, opened.as_ref());
     let dial_sources = opened.as_ref().map(|opened| opened.dialler().for_comparisons());
     if let Some(opened) = opened {
-        opened.start(&admin, &node.reload, requests.clone())?;
+        let memory_file = files.memory.as_ref().map(|file| file.path.as_path());
+        opened.start(&admin, &node.reload, requests.clone(), memory_file)?;
     }
     upstream::start(&config.upstream.servers, shared, requests)?;
     scrubbing::start(Arc::clone(shared), config.memory.scrub_seconds, tasks, dial_sources)?;
@@ -277,17 +299,14 @@ fn run(
     }
     // A running backup fails without workers. It needs a moment to remove its temporary file.
     let _ = retry::until_released(|| shared.backups.begin().ok_or(()), |()| true);
-    drop(admin_socket_file);
-    drop(socket_file);
-    let alone = flash.as_ref().filter(|_| memory_file.is_none());
-    let saved_alone = records::save_flash_alone(alone, &stop, shared, &shards);
-    let files = (memory_file.as_mut(), flash.as_ref());
-    let outcome = records::save(files, &stop, shared, cluster, shards);
+    stop_step("removing the socket files", || drop((admin_socket_file, socket_file)));
+    let saved_alone = records::save_flash_alone(&mut files, &stop, shared, &shards);
+    let outcome = records::save(&mut files, &stop, shared, cluster, shards);
     // In this order: a script that waits for the pid file to disappear may start the next process
     // at once, which needs the lock.
-    drop(memory_file);
-    let has_flash = flash.map(FlashFiles::unlock).is_some();
-    drop(pid_file);
+    drop(files.memory);
+    let has_flash = files.flash.map(FlashFiles::unlock).is_some();
+    stop_step("removing the pid file", || drop(pid_file));
     let Some(cluster) = cluster else {
         return match outcome {
             SaveOutcome::Failed { reason } if has_flash => Err(ServeError::Save(reason)),

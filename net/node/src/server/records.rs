@@ -1,6 +1,8 @@
 //! The records with which a node starts, and what becomes of them when it stops.
 
+use std::fs::File;
 use std::path::Path;
+use std::sync::atomic::Ordering;
 use std::thread;
 use std::time::Duration;
 
@@ -8,20 +10,25 @@ use ringcache_cluster::Claim;
 use ringcache_engine::{Engine, EngineOptions, HashSeed, Shard};
 use ringcache_monitor::admin::SaveOutcome;
 use ringcache_protocol::tuning::Tuning;
-use ringcache_replication::history::ReplicationState;
 use ringcache_worker::clock::Clock;
 use ringcache_worker::shared::WorkerShared;
 
-use super::flash_files::FlashFiles;
+use super::flash_files::{FlashFiles, FormerFlash};
 use super::memory_file::{InitialState, LockedMemoryFile, MemoryFileError, OpenMemoryFile};
+use super::restart::trace::AddressTrace;
+use super::restart::{Discard, RestartFacts};
 use super::restoring::VerifiedBackups;
-use super::signals::StopRequest;
+use super::saved_state::SavedState;
+use super::signals::{StopRequest, stop_step};
 use super::{ServeError, hash_seed};
+use crate::backup::restore::maintain_alone;
 use crate::cluster::{Cluster, ClusterError};
 use crate::config;
 
 /// How often a node that waits for its cluster checks whether it has found one.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// Rounds of maintenance without progress after which a start leaves the rest to the workers.
+const IDLE_ROUNDS_MAX: u32 = 10_000;
 
 /// Where the records are stored.
 pub(super) enum Records {
@@ -39,12 +46,13 @@ pub(super) struct RecordSources<'a> {
     pub backups: VerifiedBackups,
     pub clock: &'a Clock,
     pub flash: Option<FlashFiles>,
+    pub trace: AddressTrace,
 }
 
 impl Records {
     /// Creates the engine in anonymous memory, and restores the backups unless they need flash.
     pub fn anonymous(sources: &RecordSources<'_>) -> Result<Self, ServeError> {
-        hash_seed::set(sources.seed.or_else(|| sources.flash.as_ref()?.seed()), None);
+        hash_seed::set(sources.seed.or_else(|| sources.flash.as_ref()?.seed()));
         let (engine, mut shards) = Engine::open(&sources.options, sources.options.shards)?;
         if sources.flash.is_none() {
             sources.backups.install(&engine, &mut shards, (sources.clock, &[]))?;
@@ -89,39 +97,119 @@ impl Records {
         }
     }
 
+    /// Collects what the files show. Also returns a flash file that the flags no longer name.
+    fn facts(&self, sources: &RecordSources<'_>) -> (RestartFacts, Option<FormerFlash>) {
+        let flash = sources.flash.as_ref();
+        let mut facts = RestartFacts {
+            flash: flash.map(|flash| flash.found.clone()).unwrap_or_default(),
+            outdated: sources.trace.outdated(),
+            replicates: flash.is_some_and(FlashFiles::replicates),
+            ..RestartFacts::default()
+        };
+        let Records::File(file) = self else { return (facts, None) };
+        facts.memory = file.found.clone();
+        let Some(companion) = &file.companion else {
+            facts.had_flash = facts.flash.stop.is_some() && facts.flash.stop == facts.memory.stop;
+            return (facts, None);
+        };
+        facts.had_flash = companion.records > 0;
+        facts.was_incomplete = !companion.is_complete;
+        let is_named = flash.is_some_and(|flash| flash.begins_with(&companion.path));
+        let former = (!is_named).then(|| FormerFlash::open(&companion.path)).flatten();
+        if let Some(former) = former.as_ref().filter(|_| facts.flash.stop.is_none()) {
+            facts.flash = former.found.clone();
+        }
+        (facts, former)
+    }
+
     /// Opens the engine. This consumes the records of an earlier process: if the start fails after
-    /// this call, they are lost.
+    /// this call, they are lost. `has_replicas`: the node's cluster has replicas.
     pub fn open(
         self,
         sources: &mut RecordSources<'_>,
         tuning: &Tuning,
+        has_replicas: bool,
     ) -> Result<InitialState, ServeError> {
-        let RecordSources { options, seed, backups, clock, flash } = sources;
+        let (facts, former_flash) = self.facts(sources);
+        let facts = RestartFacts { has_replicas, ..facts };
+        let plan = facts.plan();
+        let RecordSources { options, seed, backups, clock, flash, trace } = sources;
+        former_flash.into_iter().for_each(|former| former.outdate(facts.memory.stop.as_ref()));
+        flash.iter_mut().zip(plan.discards_flash).for_each(|(flash, why)| flash.discard(why));
         let mut state = match self {
             Records::Anonymous(engine, shards) => InitialState {
                 engine,
                 shards,
-                replication_state: ReplicationState::default(),
+                replication_state: SavedState::default(),
                 is_loaded: false,
-                stop_clock: None,
+                lacks_records: false,
                 memory_file: None,
             },
-            Records::File(file) => file.open(options, *seed, clock)?,
-        };
-        let InitialState { engine, shards, replication_state, stop_clock, memory_file, .. } =
-            &mut state;
-        if let Some(flash) = flash {
-            let memory = memory_file.as_ref().map(|_| stop_clock.as_deref());
-            if !flash.open((engine, shards), memory, clock)? {
-                // The saved positions would claim the records that were on flash.
-                *replication_state = ReplicationState::default();
+            Records::File(mut file) => {
+                file.discards = plan.discards_memory;
+                file.open(options, (*seed, flash.as_ref().map(FlashFiles::seed)), clock)?
             }
-            config::tune_flash(engine, tuning);
+        };
+        let mut is_flash_loaded = false;
+        if let Some(flash) = flash {
+            if facts.replicates && !state.is_loaded {
+                flash.discard(Discard::NeedsMemory);
+            }
+            is_flash_loaded = flash.open((&state.engine, &mut state.shards), clock)?;
+            config::tune_flash(&state.engine, tuning);
+            move_excess(&state.engine, &mut state.shards, &flash.files, clock);
         }
-        if flash.is_some() || memory_file.is_some() {
-            backups.install(engine, shards, (clock, flash.as_ref().map_or(&[], |it| &it.files)))?;
+        state.lacks_records = state.is_loaded && facts.lacks_flash(is_flash_loaded);
+        if facts.had_flash && !is_flash_loaded {
+            tracing::warn!("the records that the last stop saved on flash are not loaded");
         }
+        if state.lacks_records || flash.is_some() && !is_flash_loaded {
+            // The saved positions would claim the records that were on flash.
+            state.replication_state.positions = Default::default();
+        }
+        if flash.is_some() || state.memory_file.is_some() {
+            let files: &[File] = flash.as_ref().map_or(&[], |it| &it.files);
+            backups.install(&state.engine, &mut state.shards, (clock, files))?;
+        }
+        // The files of a stop are consumed only if this start has all of them.
+        let has_all = state.is_loaded && (is_flash_loaded || !facts.had_flash);
+        let consumed = facts.memory.stop.filter(|_| has_all);
+        trace.note_start(consumed.map(|stop| stop.at));
         Ok(state)
+    }
+}
+
+/// Moves the loaded records that exceed `-m` to flash, at the speed of the disk. Workers would
+/// evict them rather than let clients wait.
+fn move_excess(engine: &Engine, shards: &mut [Shard], files: &[File], clock: &Clock) {
+    let (mut least, mut idle_rounds) = (u64::MAX, 0);
+    while engine.memory_used() > engine.memory_limit() && idle_rounds < IDLE_ROUNDS_MAX {
+        shards.iter_mut().for_each(|shard| _ = maintain_alone(shard, files, clock.now()));
+        idle_rounds = if engine.memory_used() < least { 0 } else { idle_rounds + 1 };
+        least = least.min(engine.memory_used());
+    }
+    let dropped: u64 = shards.iter().map(|shard| engine.stats(shard.id()).evictions).sum();
+    if dropped > 0 {
+        tracing::warn!(dropped, "saved records fit neither into the memory of -m nor on flash");
+    }
+}
+
+/// The files in which a stop can save records.
+pub(super) struct SavingFiles {
+    pub memory: Option<OpenMemoryFile>,
+    pub flash: Option<FlashFiles>,
+    pub trace: AddressTrace,
+}
+
+impl SavingFiles {
+    /// Saves the clock, and notes the stop in the trace. Returns the clock and its time.
+    fn begin(&self, stop: &StopRequest, shared: &WorkerShared) -> (Vec<u8>, u64) {
+        stop.is_saving.store(true, Ordering::SeqCst);
+        let clock = shared.clock.save();
+        let at = Clock::saved_at(&clock).expect("it was just saved");
+        let trace = self.trace.clone();
+        stop_step("recording the stop in the state folder", move || trace.note_stop(at));
+        (clock, at)
     }
 }
 
@@ -139,26 +227,32 @@ pub(super) fn explain_late(error: ClusterError, path: Option<&Path>) -> ServeErr
 /// Saves the records on flash of a node without a memory file, if it was asked to. Call this after
 /// the workers have ended.
 pub(super) fn save_flash_alone(
-    flash: Option<&FlashFiles>,
+    files: &mut SavingFiles,
     stop: &StopRequest,
     shared: &WorkerShared,
     shards: &[Shard],
 ) -> Result<(), ServeError> {
-    let flash = flash.filter(|flash| flash.stands_alone() && stop.keeps_records());
-    flash.map_or(Ok(()), |flash| flash.save(&shared.engine, shards, &shared.clock.save()))
+    let stands_alone = files.flash.as_ref().is_some_and(FlashFiles::stands_alone);
+    if files.memory.is_some() || !stands_alone || !stop.keeps_records() {
+        return Ok(());
+    }
+    let (clock, _) = files.begin(stop, shared);
+    files.flash.iter_mut().try_for_each(|flash| flash.save(&shared.engine, shards, &clock))
 }
 
 /// Saves the records of both tiers for the next start, if the node has a memory file and was asked
 /// to. Call this after the workers have ended.
 pub(super) fn save(
-    (file, flash): (Option<&mut OpenMemoryFile>, Option<&FlashFiles>),
+    files: &mut SavingFiles,
     stop: &StopRequest,
     shared: &WorkerShared,
     cluster: Option<&Cluster>,
     shards: Vec<Shard>,
 ) -> SaveOutcome {
     let skipped = |reason: &str| SaveOutcome::Skipped { reason: reason.to_owned() };
-    let Some(file) = file else { return skipped("it was started without -e") };
+    if files.memory.is_none() {
+        return skipped("it was started without -e");
+    }
     // A node that ends because of a wrong --cluster must not lose the records that it has loaded.
     if !stop.keeps_records() && !cluster.is_some_and(Cluster::has_failed) {
         return skipped("it was stopped with SIGTERM");
@@ -174,11 +268,18 @@ pub(super) fn save(
     };
     let stats = shards.iter().map(|shard| shared.engine.stats(shard.id()));
     let records = stats.map(|shard| shard.items).sum();
-    let stop_clock = shared.clock.save();
-    let on_flash = flash.map_or(Ok(()), |flash| flash.save(&shared.engine, &shards, &stop_clock));
+    let (stop_clock, at) = files.begin(stop, shared);
+    let file = files.memory.as_mut().expect("checked above");
+    let on_flash = files.flash.as_mut().map_or(Ok(()), |flash| {
+        let saved = flash.save(&shared.engine, &shards, &stop_clock);
+        if let Err(error) = flash.companion(&shared.engine, at, saved.is_ok()).write(&file.path) {
+            tracing::warn!(%error, "cannot note the flash file next to the memory file");
+        }
+        saved
+    });
     match (file.save(shared, (stop_clock, claim), shards), on_flash) {
         (Ok(()), Ok(())) => SaveOutcome::Saved { records },
         (Err(error), _) => SaveOutcome::Failed { reason: error.to_string() },
-        (_, Err(error)) => SaveOutcome::Failed { reason: error.to_string() },
+        (_, Err(error)) => SaveOutcome::Failed { reason: format!("flash: {error}") },
     }
 }

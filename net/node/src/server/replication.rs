@@ -4,6 +4,7 @@
 
 use std::collections::HashMap;
 use std::net::TcpListener;
+use std::path::Path;
 use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Mutex, OnceLock, mpsc};
 
@@ -31,6 +32,7 @@ use super::ServeError;
 use super::addresses::AddressGroup;
 use super::error::start_thread;
 use super::records::Records;
+use super::saved_state::SavedState;
 use crate::admin::AdminContext;
 use crate::cluster::{self, Cluster, ClusterOptions, JoinedCluster};
 use crate::config::{Listen, ReplicationConfig, SocketOptions};
@@ -68,6 +70,8 @@ struct ThreadContext {
     cluster: Option<Arc<Cluster>>,
     replication: Arc<Replication>,
     tasks: TaskSender,
+    /// The file of `-e`.
+    memory_file: Option<Arc<Path>>,
     /// Hands links to the workers.
     requests: RequestSender,
     /// Executes the commands of operators on other machines.
@@ -85,7 +89,7 @@ struct ThreadContext {
 }
 
 /// Opens the listeners and reads the node file if this node replicates. Connections of other nodes
-/// use at most `descriptors_max` descriptors. `client_port` is the port for clients, or 0.
+/// use at most `descriptors_max` descriptors. Clients connect to `for_clients`.
 ///
 /// Errors: the port is in use, or other machines could reach it without authentication; the node
 /// file cannot be read.
@@ -96,7 +100,7 @@ pub(super) fn open(
     workers: u16,
     credentials: Credentials,
     descriptors_max: usize,
-    client_port: u16,
+    for_clients: &[std::net::SocketAddr],
 ) -> Result<Option<OpenedReplication>, ServeError> {
     if !options.is_enabled() {
         return Ok(None);
@@ -128,7 +132,7 @@ pub(super) fn open(
             certificates.accept_shared_name(host(&cluster.listed[0]));
         }
         let listening: Vec<_> = listeners.iter().flat_map(TcpListener::local_addr).collect();
-        cluster::OpenedCluster::open(cluster, NodeId(node as u64), &listening, client_port)
+        cluster::OpenedCluster::open(cluster, NodeId(node as u64), &listening, for_clients)
     });
     let opened_cluster = cluster.transpose()?;
     let credentials = Arc::new(credentials);
@@ -210,10 +214,13 @@ impl OpenedReplication {
         self.start_accepting()
     }
 
-    /// Sets the replication state of the records with which the node starts.
-    pub(super) fn begin(&mut self, saved: ReplicationState, is_loaded: bool, is_empty: bool) {
-        self.replication.begin(saved.clone(), is_empty);
-        self.loaded = is_loaded.then_some(saved);
+    /// Sets the replication state of the records with which the node starts. If it `lacks_records`,
+    /// its replicas keep theirs until an operator decides.
+    pub(super) fn begin(&mut self, saved: SavedState, is_loaded: bool, lacks_records: bool) {
+        self.replication.begin(saved.positions.clone(), lacks_records);
+        let emptied_at = if lacks_records { sys::unix_millis() } else { saved.emptied_at };
+        self.replication.set_emptied_at(emptied_at);
+        self.loaded = is_loaded.then_some(saved.positions);
     }
 
     fn start_accepting(&mut self) -> Result<(), ServeError> {
@@ -229,12 +236,14 @@ impl OpenedReplication {
         admin: &AdminContext,
         reload: &Reload,
         requests: RequestSender,
+        memory_file: Option<&Path>,
     ) -> Result<(), ServeError> {
         let context = ThreadContext {
             shared: Arc::clone(&admin.shared),
             cluster: self.cluster(),
             replication: Arc::clone(&self.replication),
             tasks: admin.tasks.clone(),
+            memory_file: memory_file.map(Arc::from),
             requests,
             admin: admin.clone(),
             dialler: self.dialler(),
@@ -245,7 +254,8 @@ impl OpenedReplication {
             dialled: Arc::default(),
         };
         if let Some(certificates) = context.dialler.credentials.tls.clone() {
-            reload.register(move || certificates.reload());
+            let files = Arc::clone(&certificates.watched);
+            super::reload::watch(reload, files, move |cause| certificates.reload(cause))?;
         }
         let (events, received) = mpsc::channel();
         context.replication.roles.connect(events);

@@ -7,7 +7,8 @@
 //! | u32 length | replication state | CRC32C of both | engine metadata ...
 //! +------------+-------------------+----------------+---------------------
 //!
-//! state   history u128, hash seed u128, zero 9 bytes, number of shards u16; then the shards
+//! state   history u128, hash seed u128, emptied 9 bytes, number of shards u16; then the shards
+//! emptied `E`, u64 Unix milliseconds of the last start without records; ignored without the `E`
 //! shard   position u64, reached u64
 //! ```
 //!
@@ -27,16 +28,24 @@ use ringcache_replication::state::Replication;
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(10);
 /// The magic and the version with which metadata of format 1 starts.
 pub(super) const FIRST_METADATA: &[u8] = b"RINGBOOK\x01\0\0\0";
-const ZERO_BYTES: usize = 9;
+const EMPTIED: u8 = b'E';
 /// The seed of a state whose keys were hashed by an earlier function. It differs from the seed of
 /// every node, so that the offsets of its shards are never applied to today's shards.
 const UNSEEDED: HashSeed = HashSeed(u128::from_le_bytes(*b"XXH3 has no seed"));
 
+/// What replication knows about the saved records.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct SavedState {
+    pub positions: ReplicationState,
+    /// See [`Replication::emptied_at`].
+    pub emptied_at: u64,
+}
+
 /// Returns the replication state after the workers have ended, or the default if it is not known
 /// for certain.
-pub(super) fn of(replication: Option<&Replication>, shards: &[Shard]) -> ReplicationState {
-    let Some(replication) = replication else { return ReplicationState::default() };
-    match replication.role() {
+pub(super) fn of(replication: Option<&Replication>, shards: &[Shard]) -> SavedState {
+    let Some(replication) = replication else { return SavedState::default() };
+    let positions = match replication.role() {
         Role::Primary => {
             let history = replication.histories().current;
             ReplicationState::of_own(history, shards.iter().map(Shard::latest))
@@ -44,11 +53,12 @@ pub(super) fn of(replication: Option<&Replication>, shards: &[Shard]) -> Replica
         Role::Replica => replication.roles.query(Roles::final_state, ANSWER_TIME_MAX),
         // Each of its peers has its own history.
         Role::Peer => ReplicationState::default(),
-    }
+    };
+    SavedState { positions, emptied_at: replication.emptied_at() }
 }
 
 /// Encodes the state with its length and checksum.
-pub(super) fn to_bytes(state: ReplicationState) -> Vec<u8> {
+pub(super) fn to_bytes(state: SavedState) -> Vec<u8> {
     let state = encode(&state);
     let mut bytes = (state.len() as u32).to_le_bytes().to_vec();
     bytes.extend_from_slice(&state);
@@ -59,11 +69,11 @@ pub(super) fn to_bytes(state: ReplicationState) -> Vec<u8> {
 /// Splits the file into the replication state and the engine metadata. A state that is missing or
 /// written by an incompatible version is replaced by the default: the records are still used, and
 /// replication starts with a full copy.
-pub(super) fn split(bytes: &[u8]) -> (ReplicationState, &[u8]) {
-    read(bytes).unwrap_or_else(|| (ReplicationState::default(), bytes))
+pub(super) fn split(bytes: &[u8]) -> (SavedState, &[u8]) {
+    read(bytes).unwrap_or_else(|| (SavedState::default(), bytes))
 }
 
-fn read(bytes: &[u8]) -> Option<(ReplicationState, &[u8])> {
+fn read(bytes: &[u8]) -> Option<(SavedState, &[u8])> {
     let length = u32::from_le_bytes(*bytes.first_chunk()?) as usize;
     let (head, rest) = bytes.split_at_checked(length.checked_add(4)?)?;
     let (checksum, metadata) = rest.split_first_chunk()?;
@@ -72,9 +82,10 @@ fn read(bytes: &[u8]) -> Option<(ReplicationState, &[u8])> {
     is_intact.then(|| (state(), metadata))
 }
 
-fn encode(state: &ReplicationState) -> Vec<u8> {
+fn encode(SavedState { positions: state, emptied_at }: &SavedState) -> Vec<u8> {
     let mut bytes = [state.history.0.to_le_bytes(), state.seed.0.to_le_bytes()].concat();
-    bytes.extend_from_slice(&[0; ZERO_BYTES]);
+    bytes.push(EMPTIED);
+    bytes.extend_from_slice(&emptied_at.to_le_bytes());
     bytes.extend_from_slice(&(state.offsets.len() as u16).to_le_bytes());
     for offset in &state.offsets {
         bytes.extend_from_slice(&offset.position.0.to_le_bytes());
@@ -84,16 +95,18 @@ fn encode(state: &ReplicationState) -> Vec<u8> {
 }
 
 /// The length does not tell whether there is a seed, because a shard has 16 bytes too.
-fn decode(mut bytes: &[u8], has_seed: bool) -> Option<ReplicationState> {
+fn decode(mut bytes: &[u8], has_seed: bool) -> Option<SavedState> {
     let history = HistoryId(u128::from_le_bytes(take(&mut bytes)?));
     let seed = if has_seed { HashSeed(u128::from_le_bytes(take(&mut bytes)?)) } else { UNSEEDED };
-    take::<ZERO_BYTES>(&mut bytes)?;
+    let [mark, millis @ ..] = take::<9>(&mut bytes)?;
+    let emptied_at = if mark == EMPTIED { u64::from_le_bytes(millis) } else { 0 };
     let shards = u16::from_le_bytes(take(&mut bytes)?);
     let mut version = || take(&mut bytes).map(u64::from_le_bytes).map(Version);
     let offsets =
         (0..shards).map(|_| Some(ShardOffset { position: version()?, reached: version()? }));
     let offsets = offsets.collect::<Option<_>>()?;
-    bytes.is_empty().then_some(ReplicationState { history, offsets, seed })
+    let positions = ReplicationState { history, offsets, seed };
+    bytes.is_empty().then_some(SavedState { positions, emptied_at })
 }
 
 fn take<const BYTES: usize>(bytes: &mut &[u8]) -> Option<[u8; BYTES]> {
@@ -107,19 +120,20 @@ mod tests {
     use ringcache_engine::Version;
     use ringcache_replication::history::{HistoryId, ReplicationState};
 
-    use super::{split, to_bytes};
+    use super::{SavedState, split, to_bytes};
 
     #[test]
     fn the_saved_state_is_followed_by_the_metadata() {
-        let state = ReplicationState::of_own(HistoryId(7), [Version(5), Version(6)]);
+        let positions = ReplicationState::of_own(HistoryId(7), [Version(5), Version(6)]);
+        let state = SavedState { positions, emptied_at: 4 };
         let saved = to_bytes(state.clone());
         let bytes = [&saved[..], b"metadata"].concat();
         assert_eq!(split(&bytes), (state, &b"metadata"[..]));
         for at in 0..saved.len() {
             let mut damaged = bytes.clone();
             damaged[at] ^= 1;
-            assert_eq!(split(&damaged), (ReplicationState::default(), &damaged[..]), "byte {at}");
-            assert_eq!(split(&bytes[..at]), (ReplicationState::default(), &bytes[..at]));
+            assert_eq!(split(&damaged), (SavedState::default(), &damaged[..]), "byte {at}");
+            assert_eq!(split(&bytes[..at]), (SavedState::default(), &bytes[..at]));
         }
     }
 
@@ -128,6 +142,6 @@ mod tests {
         let state = [&4u32.to_le_bytes()[..], b"1234"].concat();
         let checksum = super::crc32c(&state).to_le_bytes();
         let bytes = [&state[..], &checksum, b"metadata"].concat();
-        assert_eq!(split(&bytes), (ReplicationState::default(), &b"metadata"[..]));
+        assert_eq!(split(&bytes), (SavedState::default(), &b"metadata"[..]));
     }
 }

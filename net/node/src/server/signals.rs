@@ -3,7 +3,10 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+use std::{process, thread};
 
+use ringcache_uring::queued_stderr;
 use ringcache_uring::sys::{self, Signal};
 use ringcache_uring::wakers::Wakers;
 use ringcache_worker::shared::WorkerShared;
@@ -11,13 +14,24 @@ use ringcache_worker::shared::WorkerShared;
 use super::ServeError;
 use super::error::start_thread;
 use crate::cluster::Cluster;
+use crate::config::EXIT_SYSTEM;
 use crate::node::reload::Reload;
+use crate::threads;
+
+/// A stop that saves nothing ends the process after this time, whatever it waits for.
+const STOP_TIME_MAX: Duration = Duration::from_secs(25);
+/// How long a stop waits for an optional step, or for a start that has not opened the records yet.
+const STEP_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// The signals that have asked the node to stop.
 #[derive(Default)]
 pub(super) struct StopRequest {
     received: OnceLock<()>,
     keeps_records: AtomicBool,
+    /// The start is about to load the records. Until then, ending the process loses nothing.
+    pub has_records: AtomicBool,
+    /// Records are being saved, which may take long.
+    pub is_saving: AtomicBool,
 }
 
 impl StopRequest {
@@ -41,12 +55,38 @@ pub(super) fn start(reload: Arc<Reload>) -> Result<Arc<StopRequest>, ServeError>
                 Signal::Reload => reload.request_all(),
                 signal @ (Signal::Stop | Signal::StopAndKeep) => {
                     noted.keeps_records.fetch_or(signal == Signal::StopAndKeep, Ordering::SeqCst);
-                    noted.received.get_or_init(|| ());
+                    if noted.received.set(()).is_ok() {
+                        let request = Arc::clone(&noted);
+                        // Without this thread, the stop only lacks its limit.
+                        _ = start_thread("deadline", move || limit_stop(&request));
+                    }
                 }
             }
         }
     })?;
     Ok(request)
+}
+
+/// Runs a step of the stop, and continues without it if its file system hangs.
+pub(super) fn stop_step(what: &str, step: impl FnOnce() + Send + 'static) {
+    if threads::within(STEP_TIME_MAX, step).is_none() {
+        tracing::warn!("{what} has taken {STEP_TIME_MAX:?}: the stop continues without it");
+    }
+}
+
+fn limit_stop(request: &StopRequest) {
+    thread::sleep(STEP_TIME_MAX);
+    if !request.has_records.load(Ordering::SeqCst) {
+        tracing::warn!("stopped during the start, which was waiting for a name lookup or a file");
+        queued_stderr::flush();
+        process::exit(0);
+    }
+    thread::sleep(STOP_TIME_MAX - STEP_TIME_MAX);
+    if !request.keeps_records() && !request.is_saving.load(Ordering::SeqCst) {
+        tracing::error!("the stop has hung for {STOP_TIME_MAX:?}: ending the process");
+        queued_stderr::flush();
+        process::exit(EXIT_SYSTEM);
+    }
 }
 
 /// Starts the thread that ends the workers when a stop is requested, even if that was during the
@@ -63,6 +103,7 @@ pub(super) fn stop_workers_at(
         if let Some(cluster) = &cluster {
             cluster.retire(request.keeps_records());
         }
+        shared.saves_records.store(request.keeps_records(), Ordering::SeqCst);
         shared.stopping.store(true, Ordering::SeqCst);
         wakers.wake_all();
     })

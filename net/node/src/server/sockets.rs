@@ -64,11 +64,10 @@ impl Sockets {
         })
     }
 
-    /// The first TCP port for clients, or 0 if there is none.
-    pub(super) fn client_port(&self) -> u16 {
-        let listener = self.listeners.first().map(|listener| listener.socket.as_raw_fd());
-        let address = listener.and_then(|socket| sys::socket_address(socket, SocketEnd::Local));
-        address.map_or(0, |address| address.port())
+    /// The addresses of the TCP ports for clients.
+    pub(super) fn client_addresses(&self) -> Vec<SocketAddr> {
+        let sockets = self.listeners.iter().map(|listener| listener.socket.as_raw_fd());
+        sockets.filter_map(|socket| sys::socket_address(socket, SocketEnd::Local)).collect()
     }
 }
 

@@ -19,16 +19,14 @@ use ringcache_worker::shared::WorkerShared;
 use super::ServeError;
 use super::error::start_thread;
 use crate::cluster::Cluster;
-use crate::health::NodeHealth;
+use crate::health::{BLOCKED_AFTER, NodeHealth};
 use crate::node::Node;
-use stalls::Stalls;
+use stalls::{ClusterStall, Stalls};
 
 /// Time between two checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A sleeping worker without a turn for this long has missed its timer and is woken.
 const SLEEP_TIME_MAX: Duration = Duration::from_secs(3);
-/// `/healthz` fails if a worker has had no turn for this long.
-const BLOCKED_AFTER: Duration = Duration::from_secs(10);
 
 /// The number of turns at the last check, and since when it has not changed.
 #[derive(Clone, Copy)]
@@ -47,17 +45,25 @@ pub(super) fn start(node: &Node, wakers: Arc<Wakers>) -> Result<(), ServeError> 
     start_thread("watchdog", move || watch(&shared, &health, &wakers))
 }
 
-/// Tells the cluster while a worker is blocked, so that a replica takes over. It does not share a
-/// thread with [`watch`], whose reads of `/proc` can block together with the worker.
+/// Tells the cluster while a worker is blocked, so that a replica takes over, and stops the workers
+/// while the cluster thread is. It does not share a thread with [`watch`], whose reads of
+/// `/proc` can block together with the worker.
 fn watch_for_cluster(shared: &WorkerShared, wakers: &Wakers, cluster: &Cluster) {
     let (mut stalls, mut was_blocked) = (Stalls::new(shared.workers.len()), false);
+    let mut cluster_stall = ClusterStall::default();
     while !shared.stopping.load(Ordering::Relaxed) {
+        let is_stuck = cluster_stall.check(cluster.turns());
+        if cluster.set_stuck(is_stuck) {
+            match is_stuck {
+                true => tracing::error!("the cluster thread is stuck: this node serves no keys"),
+                false => tracing::warn!("the cluster thread runs again"),
+            }
+        }
         let turns = shared.workers.iter().map(|worker| worker.turns.value());
         let blocked = stalls.check(turns, |worker| sys::signal_event(wakers.event(worker)));
         let is_blocked = blocked.is_some();
-        if std::mem::replace(&mut was_blocked, is_blocked) != is_blocked {
-            // Fails only if the node stops.
-            let _ = cluster.call(move |node, now| node.set_blocked(is_blocked, now));
+        if was_blocked != is_blocked && cluster.report_blocked(is_blocked) {
+            was_blocked = is_blocked;
             match blocked {
                 Some(worker) => {
                     tracing::error!(worker, "a worker is blocked: this node counts as down");
@@ -70,7 +76,7 @@ fn watch_for_cluster(shared: &WorkerShared, wakers: &Wakers, cluster: &Cluster) 
 }
 
 fn watch(shared: &WorkerShared, health: &NodeHealth, wakers: &Wakers) {
-    let mut checked_at = Instant::now();
+    let (mut checked_at, mut was_disk_stalled) = (Instant::now(), false);
     let mut counts = vec![TurnCount { turns: u64::MAX, since: checked_at }; shared.workers.len()];
     while !shared.stopping.load(Ordering::Relaxed) {
         thread::sleep(CHECK_INTERVAL);
@@ -97,6 +103,14 @@ fn watch(shared: &WorkerShared, health: &NodeHealth, wakers: &Wakers) {
         let pause = now.duration_since(oldest.since);
         health.set_has_blocked_worker(pause >= BLOCKED_AFTER);
         report(worker as u16, pause, shared, wakers);
+        let is_disk_stalled = shared.engine.flash_stats().is_some_and(|flash| flash.stalled > 0);
+        match (std::mem::replace(&mut was_disk_stalled, is_disk_stalled), is_disk_stalled) {
+            (false, true) => {
+                tracing::warn!("the flash disk has stalled: reads of its records are misses")
+            }
+            (true, false) => tracing::warn!("the flash disk responds again"),
+            _ => {}
+        }
     }
 }
 

@@ -20,7 +20,7 @@ pub(super) fn write_items(snapshot: &Snapshot, lines: &mut Lines) {
         ("age_warm", 0),
         ("age", records.evicted_idle_seconds),
         ("mem_requested", records.bytes),
-        ("evicted", records.evictions),
+        ("evicted", snapshot.flash.map_or(records.evictions, |flash| flash.evictions())),
         ("evicted_nonzero", 0),
         ("evicted_time", records.evicted_idle_seconds),
         ("outofmemory", records.no_memory),

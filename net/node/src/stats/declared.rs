@@ -2,9 +2,10 @@
 //! `net/worker/src/counters.rs`.
 
 use ringcache_engine::FlashStats;
-use ringcache_monitor::statistic::StatScope::{self, Cluster, Flash, Node, Warming};
+use ringcache_monitor::statistic::StatScope::{self, Certificate, Cluster, Flash, Node, Warming};
 use ringcache_monitor::statistic::StatUnit::{Bytes, Number, Seconds, Total, TotalBytes};
 use ringcache_monitor::statistic::Statistic;
+use ringcache_uring::queued_stderr;
 use ringcache_worker::counters::CounterSums;
 
 use super::{Lines, Snapshot};
@@ -33,6 +34,9 @@ macro_rules! statistics {
 statistics! {
     /// TLS handshakes in progress.
     tls_handshakes: Number, Node, |node| node.tls.handshakes;
+    /// Lines of the log that were dropped, because stderr was read too slowly.
+    log_lines_dropped: Total, Node, |_| queued_stderr::dropped_lines()
+        => "ringcache_log_lines_dropped_total";
     /// Slabs that hold records, plus the memory of extents counted in slabs.
     slabs_used: Number, Node, |node| node.records.slabs_used;
     /// Slabs that were freed by copying their live records.
@@ -70,6 +74,15 @@ statistics! {
     /// flush has ended the warming.
     warm_open: Number, Warming, |node| node.warm_open.unwrap_or(0) as u64;
 
+    /// Time until the first of the node's own certificates expires.
+    certificate_seconds_left: Seconds, Certificate,
+        |node| node.certificate.map_or(0, |it| it.seconds_left(node.unix_seconds))
+        => "ringcache_certificate_left_seconds";
+    /// The time for which that certificate was issued.
+    certificate_lifetime: Seconds, Certificate,
+        |node| node.certificate.map_or(0, |it| it.lifetime_seconds())
+        => "ringcache_certificate_lifetime_seconds";
+
     /// Memory of the flash index, which is part of -m.
     flash_index_bytes: Bytes, Flash, |it| flash(it).index_bytes => "ringcache_flash_index_bytes";
     /// How often eviction had to wait for the disk.
@@ -78,6 +91,8 @@ statistics! {
     flash_skipped: Total, Flash, |node| flash(node).skipped => "ringcache_flash_skipped_total";
     /// Reads and writes that failed or took too long.
     flash_errors: Total, Flash, |node| flash(node).errors => "ringcache_flash_errors_total";
+    /// 1 while a read or write has taken over a second. Records on flash are misses meanwhile.
+    flash_stalled: Number, Flash, |it| flash(it).stalled.min(1) => "ringcache_flash_stalled";
     /// Workers that write nothing to flash, after errors.
     flash_paused: Number, Flash, |it| flash(it).paused_shards => "ringcache_flash_paused_workers";
     /// Workers that write less because of --flash-write-limit.
@@ -115,6 +130,7 @@ fn has(snapshot: &Snapshot, scope: StatScope) -> bool {
         Cluster => snapshot.config.cluster.is_some(),
         Warming => snapshot.warm_open.is_some(),
         Flash => snapshot.flash.is_some(),
+        Certificate => snapshot.certificate.is_some(),
     }
 }
 
@@ -153,6 +169,7 @@ mod tests {
             table(Cluster, "in a cluster"),
             table(Warming, "with `--warm-from` or `--cluster`"),
             table(Flash, "with flash"),
+            table(Certificate, "with certificates"),
         ];
         let text = fs::read_to_string(PAGE).expect("the page exists");
         let [head, _, tail] = text.split(MARK).collect::<Vec<_>>()[..] else { panic!("{MARK}") };

@@ -12,12 +12,23 @@ pub(super) struct FlashSnapshot {
     pub baseline: FlashStats,
 }
 
+impl FlashSnapshot {
+    /// As in memcached, `evictions` leaves out the records that flash has dropped.
+    pub(super) fn evictions(&self) -> u64 {
+        self.latest.evicted_from_memory.saturating_sub(self.baseline.evicted_from_memory)
+    }
+}
+
+fn misses(stats: &FlashStats) -> u64 {
+    stats.unreadable + stats.corrupted + stats.late_misses
+}
+
 pub(super) fn write_reads(FlashSnapshot { latest, baseline }: &FlashSnapshot, lines: &mut Lines) {
     let since = |count: fn(&FlashStats) -> u64| count(latest).saturating_sub(count(baseline));
-    lines.line("get_extstore", since(|it| it.hits + it.unreadable + it.corrupted));
+    lines.line("get_extstore", since(|it| it.hits + misses(it)));
     lines.zeros(&["get_aborted_extstore", "get_oom_extstore"]);
     lines.line("recache_from_extstore", since(|it| it.loaded));
-    lines.line("miss_from_extstore", since(|it| it.unreadable + it.corrupted));
+    lines.line("miss_from_extstore", since(misses));
     lines.line("badcrc_from_extstore", since(|it| it.corrupted));
 }
 

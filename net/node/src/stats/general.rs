@@ -143,7 +143,7 @@ fn write_records(snapshot: &Snapshot, lines: &mut Lines) {
     if snapshot.tuning.is_on("lru_maintainer_thread") {
         lines.line("evicted_active", 0);
     }
-    lines.line("evictions", records.evictions);
+    lines.line("evictions", snapshot.flash.map_or(records.evictions, |flash| flash.evictions()));
     lines.line("reclaimed", records.reclaimed);
     lines.zeros(&["crawler_reclaimed", "crawler_items_checked", "lrutail_reflocked"]);
     if snapshot.tuning.is_on("lru_maintainer_thread") {

@@ -69,6 +69,7 @@ fn snapshot(config: &Config) -> Snapshot<'_> {
         counts_prefixes: false,
         watch: WatchCounts::default(),
         tls: TlsCounts::default(),
+        certificate: None,
         warm_open: None,
         routes: None,
         unix_seconds: 1_800_000_000,

@@ -303,6 +303,12 @@ impl<'i, 'r> CommandContext<'_, 'i, 'r> {
                 refused::encode_reply(&outcome, template, text, self.sink());
                 WriteProgress::Pending
             }
+            WriteDispatch::Done(outcome @ Outcome { status: Status::TryAgain, .. })
+                if outcome.is_stalled() =>
+            {
+                refused::encode_reply(&refused::STALLED, template, text, self.sink());
+                WriteProgress::Pending
+            }
             WriteDispatch::Done(Outcome { status: Status::TryAgain, .. })
                 if self.await_shard() || !self.is_datagram =>
             {

@@ -8,7 +8,7 @@ use ringcache_engine::{KeyHash, Lookup, Reader, UnreadRecord};
 
 use super::command::CommandContext;
 use super::pending_replies::PendingReplies;
-use crate::limits::OUTPUT_BYTES_HIGH;
+use crate::limits::FLASH_AHEAD_BYTES_MAX;
 use crate::node_control::SessionId;
 use crate::reply::meta::PlainGet;
 
@@ -38,8 +38,7 @@ impl PendingReplies {
 }
 
 impl<'r> CommandContext<'_, '_, 'r> {
-    /// Waits for the record of a read, and for as many of the batch's next ones as fit into the
-    /// output.
+    /// Waits for the record of a read, and for the next ones of the batch.
     #[cold]
     pub(super) fn await_reads(&mut self, unread: UnreadRecord) {
         let (reader, waiter) = (self.session.reader, self.session.session_id.0);
@@ -47,7 +46,7 @@ impl<'r> CommandContext<'_, '_, 'r> {
         let next =
             self.reads.hashes().filter_map(|hash| reader.on_flash(hash)).take_while(|next| {
                 bytes += next.bytes();
-                bytes <= OUTPUT_BYTES_HIGH
+                bytes <= FLASH_AHEAD_BYTES_MAX
             });
         self.pending_replies
             .await_flash(FlashWait::Read, || reader.await_flash(waiter, unread, next));

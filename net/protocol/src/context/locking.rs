@@ -17,14 +17,25 @@ impl SessionContext<'_> {
         self.locks.as_ref().is_some_and(|it| it.filter.may_match(key) && it.executor.is_lock(key))
     }
 
+    /// Counts a write to a lock that is not executed, and returns the reason.
+    #[cold]
+    pub fn refuse_lock_write(&self, refusal: LockRefusal) -> LockRefusal {
+        self.locks.as_ref().expect(HAS_LOCKS).executor.count_invalid();
+        refusal
+    }
+
     /// Like [`SessionContext::write_to`], for a key that is a lock.
     #[cold]
     pub fn write_to_lock(&mut self, owner: ShardId, write: &Write<'_>) -> WriteDispatch {
         let ttl_max = self.locks.as_ref().expect(HAS_LOCKS).executor.ttl_max();
         let write = match lock_command(write.op, ttl_max, self.now) {
-            Ok(op) if self.shared.options.cas => Write { op, ..*write },
-            Ok(_) => return WriteDispatch::Done(LockRefusal::NoCas.outcome()),
-            Err(refusal) => return WriteDispatch::Done(refusal.outcome()),
+            Ok(op) if self.shared.options.cas && !self.shared.options.small_cas => {
+                Write { op, ..*write }
+            }
+            Ok(_) => {
+                return WriteDispatch::Done(self.refuse_lock_write(LockRefusal::NoCas).outcome());
+            }
+            Err(refusal) => return WriteDispatch::Done(self.refuse_lock_write(refusal).outcome()),
         };
         if owner != self.shard.id() {
             self.outbox.send_lock(owner, self.session_id, &write);

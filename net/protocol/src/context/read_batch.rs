@@ -239,7 +239,17 @@ fn answer_miss<'i, 'r>(
     if read_context.reader.has_flash() {
         let plain = if let ReadReply::Meta(plain) = &read.reply { Some(plain) } else { None };
         let on_flash = read_context.read_flash(read.hash, read.key, plain);
-        found = on_flash.map_err(|unread| ReplyDelay::NeedsFlash(*read, unread))?;
+        let may_wait = read_context.may_wait && read.reply.has_value();
+        found = match on_flash {
+            Err(unread) if may_wait && read_context.reader.is_pin_limit_near(unread) => {
+                return Err(ReplyDelay::PinLimit(*read));
+            }
+            Err(unread) => return Err(ReplyDelay::NeedsFlash(*read, unread)),
+            Ok(Lookup::Hit(record)) if may_wait && record.is_pin_limit_reached() => {
+                return Err(ReplyDelay::PinLimit(*read));
+            }
+            Ok(found) => found,
+        };
     }
     if matches!(found, Lookup::Miss(_)) && read_context.should_fetch(read.hash, read.key) {
         return Err(ReplyDelay::NeedsFetch(*read));

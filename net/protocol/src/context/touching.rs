@@ -26,11 +26,13 @@ impl<'r> CommandContext<'_, '_, 'r> {
         if !read_context.may_wait || !read_context.reader.has_pinned() {
             return false;
         }
-        let Lookup::Hit(record) = read_context.reader.get(hash, key, read_context.now) else {
-            return false;
+        let reader = read_context.reader;
+        self.waits_for_sends = match reader.get(hash, key, read_context.now) {
+            Lookup::Hit(record) => {
+                record.value().len() >= PINNED_VALUE_BYTES_MIN && record.is_pin_limit_reached()
+            }
+            Lookup::Miss(_) => reader.on_flash(hash).is_some_and(|it| reader.is_pin_limit_near(it)),
         };
-        self.waits_for_sends =
-            record.value().len() >= PINNED_VALUE_BYTES_MIN && record.is_pin_limit_reached();
         self.waits_for_sends
     }
 
@@ -49,7 +51,7 @@ impl<'r> CommandContext<'_, '_, 'r> {
         if self.has_to_wait(hash, key) {
             return TouchProgress::Wait;
         }
-        // The touch of a lock is refused, and must not take effect in another way.
+        // The touch of a lock may be refused, and must not take effect in another way.
         let is_lock = self.session.is_lock(key);
         let fetch = (!is_lock).then(|| self.fetch_and_touch(key, expiry, template.verb, text));
         match fetch.unwrap_or(FetchProgress::Unneeded) {

@@ -4,7 +4,7 @@
 //! as used, and may take its win token (`W`), which tells one client to refresh the value.
 
 use ringcache_engine::send_buffer::SendBuffer;
-use ringcache_engine::{Expiry, Lookup, RecordRef, Token};
+use ringcache_engine::{Expiry, Lookup, Now, RecordRef, Token};
 
 use super::push_value;
 use super::read_context::ReadContext;
@@ -54,12 +54,17 @@ impl<'i> PlainGet<'i> {
     }
 
     /// Whether the reply may take the record's win token.
-    pub fn may_win(&self, record: &RecordRef<'_>) -> bool {
+    pub fn may_win(&self, record: &RecordRef<'_>, now: Now) -> bool {
         let (Token { stale, taken }, expiry) = (record.token(), record.expiry());
         // With `T`, the flag `R` may refer to another expiry.
-        let is_due = expiry != Expiry::NEVER && expiry.to_bits() < self.recache.to_bits()
+        let is_due = self.is_due(expiry, now)
             || self.recache != Expiry::NEVER && Tokens::of(self.text).any(|flag| flag[0] == b'T');
         !taken && (stale || is_due)
+    }
+
+    /// Whether `expiry` is before the time of the flag `R`. Either may be a Unix time.
+    fn is_due(&self, expiry: Expiry, now: Now) -> bool {
+        expiry.left(now).zip(self.recache.left(now)).is_some_and(|(left, wanted)| left < wanted)
     }
 
     /// Extracts the flags that the reply needs.
@@ -158,10 +163,7 @@ pub fn push_shown(
             b't' => push_ttl(expiry.left(read_context.now), output),
             b'T' => expiry = shown.expiry_touched,
             b'N' => expiry = shown.expiry_created.unwrap_or(expiry),
-            b'R' => {
-                needs_recache =
-                    expiry != Expiry::NEVER && expiry.to_bits() < plain.recache.to_bits()
-            }
+            b'R' => needs_recache = plain.is_due(expiry, read_context.now),
             b'c' => push_number(b'c', shown.cas, output),
             b'f' => push_number(
                 b'f',

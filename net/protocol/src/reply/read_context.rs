@@ -1,6 +1,6 @@
 //! The read-only part of a worker's state, which is enough to execute reads and encode replies.
 
-use ringcache_engine::{KeyHash, Lookup, Miss, Now, Reader, UnreadRecord};
+use ringcache_engine::{KeyHash, Lookup, Miss, Now, Reader, RecordRef, UnreadRecord, small_cas};
 
 use super::meta::PlainGet;
 use crate::counters::CommandCounters;
@@ -26,6 +26,8 @@ pub struct ReadContext<'r> {
     pub sampler: &'r RequestSampler,
     /// Whether CAS uniques are enabled. With `-C` clients see zeros.
     pub cas: bool,
+    /// Whether clients see CAS uniques of 31 bits.
+    pub small_cas: bool,
     /// Receives an event for each read while a watcher is connected.
     pub observer: Option<&'r Observer>,
     /// The shards whose missing keys can be fetched, if the node has an upstream.
@@ -61,7 +63,8 @@ impl<'r> ReadContext<'r> {
         key: &[u8],
         plain: Option<&PlainGet<'_>>,
     ) -> Result<Lookup<'r>, UnreadRecord> {
-        self.reader.get_with_flash(hash, key, self.now, |it| plain.is_some_and(|mg| mg.may_win(it)))
+        let may_win = |record: &RecordRef<'_>| plain.is_some_and(|mg| mg.may_win(record, self.now));
+        self.reader.get_with_flash(hash, key, self.now, may_win)
     }
 
     /// Reports a read to the sampler and to watchers.
@@ -89,7 +92,11 @@ impl<'r> ReadContext<'r> {
     /// The CAS unique to show to clients: 0 with `-C`.
     #[inline]
     pub fn visible_cas(self, cas: u64) -> u64 {
-        if self.cas { cas } else { 0 }
+        match (self.cas, self.small_cas) {
+            (true, false) => cas,
+            (true, true) => small_cas(cas),
+            (false, _) => 0,
+        }
     }
 
     /// The CAS unique that the engine compares with when a client sends `cas`.

@@ -7,6 +7,14 @@ use super::binary;
 use super::template::{ReplyTemplate, Verb};
 use crate::lock::LockRefusal;
 
+const STALLED_LINE: &[u8] =
+    b"SERVER_ERROR the disk with this record is not responding: nothing was written\r\n";
+
+/// The outcome of a write that would have to wait for a stalled disk. As with a [`LockRefusal`],
+/// the number tells it from other refusals.
+pub const STALLED: Outcome =
+    Outcome { number: u64::MAX, ..Outcome::bare(Status::Refused(WriteRefusal::Replica)) };
+
 /// The text protocol's reply, which contains the reason.
 pub fn line(refusal: WriteRefusal) -> &'static [u8] {
     match refusal {
@@ -33,6 +41,7 @@ pub fn encode_reply(
 ) {
     let line = match (LockRefusal::of(outcome), outcome.status) {
         (Some(refusal), _) => refusal.line(),
+        (None, _) if *outcome == STALLED => STALLED_LINE,
         (None, Status::Refused(refusal)) => line(refusal),
         (None, status) => unreachable!("{status:?} is no refusal"),
     };

@@ -6,7 +6,6 @@
 use memchr::memrchr;
 use ringcache_engine::limits::KEY_BYTES_MAX;
 
-use crate::limits::{KEY_LINE_BYTES_MAX, LEADING_SPACES_MAX, LINE_BYTES_MAX};
 use crate::wire::scan;
 
 /// The reply to a known command with invalid arguments.
@@ -94,16 +93,6 @@ pub fn are_keys(text: &[u8]) -> bool {
         }
     }
     true
-}
-
-/// Whether an incomplete line may become longer. Only a list of keys may exceed `LINE_BYTES_MAX`.
-pub fn may_grow(line: &[u8]) -> bool {
-    if line.len() <= LINE_BYTES_MAX {
-        return true;
-    }
-    let verb = line.iter().position(|&byte| byte != b' ').unwrap_or(line.len());
-    let is_list = line[verb..].starts_with(b"get ") || line[verb..].starts_with(b"gets ");
-    is_list && verb <= LEADING_SPACES_MAX && line.len() <= KEY_LINE_BYTES_MAX
 }
 
 /// Whether the line is an HTTP request, for example from a browser. memcached closes the connection

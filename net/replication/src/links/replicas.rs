@@ -89,8 +89,10 @@ impl Replicas {
         }
         let snapshot = ShardSnapshot::of(shard);
         let start = histories.start(&follow_request.state, snapshot);
+        let is_from_before =
+            follow_request.state.highest().unix_millis() < replication.emptied_at();
         if follow_request.refuse_empty
-            && histories.began_empty
+            && (histories.began_empty || is_from_before)
             && start == HistoryStart::Copy(Cause::Foreign)
         {
             self.log_refusal(peer, Refuse::Empty);

@@ -4,9 +4,10 @@
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
+use std::os::unix::fs::MetadataExt;
 
 use memmap2::Mmap;
-use rustix::fs::{Advice, AtFlags, FallocateFlags, Mode, OFlags, StatxFlags};
+use rustix::fs::{Advice, AtFlags, FallocateFlags, IFlags, Mode, OFlags, StatxFlags};
 
 /// Sets the umask and returns the previous one.
 pub fn set_umask(mask: u32) -> u32 {
@@ -28,10 +29,33 @@ pub fn free_bytes(file: BorrowedFd<'_>) -> io::Result<Option<u64>> {
 }
 
 /// Reserves disk space for the first `bytes` of a file, and leaves its length and contents.
-pub fn reserve_space(file: BorrowedFd<'_>, bytes: u64) -> io::Result<()> {
-    Ok(rustix::io::retry_on_intr(|| {
-        rustix::fs::fallocate(file, FallocateFlags::KEEP_SIZE, 0, bytes)
-    })?)
+pub fn reserve_space(file: &File, bytes: u64) -> io::Result<()> {
+    // XFS and ZFS need as much free space as a call covers, even for blocks that the file has.
+    const STEP_BYTES: u64 = 16 << 20;
+    let metadata = file.metadata()?;
+    let has_holes = metadata.blocks() * 512 < metadata.len();
+    let (first, step) = if has_holes { (0, STEP_BYTES) } else { (metadata.len(), bytes) };
+    (first..bytes).step_by(step.max(1) as usize).try_for_each(|at| {
+        let length = step.min(bytes - at);
+        let allocate = || rustix::fs::fallocate(file, FallocateFlags::KEEP_SIZE, at, length);
+        Ok(rustix::io::retry_on_intr(allocate)?)
+    })
+}
+
+/// Asks the file system to overwrite a file's blocks instead of writing copies, which btrfs does
+/// only for a file that is still empty. Returns false if it will write copies.
+pub fn overwrite_in_place(file: &File) -> bool {
+    const BTRFS: u32 = 0x9123_683e;
+    const ZFS: u32 = 0x2fc1_2fc1;
+    const BCACHEFS: u32 = 0xca45_1a4e;
+    let kind = rustix::fs::fstatfs(file).map_or(0, |it| it.f_type as u32);
+    if kind != BTRFS {
+        return ![ZFS, BCACHEFS].contains(&kind);
+    }
+    let flags = || rustix::fs::ioctl_getflags(file).unwrap_or(IFlags::empty());
+    // It ignores the flag without an error if the file has contents.
+    _ = rustix::fs::ioctl_setflags(file, (flags() - IFlags::COMPRESSED) | IFlags::NOCOW);
+    flags().contains(IFlags::NOCOW)
 }
 
 /// Takes or releases the kind of lock that `fcntl` sets, which `flock` does not see. It belongs to
@@ -73,8 +97,9 @@ pub fn use_page_cache(file: BorrowedFd<'_>) -> io::Result<()> {
 
 /// Maps a file for reading.
 pub fn map_file(file: &File) -> io::Result<Mmap> {
-    // SAFETY: nothing changes the bytes while they are mapped: Ringcache writes its files under
-    // another name and renames them. If another process changes the file, wrong bytes are read,
+    // SAFETY: nothing changes the bytes that are read: Ringcache writes its files under another
+    // name and renames them, and writes an index into a flash file only at its stop.
+    // If another process changes the file, wrong bytes are read,
     // which are checked where it matters; if it truncates the file, SIGBUS ends this process.
     unsafe { Mmap::map(file) }
 }

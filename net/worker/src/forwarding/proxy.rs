@@ -345,6 +345,17 @@ impl Proxy {
         }
     }
 
+    /// The present owner of the key of the command that [`Proxy::take_failed`] returns next, unless
+    /// the command was sent to a former one.
+    pub fn owner_of_failed(&mut self) -> Option<NodeId> {
+        let request = find(&mut self.requests, self.failed.last()?.number)?;
+        let Destination::Node(owner) = self.routes.destination(request.slot) else { return None };
+        match request.state {
+            RequestState::Sent { node, .. } if node != owner.node => None,
+            _ => Some(owner.node),
+        }
+    }
+
     /// Removes one failed command. Returns its error, and the client's command unless other parts
     /// of it are still pending.
     pub fn take_failed(&mut self) -> Option<(ForwardError, Option<CompleteCommand>)> {

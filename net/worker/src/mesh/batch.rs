@@ -3,6 +3,7 @@
 use ringcache_engine::{
     IncomingRecord, KeyHash, Now, Op, Outcome, Reader, Shard, Status, Store, Write, WriteRefusal,
 };
+use ringcache_protocol::reply::refused;
 use ringcache_uring::connection::ConnectionId;
 
 use crate::limits::{MESH_BATCH_BYTES, MESH_BATCH_WRITES};
@@ -126,6 +127,11 @@ impl WriteBatch {
                 shard.apply(&write, now)
             };
             if outcome.status == Status::TryAgain {
+                // The writes of other sessions must not wait behind this one.
+                if outcome.is_stalled() {
+                    self.outcomes.push(refused::STALLED);
+                    continue;
+                }
                 let later = self.writes[number + 1..].iter().filter(|_| reader.has_flash());
                 later.for_each(|write| shard.prepare_write(write.hash, &write.op, now));
                 return false;

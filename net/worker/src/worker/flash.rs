@@ -2,6 +2,7 @@
 //! readers and the owners of records.
 
 use std::collections::VecDeque;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use ringcache_engine::{FlashIo, FlashRequest, OncePerSecond};
@@ -14,8 +15,9 @@ use crate::shared::WorkerShared;
 
 /// Longest sleep while writes wait for the disk, because no event reports a slow disk.
 const WAIT_CHECK_PAUSE: Duration = Duration::from_millis(10);
-/// Time limit for the last writes when the node stops.
-const STOP_TIME_MAX: Duration = Duration::from_secs(10);
+/// Time limit for the last writes when the node stops, and if it will save its records.
+const STOP_TIME_MAX: Duration = Duration::from_secs(5);
+const SAVE_TIME_MAX: Duration = Duration::from_secs(120);
 /// With `demotes_everything`: turns for which a record that was loaded stays in memory.
 const TURNS_AFTER_LOAD: u32 = 4;
 
@@ -167,7 +169,9 @@ impl WorkerFlash {
         let (began, mut others) = (Instant::now(), VecDeque::new());
         local.shard.write_flash_buffers(local.now);
         self.start_shard_io(local, driver);
-        while self.in_flight > 0 && began.elapsed() < STOP_TIME_MAX {
+        let saves = local.shared.saves_records.load(Ordering::SeqCst);
+        let time_max = if saves { SAVE_TIME_MAX } else { STOP_TIME_MAX };
+        while self.in_flight > 0 && began.elapsed() < time_max {
             driver.submit(Wait::UpTo(WAIT_CHECK_PAUSE));
             driver.take_completions(&mut others, wakers);
             self.take_completions(local, driver);

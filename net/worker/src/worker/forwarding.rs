@@ -249,7 +249,7 @@ impl Forwarding {
     /// Prepares to execute a flush that deletes all records up to `version`. `epoch` is the
     /// sender's topology epoch if the flush comes from another node.
     ///
-    /// Errors: the latest version if this node has newer records. Zero if it has a different epoch
+    /// Errors: a version to try next if this node has newer records. Zero if it has a different epoch
     /// or does not serve all of its slots, because a record in a moving slot could then miss the
     /// flush.
     fn admit_flush(
@@ -263,7 +263,11 @@ impl Forwarding {
         if !is_same || !cluster.routes.is_whole || !cluster.has_lease {
             return Err(Version::ZERO);
         }
-        local.shard.agree_on_flush(version)
+        // Clients write on until the next attempt arrives. The margin is counted from the clock, so
+        // that a series of flushes does not drive the versions ahead of it.
+        let soon = local.now.unix_millis + FLUSH_AHEAD_MILLIS;
+        let next_try = |latest: Version| Version::last_of(soon.max(latest.unix_millis()));
+        local.shard.agree_on_flush(version).map_err(next_try)
     }
 
     /// Passes the reply to a forwarded command to the proxy.
@@ -301,7 +305,10 @@ impl Forwarding {
 
     /// Reports failed commands to their sessions.
     fn fail_commands(&mut self, host: &mut ForwardHost<'_>) {
-        while let Some((error, command)) = self.cluster.proxy.take_failed() {
+        loop {
+            let LocalCluster { routing, routes, proxy, .. } = &mut self.cluster;
+            proxy.owner_of_failed().into_iter().for_each(|it| routing.failures.note(routes, it));
+            let Some((error, command)) = proxy.take_failed() else { return };
             host.local.counters().forward_errors.add(1);
             if let Some(command) = command {
                 self.answer(&command, Err(error), host);

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use ringcache_cluster::locks::{LockDenial, LockView, TokenCounter};
 use ringcache_engine::{
-    Expiry, KeyHash, Lookup, Now, Op, Outcome, Shard, ShardId, Status, StoreMode, Write,
+    Expiry, Lookup, Now, Op, Outcome, Shard, ShardId, Status, StoreMode, Write,
 };
 use ringcache_protocol::fetch::FetchRequest;
 use ringcache_protocol::lock::{LockRefusal, Locks, PrefixFilter, SessionLocks};
@@ -92,11 +92,11 @@ impl WorkerLocks {
     }
 
     /// Checks whether the lock may be granted now, and returns the view that allows it.
-    fn admit(&mut self, hash: KeyHash) -> Result<&LockView, LockDenial> {
+    fn admit(&mut self, write: &Write<'_>) -> Result<&LockView, LockDenial> {
         let lease_ends_at = self.routing.lease_ends_at();
         self.update_routes();
         let view = self.routes.locks.as_ref().ok_or(LockDenial::NotOwned)?;
-        view.admit(hash.slot().0, lease_ends_at, sys::boot_time()).map(|()| view)
+        view.admit(write.key, write.hash.slot().0, lease_ends_at, sys::boot_time()).map(|()| view)
     }
 
     /// Acquires, renews or passes on a lock.
@@ -110,7 +110,10 @@ impl WorkerLocks {
         let Some(token) = self.tokens.peek(generation) else {
             return LockRefusal::NoTokens.outcome();
         };
-        let outcome = shard.apply_to_lock(write, token, now);
+        let outcome = match write.op {
+            Op::Touch { expiry, .. } => shard.touch_lock(write, expiry, now),
+            _ => shard.apply_to_lock(write, token, now),
+        };
         match outcome.status {
             Status::Stored if outcome.cas == token => {
                 self.tokens.advance();
@@ -119,7 +122,7 @@ impl WorkerLocks {
                     self.routing.report_scarce_tokens(generation);
                 }
             }
-            Status::Stored => self.counters().lock_renewals.add(1),
+            Status::Stored | Status::Touched => self.counters().lock_renewals.add(1),
             Status::NoMemory => return LockRefusal::NoMemory.outcome(),
             _ => {}
         }
@@ -148,10 +151,11 @@ impl Locks for WorkerLocks {
     fn apply(&mut self, shard: &mut Shard, write: &Write<'_>, now: Now) -> Outcome {
         let store = match write.op {
             Op::Store(store) if store.expiry != Expiry::PAST => Some(store.mode),
+            Op::Touch { .. } => Some(StoreMode::Set),
             _ => None,
         };
         let has_token = !matches!(write.op, Op::Delete(delete) if delete.compare.is_none());
-        let outcome = match (self.admit(write.hash).map(|view| view.generation), store) {
+        let outcome = match (self.admit(write).map(|view| view.generation), store) {
             (Err(LockDenial::NoLease), _) => LockRefusal::NoLease.outcome(),
             (Err(LockDenial::NotOwned), _) => LockRefusal::NotOwned.outcome(),
             // Success would tell the owner that it had the lock until now. But this may be an old
@@ -181,6 +185,10 @@ impl Locks for WorkerLocks {
             _ => {}
         }
         outcome
+    }
+
+    fn count_invalid(&self) {
+        self.counters().lock_invalid.add(1);
     }
 
     fn may_wait(&self) -> bool {
@@ -215,7 +223,7 @@ fn poll_waits(local: &mut Local) -> Option<Box<FetchRequest>> {
     let (view, lease_ends_at) = (locks.routes.locks.as_ref(), locks.routing.lease_ends_at());
     // A client that is woken tries to acquire, so it keeps waiting while that cannot succeed here.
     let is_free = |request: &FetchRequest| match view
-        .map(|it| it.admit(request.hash.slot().0, lease_ends_at, sys::boot_time()))
+        .map(|it| it.admit(&request.key, request.hash.slot().0, lease_ends_at, sys::boot_time()))
     {
         None | Some(Err(LockDenial::NotOwned)) => true,
         Some(Err(LockDenial::NoLease | LockDenial::Quiet)) => false,

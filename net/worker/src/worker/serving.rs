@@ -23,7 +23,10 @@ use ringcache_uring::driver::{Outgoing, Received, ReceivedValue};
 
 use super::handshakes::TlsConnection;
 use super::{Host, observing};
-use crate::limits::{RESUME_WORK_MIN, SHORTENED_PER_TURN, STARVING_PER_TURN, WATCH_PAUSE_MILLIS};
+use crate::limits::{
+    RESUME_WORK_MIN, SHORTENED_PER_TURN, STARVING_PER_TURN, STARVING_SERVED_PER_TURN,
+    WATCH_PAUSE_MILLIS,
+};
 use crate::options::ListenerSettings;
 pub(super) use connections::Receiving;
 use connections::{Connection, Connections, Phase};
@@ -236,14 +239,26 @@ impl ClientServer {
         self.service.schedule.resume = queued;
     }
 
+    /// Retries the newest session, and some others in turn. Hundreds of stalled uploads may be
+    /// queued, and each of them holds the memory that it gets until it counts as silent.
     fn resume_starving(&mut self, host: &mut Host<'_>) {
-        for _ in 0..self.service.memory.starving.len().min(STARVING_PER_TURN) {
-            let connection_id = self.service.memory.starving.pop_front().expect("counted above");
+        let mut served = 0;
+        for attempt in 0..self.service.memory.starving.len().min(STARVING_PER_TURN) {
+            let (at, connection_id) = self.service.memory.next_starving(attempt == 0);
+            let mut still_waits = false;
             self.serve(connection_id, host, |service, connection, host| {
-                (connection.waits_for_memory, connection.is_queued_for_memory) = (false, false);
-                // A session that still finds no memory goes to the end of the queue.
+                connection.waits_for_memory = false;
                 service.resume_after_wait(connection, host);
+                still_waits = connection.waits_for_memory;
+                connection.is_queued_for_memory = still_waits;
             });
+            if !still_waits {
+                self.service.memory.starving.remove(at);
+                served += 1;
+            }
+            if served == STARVING_SERVED_PER_TURN {
+                break;
+            }
         }
         host.local.counters().starving.set(self.service.memory.starving.len() as u64);
     }

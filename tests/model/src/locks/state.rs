@@ -21,6 +21,8 @@ pub struct Lock {
 pub struct QuietPeriod {
     pub term: Epoch,
     pub duration: u8,
+    /// Without the slot, the period only makes a later one last at least as long.
+    pub has_slot: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -33,6 +35,12 @@ pub struct LockTopology {
     pub is_semi_sync: bool,
     pub ttl_max: u8,
     pub quiet: Option<QuietPeriod>,
+}
+
+impl LockTopology {
+    pub fn is_quiet(&self) -> bool {
+        self.quiet.is_some_and(|period| period.has_slot)
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

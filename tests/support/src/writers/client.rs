@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use super::ledger::ClientOperation::{Add, Append, Delete, Flush, Incr, Read, Replace, Set, Touch};
+use super::ledger::ClientOperation::{
+    Add, Append, Cas, Delete, Flush, Incr, Read, Replace, Set, Touch,
+};
 use super::ledger::{ClientOperation, OperationOutcome, Reply};
 use super::records::{FetchedRecord, identify, key, render};
 use crate::error::KitError;
@@ -15,7 +17,11 @@ use crate::server::{Connection, ServerAddress};
 pub const REPLY_TIME_MAX: Duration = Duration::from_secs(8);
 
 /// A client connection to one node.
-pub struct OperationClient(Connection);
+pub struct OperationClient {
+    connection: Connection,
+    /// The CAS unique of the last record that it has received.
+    pub(super) unique: u64,
+}
 
 /// A record in the output of `metadump`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,12 +42,12 @@ impl OperationClient {
     pub fn connect_with(target: &ServerAddress, timeout: Duration) -> Result<Self, KitError> {
         let connection = Connection::open(target)?;
         connection.set_timeouts(timeout);
-        Ok(OperationClient(connection))
+        Ok(OperationClient { connection, unique: 0 })
     }
 
     /// Sends `bytes`.
     pub fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.0.try_send(bytes)
+        self.connection.try_send(bytes)
     }
 
     /// Sends one operation on key `number`, and receives its reply.
@@ -62,20 +68,20 @@ impl OperationClient {
         number: u32,
         operation: ClientOperation,
     ) -> io::Result<Result<OperationOutcome, String>> {
-        let line = self.0.try_receive_line()?;
+        let line = self.connection.try_receive_line()?;
         if let Some(error) = line.strip_prefix("SERVER_ERROR ")
             && let Some((_, outcome)) = ERRORS.iter().find(|(begin, _)| error.starts_with(begin))
         {
             return Ok(Ok(*outcome));
         }
         let reply = match (operation, line.as_str()) {
-            (Set(..) | Add(..) | Replace(..) | Append(_), "STORED")
+            (Set(..) | Add(..) | Replace(..) | Cas(..) | Append(_), "STORED")
             | (Delete, "DELETED")
             | (Touch(_), "TOUCHED")
             | (Flush, "OK") => Ok(Reply::Done),
-            (Delete | Touch(_) | Incr(_), "NOT_FOUND")
+            (Delete | Touch(_) | Incr(_) | Cas(..), "NOT_FOUND")
             | (Replace(..) | Append(_), "NOT_STORED") => Ok(Reply::NotFound),
-            (Add(..), "NOT_STORED") => Ok(Reply::Exists),
+            (Add(..), "NOT_STORED") | (Cas(..), "EXISTS") => Ok(Reply::Exists),
             (Incr(_), digits) if digits.parse::<u64>().is_ok() => {
                 Ok(Reply::Number(digits.parse().expect("the guard has parsed the digits")))
             }
@@ -125,7 +131,8 @@ impl OperationClient {
             numbers.iter().for_each(|number| append(&mut requests, *number, ClientOperation::Read));
             self.send(&requests).map_err(KitError::disconnected)?;
             for number in numbers {
-                let record = self.0.try_receive_line().and_then(|line| self.receive_record(&line));
+                let record =
+                    self.connection.try_receive_line().and_then(|line| self.receive_record(&line));
                 let observed =
                     record.map_err(KitError::disconnected)?.map_err(KitError::Violation)?;
                 seen.push((*number, observed));
@@ -139,7 +146,7 @@ impl OperationClient {
         self.send(b"lru_crawler metadump hash\r\n")?;
         let mut listed = BTreeMap::new();
         loop {
-            let line = self.0.try_receive_line()?;
+            let line = self.connection.try_receive_line()?;
             match line.as_str() {
                 "END" => return Ok(listed),
                 "OK" => continue,
@@ -162,7 +169,8 @@ impl OperationClient {
     /// The numeric statistic `name` from `stats`.
     pub fn stat(&mut self, name: &str) -> Result<u64, KitError> {
         self.send(b"stats\r\n").map_err(KitError::disconnected)?;
-        let stats = String::from_utf8_lossy(&self.0.receive_until(b"END\r\n")).into_owned();
+        let stats =
+            String::from_utf8_lossy(&self.connection.receive_until(b"END\r\n")).into_owned();
         let prefix = format!("STAT {name} ");
         let number = stats.lines().find_map(|line| line.strip_prefix(&prefix)?.parse().ok());
         number.ok_or_else(|| KitError::Failed(format!("no {name} in stats")))
@@ -176,14 +184,16 @@ impl OperationClient {
         }
         let invalid = || format!("unexpected reply to mg: {line:?}");
         let words: Vec<&str> = line.split(' ').collect();
-        let ["VA", bytes, flags, left] = words[..] else { return Ok(Err(invalid())) };
+        let ["VA", bytes, flags, left, unique] = words[..] else { return Ok(Err(invalid())) };
         let number = |word: &str, mark: &str| word.strip_prefix(mark)?.parse::<i64>().ok();
         let (Some(bytes), Some(flags), Some(left)) =
             (number(bytes, ""), number(flags, "f"), number(left, "t"))
         else {
             return Ok(Err(invalid()));
         };
-        let value = self.0.try_receive_value(bytes as usize)?;
+        let Ok(unique) = unique.trim_start_matches('c').parse() else { return Ok(Err(invalid())) };
+        self.unique = unique;
+        let value = self.connection.try_receive_value(bytes as usize)?;
         let expires = if left < 0 { 0 } else { unix_millis() / 1000 + left as u64 };
         Ok(Ok(Some(FetchedRecord { value, flags: flags as u32, expires })))
     }
@@ -192,21 +202,22 @@ impl OperationClient {
 /// Appends the request for `operation` on key `number`.
 pub fn append(out: &mut Vec<u8>, number: u32, operation: ClientOperation) {
     let key = key(number);
-    let mut store = |command: &str, stored, expires| {
+    let mut store = |command: &str, stored, expires, rest: &str| {
         let (value, flags) = render(number, stored);
-        write!(out, "{command} {key} {flags} {expires} {}\r\n", value.len())?;
+        write!(out, "{command} {key} {flags} {expires} {}{rest}\r\n", value.len())?;
         out.write_all(&value).and_then(|()| out.write_all(b"\r\n"))
     };
     let written = match operation {
-        Set(stored, expires) => store("set", stored, expires),
-        Add(stored, expires) => store("add", stored, expires),
-        Replace(stored, expires) => store("replace", stored, expires),
+        Set(stored, expires) => store("set", stored, expires, ""),
+        Add(stored, expires) => store("add", stored, expires, ""),
+        Replace(stored, expires) => store("replace", stored, expires, ""),
+        Cas(stored, expires, (_, unique)) => store("cas", stored, expires, &format!(" {unique}")),
         Append(digit) => write!(out, "append {key} 0 0 1\r\n{digit}\r\n"),
         Delete => write!(out, "delete {key}\r\n"),
         Touch(expires) => write!(out, "touch {key} {expires}\r\n"),
         Incr(by) => write!(out, "incr {key} {by}\r\n"),
         Flush => write!(out, "flush_all\r\n"),
-        Read => write!(out, "mg {key} v f t\r\n"),
+        Read => write!(out, "mg {key} v f t c\r\n"),
     };
     written.expect("writing to a Vec can't fail");
 }
@@ -216,15 +227,16 @@ pub fn unix_millis() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
 }
 
-/// The prefixes of the errors that a node returns when it is full or when other nodes fail, and the
-/// outcome that each one implies.
-const ERRORS: [(&str, OperationOutcome); 7] = [
+/// The prefixes of the errors that a node returns when it is full, or when a disk or another
+/// node fails, and the outcome that each one implies.
+const ERRORS: [(&str, OperationOutcome); 8] = [
     ("out of memory", OperationOutcome::NoMemory),
     ("write in doubt: done here", OperationOutcome::InDoubt),
     ("write in doubt", OperationOutcome::Unanswered),
     ("not enough replicas", OperationOutcome::Refused),
     ("this node is a replica", OperationOutcome::Refused),
     ("no node of the cluster serves this key", OperationOutcome::Refused),
+    ("the disk with this record is not responding", OperationOutcome::Refused),
     // Only reads get this error.
     ("the node that serves this key does not reply", OperationOutcome::Refused),
 ];

@@ -41,6 +41,8 @@ pub enum ClientOperation {
     Add(StoredValue, u64),
     /// `replace`, with the arguments of `Set`.
     Replace(StoredValue, u64),
+    /// `cas`, with the arguments of `Set`, and the value and the unique that a read has returned.
+    Cas(StoredValue, u64, (StoredValue, u64)),
     /// `append` of this digit to a counter.
     Append(u8),
     /// `delete`.
@@ -62,7 +64,7 @@ pub enum Reply {
     Done,
     /// The key does not exist, so the operation changed nothing.
     NotFound,
-    /// The key exists, so `add` changed nothing.
+    /// The key exists or has another value, so `add` or `cas` changed nothing.
     Exists,
     /// The new value of a counter.
     Number(u64),
@@ -206,6 +208,12 @@ impl History {
         dedup(&mut self.current);
     }
 
+    /// Call this before an unanswered change at a node that may lack memory: the lost reply may
+    /// have been [`OperationOutcome::NoMemory`].
+    pub fn allow_removal(&mut self) {
+        self.current.push(ModelState::Absent);
+    }
+
     /// Whether the key must not exist.
     pub fn is_absent(&self) -> bool {
         self.current == [ModelState::Absent]
@@ -234,7 +242,7 @@ impl History {
 
 impl ClientOperation {
     fn apply_to(self, state: ModelState) -> (ModelState, Reply) {
-        use ClientOperation::{Add, Append, Delete, Flush, Incr, Read, Replace, Set, Touch};
+        use ClientOperation::{Add, Append, Cas, Delete, Flush, Incr, Read, Replace, Set, Touch};
         use ModelState::{Absent, Present};
         use StoredValue::Counter;
 
@@ -245,6 +253,10 @@ impl ClientOperation {
             | (Touch(expires), Present { stored, .. }) => {
                 (Present { stored, expires }, Reply::Done)
             }
+            (Cas(new, expires, (seen, _)), Present { stored, .. }) => match stored == seen {
+                true => (Present { stored: new, expires }, Reply::Done),
+                false => (state, Reply::Exists),
+            },
             (Flush, _) | (Delete, Present { .. }) => (Absent, Reply::Done),
             (Read, state) => (state, Reply::Read(state)),
             (Add(..), state) => (state, Reply::Exists),

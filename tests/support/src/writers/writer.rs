@@ -1,6 +1,7 @@
 //! One client that changes its keys at random. It reads a key before it overwrites it, so that no
 //! write hides the loss of an earlier one.
 
+use std::collections::VecDeque;
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
@@ -8,7 +9,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use super::client::{OperationClient, append, unix_millis};
-use super::ledger::{ClientOperation, History, OperationOutcome, Reply, StoredValue};
+use super::ledger::{ClientOperation, History, ModelState, OperationOutcome, Reply, StoredValue};
 use super::records::{is_counter, key};
 use super::{Shared, WriterLedger};
 use crate::lock;
@@ -18,6 +19,7 @@ const PAUSE: Duration = Duration::from_millis(1);
 /// Long enough for a node to execute the operations that were already forwarded to it.
 const FORWARDED_TIME_MAX: Duration = Duration::from_millis(250);
 const RETRY_PAUSE: Duration = Duration::from_millis(5);
+const READS_KEPT: usize = 64;
 
 /// A writer, which runs in its own thread.
 pub(super) struct Writer {
@@ -30,6 +32,8 @@ pub(super) struct Writer {
     /// The epoch of the targets, and the index of the one in use.
     target: (u64, usize),
     connection: Option<OperationClient>,
+    /// The last keys that it has read from the current targets, with their values and CAS uniques.
+    reads: VecDeque<(u32, (StoredValue, u64))>,
 }
 
 impl Writer {
@@ -38,7 +42,8 @@ impl Writer {
         let first_key = plan.first_key + index * plan.keys;
         let unfilled = first_key..first_key + if plan.fills { plan.keys } else { 0 };
         let (random, index) = (Random(plan.seed ^ u64::from(index + 1) << 32), index as usize);
-        Writer { shared, index, first_key, unfilled, random, target: (0, 0), connection: None }
+        let (connection, reads) = (None, VecDeque::new());
+        Writer { shared, index, first_key, unfilled, random, target: (0, 0), connection, reads }
     }
 
     pub(super) fn run(mut self) {
@@ -67,7 +72,10 @@ impl Writer {
         let result = connection.send(&requests).and_then(|()| {
             for (number, operation) in &batch {
                 match connection.receive(*number, *operation)? {
-                    Ok(outcome) => self.record(ledger, *number, *operation, Some(outcome)),
+                    Ok(outcome) => {
+                        self.remember_read(*number, outcome, connection.unique);
+                        self.record(ledger, *number, *operation, Some(outcome));
+                    }
                     Err(violation) => ledger.report.violations.push(violation),
                 }
                 done += 1;
@@ -89,11 +97,22 @@ impl Writer {
         false
     }
 
+    /// Keeps a read for a later `cas`. Counters are left out, because their values can repeat.
+    fn remember_read(&mut self, number: u32, outcome: OperationOutcome, unique: u64) {
+        if let OperationOutcome::Acked(Reply::Read(ModelState::Present { stored, .. }), _) = outcome
+            && !is_counter(number)
+        {
+            self.reads.truncate(READS_KEPT - 1);
+            self.reads.push_front((number, (stored, unique)));
+        }
+    }
+
     /// Takes the open connection, or opens one.
     fn connect(&mut self, ledger: &mut WriterLedger) -> Option<OperationClient> {
         let (epoch, targets) = (self.shared.epoch.load(Ordering::SeqCst), &self.shared.targets);
         if self.target.0 != epoch {
             (self.target, self.connection) = ((epoch, self.index), None);
+            self.reads.clear();
         }
         if self.connection.is_some() {
             return self.connection.take();
@@ -134,12 +153,18 @@ impl Writer {
         } += 1;
         let is_change = matches!(reply, Some(Acked(Reply::Done | Reply::Number(_), _) | NoMemory));
         self.shared.changes.fetch_add(is_change.into(), Ordering::Relaxed);
+        let (outcome, now) = (reply.unwrap_or(Unanswered), unix_millis() / 1000);
+        if plan.may_miss && matches!(outcome, Acked(Reply::Read(ModelState::Absent), _)) {
+            return;
+        }
         let history = &mut ledger.histories[(number - self.first_key) as usize];
+        if plan.may_lack_memory && outcome == Unanswered && operation != ClientOperation::Read {
+            history.allow_removal();
+        }
         if plan.may_fail_over {
             history.allow_failover();
         }
         let record = if plan.may_evict { History::record_evicting } else { History::record };
-        let (outcome, now) = (reply.unwrap_or(Unanswered), unix_millis() / 1000);
         if let Err(violation) = record(history, operation, outcome, now) {
             let violation = format!("{}: {violation}; {}", key(number), history.describe());
             ledger.report.violations.push(violation);
@@ -151,6 +176,12 @@ impl Writer {
         for _ in 0..=self.random.below(plan.batch_max) {
             if let Some(number) = self.unfilled.next() {
                 batch.push((number, ClientOperation::Set(self.value(number), self.expiry())));
+                continue;
+            }
+            // A write follows most reads, so the node must refuse most of these `cas` commands.
+            let read = self.reads.get(self.random.below(8 * READS_KEPT as u64) as usize);
+            if let Some(&(number, seen)) = read {
+                batch.push((number, ClientOperation::Cas(self.value(number), self.expiry(), seen)));
                 continue;
             }
             let number = self.first_key + self.random.below(plan.keys.into()) as u32;
@@ -166,7 +197,7 @@ impl Writer {
     fn operation(&mut self, number: u32) -> ClientOperation {
         match (self.random.below(100), is_counter(number)) {
             (0..12, _) => ClientOperation::Delete,
-            (12..22, _) if self.shared.plan.touches => ClientOperation::Touch(self.expiry()),
+            (12..22, _) => ClientOperation::Touch(self.expiry()),
             (22..26, _) => ClientOperation::Read,
             (26..32, _) => ClientOperation::Add(self.value(number), self.expiry()),
             (32..42, _) => ClientOperation::Replace(self.value(number), self.expiry()),

@@ -166,6 +166,8 @@ fn a_cache_without_room_keeps_its_records() {
     expect(&folder, &restore(&small, "--allow-evictions"), 0, "has evicted");
     let verify = format!("verify saved --against {}", small.address());
     expect(&folder, &verify, 0, "has evicted");
+    fill(&small, "other", 3000, 10_000);
+    assert!(small.stat_number("evictions") > 241);
     assert_eq!(small.connect().ask("flush_all"), "OK");
     expect(&folder, &verify, 3, "records are missing or different");
 

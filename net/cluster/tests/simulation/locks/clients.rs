@@ -105,7 +105,7 @@ impl World {
 
     /// A request arrives at a machine, whose worker executes it at once.
     pub fn serve_lock(&mut self, at: usize, request: LockRequest) -> Option<LockRequest> {
-        if self.machines[at].process.as_ref()?.locks.view.is_none() {
+        if self.machines[at].process.as_ref()?.locks.covering_view().is_none() {
             self.overwrite_lock(at, request.lock.key);
         }
         self.execute_lock(at, request, self.admit_lock(at, &request)?)

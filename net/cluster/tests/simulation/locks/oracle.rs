@@ -6,6 +6,7 @@ use std::sync::Arc;
 use ringcache_cluster::locks::{LockRules, LockView};
 use ringcache_cluster::{Settings, Topology};
 
+use super::KEY;
 use super::clients::{Acquisition, LockCommand, LockRequest};
 use crate::machine::{MS, Micros};
 use crate::records::{KEYS, SLOTS_WITH_KEY};
@@ -106,13 +107,17 @@ impl LockOracle {
 }
 
 pub fn is_quiet(view: &LockView, slot: u16) -> bool {
-    view.quiet.iter().any(|range| range.contains(slot))
+    view.rules.covers(KEY) && view.is_quiet(KEY, slot)
 }
 
 /// Whether a change is one of those that the guide lists as causes of a quiet period.
 fn may_lose_locks(last: &Topology, next: &Topology, slot: u16) -> bool {
-    let rules = |it: &Settings| (LockRules::of(it), it.fields.lock_floor(), it.is_semi_sync);
-    if rules(&last.settings) != rules(&next.settings) {
+    let is_lock = |it: &Settings| LockRules::of(it).is_some_and(|rules| rules.covers(KEY));
+    let (before, after) = (&last.settings, &next.settings);
+    if !is_lock(before)
+        || after.fields.lock_floor() > before.fields.lock_floor()
+        || after.is_semi_sync && !before.is_semi_sync
+    {
         return true;
     }
     let Some(former) = last.owner(slot) else { return false };

@@ -318,6 +318,40 @@ fn a_change_of_the_prefixes_is_quiet() {
     contest.await_rival();
 }
 
+#[test]
+fn settings_that_put_no_lock_in_doubt_keep_it() {
+    let (mut contest, lock) = Contest::held(with_locks(4, 1, "semi-sync"));
+    for (name, value) in [
+        ("lock-ttl-max", "3600"),
+        ("lock-ttl-max", "20"),
+        ("lock-prefix", "lock:,other:"),
+        ("lock-prefix", "lock:,third:"),
+        ("lock-prefix", "lock:"),
+        ("replication-mode", "async"),
+    ] {
+        contest.set(name, value);
+        contest.compete_for(100 * MS);
+        assert!(contest.command(lock, LockCommand::Renew(TTL)).is_some(), "{name} {value}");
+    }
+}
+
+/// The lock is spared by the period for another prefix, until it may have been lost.
+#[test]
+fn a_spared_lock_becomes_quiet() {
+    for loses_group in [true, false] {
+        let (mut contest, _) = Contest::held(with_locks(3, 0, "async"));
+        contest.set("lock-prefix", "lock:,other:");
+        if loses_group {
+            contest.lose_group();
+        } else {
+            contest.set("lock-prefix", "other:");
+            contest.compete_for(100 * MS);
+        }
+        contest.set("lock-prefix", "lock:,third:");
+        contest.await_rival();
+    }
+}
+
 /// The lock is from an earlier cluster, so no node has it.
 #[test]
 fn a_floor_is_quiet_and_holds_after_it_is_lowered() {

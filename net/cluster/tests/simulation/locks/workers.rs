@@ -3,6 +3,7 @@
 
 use ringcache_cluster::locks::{LockDenial, LockView, TokenCounter};
 
+use super::KEY;
 use super::clients::{LockCommand, LockRequest};
 use super::records::LockRecord;
 use crate::records::SLOTS_WITH_KEY;
@@ -19,14 +20,21 @@ pub struct LockWorkers {
     pub queued: Vec<(LockRequest, Option<u64>)>,
 }
 
+impl LockWorkers {
+    /// The view, if the keys of the clients are locks in it.
+    pub fn covering_view(&self) -> Option<&LockView> {
+        self.view.as_ref().filter(|view| view.rules.covers(KEY))
+    }
+}
+
 impl World {
     /// Checks a request against the newest view of a machine. Returns the generation for its token.
     pub fn admit_lock(&self, at: usize, request: &LockRequest) -> Option<u64> {
         let machine = &self.machines[at];
         let process = machine.process.as_ref()?;
-        let (lease, view) = (process.node.lease_ends_at(), process.locks.view.as_ref()?);
+        let (lease, view) = (process.node.lease_ends_at(), process.locks.covering_view()?);
         let admission =
-            view.admit(SLOTS_WITH_KEY[request.lock.key], lease, machine.clock(self.now));
+            view.admit(KEY, SLOTS_WITH_KEY[request.lock.key], lease, machine.clock(self.now));
         let is_admitted = match request.command {
             LockCommand::Acquire(ttl) | LockCommand::Renew(ttl) => {
                 admission.is_ok() && ttl <= view.rules.ttl_max

@@ -27,6 +27,8 @@ const MOVE_PAUSE_MAX: Duration = Duration::from_secs(90);
 /// How long `drain` waits for a node without slots to lose its roles. A new replica may need a full
 /// copy first.
 const ROLE_PAUSE_MAX: Duration = Duration::from_secs(600);
+/// Time for each node to measure its memory again, and for its report to reach this node.
+const REPORT_DELAY: Duration = Duration::from_millis(600);
 
 /// The result of `move` and `drain`.
 #[derive(Serialize)]
@@ -252,6 +254,10 @@ fn commit(
     commands: &[PlacementCommand],
     options: MoveOptions,
 ) -> Result<Topology, AdminError> {
+    if !options.evict && commands.iter().any(|it| matches!(it, PlacementCommand::Drain(_))) {
+        // A script may drain a node right after it has filled the cache, or drained another one.
+        std::thread::sleep(REPORT_DELAY);
+    }
     change(context, sink, |wanted, observations| {
         let before = wanted.placement.clone();
         apply(commands, options.move_rate, wanted, observations)?;

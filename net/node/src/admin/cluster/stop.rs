@@ -169,7 +169,7 @@ fn summary(topology: &Topology, states: &BTreeMap<NodeId, NodeState>, force: boo
     let is_done = |node: &StoppedNode| match node.outcome {
         SaveOutcome::Saved { .. } => true,
         SaveOutcome::Skipped { .. } => force || !node.is_primary,
-        SaveOutcome::Failed { .. } | SaveOutcome::Unknown { .. } => false,
+        SaveOutcome::Failed { .. } | SaveOutcome::Unknown { .. } | SaveOutcome::Other => false,
     };
     StopSummary { is_complete: nodes.iter().all(is_done), nodes }
 }

@@ -11,7 +11,11 @@ const FORMAT_MIN: u16 = 3;
 const FLAGS: [&str; 3] = ["zone", "machine", "advertise-client"];
 
 /// Reads the flags for a node that accepts `formats`.
-pub(super) fn read(flags: &Flags, formats: FormatRange) -> Result<NodeLocation, ConfigError> {
+pub(super) fn read(
+    flags: &Flags,
+    formats: FormatRange,
+    memory_bytes: u64,
+) -> Result<NodeLocation, ConfigError> {
     for flag in FLAGS {
         let Some(text) = flags.text(flag) else { continue };
         if text.trim().is_empty() {
@@ -37,6 +41,7 @@ pub(super) fn read(flags: &Flags, formats: FormatRange) -> Result<NodeLocation, 
         zone: zone.map(str::to_owned),
         machine: flags.text("machine").map(str::to_owned),
         client_address: flags.text("advertise-client").map(read_client_address).transpose()?,
+        memory_bytes: Some(memory_bytes),
     })
 }
 

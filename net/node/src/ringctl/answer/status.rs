@@ -73,6 +73,10 @@ fn add_figures(status: &NodeStatus, answer: &mut Answer) {
         units::seconds(status.uptime_seconds)
     );
     answer.row("process", process);
+    if let Some(certificate) = status.certificate.filter(|it| it.seconds_left > 0) {
+        answer
+            .row("certificate", format!("valid for {}", units::seconds(certificate.seconds_left)));
+    }
     if let Some(backup) = &status.last_backup {
         let (path, size) = (&backup.path, bytes(backup.file_bytes));
         answer.row("last backup", format!("{path} ({}, {size})", records(backup.records)));

@@ -26,6 +26,7 @@ pub(super) fn describe(summary: &StopSummary, background: &Background) -> Answer
             SaveOutcome::Skipped { reason } => answer.row(address, format!("not saved: {reason}")),
             SaveOutcome::Failed { reason } => answer.row(address, format!("failed: {reason}")),
             SaveOutcome::Unknown { reason } => answer.row(address, format!("unknown: {reason}")),
+            SaveOutcome::Other => answer.row(address, "an outcome that only a newer ringctl knows"),
         }
     }
     let wait = background.command("cluster wait");

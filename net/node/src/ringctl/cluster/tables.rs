@@ -46,7 +46,12 @@ fn join(paragraphs: Vec<String>) -> String {
 pub fn end_of_wait(verdict: &VerdictStatus) -> String {
     let warning = " Without replicas it loses its records, unless you drain it first, or it has -e \
                    and gets SIGUSR1.";
-    format!("The next node may be restarted.{}\n", if verdict.is_lossy() { warning } else { "" })
+    let warning = match verdict.problems.iter().find(|problem| problem.kind == "small_replica") {
+        Some(small) => format!(" But {}. {}", text(&small.text), text(&verdict.risk)),
+        None if verdict.is_lossy() => warning.to_owned(),
+        None => String::new(),
+    };
+    format!("The next node may be restarted.{warning}\n")
 }
 
 /// Other nodes choose their addresses and zones, so any text may have control characters.

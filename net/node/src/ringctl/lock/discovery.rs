@@ -1,13 +1,12 @@
 //! Finds the client ports of a cluster's nodes.
 
 use std::net::{IpAddr, Ipv6Addr};
-use std::sync::mpsc;
-use std::thread;
 use std::time::Duration;
 
 use ringcache_cluster::status::{ClusterStatus, FormedCluster, MemberStatus};
 use ringcache_monitor::admin::FailureCode;
 use ringcache_node::admin::client::ClusterQuery;
+use ringcache_node::threads;
 
 use crate::connection::{NodeConnection, RequestError};
 use crate::{Cli, DEFAULT_PORT};
@@ -65,10 +64,8 @@ fn cluster_status(cli: &Cli) -> Result<ClusterStatus, RequestError> {
         };
         connection.ask(&ClusterQuery)
     };
-    let (sender, receiver) = mpsc::channel();
-    thread::spawn(move || drop(sender.send(ask())));
     let silent = "the node does not answer: name other nodes with --server";
-    receiver.recv_timeout(STATUS_TIME_MAX).map_err(|_| RequestError::Failed(silent.to_owned()))?
+    threads::within(STATUS_TIME_MAX, ask).ok_or_else(|| RequestError::Failed(silent.to_owned()))?
 }
 
 fn host(address: &str) -> &str {

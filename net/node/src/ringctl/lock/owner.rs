@@ -122,7 +122,7 @@ impl<S: LockService> LockOwner<S> {
         use LockRequest::{Acquire, Look, Renew, Wait};
         let ends_at = wait.and_then(|wait| self.service.now().checked_add(wait));
         let ends_at = ends_at.unwrap_or(Duration::MAX);
-        let (mut request, mut say) = (Acquire, Some(say));
+        let (mut request, mut say, mut has_waited) = (Acquire, Some(say), true);
         let (mut failing_since, mut refusals, mut next_wait_at) = (None, 0_u32, Duration::ZERO);
         loop {
             let sent_at = self.service.now();
@@ -139,6 +139,11 @@ impl<S: LockService> LockOwner<S> {
                 (_, reply) => reply,
             };
             let (now, mut obstacle) = (self.service.now(), None);
+            // A wait ends at once behind a value that is no lock. Only an acquire replaces that.
+            has_waited = match request {
+                Wait => now - sent_at >= PAUSE,
+                _ => has_waited || request == Acquire,
+            };
             request = match reply {
                 Owned(token) => Renew(token),
                 Free => Acquire,
@@ -172,7 +177,7 @@ impl<S: LockService> LockOwner<S> {
             }
             self.service.pause(next_wait_at.saturating_sub(now));
             next_wait_at = self.service.now() + PAUSE;
-            request = if ends_at - now >= SERVER_WAIT { Wait } else { Look };
+            request = if has_waited && ends_at - now >= SERVER_WAIT { Wait } else { Acquire };
         }
     }
 

@@ -3,7 +3,7 @@
 use std::mem::discriminant;
 use std::path::Path;
 
-use ringcache_monitor::admin::{AdminRequest, FailureCode, ReplyError, ReplyLine};
+use ringcache_monitor::admin::{AdminReply, AdminRequest, FailureCode, ReplyError, ReplyLine};
 use serde_json::{Value, json};
 
 use super::TypedResult;
@@ -48,6 +48,8 @@ fn assert_keeps(path: &str, sent: &Value, encoded: &Value) {
 
 fn add_unknown_fields(value: &mut Value) {
     match value {
+        // A listed key keeps them: see below.
+        _ if value.get("idle_seconds").is_some() && value.get("key").is_some() => {}
         Value::Array(items) => items.iter_mut().for_each(add_unknown_fields),
         Value::Object(fields) => {
             let structs = fields.iter_mut().filter(|(name, _)| !MAPS.contains(&name.as_str()));
@@ -103,4 +105,30 @@ fn unknown_words_of_newer_nodes_are_no_sign_of_health() {
     assert!(table.starts_with("degraded: ") && table.contains(" unknown "), "{table}");
     status["nodes"] = "no list".into();
     assert!(TypedResult::decode(&request, &status).is_err(), "it is not taken for unformed");
+}
+
+#[test]
+fn unknown_events_states_and_outcomes_of_newer_nodes_are_accepted() {
+    let decode = |line: &Value| ReplyLine::decode(line.to_string().as_bytes()).expect("a reply");
+    assert_eq!(
+        decode(&json!({ "event": "newer", "more": 1 })),
+        ReplyLine::Interim(AdminReply::Other)
+    );
+    let lock = json!({ "owner": "o", "token": 1, "newer": 2 });
+    let key = json!({
+        "key": "k", "value_bytes": 1, "ttl_seconds": 2, "idle_seconds": 3, "lock": lock, "newer": 4
+    });
+    let keys = json!({ "event": "keys", "keys": [key] });
+    assert!(matches!(decode(&keys), ReplyLine::Interim(reply) if json!(reply) == keys));
+    let mut changed = 0;
+    for (request, mut result) in results("b6559c46") {
+        for path in ["/state", "/reason", "/nodes/0/outcome"] {
+            result
+                .pointer_mut(path)
+                .into_iter()
+                .for_each(|word| (*word, changed) = ("newer".into(), changed + 1));
+        }
+        TypedResult::decode(&request, &result).unwrap_or_else(|it| panic!("{request:?}: {it}"));
+    }
+    assert!(changed >= 3);
 }

@@ -56,7 +56,6 @@ fn engine_part(head: &[u8]) -> Option<&[u8]> {
 
 #[cfg(test)]
 mod tests {
-    use ringcache_replication::history::ReplicationState;
 
     use super::*;
 
@@ -66,8 +65,7 @@ mod tests {
 
     #[test]
     fn damaged_metadata_is_not_taken_for_another_format() {
-        let (clock, state) =
-            (Clock::new(None).save(), saved_state::to_bytes(ReplicationState::default()));
+        let (clock, state) = (Clock::new(None).save(), saved_state::to_bytes(Default::default()));
         let head = [&clock[..], &state, b"RINGBOOK\x04\0\0\0\x01\0\0\0"].concat();
         for length in (clock.len()..=head.len()).chain([0]) {
             assert!(!is_refused(&head[..length]), "{length} bytes");

@@ -19,7 +19,7 @@ use super::{NICE, ThreadContext, lower_priority};
 use crate::admin::local_node::LocalNode;
 use crate::admin::{members, remote};
 use crate::cluster::Cluster;
-use crate::limits::{VERIFY_PEERS_MAX, VERIFY_SILENCE};
+use crate::limits::{LINK_GREETING_TIME, VERIFY_PEERS_MAX, VERIFY_SILENCE};
 use crate::peer::PeerStream;
 use crate::peer::admission::{Admission, AdmittedNode};
 use crate::peer::port::{self, AcceptedPeer, PortServices};
@@ -64,6 +64,11 @@ impl PortAcceptor {
     /// Performs the handshake and serves the connection according to its purpose.
     fn serve_peer(&self, stream: TcpStream, admitted: AdmittedNode, address: String) {
         let began = Instant::now();
+        match is_probe(&stream) {
+            Ok(false) => {}
+            Ok(true) => return tracing::debug!(address, "connection closed without a greeting"),
+            Err(error) => return self.refusal_log.failure(&address, &error),
+        }
         let mut peer = match self.greet_peer(stream) {
             Ok((stream, hello)) => AcceptedPeer { stream, hello, address, began },
             Err(error) => return self.refusal_log.failure(&address, &error),
@@ -96,6 +101,18 @@ impl PortAcceptor {
         }
         let hello = self.dialler.hello(0, Purpose::Link).with_worker(0);
         PeerStream::accept(stream, hello, &self.dialler.credentials)
+    }
+}
+
+/// Whether the connection ends before its first byte, as that of a load balancer's check does.
+fn is_probe(stream: &TcpStream) -> io::Result<bool> {
+    stream.set_read_timeout(Some(LINK_GREETING_TIME))?;
+    match stream.peek(&mut [0]) {
+        Ok(bytes) => Ok(bytes == 0),
+        Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+            Err(io::Error::new(io::ErrorKind::TimedOut, "it has sent no greeting in time"))
+        }
+        Err(error) => Ok(error.kind() == io::ErrorKind::ConnectionReset),
     }
 }
 

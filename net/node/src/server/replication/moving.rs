@@ -1,7 +1,11 @@
 //! The server's side of slot moves: implements [`MoveHost`], and serves primaries that take over
 //! slots from this node.
 
+use std::fs::File;
 use std::io;
+use std::os::fd::AsFd;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
@@ -13,6 +17,7 @@ use ringcache_replication::links::LinkEnd;
 use ringcache_replication::state::import::Import;
 use ringcache_replication::verify::ComparedNode;
 use ringcache_replication::wire::greeting::{Hello, Purpose};
+use ringcache_uring::sys;
 use ringcache_worker::worker::message::WorkerRequest;
 
 use super::ThreadContext;
@@ -80,7 +85,9 @@ impl MoveHost for ThreadContext {
 
     fn memory_bytes(&self) -> u64 {
         let engine = &self.shared.engine;
-        engine.memory_limit() + engine.flash_stats().unwrap_or_default().capacity_bytes
+        let (limit, file) = (engine.memory_limit(), self.memory_file.as_deref());
+        usable_bytes(limit, file.and_then(reachable_bytes))
+            + engine.flash_stats().unwrap_or_default().capacity_bytes
     }
 
     fn slot_volumes(&self) -> Vec<Volume> {
@@ -90,6 +97,19 @@ impl MoveHost for ThreadContext {
     fn note_clear(&self) {
         self.shared.backups.renew_history();
     }
+}
+
+/// The size to which a sparse file can grow on its file system, if that has a limit.
+fn reachable_bytes(path: &Path) -> Option<u64> {
+    let file = File::open(path).ok()?;
+    Some(file.metadata().ok()?.blocks() * 512 + sys::free_bytes(file.as_fd()).ok()??)
+}
+
+/// The part of the memory limit that is `reachable`. It is rounded down to sixteenths of the limit,
+/// because every change of this number moves slots.
+fn usable_bytes(limit: u64, reachable: Option<u64>) -> u64 {
+    let step = (limit / 16).max(1);
+    reachable.filter(|bytes| *bytes < limit).map_or(limit, |bytes| (bytes / step).max(1) * step)
 }
 
 impl ThreadContext {
@@ -118,5 +138,14 @@ impl ThreadContext {
             host: Arc::new(self.clone()),
             began: self.shared.began,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_full_file_system_lowers_the_memory_in_steps() {
+        let reachable = [None, Some(5000), Some(850), Some(810), Some(0)];
+        assert_eq!(reachable.map(|it| super::usable_bytes(1600, it)), [1600, 1600, 800, 800, 100]);
     }
 }

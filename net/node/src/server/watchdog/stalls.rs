@@ -1,4 +1,4 @@
-//! Decides from the workers' counters whether one of them is blocked.
+//! Decides from counters of turns whether a worker or the cluster thread is blocked.
 //!
 //! It counts checks instead of measuring time. A pause of the whole process is then only one check,
 //! however long it lasts.
@@ -11,6 +11,23 @@ pub const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const WAKE_AFTER: u32 = 12;
 /// After this many checks without a turn, a worker is blocked.
 const BLOCKED_AFTER: u32 = 17;
+
+/// After this many checks without a turn, the cluster thread is stuck. The other nodes have then
+/// begun to replace this one.
+const STUCK_AFTER: u32 = 6;
+
+/// The turns of the cluster thread, and for how many checks they have not changed.
+#[derive(Default)]
+pub struct ClusterStall(u64, u32);
+
+impl ClusterStall {
+    /// Returns whether the thread is stuck.
+    pub fn check(&mut self, turns: u64) -> bool {
+        let is_stalled = std::mem::replace(&mut self.0, turns) == turns;
+        self.1 = if is_stalled { self.1.saturating_add(1) } else { 0 };
+        self.1 >= STUCK_AFTER
+    }
+}
 
 /// For each worker: its number of turns, and for how many checks that has not changed.
 pub struct Stalls(Vec<(u64, u32)>);
@@ -42,7 +59,14 @@ impl Stalls {
 
 #[cfg(test)]
 mod tests {
-    use super::{BLOCKED_AFTER, Stalls};
+    use super::{BLOCKED_AFTER, ClusterStall, Stalls};
+
+    #[test]
+    fn the_cluster_thread_is_stuck_from_its_sixth_missed_check_to_its_next_turn() {
+        let mut stall = ClusterStall::default();
+        let stuck = [1, 2, 2, 2, 2, 2, 2, 2, 2, 3, 3].map(|turns| u8::from(stall.check(turns)));
+        assert_eq!(stuck, [0, 0, 0, 0, 0, 0, 0, 1, 1, 0, 0]);
+    }
 
     #[test]
     fn idle_and_starting_workers_are_left_alone() {

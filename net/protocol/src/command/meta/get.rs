@@ -52,10 +52,14 @@ pub fn get<'i>(context: &mut CommandContext<'_, 'i, '_>, command: CommandLine<'i
         return Flow::Wait;
     }
     let is_lock = context.session.is_lock(key.bytes);
-    if is_lock && flags.has_any(b"NT") {
-        return context.reply(LockRefusal::NoLockCommand.line(), command.line_bytes);
+    let is_past = |exptime| expiry(exptime, context.session.now).is_past(context.session.now);
+    if is_lock && (flags.has(b'N') || flags.touch.is_some_and(is_past)) {
+        return context.reply(
+            context.session.refuse_lock_write(LockRefusal::NoLockCommand).line(),
+            command.line_bytes,
+        );
     }
-    if is_lock && asks_to_wait(flags.text()) && context.may_wait_for_lock() {
+    if is_lock && !flags.has(b'T') && asks_to_wait(flags.text()) && context.may_wait_for_lock() {
         let is_queued = context.wait_for_lock(hash, key.bytes, command.args);
         return if is_queued { Flow::Consumed(command.line_bytes) } else { Flow::Wait };
     }
@@ -106,7 +110,9 @@ fn get_with_write(
         return Flow::Wait;
     }
     let touch = flags.touch.map(|exptime| expiry(exptime, read_context.now));
-    if let (Some(touch), None, false) = (touch, flags.vivify, key.is_binary) {
+    if let (Some(touch), None, false) = (touch, flags.vivify, key.is_binary)
+        && !context.session.is_lock(key.bytes)
+    {
         match context.fetch_and_touch(key.bytes, touch, Verb::MetaGet, command.args) {
             FetchProgress::Unneeded => {}
             FetchProgress::Pending => return Flow::Consumed(command.line_bytes),
@@ -136,7 +142,11 @@ fn get_with_write(
                         explicit_cas: read_context.settable_cas(flags.explicit_cas),
                     }
                 }
-                (miss @ Lookup::Miss(_), Some(_), None) => {
+                (miss @ Lookup::Miss(_), Some(touch), None) => {
+                    // Replicas may still have the record.
+                    if let WriteProgress::Wait = send_touch(context, key, touch) {
+                        return Flow::Wait;
+                    }
                     read_context.sample(hash, key.bytes, &miss);
                     encode_missed_touch(key, flags, read_context, context.sink());
                     return Flow::Consumed(command.line_bytes);
@@ -159,6 +169,17 @@ fn get_with_write(
     })
 }
 
+/// Sends a touch whose outcome is not part of the reply.
+fn send_touch(
+    context: &mut CommandContext<'_, '_, '_>,
+    key: &Key<'_>,
+    expiry: Expiry,
+) -> WriteProgress {
+    let op = Op::Touch { expiry, fetches: false };
+    let write = Write { hash: KeyHash::of(key.bytes), key: key.bytes, op };
+    context.send(&write, ReplyTemplate { verb: Verb::Internal, silent: true }, &[])
+}
+
 /// Executes a touch with an expiry in the past. It removes the record, but the reply must contain
 /// it, so the caller has already read it.
 fn touch_into_past(
@@ -170,18 +191,11 @@ fn touch_into_past(
     flags: &Flags<'_>,
 ) -> Flow {
     let expiry_before = record.expiry();
-    let write = Write {
-        hash: KeyHash::of(key.bytes),
-        key: key.bytes,
-        op: Op::Touch { expiry: touch, fetches: false },
-    };
-    if let WriteProgress::Wait =
-        context.send(&write, ReplyTemplate { verb: Verb::Internal, silent: true }, &[])
-    {
+    if let WriteProgress::Wait = send_touch(context, key, touch) {
         return Flow::Wait;
     }
     let read_context = context.read_context();
-    read_context.report_read(write.hash, key.bytes, &Lookup::Hit(*record));
+    read_context.report_read(KeyHash::of(key.bytes), key.bytes, &Lookup::Hit(*record));
     count_hit(flags, read_context);
     // The touch may not have reached the key's owner yet; then the record still has its old expiry.
     push_record(

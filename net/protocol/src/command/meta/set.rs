@@ -42,7 +42,7 @@ pub fn set(context: &mut CommandContext<'_, '_, '_>, command: CommandLine<'_>) -
         return context.refuse_data(false, BAD_MODE, command.line_bytes, bytes);
     };
     if context.session.is_lock(key.bytes) && (flags.has(b'I') || flags.has(b'N')) {
-        let line = LockRefusal::NoLockCommand.line();
+        let line = context.session.refuse_lock_write(LockRefusal::NoLockCommand).line();
         return context.refuse_data(false, line, command.line_bytes, bytes);
     }
     let hash = KeyHash::of(key.bytes);

@@ -18,7 +18,7 @@ use crate::wire::exptime::expiry;
 use crate::wire::line::{CommandLine, Tokens, are_keys};
 use crate::wire::number::parse_i64;
 
-const BAD_EXPTIME: &[u8] = b"CLIENT_ERROR invalid exptime argument\r\n";
+pub(crate) const BAD_EXPTIME: &[u8] = b"CLIENT_ERROR invalid exptime argument\r\n";
 
 /// Parses and executes `get`, or `gets` if `cas` is set.
 #[inline]
@@ -31,7 +31,7 @@ pub fn get<'i>(
     if keys.is_empty() || !are_keys(keys) {
         return context.reply(BAD_FORMAT, command.line_bytes);
     }
-    execute_keys(context, command, keys, KeyList { cas, touch: None })
+    execute_keys(context, command, keys, KeyList { cas, touch: None }, true)
 }
 
 /// Parses and executes `gat`, or `gats` if `cas` is set.
@@ -54,26 +54,31 @@ pub fn get_and_touch<'i>(
     if !are_keys(keys) {
         return context.reply(BAD_FORMAT, command.line_bytes);
     }
-    if context.session.locks.is_some() && Tokens::of(keys).any(|key| context.session.is_lock(key)) {
-        return context.reply(LockRefusal::NoLockCommand.line(), command.line_bytes);
-    }
-    // A refusal applies only to keys that this node serves. The others are forwarded.
-    if Tokens::of(keys).any(|key| !context.is_served_elsewhere(KeyHash::of(key)))
-        && let Some(refusal) = context.session.check_refusal()
-    {
-        return context.reply(refused::line(refusal), command.line_bytes);
+    if let Some(line) = touch_refusal(context, keys) {
+        return context.reply(line, command.line_bytes);
     }
     let touch = Some(expiry(exptime, context.session.now));
-    execute_keys(context, command, keys, KeyList { cas, touch })
+    execute_keys(context, command, keys, KeyList { cas, touch }, true)
 }
 
-/// Executes the command for each of `keys`, the rest of its line.
-#[inline]
+/// The reply to a `gat` of these keys, if it must not be executed.
+pub fn touch_refusal(context: &CommandContext<'_, '_, '_>, keys: &[u8]) -> Option<&'static [u8]> {
+    if context.session.locks.is_some() && Tokens::of(keys).any(|key| context.session.is_lock(key)) {
+        return Some(context.session.refuse_lock_write(LockRefusal::NoLockCommand).line());
+    }
+    // A refusal applies only to keys that this node serves. The others are forwarded.
+    let is_served = Tokens::of(keys).any(|key| !context.is_served_elsewhere(KeyHash::of(key)));
+    is_served.then(|| context.session.check_refusal())?.map(refused::line)
+}
+
+/// Executes the command for each of `keys`. `is_end`: they are the rest of its line.
+#[inline(always)]
 pub fn execute_keys<'i>(
     context: &mut CommandContext<'_, 'i, '_>,
     command: CommandLine<'i>,
     keys: &'i [u8],
     list: KeyList,
+    is_end: bool,
 ) -> Flow {
     let mut tokens = Tokens::of(keys);
     loop {
@@ -81,7 +86,7 @@ pub fn execute_keys<'i>(
         let Some(key) = tokens.next() else {
             return Flow::Consumed(command.line_bytes);
         };
-        let last = tokens.rest().is_empty();
+        let last = tokens.rest().is_empty() && is_end;
         // `rest` is part of the command's input, so the difference of their addresses is the key's
         // offset.
         let consumed = rest.as_ptr().addr() - command.input.as_ptr().addr();

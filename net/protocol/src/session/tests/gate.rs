@@ -40,6 +40,20 @@ fn a_replica_forwards_reads_with_a_touch() {
     assert_eq!(world.ask("gat 0 k\r\n"), b"VALUE k 0 1\r\nx\r\nEND\r\n");
 }
 
+/// Goal: a change of an evicted key reaches the shard, which tells the replicas.
+#[test]
+fn a_change_that_misses_waits_for_replicas() {
+    let stores = ["replace k 0 0 1\r\nx", "append k 0 0 1\r\nx", "cas k 0 0 1 7\r\nx"];
+    let others = ["touch k -1", "gat -1 k", "incr k 1", "mg k T9", "mg k v T-1", "mg k T3000000"];
+    for command in stores.into_iter().chain(others) {
+        let mut world = World::new(1);
+        world.gate = Some(TestGate::default());
+        world.send_at_once(format!("{command}\r\n").as_bytes());
+        assert_eq!(world.session.writes_waiting(), 1, "{command}");
+        assert!(world.output.is_empty(), "{command}");
+    }
+}
+
 /// Goal: a client learns whether replicas have flushed their records too.
 #[test]
 fn a_flush_waits_for_replicas() {

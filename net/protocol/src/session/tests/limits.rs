@@ -214,3 +214,40 @@ fn assert_same(received: &[u8], expected: &[u8]) {
         shown(expected)
     );
 }
+
+/// Goal: a list of keys has no limit, however its bytes arrive, and is not buffered whole.
+#[test]
+fn a_long_list_of_keys_is_answered_piece_by_piece() {
+    for (verb, shards, fragment, is_short) in [
+        ("get", 1, 60_000, false),
+        ("gets", 4, 1_000, true),
+        ("gat 100", 2, 777, true),
+        ("gats 100", 1, 5_000, true),
+    ] {
+        let mut world = World::new(shards);
+        let count = if is_short { 500 } else { 30_000 };
+        let keys: Vec<_> = (0..count).map(|number| format!("{number:0200}")).collect();
+        keys.iter().step_by(50).for_each(|key| _ = world.ask(format!("ms {key} 1\r\nx\r\n")));
+        for piece in format!("{verb} {}  \r\nmn\r\n", keys.join(" ")).as_bytes().chunks(fragment) {
+            world.output.reserved = usize::from(is_short);
+            world.send_at_once(piece);
+            world.complete_all();
+            assert!(world.session.buffered_bytes() < if is_short { 10_000 } else { 5 << 20 });
+        }
+        let reply = String::from_utf8(std::mem::take(&mut world.received)).expect("text");
+        let found = reply.lines().filter_map(|line| line.strip_prefix("VALUE ")?.split(' ').next());
+        assert!(found.eq(keys.iter().step_by(50).map(String::as_str)), "{verb}");
+        assert!(reply.ends_with("x\r\nEND\r\nMN\r\n") && reply.matches("END").count() == 1);
+    }
+}
+
+#[test]
+fn a_bad_key_late_in_a_long_list_gets_an_error() {
+    for end in ["", "\r\n"] {
+        let mut world = World::new(1);
+        world.output.reserved = 1;
+        world.send_at_once(format!("get {}", "key ".repeat(1000)).as_bytes());
+        let reply = world.ask(format!("{}{end}", "k".repeat(3000)));
+        assert_eq!(reply, b"CLIENT_ERROR bad command line format\r\n");
+    }
+}

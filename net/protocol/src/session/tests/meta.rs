@@ -233,3 +233,30 @@ fn meta_errors() {
         .step("md k v S\r\n", "CLIENT_ERROR invalid flag\r\n")
         .play();
 }
+
+#[test]
+fn an_early_recache_compares_relative_and_unix_times() {
+    let unix = |seconds: u64| (super::START_MILLIS / 1000 + seconds).to_string();
+    for (left, wanted, reply) in [(10, 30, "HD W\r\n"), (30, 10, "HD\r\n")] {
+        for ttl in [left.to_string(), unix(left)] {
+            for recache in [wanted.to_string(), unix(wanted)] {
+                let sent = format!("ms k 1 q T{ttl}\r\nx\r\nmg k R{recache}\r\n");
+                assert_eq!(super::World::new(1).ask(&sent), reply.as_bytes(), "{sent}");
+            }
+        }
+    }
+}
+
+#[test]
+fn small_uniques_fit_into_31_bits_and_refuse_outdated_writes() {
+    let options = crate::options::SessionOptions { small_cas: true, ..Default::default() };
+    let mut world = super::World::with_options(2, options);
+    let mut ask = |line: String| String::from_utf8(world.ask(line + "\r\n")).expect("text");
+    for write in ["ms k 1 C#\r\n1", "ma k C#", "md k C#", "ms k 1 MA C#\r\n1"] {
+        let [old, new] = [(); 2].map(|()| {
+            let unique = ask("ms k 1 c\r\n0".into())[4..].trim().parse::<i32>();
+            write.replace('#', &unique.expect("31 bits").to_string())
+        });
+        assert_eq!([ask(old), ask(new)], ["EX\r\n", "HD\r\n"], "{write}");
+    }
+}

@@ -6,7 +6,9 @@ use std::os::fd::BorrowedFd;
 use ringcache_engine::IncomingRecord;
 use rustix::event::epoll::EventFlags;
 use rustix::io::Errno;
-use rustix::net::{self, RecvAncillaryBuffer, RecvFlags, SendAncillaryBuffer, SendFlags};
+use rustix::net::{
+    self, AddressFamily, RecvAncillaryBuffer, RecvFlags, SendAncillaryBuffer, SendFlags,
+};
 
 use super::buffers::ReceiveArea;
 use super::poller::{EpollInstance, EventSource, WatchedSocket};
@@ -28,6 +30,9 @@ pub struct WatchedStream {
     refusal: Option<Errno>,
     receive: Option<ReceiveRequest>,
     input: Input,
+    /// The state after an ordinary event. A read from a Unix socket also ends at a message that
+    /// carries a descriptor, so a short one proves nothing there.
+    announced: Input,
     /// Whether the stream is in the driver's queue of receives.
     is_queued: bool,
     send: Option<Send>,
@@ -76,6 +81,10 @@ impl WatchedStream {
             refusal,
             receive: None,
             input: if refusal.is_some() { Input::UntilError } else { Input::Drained },
+            announced: match net::sockopt::socket_domain(socket) {
+                Ok(AddressFamily::UNIX) => Input::UntilError,
+                _ => Input::UntilShortRead,
+            },
             is_queued: false,
             send: None,
             watches_output: false,
@@ -87,7 +96,7 @@ impl WatchedStream {
         if flags.intersects(UNUSUAL_INPUT) {
             self.input = Input::UntilError;
         } else if flags.contains(EventFlags::IN) {
-            self.input = self.input.max(Input::UntilShortRead);
+            self.input = self.input.max(self.announced);
         }
         if let Some(send) = self.send.as_mut().filter(|send| send.is_blocked) {
             send.is_blocked = !flags.intersects(EventFlags::OUT | BROKEN);

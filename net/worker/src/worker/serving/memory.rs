@@ -46,6 +46,8 @@ pub struct MemoryAccount {
     holders: VecDeque<ConnectionId>,
     /// Sessions that wait for memory for a large value, oldest first.
     pub starving: VecDeque<ConnectionId>,
+    /// The one of them that was last retried in turn.
+    starving_at: usize,
     /// Connections that may not receive the rest of a long request yet, with the bytes that each
     /// holds.
     suspended: VecDeque<(ConnectionId, usize)>,
@@ -284,6 +286,13 @@ impl MemoryAccount {
         if !std::mem::replace(&mut connection.is_queued_for_memory, true) {
             self.starving.push_back(connection.id);
         }
+    }
+
+    /// The newest waiting session or the next one in turn, with its index. There must be one.
+    pub fn next_starving(&mut self, is_newest: bool) -> (usize, ConnectionId) {
+        self.starving_at = (self.starving_at + usize::from(!is_newest)) % self.starving.len();
+        let at = if is_newest { self.starving.len() - 1 } else { self.starving_at };
+        (at, self.starving[at])
     }
 
     /// Stops receiving for a connection that has started a long request while buffers are over

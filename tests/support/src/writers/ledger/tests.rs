@@ -133,3 +133,26 @@ fn a_set_without_memory_must_remove_the_former_value() {
     let hit = OperationOutcome::Acked(Reply::Read(value(1)), 7);
     assert!(history.record(ClientOperation::Read, hit, NOW).is_err());
 }
+
+#[test]
+fn a_lost_reply_may_have_said_that_memory_is_lacking() {
+    for (may_lack_memory, fit) in
+        [(false, HistoryMatch::NeverWritten), (true, HistoryMatch::UpToDate)]
+    {
+        let mut history = History::new(value(1));
+        may_lack_memory.then(|| history.allow_removal());
+        history.record(set(2), OperationOutcome::Unanswered, NOW).unwrap();
+        assert_eq!(history.compare(ModelState::Absent, NOW), fit);
+    }
+}
+
+#[test]
+fn cas_succeeds_exactly_if_the_value_is_unchanged() {
+    let cas = ClientOperation::Cas(StoredValue::Value(3), 0, (StoredValue::Value(1), 70));
+    for (stored, right, wrong) in [(1, Reply::Done, Reply::Exists), (2, Reply::Exists, Reply::Done)]
+    {
+        let record =
+            |it| History::new(value(stored)).record(cas, OperationOutcome::Acked(it, 1), NOW);
+        assert!(record(right).is_ok() && record(wrong).is_err(), "{stored}");
+    }
+}

@@ -3,7 +3,8 @@
 use ringcache_cluster::status::ClusterStatus;
 use ringcache_cluster::verdict::ClusterHealth::{self, Degraded, Exposed, Failing, Healthy};
 use ringcache_monitor::admin::{
-    ConnectionStatus, FlashStatus, LinkStatus, NodeStatus, ReplicationStatus, SourceStatus,
+    CertificateStatus, ConnectionStatus, FlashStatus, LinkStatus, NodeStatus, ReplicationStatus,
+    SourceStatus,
 };
 use ringcache_monitor::layout::ShownRole;
 use ringcache_monitor::units::{self, counted};
@@ -14,6 +15,9 @@ use crate::answer::{Background, cluster, quoted, records, sentence};
 
 /// A replica with this lag is a problem. It is the default of `--sync-timeout-ms`.
 const LAG_MILLIS_MAX: u64 = 1000;
+
+/// No certificate with more time left is a problem.
+const CERTIFICATE_WARNING_SECONDS: u64 = 14 * 86_400;
 
 /// A problem, or a remark if its health is `Healthy`.
 pub struct Finding {
@@ -45,6 +49,7 @@ pub(super) fn all(
     }
     findings.extend(of_readiness(status, background));
     findings.extend(status.flash.and_then(of_flash));
+    findings.extend(status.certificate.and_then(of_certificate));
     findings.extend(background.report.problems.iter().map(|problem| {
         let text = format!("This node recently {}", problem.text);
         finding(
@@ -64,7 +69,25 @@ fn of_cluster(status: &ClusterStatus, background: &Background) -> Option<Finding
     (health != Healthy).then(|| finding(health, text, step))
 }
 
+/// Tools renew a certificate when a third of its time is left, so less than a fifth is a fault.
+fn of_certificate(
+    CertificateStatus { seconds_left, lifetime_seconds }: CertificateStatus,
+) -> Option<Finding> {
+    let step = "renew its files, which the node then loads; if you have, see the node's log";
+    if seconds_left == 0 {
+        let text = "A certificate of this node has expired, so new connections fail.";
+        return Some(finding(Failing, text, step));
+    }
+    let text = format!("A certificate of this node expires in {}.", units::seconds(seconds_left));
+    let is_late = seconds_left < (lifetime_seconds / 5).min(CERTIFICATE_WARNING_SECONDS);
+    is_late.then(|| finding(Exposed, text, step))
+}
+
 fn of_flash(flash: FlashStatus) -> Option<Finding> {
+    if flash.stalled == Some(true) {
+        let text = "The disk is not responding, so the records on flash are misses until it does.";
+        return Some(finding(Degraded, text, "check the disk, and `journalctl -k`"));
+    }
     if flash.paused {
         let text = "Flash takes no records for a minute, after several disk errors in a row.";
         return Some(finding(Degraded, text, "see the node's log, and `journalctl -k`"));
@@ -157,7 +180,7 @@ fn remarks(status: &NodeStatus, background: &Background) -> Vec<Finding> {
     if dropped > 0 {
         let text =
             format!("There was no memory for {} of other nodes.", counted(dropped, "record"));
-        remarks.push(finding(Healthy, text, "give this node the same -m as those"));
+        remarks.push(finding(Healthy, text, "give this node at least the -m of those"));
     }
     if status.evictions > 0 {
         let step = format!("{} shows whether more would help", background.command("memory"));

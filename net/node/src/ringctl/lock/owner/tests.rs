@@ -97,6 +97,19 @@ fn a_waiter_names_the_first_owner_and_does_not_poll() {
 }
 
 #[test]
+fn a_value_that_is_no_lock_is_replaced() {
+    // The first acquire is in a quiet period.
+    for wait in [None, Some(ms(500))] {
+        let mut owner = owner(|request, at| match request {
+            Acquire if at == 0 => (Refused, 1),
+            Look | Wait => (HeldBy(b"old".into()), 1),
+            _ => (Owned(9), 1),
+        });
+        assert_eq!(owner.acquire(wait, drop).map(|grant| grant.token), Ok(9));
+    }
+}
+
+#[test]
 fn waiting_ends_in_time() {
     let held = (HeldBy(b"a".into()), Obstacle::Owner(b"a".into()));
     for (seen, obstacle) in [held, (Free, Obstacle::Quiet)] {

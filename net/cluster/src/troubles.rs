@@ -1,0 +1,84 @@
+//! Failures between two nodes whose heartbeats arrive. Heartbeats are small and use old
+//! connections, so they pass where commands and new connections do not.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::ids::{NodeId, Time};
+
+/// What fails on the way to another node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum LinkTrouble {
+    /// The forwarded commands of clients.
+    Commands,
+    /// Trials of a new connection.
+    Connections,
+}
+
+/// The recent failures of this node.
+#[derive(Debug, Default)]
+pub(crate) struct Troubles {
+    /// The times of the first and the last failure of a series.
+    series: BTreeMap<(LinkTrouble, NodeId), (Time, Time)>,
+}
+
+/// A series of failed commands ends after this time without one. A client that waits for each
+/// timeout causes a failure every 1.5 s.
+const COMMANDS_PAUSE: Duration = Duration::from_secs(4);
+
+impl LinkTrouble {
+    /// Shorter series are ignored, such as the commands on one connection that was reset.
+    fn time_min(self) -> Duration {
+        match self {
+            Self::Commands => Duration::from_millis(200),
+            Self::Connections => Duration::from_secs(2),
+        }
+    }
+}
+
+impl Troubles {
+    pub fn note_failure(&mut self, trouble: LinkTrouble, to: NodeId, now: Time) {
+        self.series.entry((trouble, to)).or_insert((now, now)).1 = now;
+    }
+
+    pub fn note_connected(&mut self, to: NodeId) {
+        self.series.remove(&(LinkTrouble::Connections, to));
+    }
+
+    /// Ends the series that have paused, and those that the state of their node explains.
+    pub fn tick(&mut self, should_work: impl Fn(NodeId) -> bool, now: Time) {
+        self.series.retain(|(trouble, to), (_, last)| {
+            should_work(*to) && (*trouble != LinkTrouble::Commands || now < *last + COMMANDS_PAUSE)
+        });
+    }
+
+    /// The nodes with which this one has the trouble.
+    pub fn lasting(&self, trouble: LinkTrouble) -> impl Iterator<Item = NodeId> {
+        let series = self.series.iter().filter(move |((kind, _), (first, last))| {
+            *kind == trouble && *last >= *first + trouble.time_min()
+        });
+        series.map(|((_, to), _)| *to)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::LinkTrouble::{Commands, Connections};
+    use super::*;
+
+    #[test]
+    fn only_a_series_counts_and_it_ends() {
+        let (mut troubles, node, at) = (Troubles::default(), NodeId(7), Time::from_millis);
+        let mut step = |failure: Option<LinkTrouble>, millis| {
+            troubles.tick(|_| millis < 90_000, at(millis));
+            failure.into_iter().for_each(|it| troubles.note_failure(it, node, at(millis)));
+            [Commands, Connections].map(|trouble| troubles.lasting(trouble).count())
+        };
+        assert_eq!([step(Some(Commands), 0), step(Some(Commands), 10)], [[0, 0]; 2]);
+        assert_eq!(step(Some(Commands), 5000), [0, 0], "it begins another series");
+        assert_eq!([step(Some(Commands), 6500), step(None, 10_000)], [[1, 0]; 2]);
+        assert_eq!(step(Some(Connections), 10_500), [0, 0]);
+        assert_eq!([step(Some(Connections), 12_500), step(None, 60_000)], [[0, 1]; 2]);
+        assert_eq!(step(None, 90_000), [0, 0], "the node is down");
+    }
+}

@@ -1,0 +1,36 @@
+//! Problems that only real traffic shows.
+
+use super::ClusterHealth::{Degraded, Failing};
+use super::{ClusterProblem, Sight, list};
+use crate::ids::NodeId;
+use crate::troubles::LinkTrouble;
+
+pub(super) fn problems(sight: &Sight<'_>) -> Vec<ClusterProblem> {
+    // Commands to a former primary have gone elsewhere since.
+    let has_slots = |node: NodeId| {
+        let group = sight.topology.led_by(node);
+        group.is_some_and(|group| sight.topology.slots.count(Some(group.id)) > 0)
+    };
+    let commands = links(sight, LinkTrouble::Commands, has_slots).map(|links| {
+        let text = format!("forwarded commands fail although heartbeats arrive: {links}");
+        let advice = "read the logs of both nodes, and check their load, their certificates, and \
+                      the firewall and the MTU between them";
+        ClusterProblem::new(Failing, "commands_fail", text, advice)
+    });
+    let connections = links(sight, LinkTrouble::Connections, |_| true).map(|links| {
+        let text = format!("new connections fail, so the next failover may too: {links}");
+        let advice = "restart no node yet. The log of the first node has the cause, such as an \
+                      expired certificate or a firewall";
+        ClusterProblem::new(Degraded, "connections_fail", text, advice)
+    });
+    commands.into_iter().chain(connections).collect()
+}
+
+/// The pairs of nodes with this trouble, if there are any.
+fn links(sight: &Sight<'_>, trouble: LinkTrouble, to: impl Fn(NodeId) -> bool) -> Option<String> {
+    let alive = || sight.topology.nodes.iter().filter(|node| sight.is_alive(node.id));
+    let pairs = alive().flat_map(|from| alive().map(move |to| (from, to)));
+    let troubled = pairs.filter(|(a, b)| sight.has_trouble(trouble, a.id, b.id) && to(b.id));
+    let names = list(troubled.map(|(from, to)| format!("{} -> {}", from.address, to.address)));
+    (!names.is_empty()).then_some(names)
+}

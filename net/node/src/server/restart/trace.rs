@@ -1,0 +1,165 @@
+//! The trace of an address: the stops that have saved records there, and whether another process
+//! has served it since. So a start detects a run that had none of its files.
+//!
+//! Each address has a file, which only a stop that saves records creates. It is JSON: by the time
+//! of each stop, whether it is outdated.
+
+use std::collections::BTreeMap;
+use std::fs::{self, DirBuilder};
+use std::net::SocketAddr;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::path::{Path, PathBuf};
+
+use ringcache_engine::checksum::crc32c;
+use ringcache_uring::sys;
+
+use crate::admin::socket_path::is_private;
+use crate::files;
+
+const STOPS_MAX: usize = 16;
+const BYTES_MAX: u64 = 4096;
+/// The host in the name of a file, for a socket on all addresses.
+const ANY_HOST: &str = "any";
+
+/// The files of the addresses that a node serves.
+#[derive(Clone)]
+pub(in crate::server) struct AddressTrace {
+    directory: PathBuf,
+    /// The two parts of each file's name: the network with the port, and the host.
+    addresses: Vec<(String, String)>,
+    /// A cluster detects replaced nodes itself, so its nodes only outdate the stops of others.
+    is_in_cluster: bool,
+}
+
+impl AddressTrace {
+    /// `state` is the directory that systemd provides.
+    pub fn of(
+        ports: &[SocketAddr],
+        socket: Option<&Path>,
+        state: Option<&Path>,
+        is_in_cluster: bool,
+    ) -> Self {
+        let network = fs::metadata("/proc/self/ns/net").map_or(0, |it| it.ino());
+        let ports = ports.iter().map(|address| {
+            let host = Some(address.ip().to_canonical()).filter(|ip| !ip.is_unspecified());
+            let host = host.map_or(ANY_HOST.to_owned(), |ip| ip.to_string());
+            (format!("{network}-{}", address.port()), host)
+        });
+        let socket = socket.map(|path| crc32c(path.as_os_str().as_bytes()));
+        let addresses = ports.chain(socket.map(|it| ("unix".to_owned(), format!("{it:08x}"))));
+        let usual = || PathBuf::from(format!("/var/tmp/ringcache-{}", sys::user_id()));
+        let directory = state.map_or_else(usual, Path::to_owned);
+        Self { directory, addresses: addresses.collect(), is_in_cluster }
+    }
+
+    fn has_private_directory(&self) -> bool {
+        fs::symlink_metadata(&self.directory).is_ok_and(|it| is_private(&it))
+    }
+
+    /// Whether the file with this name is about an address that this node serves.
+    fn overlaps(&self, name: &str) -> bool {
+        let Some((port, host)) = name.strip_suffix(".stops").and_then(|it| it.rsplit_once('-'))
+        else {
+            return false;
+        };
+        let mut hosts = self.addresses.iter().filter(|own| own.0 == port).map(|own| &own.1);
+        hosts.any(|own| own == host || own == ANY_HOST || host == ANY_HOST)
+    }
+
+    fn overlapping_files(&self) -> Vec<PathBuf> {
+        let all = self.has_private_directory().then(|| fs::read_dir(&self.directory).ok());
+        let all = all.flatten().into_iter().flatten().flatten();
+        let own = all.filter(|file| self.overlaps(&file.file_name().to_string_lossy()));
+        own.map(|file| file.path()).collect()
+    }
+
+    /// The times of the stops after which another process has served one of these addresses.
+    pub fn outdated(&self) -> Vec<u64> {
+        let files = if self.is_in_cluster { Vec::new() } else { self.overlapping_files() };
+        let stops = files.iter().flat_map(|file| read(file));
+        stops.filter_map(|(at, is_outdated)| is_outdated.then_some(at)).collect()
+    }
+
+    /// Marks all stops as outdated, and forgets the one that this process has `consumed`.
+    pub fn note_start(&self, consumed: Option<u64>) {
+        for file in self.overlapping_files() {
+            let before = read(&file);
+            let others = before.keys().filter(|at| Some(**at) != consumed);
+            let stops = others.map(|at| (*at, true)).collect();
+            if stops != before {
+                write(&file, &stops);
+            }
+        }
+    }
+
+    /// Adds a stop that has saved records.
+    pub fn note_stop(&self, at: u64) {
+        if self.is_in_cluster || self.addresses.is_empty() {
+            return;
+        }
+        _ = DirBuilder::new().mode(0o700).create(&self.directory);
+        if !self.has_private_directory() {
+            return warn(&self.directory, "it is missing, or other users can write to it");
+        }
+        for (port, host) in &self.addresses {
+            let file = self.directory.join(format!("{port}-{host}.stops"));
+            let older = read(&file).into_iter().rev().take(STOPS_MAX - 1);
+            write(&file, &older.chain([(at, false)]).collect());
+        }
+    }
+}
+
+fn read(file: &Path) -> BTreeMap<u64, bool> {
+    let bytes = files::read(file, BYTES_MAX).ok();
+    bytes.and_then(|it| serde_json::from_slice(&it).ok()).unwrap_or_default()
+}
+
+fn write(file: &Path, stops: &BTreeMap<u64, bool>) {
+    let text = serde_json::json!(stops).to_string();
+    let written = match stops.is_empty() {
+        true => files::remove(file).map(drop),
+        // A full volume has no room for a new file, but outdating stops only shortens this one.
+        false => files::replace(file, &text).or_else(|_| overwrite(file, &text)),
+    };
+    written.unwrap_or_else(|error| warn(file, error));
+}
+
+fn overwrite(path: &Path, text: &str) -> std::io::Result<()> {
+    let file = fs::OpenOptions::new().write(true).open(path)?;
+    std::os::unix::fs::FileExt::write_all_at(&file, text.as_bytes(), 0)?;
+    file.set_len(text.len() as u64)
+}
+
+fn warn(path: &Path, reason: impl std::fmt::Display) {
+    tracing::warn!(
+        "cannot write {}: {reason}. A start will not notice that another process has served this \
+         address since the records were saved",
+        path.display()
+    );
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_run_outdates_the_stops_at_all_addresses_that_it_serves() {
+        let state = std::env::temp_dir().join(format!("ringcache-trace-{}", std::process::id()));
+        let trace = |addresses: &str, is_in_cluster| {
+            let ports = Vec::from_iter(addresses.split(' ').map(|it| it.parse().expect("valid")));
+            AddressTrace::of(&ports, None, Some(&state), is_in_cluster)
+        };
+        for (saved, between, is_outdated) in [
+            ("127.0.0.1:1", "0.0.0.0:1", true),
+            ("[::]:2", "127.0.0.1:2", true),
+            ("127.0.0.1:3", "127.0.0.1:9 127.0.0.1:3", true),
+            ("127.0.0.1:4", "127.0.0.2:4 127.0.0.1:44", false),
+        ] {
+            trace(saved, false).note_stop(7);
+            trace(between, true).note_start(None);
+            assert_eq!(trace(saved, false).outdated() == [7], is_outdated, "{saved}, {between}");
+        }
+        fs::remove_dir_all(&state).expect("a stop has created it");
+    }
+}

@@ -1,0 +1,53 @@
+//! A disk that can pause: a file system on a loop device.
+
+use std::fs::File;
+use std::io::Read;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use crate::server::{Directory, is_root, run};
+
+/// A mounted ext4. Dropping it unmounts it.
+pub struct Disk {
+    folder: Directory,
+    _image: Directory,
+}
+
+impl Disk {
+    /// Mounts an empty disk at `folder`. Returns `None` if this machine does not allow that.
+    pub fn mount(folder: &Directory, mib: u64) -> Option<Disk> {
+        if !is_root() || !Path::new("/dev/loop-control").exists() {
+            crate::report_skipped("this machine cannot mount a loop device");
+            return None;
+        }
+        let directory = Directory::create();
+        let image = directory.path().join("image");
+        File::create(&image).and_then(|file| file.set_len(mib << 20)).expect("it is writable");
+        succeed(Command::new("mkfs.ext4").arg("-q").arg(&image));
+        succeed(Command::new("mount").arg("-oloop").arg(&image).arg(folder.path()));
+        Some(Disk { folder: folder.clone(), _image: directory })
+    }
+
+    /// Blocks all writes while `work` runs.
+    pub fn pause_during(&self, work: impl FnOnce()) {
+        // The disk resumes when the child's stdin closes, even if the test panics or is killed.
+        let script = "fsfreeze --freeze $0 && echo && { cat; fsfreeze --unfreeze $0; }";
+        let mut command = Command::new("sh");
+        command.args(["-c", script]).arg(self.folder.path());
+        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("sh");
+        child.stdout.take().expect("a pipe").read_exact(&mut [0]).expect("the disk pauses");
+        work();
+        assert!(child.wait().is_ok_and(|status| status.success()), "the disk does not resume");
+    }
+}
+
+impl Drop for Disk {
+    fn drop(&mut self) {
+        run(Command::new("umount").arg("--lazy").arg(self.folder.path()));
+    }
+}
+
+fn succeed(command: &mut Command) {
+    let output = run(command);
+    assert!(output.status.success(), "{command:?}: {output:?}");
+}
