@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use ringcache_test_support::cluster::{CHANGE_TIMEOUT, Cluster, status};
+use ringcache_test_support::process::Signal;
 use ringcache_test_support::text;
 use ringcache_test_support::writers::{WriterPlan, Writers};
 use serde_json::Value;
@@ -242,6 +243,20 @@ fn stops_without_failed_writes(stop: fn(&Server)) {
     writers.await_changes(1_200);
     let (_, failed) = writers.finish(nodes.node(0));
     assert_eq!(failed, 0);
+}
+
+/// Goal: a primary that stops waits for a node that may still forward to it, but not for ever.
+#[test]
+fn a_primary_that_stops_waits_for_a_node_with_old_routes() {
+    let mut nodes = Cluster::formed(6, &["-t", "1", "-m", "64", "--replicas", "1"]);
+    nodes.await_groups("replicas are in sync", None, true);
+    let (groups, leader) = (nodes.groups().unwrap(), nodes.leader().unwrap());
+    let others: Vec<_> = groups.iter().filter(|group| !group.contains(&leader)).collect();
+    let (primary, late) = (others[0][0], others[1][1]);
+    assert_eq!(nodes.node(late).ask(&format!("get {}", nodes.key_of(primary))), "END");
+    nodes.node(late).signal("STOP");
+    nodes.nodes[primary].stop_with(Signal::TERM).unwrap();
+    assert!(nodes.node(primary).log().contains("another node may still forward commands"));
 }
 
 /// Goal: an operator can change a cluster and remove a node without losing a record.

@@ -35,7 +35,7 @@ impl Shard {
         })
     }
 
-    /// Renews the lock of `write`'s key until at least `expiry`, whoever owns it. The outcome is
+    /// Renews the lock of `write`'s key until at least `expiry`, for any owner. The outcome is
     /// [`Status::Touched`], or [`Status::NotFound`] if the key has no lock.
     pub fn touch_lock(&mut self, write: &Write<'_>, expiry: Expiry, now: Now) -> Outcome {
         self.change_lock(write.hash, now, |owner, shared| {

@@ -1,6 +1,6 @@
 //! The interface between the cluster thread and the workers: routes, the lease, and connections.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
@@ -30,6 +30,8 @@ pub struct Routing {
     pub upstream: Arc<UpstreamState>,
     /// What they report about forwarded commands.
     pub failures: FailedOwners,
+    /// Number of open connections on which other nodes forward commands to this one.
+    pub proxy_links: AtomicUsize,
 }
 
 /// The nodes to which commands have failed, each at its index in [`Routes::owners`]; zero for none.

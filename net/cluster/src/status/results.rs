@@ -295,6 +295,7 @@ pub struct QuietSlots {
     /// The time until the last of them grants locks again.
     pub quiet_seconds: f64,
     /// The prefixes whose locks work although all slots are quiet for a new prefix.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub spared_prefixes: Vec<String>,
 }
 

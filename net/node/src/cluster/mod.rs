@@ -82,6 +82,8 @@ pub use voter_disk::VoterDiskError;
 /// How long a node that is shutting down waits for its last message to be sent; also the poll
 /// interval while it hands over its role and vote.
 const SEND_DELAY: Duration = Duration::from_millis(20);
+/// How long it waits for other nodes to stop forwarding commands to it.
+const PROXIES_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// `--cluster` and the flags that need it.
 #[derive(Clone, Debug, PartialEq)]
@@ -286,7 +288,7 @@ impl Cluster {
 
     /// Hands the role and the vote of this node over, as far as others can take them, and tells
     /// them that the node is about to exit. If it `keeps_records` in a memory file, the cluster
-    /// then waits for its return. Takes 2 s at most, or 20 s while a replica catches up.
+    /// then waits for its return. Takes 3 s at most, or 21 s while a replica catches up.
     pub fn retire(&self, keeps_records: bool) {
         self.is_retiring.store(true, Ordering::Relaxed);
         let returns = keeps_records && self.has_memory_file.load(Ordering::Relaxed);
@@ -299,8 +301,25 @@ impl Cluster {
         {
             thread::sleep(SEND_DELAY);
         }
+        self.await_proxies();
         let _ = self.call(|node, now| node.announce(Intent::Exit, now));
         thread::sleep(SEND_DELAY);
+    }
+
+    /// If this node has handed its slots over, waits until the others have closed their connections
+    /// to it. They do so when they have the new routes and all replies. After an earlier exit,
+    /// their last writes would be in doubt.
+    fn await_proxies(&self) {
+        if self.await_effects().is_err() || !self.routing.routes().served.is_empty() {
+            return;
+        }
+        let began = Instant::now();
+        while self.routing.proxy_links.load(Ordering::Relaxed) > 0 {
+            if began.elapsed() >= PROXIES_WAIT_MAX {
+                return tracing::info!("stopping although another node may still forward commands");
+            }
+            thread::sleep(SEND_DELAY);
+        }
     }
 
     /// Whether [`Cluster::retire`] has been called.

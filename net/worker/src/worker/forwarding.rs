@@ -89,7 +89,7 @@ impl Forwarding {
         if local.is_stopping && new.end == ForwardEnd::Proxy {
             return driver.close(new.socket);
         }
-        self.links.open(new, local.at, driver);
+        self.links.open(new, local.at, &self.cluster.routing, driver);
     }
 
     /// Handles a failed attempt to connect to `node`: delays the next one.
@@ -249,9 +249,9 @@ impl Forwarding {
     /// Prepares to execute a flush that deletes all records up to `version`. `epoch` is the
     /// sender's topology epoch if the flush comes from another node.
     ///
-    /// Errors: a version to try next if this node has newer records. Zero if it has a different epoch
-    /// or does not serve all of its slots, because a record in a moving slot could then miss the
-    /// flush.
+    /// Errors: a version to try next if this node has newer records. Zero if it has a different
+    /// epoch or does not serve all of its slots, because a record in a moving slot could then miss
+    /// the flush.
     fn admit_flush(
         &self,
         version: Version,

@@ -12,6 +12,7 @@
 //!
 //! [`ForwardPeer::executor`]: crate::worker::message::ForwardPeer::executor
 
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use ringcache_cluster::NodeId;
@@ -26,6 +27,7 @@ use crate::limits::{
     FORWARD_INPUT_BYTES_MAX, FORWARD_OUTPUT_BYTES_MAX, FORWARD_RELAYS_MAX,
     FORWARD_UNORDERED_SILENCE_MAX,
 };
+use crate::routing::Routing;
 use crate::worker::Local;
 use crate::worker::message::{ForwardEnd, ForwardPeer, NewForwardLink};
 use crate::worker::peer_connection::PeerConnection;
@@ -134,7 +136,13 @@ impl ForwardLinks {
     }
 
     /// Starts to use a new connection.
-    pub fn open(&mut self, new: NewForwardLink, at: Duration, driver: &mut Driver) {
+    pub fn open(
+        &mut self,
+        new: NewForwardLink,
+        at: Duration,
+        routing: &Routing,
+        driver: &mut Driver,
+    ) {
         let NewForwardLink { socket, channel, early, end, peer, began } = new;
         if let Some(node) = end.owner() {
             self.set_redial_time(node, Duration::ZERO);
@@ -156,6 +164,7 @@ impl ForwardLinks {
             is_lost: false,
         });
         if end == ForwardEnd::Proxy {
+            routing.proxy_links.fetch_add(1, Ordering::Relaxed);
             self.close_abandoned(&mut link);
         }
         *self.table.value(index) = Some(link);
@@ -228,6 +237,8 @@ impl ForwardLinks {
             if end.owner().is_some() {
                 // Clients were told that these commands have failed.
                 link.connection.discard_unsent();
+            } else {
+                cluster.routing.proxy_links.fetch_sub(1, Ordering::Relaxed);
             }
             let reason = link.connection.close(driver);
             tracing::debug!(worker, ?end, "connection for forwarded commands closed: {reason}");
