@@ -245,7 +245,7 @@ fn stops_without_failed_writes(stop: fn(&Server)) {
     assert_eq!(failed, 0);
 }
 
-/// Goal: a primary that stops waits for a node that may still forward to it, but not for ever.
+/// Goal: a primary that stops waits a limited time for a node that may still forward to it.
 #[test]
 fn a_primary_that_stops_waits_for_a_node_with_old_routes() {
     let mut nodes = Cluster::formed(6, &["-t", "1", "-m", "64", "--replicas", "1"]);

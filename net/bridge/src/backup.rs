@@ -1,4 +1,4 @@
-//! `backup`, `verify` and `restore`: a whole cluster in a folder or an object store.
+//! `backup`, `verify`, `restore`, `list` and `prune`: clusters in a folder or an object store.
 //!
 //! ```text
 //! primaries == parts ==> take --> destination --> store --> saved --> verify, restore ==> cache
@@ -8,9 +8,9 @@
 //! are complete, and `destination` in which order files are written, so that a crash loses only the
 //! parts in progress. docs/decisions/0065-cluster-backups.md has the reasons.
 
+mod catalog;
 mod decoder;
 mod destination;
-mod manifest;
 mod nodes;
 mod options;
 mod restore;
@@ -21,6 +21,7 @@ mod take;
 mod transfer;
 mod verify;
 
+pub(crate) use catalog::{PlaceOptions, PruneOptions, list, prune};
 pub(crate) use options::{PARALLEL_DEFAULT, Share, StoreOptions, TransferOptions};
 pub(crate) use restore::{RestoreOptions, restore};
 pub(crate) use take::{BackupOptions, RESUME_WITHIN_DEFAULT, take};

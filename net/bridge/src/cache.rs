@@ -9,6 +9,7 @@
 //! - `journal`, `audit`: find the records of a load that the cache has not kept.
 //! - `saved_record`, `bulk`: store and compare the records of a backup.
 //! - `inventory`: what a cache holds, and what it has room for.
+//! - `route`: how its nodes can be reached.
 //! - `target`: implements [`Target`] with these parts.
 
 mod audit;
@@ -22,6 +23,7 @@ mod inventory;
 mod journal;
 mod locks;
 mod markers;
+mod route;
 mod saved_record;
 mod server;
 mod target;
@@ -39,6 +41,7 @@ pub(crate) use self::connection::{
 pub(crate) use self::inventory::CacheInventory;
 pub(crate) use self::locks::RESERVED_FOR_LOCKS;
 pub(crate) use self::markers::MARKER_PREFIX;
+use self::route::Route;
 pub(crate) use self::saved_record::{Comparison, SavedRecord};
 pub(crate) use self::server::DUMP_PROBE;
 pub(crate) use self::workload::{CacheWorkload, Likelihood};
@@ -66,6 +69,8 @@ pub(crate) struct CacheConfig {
     /// What the pipeline's source will send.
     #[serde(skip)]
     pub(crate) workload: CacheWorkload,
+    #[serde(skip)]
+    pub(crate) route: Route,
 }
 
 impl CacheConfig {

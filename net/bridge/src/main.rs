@@ -8,13 +8,14 @@
 //!
 //! ```text
 //! error change json template rows                 changes, and their forms as text and rows
+//! manifest                                        the list of the parts of a backup
 //! tls socket                                      outgoing connections
 //! progress pipeline cancel backoff                the traits and shared parts of all endpoints
 //! prefetch database                               the shared parts of files and databases
 //! cache files postgres sql queues subscription    the sources and targets
 //! endpoints config server_url                     the configuration file, and URLs in arguments
 //! checkpoint runner metrics supervisor            the commands `run` and `check`
-//! backup                                          the commands `backup`, `verify` and `restore`
+//! backup                                          the commands for backups
 //! migrate tunnel                                  the commands `migrate` and `tunnel`
 //! ```
 
@@ -32,6 +33,7 @@ mod endpoints;
 mod error;
 mod files;
 mod json;
+mod manifest;
 mod metrics;
 mod migrate;
 mod pipeline;
@@ -84,6 +86,10 @@ enum Command {
     Verify(backup::VerifyOptions),
     /// Check a backup, and load it into a cluster of any size or into a node
     Restore(backup::RestoreOptions),
+    /// List the backups in a folder or below s3://BUCKET/PATH
+    List(backup::PlaceOptions),
+    /// Delete all but the newest backups in a folder or below s3://BUCKET/PATH
+    Prune(backup::PruneOptions),
     /// Copy running memcached, Redis or Valkey servers into a cache, and follow their changes
     Migrate(migrate::MigrateOptions),
     /// Carry replication links between distant sites over QUIC
@@ -114,9 +120,11 @@ async fn execute(command: Command) -> Result<ExitCode> {
     let result = match command {
         Command::Run { file, options } => supervisor::run(Config::read(&file)?, options).await,
         Command::Check { file } => supervisor::check(&Config::read(&file)?).await,
-        Command::Backup(options) => backup::take(&options).await,
+        Command::Backup(options) => return backup::take(&options).await,
         Command::Verify(options) => return backup::verify(&options).await,
-        Command::Restore(options) => backup::restore(&options).await,
+        Command::Restore(options) => return backup::restore(&options).await,
+        Command::List(options) => backup::list(&options).await,
+        Command::Prune(options) => backup::prune(&options).await,
         Command::Migrate(options) => migrate::run(options).await,
         Command::Tunnel(options) => tunnel::run(options).await,
     };

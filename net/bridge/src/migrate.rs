@@ -124,7 +124,10 @@ pub(crate) async fn run(options: MigrateOptions) -> Result<()> {
     let migrations = options.migrations(&is_switching_over)?;
     if let Some(options) = options.backup_options() {
         let context = "nothing was migrated (omit --backup if the new cache is saved already)";
-        backup::take(&options).await.map_err(|error| error.context(context))?;
+        let code = backup::take(&options).await.map_err(|error| error.context(context))?;
+        if code != std::process::ExitCode::SUCCESS {
+            return Err(Error::fatal("it is incomplete: choose a new name").context(context));
+        }
     }
     let mut signals = StopSignals::new()?;
     let contexts: Vec<_> = migrations.iter().map(|migration| migration.cx.clone()).collect();

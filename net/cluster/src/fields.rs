@@ -22,6 +22,7 @@
 //! | 44, 45 | heartbeats | the ids of the nodes to which commands fail, and new connections |
 //! | 46 | members, heartbeats, introductions | `-m` at the start, in bytes |
 //! | 47 | settings | `crash-wait`, in seconds |
+//! | 48 | the topology | the last epoch in which slots lost their records |
 
 mod locks;
 mod restarts;
@@ -31,7 +32,7 @@ pub(crate) use locks::{QuietPeriod, SparedLocks};
 pub(crate) use restarts::{RestartReport, StopMark};
 
 use crate::format::OptionalFields;
-use crate::ids::{Address, MachineId, NodeId, VoterId};
+use crate::ids::{Address, Epoch, MachineId, NodeId, VoterId};
 use crate::troubles::LinkTrouble;
 
 const ZONE: u16 = 16;
@@ -44,6 +45,7 @@ const REPAIR: u16 = 22;
 const FAILED_COMMANDS: u16 = 44;
 const FAILED_CONNECTIONS: u16 = 45;
 const MEMORY: u16 = 46;
+const LAST_LOSS: u16 = 48;
 
 /// The fields that a member takes from the heartbeats of its node.
 const PROFILE: [u16; 5] = [ZONE, MACHINE, DIRECTORY, CLIENT_ADDRESS, MEMORY];
@@ -135,6 +137,14 @@ impl OptionalFields {
 
     pub(crate) fn memory_bytes(&self) -> Option<u64> {
         self.number(MEMORY)
+    }
+
+    pub(crate) fn last_loss(&self) -> Option<Epoch> {
+        self.number(LAST_LOSS)
+    }
+
+    pub(crate) fn set_last_loss(&mut self, epoch: Epoch) {
+        self.set_number(LAST_LOSS, Some(epoch));
     }
 
     fn number(&self, tag: u16) -> Option<u64> {

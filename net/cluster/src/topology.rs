@@ -276,6 +276,13 @@ pub struct HandoverToken {
 }
 
 impl Topology {
+    /// The last epoch in which slots lost their records, or 0. `None` if an older leader may have
+    /// left a loss unrecorded. Such versions do not report their memory either.
+    pub fn last_loss(&self) -> Option<Epoch> {
+        let is_recorded = self.nodes.iter().all(|node| node.fields.memory_bytes().is_some());
+        is_recorded.then(|| self.fields.last_loss().unwrap_or(0))
+    }
+
     /// The entry of a node.
     pub fn node(&self, id: NodeId) -> Option<&Member> {
         self.nodes.iter().find(|node| node.id == id)

@@ -142,7 +142,10 @@ impl Campaign<'_> {
             }
             backup = self.tool.back_up(source, &flags)?;
         }
-        backup.finish().map(drop)
+        if backup.finish()?.is_incomplete && self.has_replicas {
+            self.total.wrong.push("a backup is called incomplete after a failover".to_owned());
+        }
+        Ok(())
     }
 
     fn restore(&mut self) -> Result<(), BenchError> {

@@ -16,6 +16,8 @@ use crate::error::BenchError;
 use crate::process::peak_resident_bytes;
 
 const RUN_TIME_MAX: Duration = Duration::from_secs(600);
+/// The backup is usable, but its cluster has lost records meanwhile.
+const EXIT_INCOMPLETE: i32 = 4;
 const POLL_INTERVAL: Duration = Duration::from_millis(4);
 
 /// The bridge, and a folder for one backup.
@@ -35,6 +37,7 @@ pub struct ToolProcess {
 pub struct ToolCost {
     pub seconds: f64,
     pub peak_mib: f64,
+    pub is_incomplete: bool,
 }
 
 impl BackupTool {
@@ -114,8 +117,10 @@ impl ToolProcess {
             std::thread::sleep(POLL_INTERVAL);
         }
         let seconds = self.started.elapsed().as_secs_f64();
-        if self.process.wait_within(Duration::ZERO).is_some_and(|status| status.success()) {
-            return Ok(ToolCost { seconds, peak_mib: peak as f64 / f64::from(1 << 20) });
+        let code = self.process.wait_within(Duration::ZERO).and_then(|status| status.code());
+        if let Some(code @ (0 | EXIT_INCOMPLETE)) = code {
+            let peak_mib = peak as f64 / f64::from(1 << 20);
+            return Ok(ToolCost { seconds, peak_mib, is_incomplete: code != 0 });
         }
         let log = self.process.log();
         Err(BenchError::Violation(format!("the bridge has failed after {seconds:.1} s: {log}")))

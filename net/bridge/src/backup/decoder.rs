@@ -5,9 +5,9 @@ use ringcache_backup::{BackupDecoder, records};
 use ringcache_engine::{Now, RecordContent, RecordHead};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-use super::manifest::PartContents;
 use crate::cache::SavedRecord;
 use crate::error::{Error, Result};
+use crate::manifest::PartContents;
 
 /// Enough for the largest `-I`.
 const BLOCK_BYTES_MAX: usize = (1 << 30) + (1 << 20);
@@ -26,6 +26,8 @@ pub(super) struct PartDecoder {
 pub(super) struct RecordBlock<'b> {
     bytes: &'b [u8],
     created_at: Now,
+    /// If there are any, keys without one of these prefixes are left out.
+    pub prefixes: &'b [String],
 }
 
 impl PartDecoder {
@@ -55,7 +57,7 @@ impl PartDecoder {
         if block.is_some() {
             self.bytes_since_block = 0;
         }
-        Ok(block.map(|bytes| RecordBlock { bytes, created_at }))
+        Ok(block.map(|bytes| RecordBlock { bytes, created_at, prefixes: &[] }))
     }
 
     /// Errors: the file has not ended with its closing block.
@@ -70,11 +72,15 @@ impl PartDecoder {
 impl<'b> RecordBlock<'b> {
     /// Omits stale values and the placeholders of leases, whose copies would look valid.
     pub fn values(&self) -> impl Iterator<Item = SavedRecord<'b>> + use<'b> {
-        let (created_at, mut rest) = (self.created_at, self.bytes);
+        let (created_at, prefixes, mut rest) = (self.created_at, self.prefixes, self.bytes);
         records(self.bytes).filter_map(move |(head, content)| {
             let unique = RecordHead::cas_unique(rest).expect("the block was checked");
             rest = &rest[head.total..];
             let RecordContent::Value { flags, value } = content else { return None };
+            let has_prefix = |prefix: &String| head.key.starts_with(prefix.as_bytes());
+            if !prefixes.is_empty() && !prefixes.iter().any(has_prefix) {
+                return None;
+            }
             let expires = head.expiry.unix_seconds(created_at);
             let memory_bytes = head.total as u64;
             Some(SavedRecord { key: head.key, value, flags, expires, unique, memory_bytes })

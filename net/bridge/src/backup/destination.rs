@@ -6,19 +6,20 @@
 //! 3. The run that finds receipts for everything writes `manifest.json`.
 //! 4. That run deletes the receipts, the parts that the manifest does not list, and the plan.
 //!
-//! No file is ever replaced, and only a damaged part is deleted before the manifest exists.
+//! No part is ever replaced, and only a damaged one is deleted before the manifest exists. In a
+//! store without conditional writes, another run can replace the manifest, so all parts stay.
 
 use std::collections::HashSet;
 
 use super::decoder::PartDecoder;
-use super::manifest::{
-    BackupPlan, Coverage, MANIFEST, Manifest, PartEntry, decode_versioned, encode, is_part_file,
-};
-use super::store::{FileStore, PARTIAL_PREFIX};
+use super::store::{Creation, FileStore, PARTIAL_PREFIX};
 use crate::change::unix_time;
 use crate::error::{Error, Result};
+use crate::manifest::{
+    BackupPlan, Coverage, Incident, MANIFEST, Manifest, PartEntry, UNFINISHED, decode_versioned,
+    encode, is_part_file,
+};
 
-pub(super) const UNFINISHED: &str = "unfinished.json";
 /// How the names begin that file systems and file managers put into empty folders.
 const CLUTTER: [&str; 6] = ["lost+found", ".snap", ".DS_Store", "._", "Thumbs.db", "desktop.ini"];
 
@@ -28,7 +29,9 @@ const CLUTTER: [&str; 6] = ["lost+found", ".snap", ".DS_Store", "._", "Thumbs.db
 pub(super) async fn find_plan(store: &dyn FileStore) -> Result<Option<BackupPlan>> {
     let listing = store.list().await?;
     if listing.contains_key(MANIFEST) {
-        return Err(Error::fatal("it already holds a backup: choose a new name"));
+        return Err(Error::fatal(
+            "it already holds a backup: choose a new name, or put {date} into it",
+        ));
     }
     if let Some(plan) = read_plan(store).await? {
         return Ok(Some(plan));
@@ -48,6 +51,10 @@ async fn read_plan(store: &dyn FileStore) -> Result<Option<BackupPlan>> {
     store.read(UNFINISHED).await?.map(|text| decode_versioned(UNFINISHED, &text)).transpose()
 }
 
+async fn read_manifest(store: &dyn FileStore) -> Result<Option<Manifest>> {
+    store.read(MANIFEST).await?.map(|text| Manifest::decode(&text)).transpose()
+}
+
 /// Starts a backup. Returns the plan of another run if that was faster.
 pub(super) async fn begin(store: &dyn FileStore, plan: &BackupPlan) -> Result<BackupPlan> {
     store.write_new(UNFINISHED, encode(plan)).await?;
@@ -56,12 +63,16 @@ pub(super) async fn begin(store: &dyn FileStore, plan: &BackupPlan) -> Result<Ba
 
 /// Records that a part is durable.
 pub(super) async fn write_receipt(store: &dyn FileStore, part: &PartEntry) -> Result<()> {
-    store.write_new(&format!("{}.json", part.file), encode(part)).await
+    store.write_new(&format!("{}.json", part.file), encode(part)).await.map(drop)
 }
 
 /// Returns the parts that all runs have stored so far. Omits those that are gone or have another
 /// size, so that they are taken again. The receipts of `known` are not read.
-pub(super) async fn survey(store: &dyn FileStore, known: &Coverage) -> Result<Coverage> {
+pub(super) async fn survey(
+    store: &dyn FileStore,
+    plan: &BackupPlan,
+    known: &Coverage,
+) -> Result<Coverage> {
     let (listing, mut coverage) = (store.list().await?, known.emptied());
     let is_intact = |part: &PartEntry| listing.get(&part.file) == Some(&part.file_bytes);
     for part in known.parts().filter(|part| is_intact(part)) {
@@ -73,6 +84,7 @@ pub(super) async fn survey(store: &dyn FileStore, known: &Coverage) -> Result<Co
             && let Some(text) = store.read(name).await?
             && let Ok(part) = serde_json::from_slice(&text)
             && is_intact(&part)
+            && part.plan.as_ref().is_none_or(|id| *id == plan.id)
         {
             coverage.add(part);
         }
@@ -110,16 +122,16 @@ pub(super) async fn commit(
     store: &dyn FileStore,
     plan: &BackupPlan,
     coverage: &Coverage,
-    has_lost_a_group: bool,
 ) -> Result<Option<Manifest>> {
     let is_complete = coverage.open_pieces().next().is_none();
     if is_complete {
         let (plan, parts) = (plan.clone(), coverage.parts().cloned().collect());
+        let has_lost_a_group = coverage.parts().any(|part| part.incident == Some(Incident::Loss));
         let finished_unix_seconds = unix_time().as_secs();
         let manifest = Manifest { plan, finished_unix_seconds, has_lost_a_group, parts };
         store.write_new(MANIFEST, encode(&manifest)).await?;
     }
-    match store.read(MANIFEST).await?.map(|text| Manifest::decode(&text)).transpose()? {
+    match read_manifest(store).await? {
         Some(manifest) if manifest.plan.id != plan.id => {
             Err(Error::fatal("another backup was written here meanwhile: choose a new name"))
         }
@@ -131,11 +143,42 @@ pub(super) async fn commit(
 /// Deletes the bridge's own files that the complete backup does not need.
 pub(super) async fn clean_up(store: &dyn FileStore, manifest: &Manifest) -> Result<()> {
     let needed: HashSet<_> = manifest.parts.iter().map(|part| &part.file).collect();
-    for name in store.list().await?.keys() {
-        let is_spare_part = is_part_file(name) && !needed.contains(name);
-        if is_spare_part || part_of_receipt(name).is_some() || name.starts_with(PARTIAL_PREFIX) {
+    let listing = store.list().await?;
+    let is_spare = |name: &String| is_part_file(name) && !needed.contains(name);
+    // Some stores accept the condition of a write and ignore it, so this tries one.
+    let deletes_spares = listing.keys().any(is_spare)
+        && store.write_new(UNFINISHED, encode(&manifest.plan)).await? == Creation::Refused;
+    for name in listing.keys() {
+        if is_working_file(name) || deletes_spares && is_spare(name) {
             store.delete(name).await?;
         }
     }
     store.delete(UNFINISHED).await
+}
+
+/// Returns the manifest. Errors: it is gone, or a part that it lists.
+pub(super) async fn confirm(store: &dyn FileStore) -> Result<Manifest> {
+    let gone = || Error::fatal(format!("{MANIFEST} has disappeared"));
+    let (manifest, listing) = (read_manifest(store).await?.ok_or_else(gone)?, store.list().await?);
+    manifest.check_files(|file| listing.get(file).copied()).map(|()| manifest)
+}
+
+/// Deletes a backup, but no other file. What an interruption leaves can be deleted again.
+pub(super) async fn remove(store: &dyn FileStore) -> Result<()> {
+    for name in store.list().await?.keys() {
+        if is_part_file(name) || is_working_file(name) {
+            store.delete(name).await?;
+        }
+    }
+    store.delete(UNFINISHED).await?;
+    store.delete(MANIFEST).await?;
+    store.remove_if_empty();
+    Ok(())
+}
+
+fn is_working_file(name: &str) -> bool {
+    // `tempfile` appends six letters or digits.
+    let is_random =
+        |rest: &str| rest.len() == 6 && rest.bytes().all(|it| it.is_ascii_alphanumeric());
+    part_of_receipt(name).is_some() || name.strip_prefix(PARTIAL_PREFIX).is_some_and(is_random)
 }

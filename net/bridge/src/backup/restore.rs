@@ -1,11 +1,12 @@
 //! `restore`: checks a backup and the cache, stores the records, and confirms that they stayed.
 
+use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use super::decoder::RecordBlock;
 use super::options::TransferOptions;
 use super::room::{self, MORE_MEMORY};
-use super::saved::{BlockReader, SavedBackup};
+use super::saved::{BlockReader, SavedBackup, Selection, exit_code};
 use super::transfer::Retries;
 use super::verify;
 use crate::cache::{
@@ -15,9 +16,8 @@ use crate::error::{Error, Result};
 
 #[derive(clap::Args)]
 pub(crate) struct RestoreOptions {
-    /// A folder or s3://BUCKET/PATH of `backup`, or files of `ringctl backup`
-    #[arg(required = true)]
-    backup: Vec<String>,
+    #[command(flatten)]
+    selection: Selection,
     /// Client ports of any nodes of the cache: `[USER:PASSWORD@]HOST:PORT[,HOST:PORT]`. The bridge
     /// expands ${VARIABLE}
     #[arg(long, value_name = "NODES", required = true)]
@@ -46,11 +46,12 @@ struct EvictionGuard<'g> {
     evictions: u64,
 }
 
-pub(crate) async fn restore(options: &RestoreOptions) -> Result<()> {
+pub(crate) async fn restore(options: &RestoreOptions) -> Result<ExitCode> {
     let (started, transfer) = (Instant::now(), &options.transfer);
-    let (mut cache, timeout) = (transfer.cache("--to", &options.to)?, transfer.timeout());
-    let backup = SavedBackup::open(&options.backup, transfer).await?;
+    let (cache, timeout) = (transfer.cache("--to", &options.to)?, transfer.timeout());
+    let backup = SavedBackup::open(&options.selection, transfer).await?;
     let refused = |error: Error| error.context("nothing was restored");
+    let mut cache = verify::find_route(&cache, transfer).await.map_err(refused)?;
     let mut before = verify::read_inventory(&cache, transfer).await.map_err(refused)?;
     before.check_servers(&cache, timeout).await.map_err(refused)?;
     let discounting = async || before.discount_dead_records(&cache, timeout).await;
@@ -62,6 +63,9 @@ pub(crate) async fn restore(options: &RestoreOptions) -> Result<()> {
     cache.servers.retain(|address| !before.primaries.contains(address));
     cache.servers.extend(before.primaries.iter().cloned());
     let survey = verify::check(&backup).map_err(refused)?;
+    if survey.records == 0 && !options.selection.prefix.is_empty() && transfer.part.count == 1 {
+        return Err(refused(Error::fatal("no key of the backup has this --prefix")));
+    }
     room::check_item_size(&survey, &before).map_err(refused)?;
     if !options.allow_evictions {
         room::check_memory(&backup, &survey, (&cache, &before), timeout).map_err(refused)?;
@@ -87,7 +91,7 @@ pub(crate) async fn restore(options: &RestoreOptions) -> Result<()> {
         backup.name,
         started.elapsed().as_secs_f64()
     );
-    Ok(())
+    Ok(exit_code(backup.flaw().as_deref()))
 }
 
 fn store(
@@ -118,13 +122,13 @@ async fn confirm(
 ) -> Result<()> {
     let after = verify::read_inventory(cache, &options.transfer).await?;
     let has_evicted = after.evictions > before.evictions;
-    if after.is_continuation_of(before) && !has_evicted {
+    if after.is_continuation_of(before) && !has_evicted && cache.route.reaches_primaries() {
         return Ok(());
     }
     match verify::compare(backup, cache, options.transfer.timeout())?.missing {
         0 => Ok(()),
         missing if !has_evicted || !after.is_continuation_of(before) => Err(Error::fatal(format!(
-            "{missing} are gone, because a node has failed or was flushed meanwhile: repeat the \
+            "{missing} are gone, because a node has failed, was flushed or is full: repeat the \
              restore with --merge"
         ))),
         missing if options.allow_evictions => {

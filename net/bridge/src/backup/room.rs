@@ -51,7 +51,7 @@ pub(super) fn check_memory(
 ) -> Result<()> {
     let of_all_shares = |bytes: u64| (bytes as f64 * backup.scale) as u64;
     let (mut needed, mut free) = (of_all_shares(survey.live_bytes), cache.memory_bytes);
-    if cache.records > 0 && needed <= free {
+    if cache.records > 0 && needed <= free && config.route.reaches_primaries() {
         free = ((free as f64 * USABLE_SHARE) as u64).saturating_sub(cache.used_bytes);
         // The other shares may be in the cache already.
         needed = survey.live_bytes;

@@ -11,7 +11,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 
-use super::options::TransferOptions;
+use super::options::StoreOptions;
 use crate::error::{Error, Result};
 use bucket::{Bucket, BucketAccess};
 use folder::LocalFolder;
@@ -24,6 +24,15 @@ const DOCUMENT_BYTES_MAX: usize = 64 << 20;
 
 /// The size of each file, by its name.
 pub(super) type Listing = BTreeMap<String, u64>;
+
+/// The result of writing a file that may exist.
+#[derive(PartialEq)]
+pub(super) enum Creation {
+    /// The file existed, and the store has refused the write in one step.
+    Refused,
+    /// The file is new, or the store cannot rule out that two writers replace each other's.
+    Unopposed,
+}
 
 /// The place of a backup.
 pub(super) enum Location {
@@ -38,6 +47,12 @@ pub(super) trait FileStore {
     /// Returns an empty listing if the place does not exist yet.
     async fn list(&self) -> Result<Listing>;
 
+    /// The names of the folders in this one, without symbolic links.
+    async fn folders(&self) -> Result<Vec<String>>;
+
+    /// Removes the folder itself, in a store that has folders.
+    fn remove_if_empty(&self) {}
+
     /// Returns `None` if there is no such file.
     async fn open(&self, name: &str) -> Result<Option<Box<dyn Download>>>;
 
@@ -45,7 +60,7 @@ pub(super) trait FileStore {
     async fn create(&self, name: &str) -> Result<Box<dyn Upload>>;
 
     /// Writes a small file durably. If the name exists, its file stays as it is.
-    async fn write_new(&self, name: &str, contents: Bytes) -> Result<()>;
+    async fn write_new(&self, name: &str, contents: Bytes) -> Result<Creation>;
 
     /// Succeeds also if there is no such file.
     async fn delete(&self, name: &str) -> Result<()>;
@@ -85,15 +100,15 @@ pub(super) trait Upload {
 
 impl Location {
     /// Parses an argument, and makes no request. Errors: an invalid URL, or no keys for it.
-    pub fn parse(text: &str, options: &TransferOptions) -> Result<Self> {
+    pub fn parse(text: &str, options: &StoreOptions) -> Result<Self> {
         match text.split_once("://") {
             Some(("s3", path)) => {
                 let variables = std::env::vars_os().filter_map(|(name, value)| {
                     Some((name.into_string().ok()?, value.into_string().ok()?))
                 });
-                Ok(Self::Bucket(Box::new(BucketAccess::new(path, &options.store, variables)?)))
+                Ok(Self::Bucket(Box::new(BucketAccess::new(path, options, variables)?)))
             }
-            _ if options.store.endpoint.is_some() || options.store.instance_credentials => {
+            _ if options.endpoint.is_some() || options.instance_credentials => {
                 Err(Error::fatal("the flags of an object store need a name like s3://BUCKET/PATH"))
             }
             Some(("file", path)) if !path.is_empty() => Ok(Self::Folder(path.into())),
@@ -102,6 +117,14 @@ impl Location {
             }
             _ => Err(Error::fatal("name a backup by its folder, or as s3://BUCKET/PATH")),
         }
+    }
+
+    /// The folder `name` in this place.
+    pub fn join(self, name: &str) -> Result<Self> {
+        Ok(match self {
+            Self::Folder(path) => Self::Folder(path.join(name)),
+            Self::Bucket(access) => Self::Bucket(Box::new(access.join(name)?)),
+        })
     }
 
     pub fn connect(&self, timeout: Duration) -> Result<Box<dyn FileStore>> {

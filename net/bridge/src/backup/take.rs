@@ -6,25 +6,30 @@
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
 use std::path::PathBuf;
+use std::process::ExitCode;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use ringcache_monitor::admin::{AdminRequest, PartOrigin, PartOutcome, Piece};
 use ringcache_uring::sys;
 
+use super::catalog::with_time;
 use super::decoder::PartDecoder;
 use super::destination;
-use super::manifest::{BackupPlan, Coverage, FORMAT, Manifest, PIECES_MAX, PartEntry, SlotRange};
 use super::nodes::{AdminConnection, PartEvent};
 use super::options::TransferOptions;
+use super::saved::exit_code;
 use super::store::{FileStore, Location, Upload};
 use super::transfer::{Phase, Retries, mebibytes};
 use crate::change::unix_time;
 use crate::error::{Error, ErrorContext, Result};
+use crate::manifest::{BackupPlan, Coverage, FORMAT, Manifest, PIECES_MAX, PartEntry, SlotRange};
 use crate::subscription::NodeDialler;
 
 /// The usual size of a part before compression, and so the work that a failure wastes.
 const PART_BYTES: u64 = 64 << 20;
+/// With more, a part could exceed the 10,000 chunks of an object in S3.
+const LARGE_PART_BYTES: u64 = 16 << 30;
 /// A small cache gets parts of this size, so that it is restored in parallel too.
 const SMALL_PART_BYTES: u64 = 1 << 20;
 const SMALL_PARTS_MAX: u64 = 16;
@@ -34,7 +39,8 @@ const BUSY_PAUSE: Duration = Duration::from_millis(100);
 
 #[derive(clap::Args)]
 pub(crate) struct BackupOptions {
-    /// A new or empty folder, or s3://BUCKET/PATH. An unfinished backup there is resumed
+    /// A new or empty folder, or s3://BUCKET/PATH. An unfinished backup there is resumed. `{date}`
+    /// and `{time}` become the present ones in UTC
     pub destination: String,
     /// Replication ports, separated by commas: any nodes of the cluster, or the single node
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', required = true)]
@@ -60,7 +66,8 @@ struct Owners {
 }
 
 /// The request for one part.
-struct PartJob {
+struct PartJob<'j> {
+    owners: &'j Owners,
     address: String,
     piece: u32,
     slots: Vec<SlotRange>,
@@ -74,9 +81,9 @@ struct BackupRun<'r> {
 }
 
 /// Takes or resumes a backup, or this run's share of it.
-pub(crate) async fn take(options: &BackupOptions) -> Result<()> {
+pub(crate) async fn take(options: &BackupOptions) -> Result<ExitCode> {
     let (started, transfer) = (Instant::now(), &options.transfer);
-    let location = Location::parse(&options.destination, transfer)?;
+    let location = Location::parse(&with_time(&options.destination, unix_time()), &transfer.store)?;
     let dialler = NodeDialler::new(options.secret.as_deref(), transfer.tls().as_ref())?;
     let store = location.connect(transfer.timeout())?;
     let run = BackupRun { options, location, dialler };
@@ -93,19 +100,20 @@ pub(crate) async fn take(options: &BackupOptions) -> Result<()> {
             "share {share} is saved; {location} is complete when shares 1/{count} to \
              {count}/{count} all are"
         );
-        return Ok(());
+        return Ok(ExitCode::SUCCESS);
     };
     if let Err(error) = destination::clean_up(&*store, &manifest).await {
         tracing::warn!("cannot delete files that the backup does not need: {error}");
     }
-    manifest.warn_of_losses();
+    let manifest = retries.run(async || destination::confirm(&*store).await).await;
+    let manifest = manifest.map_err(|error| error.context(format!("{location} is damaged")))?;
     let (parts, seconds) = (manifest.parts.len(), started.elapsed().as_secs_f64());
-    let records: u64 = manifest.parts.iter().map(|part| part.contents.records).sum();
-    let size = mebibytes(manifest.parts.iter().map(|part| part.file_bytes).sum());
+    let (records, size) = (manifest.records(), mebibytes(manifest.file_bytes()));
+    let state = if manifest.flaw().is_some() { "saved" } else { "complete" };
     tracing::info!(
-        "{location} is complete: {records} records, {parts} parts, {size}, {seconds:.1} s"
+        "{location} is {state}: {records} records, {parts} parts, {size}, {seconds:.1} s"
     );
-    Ok(())
+    Ok(exit_code(manifest.flaw()))
 }
 
 impl BackupRun<'_> {
@@ -167,9 +175,12 @@ impl BackupRun<'_> {
 
     async fn new_plan(&self, Owners { origin, slots, holders }: &Owners) -> Result<BackupPlan> {
         let (mut largest, mut settings) = (0, serde_json::Value::Null);
+        let (mut epoch, mut flushed) = (origin.epoch, origin.flushed);
         for (address, _) in slots {
             let mut node = self.connect(address).await?;
-            largest = largest.max(node.layout().await?.record_bytes);
+            let layout = node.layout().await?;
+            largest = largest.max(layout.record_bytes);
+            (epoch, flushed) = (epoch.max(layout.origin.epoch), flushed.max(layout.origin.flushed));
             if settings.is_null() && origin.cluster.is_some() {
                 settings = node.settings().await;
             }
@@ -177,6 +188,7 @@ impl BackupRun<'_> {
         let groups = slots.len().max(1) as u64;
         let small = largest.div_ceil(SMALL_PART_BYTES).min(SMALL_PARTS_MAX.div_ceil(groups));
         let pieces = largest.div_ceil(PART_BYTES).max(small).min(u64::from(PIECES_MAX) / groups);
+        let pieces = pieces.max(largest.div_ceil(LARGE_PART_BYTES)).min(PIECES_MAX.into());
         Ok(BackupPlan {
             format: FORMAT,
             id: random_name(),
@@ -186,6 +198,8 @@ impl BackupRun<'_> {
             settings,
             holders: holders.clone(),
             pieces: (pieces as u32).max(self.options.transfer.part.count.into()),
+            epoch: Some(epoch),
+            flushed,
         })
     }
 
@@ -200,12 +214,11 @@ impl BackupRun<'_> {
         let (mut retries, mut coverage) =
             (Retries::new("backup", transfer), Coverage::new(plan.pieces));
         retries.run(async || self.check_earlier_parts(store, plan).await).await?;
-        let (mut most_parts, mut has_lost_a_group) = (0, false);
+        let mut most_parts = 0;
         loop {
             let round = async {
-                coverage = destination::survey(store, &coverage).await?;
-                let manifest =
-                    destination::commit(store, plan, &coverage, has_lost_a_group).await?;
+                coverage = destination::survey(store, plan, &coverage).await?;
+                let manifest = destination::commit(store, plan, &coverage).await?;
                 let mut open = Vec::from_iter(coverage.open_pieces());
                 open.retain(|piece| transfer.part.has(*piece as usize));
                 if manifest.is_some() || open.is_empty() {
@@ -213,7 +226,6 @@ impl BackupRun<'_> {
                 }
                 let owners = self.find_owners(&mut nodes).await?;
                 check_origin(plan, &owners.origin)?;
-                has_lost_a_group |= plan.has_lost_a_group(&owners.holders);
                 self.take_parts(plan, &jobs(&open, &owners, &coverage)?, &mut coverage)?;
                 Ok::<_, Error>(None)
             };
@@ -236,7 +248,7 @@ impl BackupRun<'_> {
     /// Deletes the damaged ones among the parts that an earlier run of this share has stored.
     async fn check_earlier_parts(&self, store: &dyn FileStore, plan: &BackupPlan) -> Result<()> {
         let transfer = &self.options.transfer;
-        let stored = destination::survey(store, &Coverage::new(plan.pieces)).await?;
+        let stored = destination::survey(store, plan, &Coverage::new(plan.pieces)).await?;
         let own = Vec::from_iter(stored.parts().filter(|it| transfer.part.has(it.piece as usize)));
         let phase = Phase::new("check", &own);
         let checked = phase.run(transfer.parallel, async || {
@@ -255,7 +267,7 @@ impl BackupRun<'_> {
     fn take_parts(
         &self,
         plan: &BackupPlan,
-        jobs: &[PartJob],
+        jobs: &[PartJob<'_>],
         coverage: &mut Coverage,
     ) -> Result<()> {
         let (phase, transfer) = (Phase::new("backup", jobs), &self.options.transfer);
@@ -289,8 +301,8 @@ impl BackupRun<'_> {
         &self,
         store: &dyn FileStore,
         plan: &BackupPlan,
-        job: &PartJob,
-        phase: &Phase<'_, PartJob>,
+        job: &PartJob<'_>,
+        phase: &Phase<'_, PartJob<'_>>,
     ) -> Result<PartEntry> {
         let file = format!("part-{:04}-{}.backup", job.piece, random_name());
         let mut upload = store.create(&file).await?;
@@ -311,10 +323,10 @@ impl BackupRun<'_> {
     async fn copy(
         &self,
         plan: &BackupPlan,
-        PartJob { address, piece, slots }: &PartJob,
+        PartJob { owners, address, piece, slots }: &PartJob<'_>,
         file: String,
         upload: &mut dyn Upload,
-        phase: &Phase<'_, PartJob>,
+        phase: &Phase<'_, PartJob<'_>>,
     ) -> Result<PartEntry> {
         let request = AdminRequest::BackupPart {
             slots: slots.clone(),
@@ -349,17 +361,28 @@ impl BackupRun<'_> {
         check_origin(plan, &summary.origin).map_err(|error| error.context(address))?;
         let contents = decoder.finish().or_retry(address)?;
         upload.finish().await?;
-        Ok(PartEntry { file, piece: *piece, slots: slots.clone(), file_bytes, contents })
+        let (incident, plan) =
+            (plan.incident(&summary.origin, &owners.holders), Some(plan.id.clone()));
+        Ok(PartEntry {
+            file,
+            piece: *piece,
+            slots: slots.clone(),
+            file_bytes,
+            plan,
+            incident,
+            contents,
+        })
     }
 }
 
 /// Lists the missing parts so that neighbours have different nodes.
-fn jobs(pieces: &[u32], owners: &Owners, coverage: &Coverage) -> Result<Vec<PartJob>> {
+fn jobs<'j>(pieces: &[u32], owners: &'j Owners, coverage: &Coverage) -> Result<Vec<PartJob<'j>>> {
     let mut jobs = Vec::new();
     for &piece in pieces {
         for (address, owned) in &owners.slots {
             let slots = coverage.missing(piece, owned);
             jobs.extend((!slots.is_empty()).then(|| PartJob {
+                owners,
                 address: address.clone(),
                 piece,
                 slots,

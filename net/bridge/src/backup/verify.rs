@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::decoder::RecordBlock;
 use super::options::TransferOptions;
-use super::saved::{BlockReader, SavedBackup};
+use super::saved::{BlockReader, SavedBackup, Selection, exit_code};
 use super::transfer::{Retries, mebibytes};
 use crate::cache::{CacheConfig, CacheInventory, CacheSession, Comparison};
 use crate::change::unix_time;
@@ -16,9 +16,8 @@ const EXIT_DIFFERENT: u8 = 3;
 
 #[derive(clap::Args)]
 pub(crate) struct VerifyOptions {
-    /// A folder or s3://BUCKET/PATH of `backup`, or files of `ringctl backup`
-    #[arg(required = true)]
-    backup: Vec<String>,
+    #[command(flatten)]
+    selection: Selection,
     /// Also read each key from this cache, and exit with 3 if records are missing or different:
     /// `[USER:PASSWORD@]HOST:PORT[,HOST:PORT]`. The bridge expands ${VARIABLE}
     #[arg(long, value_name = "NODES")]
@@ -44,15 +43,17 @@ struct Surveyor;
 struct Comparer(CacheSession);
 
 pub(crate) async fn verify(options: &VerifyOptions) -> Result<ExitCode> {
-    let VerifyOptions { backup, against, transfer } = options;
+    let VerifyOptions { selection, against, transfer } = options;
     let cache = (!against.is_empty()).then(|| transfer.cache("--against", against)).transpose()?;
-    let backup = SavedBackup::open(backup, transfer).await?;
+    let backup = SavedBackup::open(selection, transfer).await?;
     let BackupSurvey { records, expired, live_bytes, .. } = check(&backup)?;
     let (name, parts, size) = (&backup.name, backup.parts.len(), mebibytes(live_bytes));
-    tracing::info!(
-        "{name} is intact: {records} records ({expired} expired), {parts} parts, {size}"
-    );
-    let Some(cache) = cache else { return Ok(ExitCode::SUCCESS) };
+    let flaw = backup.flaw();
+    let state = if flaw.is_some() { "is read" } else { "is intact" };
+    tracing::info!("{name} {state}: {records} records ({expired} expired), {parts} parts, {size}");
+    let code = exit_code(flaw.as_deref());
+    let Some(cache) = cache else { return Ok(code) };
+    let cache = find_route(&cache, transfer).await?;
     let inventory = async || read_inventory(&cache, transfer).await;
     inventory().await?.check_servers(&cache, transfer.timeout()).await?;
     let comparison = compare(&backup, &cache, transfer.timeout())?;
@@ -65,7 +66,7 @@ pub(crate) async fn verify(options: &VerifyOptions) -> Result<ExitCode> {
     }
     let differences = comparison.different + comparison.missing - evicted;
     if differences == 0 {
-        return Ok(ExitCode::SUCCESS);
+        return Ok(code);
     }
     let key = comparison.example.unwrap_or_default();
     tracing::error!(
@@ -73,6 +74,14 @@ pub(crate) async fn verify(options: &VerifyOptions) -> Result<ExitCode> {
         key.escape_ascii()
     );
     Ok(ExitCode::from(EXIT_DIFFERENT))
+}
+
+/// Finds out how the nodes of the cache can be reached, with retries.
+pub(super) async fn find_route(
+    cache: &CacheConfig,
+    transfer: &TransferOptions,
+) -> Result<CacheConfig> {
+    Retries::new("cache", transfer).run(async || cache.with_route(transfer.timeout()).await).await
 }
 
 /// Reads the statistics of the cache's primaries, with retries.
@@ -86,7 +95,7 @@ pub(super) async fn read_inventory(
 
 /// Reads all parts. Errors: any of them is damaged, or cannot be read.
 pub(super) fn check(backup: &SavedBackup<'_>) -> Result<BackupSurvey> {
-    let parts = backup.read("check", || Surveyor);
+    let parts = backup.check(|| Surveyor);
     let mut sum = BackupSurvey::default();
     for part in parts.map_err(|error| error.context(format!("cannot use {}", backup.name)))? {
         sum.records += part.records;

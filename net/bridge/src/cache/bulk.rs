@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::binary::BinaryConnection;
+use super::route::Route;
 use super::saved_record::{Comparison, SavedRecord};
 use super::server::ServerTraits;
 use super::{CacheConfig, CacheConnection, is_valid_key, push_number, push_store};
@@ -15,6 +16,8 @@ use crate::change::unix_time;
 use crate::error::{Result, with_timeout};
 
 const PEER: &str = "the cache";
+/// The number of reads in flight in the binary protocol, which does not tell sizes beforehand.
+const BINARY_READS_MAX: usize = 64;
 /// A larger value is sent from its block.
 const COPIED_VALUE_BYTES_MAX: usize = 256 << 10;
 
@@ -43,12 +46,19 @@ pub(crate) struct CacheSession {
     config: CacheConfig,
     timeout: Duration,
     connection: Option<CacheConnection>,
+    binary: Option<BinaryConnection>,
     requests: Vec<u8>,
 }
 
 impl CacheSession {
     pub(crate) fn new(config: &CacheConfig, timeout: Duration) -> Self {
-        Self { config: config.clone(), timeout, connection: None, requests: Vec::new() }
+        Self {
+            config: config.clone(),
+            timeout,
+            connection: None,
+            binary: None,
+            requests: Vec::new(),
+        }
     }
 
     /// Stores the records that have not expired. It is safe to repeat this after an error.
@@ -58,13 +68,19 @@ impl CacheSession {
         existing: ExistingKeys,
     ) -> Result<StoreCounts> {
         let now = unix_time().as_secs();
-        let locks = self.with_connection(async |cache, _| Ok(cache.locks.clone())).await?;
+        let is_binary = self.config.route == Route::Binary;
+        let locks = match is_binary {
+            true => {
+                self.with_binary(async |cache| Ok(cache.locks.clone())).await?.unwrap_or_default()
+            }
+            false => self.with_connection(async |cache, _| Ok(cache.locks.clone())).await?,
+        };
         let mut live = Vec::from_iter(records.iter().filter(|record| !record.is_expired(now)));
         let expired = records.len() - live.len();
         let reserved = live.extract_if(.., |record| locks.cover(record.key)).count();
         let (named, unnamable): (Vec<_>, Vec<_>) =
-            live.into_iter().partition(|record| is_valid_key(record.key));
-        let kept = self.store_by_meta(&named, existing).await?;
+            live.into_iter().partition(|record| !is_binary && is_valid_key(record.key));
+        let kept = if is_binary { 0 } else { self.store_by_meta(&named, existing).await? };
         let stored = named.len() - kept;
         let mut counts = StoreCounts { stored, kept, expired, left_out: 0, reserved };
         if !unnamable.is_empty() {
@@ -75,14 +91,9 @@ impl CacheSession {
 
     /// This protocol cannot set CAS uniques, so existing keys always stay.
     async fn add_by_binary(&mut self, records: &[&SavedRecord<'_>]) -> Result<StoreCounts> {
-        let Some(mut binary) = self.open_binary().await? else {
+        let Some(stored) = self.with_binary(async |cache| cache.add(records).await).await? else {
             return Ok(StoreCounts { left_out: records.len(), ..StoreCounts::default() });
         };
-        let mut stored = 0;
-        for SavedRecord { key, value, flags, expires, .. } in records {
-            let adding = binary.add(key, value, *flags, *expires);
-            stored += usize::from(with_timeout(self.timeout, PEER, adding).await?);
-        }
         Ok(StoreCounts { stored, kept: records.len() - stored, ..StoreCounts::default() })
     }
 
@@ -125,6 +136,9 @@ impl CacheSession {
 
     /// Reads the key of each record, and changes nothing.
     pub(crate) async fn compare(&mut self, records: &[SavedRecord<'_>]) -> Result<Comparison> {
+        if self.config.route == Route::Binary {
+            return self.compare_by_binary(&Vec::from_iter(records)).await;
+        }
         let (records, unnamable): (Vec<_>, Vec<_>) =
             records.iter().partition(|record| is_valid_key(record.key));
         let mut comparison = self.compare_by_meta(&records).await?;
@@ -135,17 +149,22 @@ impl CacheSession {
     }
 
     async fn compare_by_binary(&mut self, records: &[&SavedRecord<'_>]) -> Result<Comparison> {
-        let (mut binary, mut comparison) = (self.open_binary().await?, Comparison::default());
-        for record in records {
-            let copy = match &mut binary {
-                Some(binary) => with_timeout(self.timeout, PEER, binary.get(record.key)).await?,
-                None => None,
-            };
-            match copy {
-                Some(copy) if copy.value == record.value && copy.flags == record.flags => {
-                    comparison.equal += 1
+        let mut comparison = Comparison::default();
+        for records in records.chunks(BINARY_READS_MAX) {
+            let compared = self.with_binary(async |cache| {
+                cache.request(records).await?;
+                for record in records {
+                    match cache.record().await? {
+                        Some(copy) if copy.value == record.value && copy.flags == record.flags => {
+                            comparison.equal += 1
+                        }
+                        copy => comparison.count(record, copy.map(|copy| copy.unique)),
+                    }
                 }
-                copy => comparison.count(record, copy.map(|copy| copy.unique)),
+                Ok(())
+            });
+            if compared.await?.is_none() {
+                records.iter().for_each(|record| comparison.count(record, None));
             }
         }
         Ok(comparison)
@@ -178,9 +197,26 @@ impl CacheSession {
         .await
     }
 
-    async fn open_binary(&mut self) -> Result<Option<BinaryConnection>> {
-        let config = self.config.clone();
-        self.with_connection(async |text, _| BinaryConnection::open(&config, text).await).await
+    /// Returns `None` if the cache speaks only the text protocol.
+    async fn with_binary<T>(
+        &mut self,
+        work: impl AsyncFnOnce(&mut BinaryConnection) -> Result<T>,
+    ) -> Result<Option<T>> {
+        let (config, timeout) = (self.config.clone(), self.timeout);
+        let binary = match self.binary.take() {
+            None if config.route == Route::Binary => {
+                Some(with_timeout(timeout, PEER, BinaryConnection::connect(&config)).await?)
+            }
+            None => {
+                self.with_connection(async |text, _| BinaryConnection::open(&config, text).await)
+                    .await?
+            }
+            open => open,
+        };
+        let Some(mut binary) = binary else { return Ok(None) };
+        let result = with_timeout(timeout, PEER, work(&mut binary)).await?;
+        self.binary = Some(binary);
+        Ok(Some(result))
     }
 
     async fn with_connection<T>(

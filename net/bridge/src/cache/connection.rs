@@ -14,7 +14,6 @@ use super::{CacheConfig, MARKER_PREFIX};
 use crate::change::{Action, Change, Condition, expires_after};
 use crate::error::{Error, Result};
 use crate::socket::BufferedSocket;
-use crate::tls::connect;
 
 /// The largest value that any cache can be configured for.
 pub(super) const VALUE_BYTES_MAX: usize = 1 << 30;
@@ -27,7 +26,7 @@ const LINE_BYTES_MAX: usize = 1 << 20;
 const PROBES: u16 = 1024;
 
 /// The primaries of a cache, which together hold all of its records.
-#[derive(PartialEq)]
+#[derive(Default, PartialEq)]
 pub(crate) struct Primaries {
     /// The version of the topology. Every failover and every move of slots changes it.
     epoch: Bytes,
@@ -46,7 +45,7 @@ pub(crate) struct CacheConnection {
 
 impl CacheConnection {
     pub(crate) async fn open(config: &CacheConfig, address: &str) -> Result<Self> {
-        let stream = connect(address, config.tls.as_ref()).await?;
+        let stream = config.dial(address).await?;
         let socket = BufferedSocket::new(address, stream);
         let mut connection = Self { socket, expires_max: u32::MAX, locks: LockPrefixes::default() };
         connection.log_in(config).await?;

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
+use super::binary::BinaryConnection;
 use super::connection::Primaries;
+use super::route::Route;
 use super::server::{ServerStats, ServerTraits};
 use super::{CacheConfig, CacheConnection, dumped_key};
 use crate::error::{Error, Result, with_timeout};
@@ -10,7 +12,9 @@ use crate::error::{Error, Result, with_timeout};
 /// What `-I` counts for a CAS unique, which a server with `-C` does not store.
 const CAS_BYTES: u64 = 8;
 
-/// The statistics of all primaries together.
+/// The statistics of all primaries together. If they cannot be reached, those of one node, without
+/// a limit on memory.
+#[derive(Default)]
 pub(crate) struct CacheInventory {
     /// Their client ports.
     pub(crate) primaries: Vec<String>,
@@ -34,33 +38,39 @@ pub(crate) struct CacheInventory {
 impl CacheInventory {
     /// Asks each primary. `timeout` applies to each node.
     pub(crate) async fn read(config: &CacheConfig, timeout: Duration) -> Result<Self> {
+        let mut inventory = Self { item_bytes_max: u64::MAX, ..Self::default() };
+        if config.route == Route::Binary {
+            let reading = async {
+                let mut node = BinaryConnection::connect(config).await?;
+                Ok((node.stats("").await?, node.stats("settings").await?))
+            };
+            let (stats, settings) = with_timeout(timeout, "the cache", reading).await?;
+            inventory.add(&stats, &settings);
+            return Ok(Self { memory_bytes: u64::MAX, ..inventory });
+        }
         let finding = async {
             let (mut connection, server) = ServerTraits::connect(config).await?;
-            Ok((connection.primaries().await?, server))
+            Ok((connection.primaries().await?, server, connection.address().to_owned()))
         };
-        let (topology, server) = with_timeout(timeout, "the cache", finding).await?;
-        let mut inventory = Self {
-            primaries: topology.addresses.clone(),
-            records: 0,
-            used_bytes: 0,
-            memory_bytes: 0,
-            evictions: 0,
-            item_bytes_max: u64::MAX,
-            has_versions: server.is_ringcache && server.no_versions.is_none(),
-            topology,
-            processes: Vec::new(),
-            uptimes: Vec::new(),
-        };
+        let (topology, server, entry) = with_timeout(timeout, "the cache", finding).await?;
+        inventory.has_versions = server.is_ringcache && server.no_versions.is_none();
+        (inventory.primaries, inventory.topology) = (topology.addresses.clone(), topology);
+        if config.route == Route::Forwarded {
+            (inventory.primaries, inventory.memory_bytes) = (vec![entry], u64::MAX);
+        }
         for address in inventory.primaries.clone() {
-            with_timeout(timeout, &address, inventory.add_node(config, &address)).await?;
+            let reading = async {
+                let mut node = CacheConnection::open(config, &address).await?;
+                let stats = ServerStats::read(&mut node, "stats").await?;
+                Ok((stats, ServerStats::read(&mut node, "stats settings").await?))
+            };
+            let (stats, settings) = with_timeout(timeout, &address, reading).await?;
+            inventory.add(&stats, &settings);
         }
         Ok(inventory)
     }
 
-    async fn add_node(&mut self, config: &CacheConfig, address: &str) -> Result<()> {
-        let mut node = CacheConnection::open(config, address).await?;
-        let stats = ServerStats::read(&mut node, "stats").await?;
-        let settings = ServerStats::read(&mut node, "stats settings").await?;
+    fn add(&mut self, stats: &ServerStats, settings: &ServerStats) {
         let number = |name| stats.number(name).unwrap_or(0);
         self.records += number("curr_items");
         self.used_bytes += number("bytes") + number("extstore_bytes_used");
@@ -76,7 +86,6 @@ impl CacheInventory {
         }
         self.processes.push(["pid", "cmd_flush"].map(|name| stats.number(name)));
         self.uptimes.push(stats.number("uptime"));
-        Ok(())
     }
 
     /// Errors: one of the configured servers belongs to another cache. Servers that do not answer
@@ -89,7 +98,7 @@ impl CacheInventory {
         for address in config.servers.iter().filter(|address| !self.primaries.contains(address)) {
             let asking = async { CacheConnection::open(config, address).await?.primaries().await };
             if let Ok(theirs) = with_timeout(timeout, address, asking).await
-                && !theirs.addresses.iter().any(|primary| self.primaries.contains(primary))
+                && !theirs.addresses.iter().any(|primary| self.topology.addresses.contains(primary))
             {
                 return Err(Error::fatal(format!(
                     "{address} and {} are not nodes of one cluster, and the bridge cannot divide \
@@ -108,6 +117,10 @@ impl CacheInventory {
         config: &CacheConfig,
         timeout: Duration,
     ) -> Result<()> {
+        // The binary protocol has no dumps.
+        if config.route == Route::Binary {
+            return Ok(());
+        }
         for address in self.primaries.iter().filter(|_| self.records > 0) {
             let first_line = async {
                 let mut node =

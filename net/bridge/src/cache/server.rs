@@ -24,7 +24,7 @@ pub(super) struct ServerTraits {
 }
 
 /// The reply to a `stats` command. It is empty if the server refuses the command.
-pub(super) struct ServerStats(BTreeMap<String, String>);
+pub(super) struct ServerStats(pub(super) BTreeMap<String, String>);
 
 impl ServerTraits {
     /// Connects to the next server that accepts writes.
@@ -95,7 +95,7 @@ pub(super) fn dump_refusal(connection: &CacheConnection, reply: &[u8]) -> Option
 
 impl ServerStats {
     /// More lines than any server sends.
-    const LINES_MAX: usize = 4096;
+    pub(super) const LINES_MAX: usize = 4096;
 
     pub(super) async fn read(connection: &mut CacheConnection, command: &str) -> Result<Self> {
         let mut stats = BTreeMap::new();

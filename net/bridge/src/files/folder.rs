@@ -3,6 +3,9 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use crate::error::{ErrorContext, Result};
+use crate::manifest::{MANIFEST, Manifest, UNFINISHED};
+
 /// Created by Windows and macOS without a leading dot.
 const SYSTEM_NAMES: [&str; 4] = ["thumbs.db", "desktop.ini", "__macosx", "icon\r"];
 
@@ -24,6 +27,22 @@ impl Listing {
         let (ignored, files) = paths.into_iter().partition(|path| is_ignored(path));
         Ok(Self { files, ignored })
     }
+}
+
+/// Returns the parts if `folder` has a backup of a cluster, and warns if that is incomplete.
+///
+/// Errors: it is unfinished, or parts are missing.
+pub(super) fn backup_parts(folder: &Path) -> Result<Option<Listing>> {
+    let [manifest, plan] = [MANIFEST, UNFINISHED].map(|name| folder.join(name));
+    if !manifest.is_file() {
+        let unfinished = Err("the backup is unfinished: run its `backup` command again");
+        return if plan.is_file() { unfinished } else { Ok(None) }.or_stop(folder.display());
+    }
+    let manifest = Manifest::decode(&fs::read(&manifest).or_stop(manifest.display())?)?;
+    manifest.check_files(|file| fs::metadata(folder.join(file)).ok().map(|file| file.len()))?;
+    manifest.flaw().into_iter().for_each(|flaw| tracing::warn!("{flaw}"));
+    let files = manifest.parts.iter().map(|part| folder.join(&part.file)).collect();
+    Ok(Some(Listing { files, ignored: Vec::new() }))
 }
 
 /// Whether a file in a folder is not part of the import.

@@ -24,8 +24,10 @@ impl ImportConfig {
         cx: &PipelineContext,
         position: Option<&Value>,
     ) -> Result<Box<dyn Source>> {
+        let is_backup = self.format == Some(FileFormat::Backup);
+        let parts = if is_backup { folder::backup_parts(&self.path)? } else { None };
         let Listing { files: paths, ignored } =
-            Listing::of(&self.path).or_stop(self.path.display())?;
+            parts.map_or_else(|| Listing::of(&self.path).or_stop(self.path.display()), Ok)?;
         if !ignored.is_empty() {
             let names: Vec<_> = ignored.iter().map(|path| path.to_string_lossy()).collect();
             let (count, names) = (names.len(), shown(&names.join(", ")));
@@ -87,7 +89,7 @@ impl ImportConfig {
             FileFormat::Backup => input::open(path).map(|_| Decoder::Backup).or_stop(name),
             FileFormat::Mgdump => {
                 input::open(path).or_stop(name)?;
-                self.values_from.clone().map(Decoder::Mgdump).ok_or_else(|| {
+                self.values_from.clone().map(Box::new).map(Decoder::Mgdump).ok_or_else(|| {
                     Error::fatal("a dump has only keys: add values_from.servers = [\"HOST:PORT\"]")
                 })
             }
@@ -98,7 +100,7 @@ impl ImportConfig {
 enum Decoder {
     Jsonl,
     Csv,
-    Mgdump(CacheConfig),
+    Mgdump(Box<CacheConfig>),
     Backup,
 }
 

@@ -2,6 +2,8 @@
 //! version must restore: never change it.
 
 mod bad_input;
+mod daily;
+mod quirks;
 mod store;
 
 use std::fs;

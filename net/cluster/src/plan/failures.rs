@@ -3,6 +3,7 @@
 
 use super::{View, restarts, set_state};
 use crate::fields::StopMark;
+use crate::format;
 use crate::heartbeat::Intent;
 use crate::ids::NodeId;
 use crate::timing;
@@ -77,6 +78,10 @@ pub(super) fn give_up(view: &View<'_>, next: &mut Topology) -> bool {
     };
     let lost: Vec<_> =
         next.groups.iter().filter(|group| is_lost(group)).map(|group| group.id).collect();
+    let has_slots = lost.iter().any(|id| next.slots.of_group(*id).next().is_some());
+    if has_slots && next.format >= format::WIDE {
+        next.fields.set_last_loss(next.epoch);
+    }
     lost.iter().for_each(|id| remove_group(next, *id));
     !lost.is_empty()
 }

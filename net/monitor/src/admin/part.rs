@@ -35,6 +35,10 @@ pub struct PartOrigin {
     pub epoch: u64,
     /// A fingerprint of the hash seed, which decides the slot and the piece of each key.
     pub seed: String,
+    /// The last epoch in which slots lost their records, or 0. `None`: the node does not know.
+    pub last_loss: Option<u64>,
+    /// The version up to which the node's records are flushed. Earlier releases leave it out.
+    pub flushed: Option<u64>,
 }
 
 /// Which node to ask for which slots.

@@ -1,19 +1,21 @@
 //! A backup in a bucket of an S3-compatible store.
 
 use std::error::Error as _;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::TryStreamExt;
 use futures_util::stream::BoxStream;
-use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey as Setting};
+use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey as Setting, Checksum};
 use object_store::path::Path;
 use object_store::{
     ClientConfigKey, MultipartUpload, ObjectStore, ObjectStoreExt, PutMode, RetryConfig,
 };
 
-use super::{Download, FILES_MAX, FileStore, Listing, Upload};
+use super::{Creation, Download, FILES_MAX, FileStore, Listing, Upload};
 use crate::backup::options::StoreOptions;
 use crate::error::{Error, ErrorContext, Result};
 
@@ -29,11 +31,15 @@ pub(in crate::backup) struct BucketAccess {
     pub url: String,
     prefix: Path,
     builder: AmazonS3Builder,
+    /// Set when the store has asked for checksums, as with Object Lock. Other stores refuse them.
+    needs_checksums: Arc<AtomicBool>,
 }
 
 #[derive(Clone)]
 pub(super) struct Bucket {
     client: AmazonS3,
+    with_checksums: AmazonS3,
+    needs_checksums: Arc<AtomicBool>,
     url: String,
     prefix: Path,
     timeout: Duration,
@@ -88,24 +94,54 @@ impl BucketAccess {
             let names = "AWS_ACCESS_KEY_ID, AWS_SESSION_TOKEN or AWS_REGION";
             return Err(Error::fatal(format!("{names} contains an invalid character")));
         }
-        let builder = with_endpoint(builder, options)?.with_bucket_name(bucket);
+        if is_on(&builder, Setting::Client(ClientConfigKey::AllowInvalidCertificates)) {
+            tracing::warn!("AWS_ALLOW_INVALID_CERTIFICATES is set: the store is not authenticated");
+        }
+        // Files are deleted one by one, and some stores have no request for several.
+        let builder = with_endpoint(builder, options, bucket)?.with_disable_bulk_delete(true);
+        let builder = builder.with_bucket_name(bucket);
         let url = format!("s3://{}", path.trim_end_matches('/'));
-        Ok(Self { prefix: Path::parse(prefix).or_stop(&url)?, url, builder })
+        let prefix = Path::parse(prefix).or_stop(&url)?;
+        Ok(Self { prefix, url, builder, needs_checksums: Arc::default() })
+    }
+
+    /// The folder `name` below this path.
+    pub fn join(self, name: &str) -> Result<Self> {
+        let url = format!("{}/{name}", self.url);
+        let prefix = Path::parse(format!("{}/{name}", self.prefix)).or_stop(&url)?;
+        Ok(Self { url, prefix, ..self })
     }
 }
 
-fn with_endpoint(builder: AmazonS3Builder, options: &StoreOptions) -> Result<AmazonS3Builder> {
+/// Accepts the same words as the client.
+fn is_on(builder: &AmazonS3Builder, setting: Setting) -> bool {
+    let value = builder.get_config_value(&setting).unwrap_or_default().to_ascii_lowercase();
+    ["1", "true", "on", "yes", "y"].contains(&value.as_str())
+}
+
+fn with_endpoint(
+    builder: AmazonS3Builder,
+    options: &StoreOptions,
+    bucket: &str,
+) -> Result<AmazonS3Builder> {
     let from_variable = |setting| builder.get_config_value(&setting);
     let endpoint = options.endpoint.clone().or_else(|| from_variable(Setting::S3Endpoint));
     let Some(endpoint) = endpoint.or_else(|| from_variable(Setting::Endpoint)) else {
         return Ok(builder);
     };
     let url = url::Url::parse(&endpoint).ok().filter(|url| url.username().is_empty());
-    let Some(url) = url.filter(|url| matches!(url.scheme(), "http" | "https")) else {
+    let Some(mut url) = url.filter(|url| matches!(url.scheme(), "http" | "https")) else {
         return Err(Error::fatal(
             "write the endpoint as https://HOST[:PORT] or http://HOST[:PORT]",
         ));
     };
+    // In this style, the client expects the bucket in the endpoint.
+    let (host, label) = (url.host_str().unwrap_or_default(), format!("{bucket}."));
+    let has_bucket = host.starts_with(&label) || host == bucket || url.path() != "/";
+    if is_on(&builder, Setting::VirtualHostedStyleRequest) && !has_bucket {
+        let advice = "AWS_VIRTUAL_HOSTED_STYLE_REQUEST needs an endpoint with a host name";
+        url.set_host(Some(&(label + host))).or_stop(advice)?;
+    }
     let is_plain = url.scheme() == "http";
     // Otherwise plain HTTP would fail on a machine without CA certificates.
     let no_certificates = Setting::Client(ClientConfigKey::NoSystemCertificates);
@@ -123,8 +159,26 @@ impl Bucket {
         // The client's own timeout would cover a whole download. `request` limits each step.
         let builder = access.builder.clone().with_retry(retry);
         let builder = builder.with_config(Setting::Client(ClientConfigKey::Timeout), "30days");
-        let client = builder.build().map_err(|error| describe(&error)).or_stop(&access.url)?;
-        Ok(Self { client, url: access.url.clone(), prefix: access.prefix.clone(), timeout })
+        let build = |builder: AmazonS3Builder| {
+            builder.build().map_err(|error| describe(&error)).or_stop(&access.url)
+        };
+        Ok(Self {
+            with_checksums: build(builder.clone().with_checksum_algorithm(Checksum::SHA256))?,
+            client: build(builder)?,
+            needs_checksums: access.needs_checksums.clone(),
+            url: access.url.clone(),
+            prefix: access.prefix.clone(),
+            timeout,
+        })
+    }
+
+    /// The client for uploads.
+    fn writer(&self) -> &AmazonS3 {
+        if self.needs_checksums.load(Ordering::Relaxed) {
+            &self.with_checksums
+        } else {
+            &self.client
+        }
     }
 
     fn path(&self, name: &str) -> Path {
@@ -137,7 +191,14 @@ impl Bucket {
             let timeout = self.timeout;
             Error::transient(format!("the store did not answer within {timeout:?}: {advice}"))
         });
-        let result = result.and_then(|result| result.map_err(|error| classify(describe(&error))));
+        let convert = |error| match describe(&error) {
+            text if asks_for_checksum(&text) => {
+                self.needs_checksums.store(true, Ordering::Relaxed);
+                Error::transient(format!("the store needs checksums of uploads ({text})"))
+            }
+            text => classify(text),
+        };
+        let result = result.and_then(|result| result.map_err(convert));
         result.map_err(|error| error.context(&self.url))
     }
 }
@@ -152,12 +213,20 @@ fn describe(error: &object_store::Error) -> String {
     text.chars().map(|letter| if letter.is_control() { ' ' } else { letter }).take(800).collect()
 }
 
+/// Amazon S3 has no error code of its own for this.
+fn asks_for_checksum(text: &str) -> bool {
+    let text = text.to_ascii_lowercase();
+    text.contains("code: 400") && ["checksum", "content-md5"].iter().any(|it| text.contains(it))
+}
+
 /// Goes by the text, because the client does not expose the status of a failed listing.
 fn classify(text: String) -> Error {
     let has = |parts: &[&str]| parts.iter().any(|part| text.contains(part));
     let advice = if has(&["code: 408", "code: 409", "code: 429", "RequestTimeout", "NoSuchUpload"])
     {
         return Error::transient(text);
+    } else if has(&["ExpiredToken", "InvalidToken", "TokenRefreshRequired"]) {
+        "the session token has expired or is wrong: renew AWS_SESSION_TOKEN and the keys"
     } else if has(&["code: 401", "code: 403"]) {
         "access denied: check AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and their rights"
     } else if has(&["code: 404"]) {
@@ -182,12 +251,19 @@ impl FileStore for Bucket {
             && let Some(object) = self.request(objects.try_next()).await?
         {
             let name = object.location.as_ref().strip_prefix(self.prefix.as_ref());
-            // Consoles create an empty object as the folder itself.
-            if let Some(name) = name.filter(|name| !name.is_empty()) {
-                listing.insert(name.trim_start_matches('/').to_owned(), object.size);
+            let name = name.unwrap_or_default().trim_start_matches('/');
+            if listing.insert(name.to_owned(), object.size).is_some() && !name.is_empty() {
+                return Err(Error::transient("the store lists a file twice").context(&self.url));
             }
         }
+        // Consoles create an empty object as the folder itself.
+        listing.remove("");
         Ok(listing)
+    }
+
+    async fn folders(&self) -> Result<Vec<String>> {
+        let found = self.request(self.client.list_with_delimiter(Some(&self.prefix))).await?;
+        Ok(found.common_prefixes.iter().filter_map(Path::filename).map(String::from).collect())
     }
 
     async fn open(&self, name: &str) -> Result<Option<Box<dyn Download>>> {
@@ -207,24 +283,32 @@ impl FileStore for Bucket {
         Ok(Box::new(ObjectUpload { bucket, path, chunk: Vec::new(), multipart: None }))
     }
 
-    async fn write_new(&self, name: &str, contents: Bytes) -> Result<()> {
+    async fn write_new(&self, name: &str, contents: Bytes) -> Result<Creation> {
         let (path, payload) = (self.path(name), || contents.clone().into());
-        let putting = async {
-            match self.client.put_opts(&path, payload(), PutMode::Create.into()).await {
-                Err(object_store::Error::AlreadyExists { .. }) => Ok(()),
-                // Some stores have no conditional writes.
-                Err(error) if error.to_string().contains("code: 501") => {
-                    match self.client.head(&path).await {
-                        Err(object_store::Error::NotFound { .. }) => {
-                            self.client.put(&path, payload()).await.map(drop)
+        let putting = async || {
+            let written =
+                match self.writer().put_opts(&path, payload(), PutMode::Create.into()).await {
+                    Err(object_store::Error::AlreadyExists { .. }) => return Ok(Creation::Refused),
+                    // Some stores have no conditional writes.
+                    Err(error) if error.to_string().contains("code: 501") => {
+                        match self.client.head(&path).await {
+                            Err(object_store::Error::NotFound { .. }) => {
+                                self.writer().put(&path, payload()).await.map(drop)
+                            }
+                            result => result.map(drop),
                         }
-                        result => result.map(drop),
                     }
-                }
-                result => result.map(drop),
-            }
+                    result => result.map(drop),
+                };
+            written.map(|()| Creation::Unopposed)
         };
-        self.request(putting).await
+        let had_checksums = self.needs_checksums.load(Ordering::Relaxed);
+        match self.request(putting()).await {
+            Err(_) if self.needs_checksums.load(Ordering::Relaxed) != had_checksums => {
+                self.request(putting()).await
+            }
+            result => result,
+        }
     }
 
     async fn delete(&self, name: &str) -> Result<()> {
@@ -251,7 +335,7 @@ impl ObjectUpload {
         let Self { bucket, path, chunk, multipart } = self;
         let multipart = match multipart {
             Some(multipart) => multipart,
-            None => multipart.insert(bucket.request(bucket.client.put_multipart(path)).await?),
+            None => multipart.insert(bucket.request(bucket.writer().put_multipart(path)).await?),
         };
         bucket.request(multipart.put_part(std::mem::take(chunk).into())).await
     }
@@ -281,7 +365,7 @@ impl Upload for ObjectUpload {
         let Self { bucket, path, chunk, multipart } = self;
         let result = match multipart {
             Some(multipart) => bucket.request(multipart.complete()).await,
-            None => bucket.request(bucket.client.put(path, std::mem::take(chunk).into())).await,
+            None => bucket.request(bucket.writer().put(path, std::mem::take(chunk).into())).await,
         };
         result.map(drop)
     }
@@ -296,6 +380,20 @@ impl Upload for ObjectUpload {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_virtual_host_has_the_name_of_the_bucket() {
+        let endpoint_for = |endpoint: &str| {
+            let options =
+                StoreOptions { endpoint: Some(endpoint.into()), instance_credentials: false };
+            let builder = AmazonS3Builder::new().with_virtual_hosted_style_request(true);
+            with_endpoint(builder, &options, "saved").ok()?.get_config_value(&Setting::S3Endpoint)
+        };
+        for endpoint in ["https://s3.example", "https://saved.s3.example"] {
+            assert_eq!(endpoint_for(endpoint).unwrap(), "https://saved.s3.example");
+        }
+        assert_eq!(endpoint_for("http://127.0.0.1:1"), None);
+    }
 
     #[test]
     fn both_keys_are_needed_before_a_client_can_exist() {

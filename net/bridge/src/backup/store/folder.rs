@@ -9,7 +9,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use tempfile::NamedTempFile;
 
-use super::{Download, FILES_MAX, FileStore, Listing, PARTIAL_PREFIX, Upload};
+use super::{Creation, Download, FILES_MAX, FileStore, Listing, PARTIAL_PREFIX, Upload};
 use crate::error::{Error, ErrorContext, Result};
 
 const READ_BYTES: usize = 256 << 10;
@@ -45,6 +45,21 @@ impl FileStore for LocalFolder {
         Ok(listing)
     }
 
+    async fn folders(&self) -> Result<Vec<String>> {
+        let (what, mut names) = (format!("cannot list the folder {}", self.0.display()), vec![]);
+        for entry in fs::read_dir(&self.0).or_stop(&what)?.take(FILES_MAX) {
+            let entry = entry.or_stop(&what)?;
+            if entry.file_type().or_stop(&what)?.is_dir() {
+                names.extend(entry.file_name().into_string());
+            }
+        }
+        Ok(names)
+    }
+
+    fn remove_if_empty(&self) {
+        let _ = fs::remove_dir(&self.0);
+    }
+
     async fn open(&self, name: &str) -> Result<Option<Box<dyn Download>>> {
         let path = self.0.join(name);
         let Some(file) = unless_missing(File::open(&path)).or_stop(path.display())? else {
@@ -54,16 +69,13 @@ impl FileStore for LocalFolder {
     }
 
     async fn create(&self, name: &str) -> Result<Box<dyn Upload>> {
-        let folder = DirBuilder::new().recursive(true).mode(0o700).create(&self.0);
-        let file = folder.and_then(|()| NamedTempFile::with_prefix_in(PARTIAL_PREFIX, &self.0));
-        let file = Some(file.map_err(|error| write_error(&self.0, &error))?);
-        Ok(Box::new(FileUpload { file, folder: self.0.clone(), name: name.to_owned() }))
+        Ok(Box::new(FileUpload::new(&self.0, name)?))
     }
 
-    async fn write_new(&self, name: &str, contents: Bytes) -> Result<()> {
-        let mut upload = self.create(name).await?;
+    async fn write_new(&self, name: &str, contents: Bytes) -> Result<Creation> {
+        let mut upload = FileUpload::new(&self.0, name)?;
         upload.write(&contents).await?;
-        upload.finish().await
+        upload.publish().map_err(|error| write_error(&self.0, &error))
     }
 
     async fn delete(&self, name: &str) -> Result<()> {
@@ -80,6 +92,40 @@ impl Download for FileDownload {
     }
 }
 
+impl FileUpload {
+    fn new(folder: &Path, name: &str) -> Result<Self> {
+        let created = DirBuilder::new().recursive(true).mode(0o700).create(folder);
+        let file = created.and_then(|()| NamedTempFile::with_prefix_in(PARTIAL_PREFIX, folder));
+        let file = Some(file.map_err(|error| write_error(folder, &error))?);
+        Ok(Self { file, folder: folder.to_owned(), name: name.to_owned() })
+    }
+
+    /// Gives the file its name, unless that exists.
+    fn publish(&mut self) -> io::Result<Creation> {
+        let file = self.file.take().expect("a file is finished once");
+        file.as_file().sync_all()?;
+        let (path, mut creation) = (self.folder.join(&self.name), Creation::Unopposed);
+        // Mounts of object stores upload a file when it is closed.
+        match file.into_temp_path().persist_noclobber(&path) {
+            Err(failure) if failure.error.kind() == ErrorKind::AlreadyExists => {
+                // Linux also refuses a name that it knows, without asking the file system.
+                creation = if has_links(&failure.path) { Creation::Refused } else { creation };
+            }
+            // They have neither hard links nor a rename that keeps existing files.
+            Err(failure) if !path.try_exists()? => failure.path.persist(&path)?,
+            _ => {}
+        }
+        File::open(&self.folder)?.sync_all().map(|()| creation)
+    }
+}
+
+/// Whether the file system of `file` has hard links, and so creates names in one step.
+fn has_links(file: &Path) -> bool {
+    let link = |name: &Path| fs::hard_link(file, name);
+    let folder = file.parent().unwrap_or(file);
+    tempfile::Builder::new().prefix(PARTIAL_PREFIX).make_in(folder, link).is_ok()
+}
+
 #[async_trait(?Send)]
 impl Upload for FileUpload {
     async fn write(&mut self, bytes: &[u8]) -> Result<()> {
@@ -88,17 +134,7 @@ impl Upload for FileUpload {
     }
 
     async fn finish(&mut self) -> Result<()> {
-        let file = self.file.take().expect("a file is finished once");
-        let publish = || {
-            file.as_file().sync_all()?;
-            match file.persist_noclobber(self.folder.join(&self.name)) {
-                Err(failure) if failure.error.kind() != ErrorKind::AlreadyExists => {
-                    Err(failure.error)
-                }
-                _ => File::open(&self.folder)?.sync_all(),
-            }
-        };
-        publish().map_err(|error| write_error(&self.folder, &error))
+        self.publish().map(drop).map_err(|error| write_error(&self.folder, &error))
     }
 
     async fn abort(self: Box<Self>) {}

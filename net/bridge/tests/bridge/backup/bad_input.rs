@@ -124,8 +124,25 @@ fn a_backup_says_that_its_cluster_has_lost_a_group() {
     assert!(manifest.contains(r#""has_lost_a_group": false"#), "{manifest}");
     expect(&folder, &backup_of(&nodes[0], "saved --part 1/2"), 0, "is saved");
     drop(nodes.pop());
-    expect(&folder, &backup_of(&nodes[0], "saved"), 0, WARNING);
-    expect(&folder, "verify saved", 0, WARNING);
+    expect(&folder, &backup_of(&nodes[0], "saved"), 4, WARNING);
+    expect(&folder, "verify saved", 4, WARNING);
+    expect(&folder, &format!("restore saved --merge --to {}", nodes[0].address()), 4, WARNING);
+    expect(&folder, &backup_of(&nodes[0], "later"), 0, "is complete: 300 records");
+}
+
+#[test]
+fn a_drain_is_no_flaw_of_a_backup_but_a_flush_is() {
+    let folder = Directory::create();
+    let nodes = Node::cluster(&folder, &["--replicas", "0"]);
+    assert_eq!(nodes[0].connect().ask("flush_all"), "OK");
+    fill(&nodes[0], "key", 300, 10);
+    let [drained, flushed] = ["drained", "flushed"].map(|name| backup_of(&nodes[0], name));
+    expect(&folder, &format!("{drained} --part 1/2"), 0, "is saved");
+    nodes[2].control(&["cluster", "drain"]);
+    expect(&folder, &drained, 0, "is complete: 300 records");
+    expect(&folder, &format!("{flushed} --part 1/2"), 0, "is saved");
+    assert_eq!(nodes[0].connect().ask("flush_all"), "OK");
+    expect(&folder, &flushed, 4, "the cache was flushed during this backup");
 }
 
 #[test]

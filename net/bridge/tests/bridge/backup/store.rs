@@ -49,7 +49,7 @@ fn start_store(folder: &Directory) -> Option<(Process, u16)> {
     Some((process, port))
 }
 
-fn with_keys(port: u16, line: &str) -> Command {
+pub(super) fn with_keys(port: u16, line: &str) -> Command {
     let mut command = command(&format!("{line} --endpoint http://127.0.0.1:{port}"));
     command.env("AWS_ACCESS_KEY_ID", "tests").env("AWS_SECRET_ACCESS_KEY", "right");
     command
@@ -141,6 +141,9 @@ fn a_backup_survives_a_store_that_fails_and_a_crash() {
     expect(proxy(port, Fault::Cut, 20 << 20).0, &restore, 0, "101 records stored");
     assert_eq!(item_count(&new), 101);
     assert!(new.connect().get_bytes("large0") == old.connect().get_bytes("large0"));
+    expect(port, "prune s3://bucket/day --keep 1", 0, "1 backups are kept");
+    expect(port, "verify s3://bucket/day/1", 1, "there is no backup");
+    expect(port, "verify s3://bucket/day/10", 0, "is intact: 101 records");
 }
 
 #[test]

@@ -35,7 +35,8 @@ pub fn layout(
     let record_bytes = source.record_bytes();
     let Some(cluster) = cluster else {
         let owners = vec![PartOwner { address: None, slots: vec![(0, SLOTS as u16 - 1)] }];
-        return Ok(BackupLayout { origin: origin(None), owners, holders: vec![], record_bytes });
+        let origin = origin(source, None);
+        return Ok(BackupLayout { origin, owners, holders: vec![], record_bytes });
     };
     let topology = cluster.call(|node, _| node.topology().cloned()).map_err(|_| Stopped)?;
     let topology = topology.ok_or_else(|| AdminError::new(NotHeld::NoMember.to_string()))?;
@@ -51,10 +52,10 @@ pub fn layout(
         nodes.map(|node| format!("{:016x}", node.0)).collect()
     });
     let (owners, holders) = (owners.collect(), holders.collect());
-    Ok(BackupLayout { origin: origin(Some(&topology)), owners, holders, record_bytes })
+    Ok(BackupLayout { origin: origin(source, Some(&topology)), owners, holders, record_bytes })
 }
 
-fn origin(topology: Option<&Topology>) -> PartOrigin {
+fn origin(source: &BackupSource<'_>, topology: Option<&Topology>) -> PartOrigin {
     let input = [b"ringcache: the fingerprint of a seed", &HashSeed::own().0.to_le_bytes()[..]];
     let hash = digest::digest(&digest::SHA256, &input.concat());
     let start = hash.as_ref().first_chunk().expect("SHA-256 has 32 bytes");
@@ -62,6 +63,8 @@ fn origin(topology: Option<&Topology>) -> PartOrigin {
         cluster: topology.map(|topology| format!("{:016x}", topology.cluster.0)),
         epoch: topology.map_or(0, |topology| topology.epoch),
         seed: format!("{:016x}", u64::from_be_bytes(*start)),
+        last_loss: topology.and_then(Topology::last_loss),
+        flushed: Some(source.engine.flushed().0),
     }
 }
 
@@ -159,7 +162,7 @@ fn write_part(
     let (written, mut output) = closed.map_err(BackupError::Records)?;
     output.flush().map_err(unsent)?;
     Ok(PartSummary {
-        origin: origin(scope.holding().map(|holding| &*holding.topology)),
+        origin: origin(source, scope.holding().map(|holding| &*holding.topology)),
         identity: format!("{:016x}", header.identity),
         records: written.totals.records,
         record_bytes: written.totals.bytes,

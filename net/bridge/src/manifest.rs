@@ -4,22 +4,24 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use ringcache_engine::limits::SLOTS;
+use ringcache_monitor::admin::PartOrigin;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::error::{Error, ErrorContext, Result};
 
-pub(super) const MANIFEST: &str = "manifest.json";
+pub(crate) const MANIFEST: &str = "manifest.json";
+pub(crate) const UNFINISHED: &str = "unfinished.json";
 /// The format that this code writes, and the newest that it reads.
-pub(super) const FORMAT: u32 = 1;
-pub(super) const PIECES_MAX: u32 = 4096;
+pub(crate) const FORMAT: u32 = 1;
+pub(crate) const PIECES_MAX: u32 = 4096;
 
 /// The first and the last slot of a range.
-pub(super) type SlotRange = (u16, u16);
+pub(crate) type SlotRange = (u16, u16);
 
 /// What is decided before the first part is taken, and is the same for all parts.
 #[derive(Clone, Debug, PartialEq, Deserialize, Serialize)]
-pub(super) struct BackupPlan {
+pub(crate) struct BackupPlan {
     pub format: u32,
     /// A random name for this backup.
     pub id: String,
@@ -36,11 +38,33 @@ pub(super) struct BackupPlan {
     pub holders: Vec<Vec<String>>,
     /// The number of pieces into which the index of each node is divided.
     pub pieces: u32,
+    /// The epoch of the cluster's topology at the start.
+    pub epoch: Option<u64>,
+    /// The version up to which records were flushed at the start.
+    pub flushed: Option<u64>,
+}
+
+/// What had happened to the cache between the start of a backup and the end of a part.
+#[derive(Clone, Copy, Debug, PartialEq, Deserialize, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Incident {
+    Loss,
+    Flush,
 }
 
 impl BackupPlan {
-    /// Whether all processes of any group have gone since the start.
-    pub fn has_lost_a_group(&self, holders: &[Vec<String>]) -> bool {
+    /// The incident before a part from `origin`. `holders` are the present ones.
+    pub fn incident(&self, origin: &PartOrigin, holders: &[Vec<String>]) -> Option<Incident> {
+        let has_lost = match origin.last_loss.zip(self.epoch) {
+            Some((last_loss, start)) => last_loss > start,
+            None => self.has_lost_a_group(holders),
+        };
+        let is_flushed = origin.flushed.zip(self.flushed).is_some_and(|(now, start)| now > start);
+        has_lost.then_some(Incident::Loss).or(is_flushed.then_some(Incident::Flush))
+    }
+
+    /// Whether all processes of any group have gone since the start. That includes drains.
+    fn has_lost_a_group(&self, holders: &[Vec<String>]) -> bool {
         let remains = |node| holders.iter().any(|group| group.contains(node));
         self.holders.iter().any(|group| !group.iter().any(remains))
     }
@@ -48,11 +72,16 @@ impl BackupPlan {
 
 /// The description of one backup file, which has some slots of one piece.
 #[derive(Clone, Debug, PartialEq, Deserialize, Serialize)]
-pub(super) struct PartEntry {
+pub(crate) struct PartEntry {
     pub file: String,
     pub piece: u32,
     pub slots: Vec<SlotRange>,
     pub file_bytes: u64,
+    /// The ID of its plan. In a store without conditional writes, two runs can have different ones.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub plan: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub incident: Option<Incident>,
     #[serde(flatten)]
     pub contents: PartContents,
 }
@@ -60,7 +89,7 @@ pub(super) struct PartEntry {
 /// What the header and the closing block of a file say. Together with the file's own checksums,
 /// this identifies its contents.
 #[derive(Clone, Debug, PartialEq, Deserialize, Serialize)]
-pub(super) struct PartContents {
+pub(crate) struct PartContents {
     pub identity: String,
     pub records: u64,
     pub digest: String,
@@ -68,18 +97,18 @@ pub(super) struct PartContents {
 
 /// The list of the parts of a complete backup.
 #[derive(Debug, PartialEq, Deserialize, Serialize)]
-pub(super) struct Manifest {
+pub(crate) struct Manifest {
     #[serde(flatten)]
     pub plan: BackupPlan,
     pub finished_unix_seconds: u64,
-    /// Whether parts were taken after all processes of a group had gone.
+    /// Whether parts were taken after the cluster had lost records.
     #[serde(default)]
     pub has_lost_a_group: bool,
     pub parts: Vec<PartEntry>,
 }
 
 /// Parts that do not overlap, by piece.
-pub(super) struct Coverage {
+pub(crate) struct Coverage {
     pieces: u32,
     parts: BTreeMap<u32, Vec<PartEntry>>,
 }
@@ -140,14 +169,36 @@ impl Coverage {
 }
 
 impl Manifest {
-    /// Tells the operator if the cluster may have lost records while it was saved.
-    pub fn warn_of_losses(&self) {
-        if self.has_lost_a_group {
-            tracing::warn!(
-                "all nodes of a group ended during this backup. Unless they were drained or \
-                 restarted with -e, the cluster lost their records, and the backup lacks some of \
-                 them: keep the previous backup"
-            );
+    /// Why the backup is no faithful copy of its cache, if it is not.
+    pub fn flaw(&self) -> Option<&'static str> {
+        let is_flushed = self.parts.iter().any(|part| part.incident == Some(Incident::Flush));
+        let loss = "all nodes of a group ended during this backup, so it lacks records";
+        let flush = "the cache was flushed during this backup, so it has some flushed records";
+        self.has_lost_a_group.then_some(loss).or(is_flushed.then_some(flush))
+    }
+
+    pub fn records(&self) -> u64 {
+        self.parts.iter().map(|part| part.contents.records).sum()
+    }
+
+    pub fn file_bytes(&self) -> u64 {
+        self.parts.iter().map(|part| part.file_bytes).sum()
+    }
+
+    /// Errors: a part is missing, or has another size. `size_of` finds the size of a file.
+    pub fn check_files(&self, size_of: impl Fn(&str) -> Option<u64>) -> Result<()> {
+        let fault = |PartEntry { file, file_bytes, .. }: &PartEntry| match size_of(file) {
+            None => Some(format!("{file} is missing")),
+            Some(found) => (found != *file_bytes)
+                .then(|| format!("{file} has {found} bytes instead of {file_bytes}")),
+        };
+        let mut faults = self.parts.iter().filter_map(fault);
+        match (faults.next(), faults.count()) {
+            (None, _) => Ok(()),
+            (Some(fault), 0) => Err(Error::fatal(fault)),
+            (Some(fault), others) => Err(Error::fatal(format!(
+                "{fault}, and {others} more parts are missing or have the wrong size"
+            ))),
         }
     }
 
@@ -168,7 +219,7 @@ impl Manifest {
 }
 
 /// Parses a file that has the fields of a [`BackupPlan`].
-pub(super) fn decode_versioned<T: DeserializeOwned>(name: &str, text: &[u8]) -> Result<T> {
+pub(crate) fn decode_versioned<T: DeserializeOwned>(name: &str, text: &[u8]) -> Result<T> {
     #[derive(Deserialize)]
     struct Start {
         format: u32,
@@ -187,14 +238,14 @@ pub(super) fn decode_versioned<T: DeserializeOwned>(name: &str, text: &[u8]) -> 
     }
 }
 
-pub(super) fn encode(document: &impl Serialize) -> Bytes {
+pub(crate) fn encode(document: &impl Serialize) -> Bytes {
     let mut text = serde_json::to_vec_pretty(document).expect("all keys are strings");
     text.push(b'\n');
     text.into()
 }
 
 /// Whether the bridge could have chosen this name. It never leads out of the backup's folder.
-pub(super) fn is_part_file(name: &str) -> bool {
+pub(crate) fn is_part_file(name: &str) -> bool {
     let middle = name.strip_prefix("part-").and_then(|rest| rest.strip_suffix(".backup"));
     middle.is_some_and(|middle| middle.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-'))
 }
@@ -206,7 +257,15 @@ mod tests {
     fn part(piece: u32, slots: &[SlotRange]) -> PartEntry {
         let contents = PartContents { identity: "1".into(), records: 0, digest: "0".into() };
         let file = format!("part-{piece}.backup");
-        PartEntry { file, piece, slots: slots.to_vec(), file_bytes: 0, contents }
+        PartEntry {
+            file,
+            piece,
+            slots: slots.to_vec(),
+            file_bytes: 0,
+            plan: None,
+            incident: None,
+            contents,
+        }
     }
 
     #[test]

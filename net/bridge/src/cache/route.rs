@@ -1,0 +1,105 @@
+//! Finds out how the nodes of a cache can be reached from this machine. Clients may know a cluster
+//! only by one name or one forwarded port, and may have to use the binary protocol.
+
+use std::time::Duration;
+
+use super::binary::BinaryConnection;
+use super::server::{ServerStats, ServerTraits};
+use super::{CacheConfig, CacheConnection};
+use crate::error::{Error, Result, with_timeout};
+use crate::tls::{Stream, connect, connect_tcp, host_of};
+
+/// A firewall may drop the packets to an address that a node announces.
+const PROBE_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// How connections to a cache are made.
+#[derive(Clone, Default, PartialEq)]
+pub(crate) enum Route {
+    /// To each primary, at the address that it announces.
+    #[default]
+    Direct,
+    /// The same, but the nodes' certificates have this name.
+    SharedName(String),
+    /// Only to the configured servers, which forward the commands.
+    Forwarded,
+    /// The same, in the binary protocol.
+    Binary,
+}
+
+impl Route {
+    /// Whether the statistics of all primaries can be read.
+    pub(crate) fn reaches_primaries(&self) -> bool {
+        matches!(self, Self::Direct | Self::SharedName(_))
+    }
+}
+
+impl CacheConfig {
+    /// Connects to a node, without logging in.
+    pub(super) async fn dial(&self, address: &str) -> Result<Box<dyn Stream>> {
+        match (&self.route, &self.tls) {
+            (Route::SharedName(name), Some(tls)) => {
+                tls.secure(&format!("{name}:0"), connect_tcp(address).await?).await
+            }
+            _ => connect(address, self.tls.as_ref()).await,
+        }
+    }
+
+    /// Returns this configuration with the best route that works.
+    pub(crate) async fn with_route(&self, timeout: Duration) -> Result<Self> {
+        let with = |route| Self { route, ..self.clone() };
+        let asking = async {
+            let mut entry = ServerTraits::connect(self).await?.0;
+            Ok((entry.primaries().await?, cluster_id(&mut entry).await?, entry))
+        };
+        let (primaries, cluster, entry) = match with_timeout(timeout, "the cache", asking).await {
+            Err(error) if error.is_transient() => {
+                return self.check_binary(timeout, error).await.map(|()| with(Route::Binary));
+            }
+            found => found?,
+        };
+        let name = self.tls.as_ref().map(|_| Route::SharedName(host_of(entry.address()).into()));
+        for config in [Route::Direct].into_iter().chain(name).map(with) {
+            if config.reaches(&primaries.addresses, &cluster, timeout.min(PROBE_TIME_MAX)).await {
+                return Ok(config);
+            }
+        }
+        tracing::warn!(
+            "not all of {} can be reached, so {} forwards all commands",
+            primaries.addresses.join(",").escape_debug(),
+            entry.address()
+        );
+        Ok(with(Route::Forwarded))
+    }
+
+    /// Whether all addresses lead to nodes of `cluster`. Behind a forwarded port, they can lead to
+    /// another cache.
+    async fn reaches(
+        &self,
+        addresses: &[String],
+        cluster: &Option<String>,
+        limit: Duration,
+    ) -> bool {
+        for address in addresses {
+            let asking =
+                async { cluster_id(&mut CacheConnection::open(self, address).await?).await };
+            if !with_timeout(limit, address, asking).await.is_ok_and(|id| id == *cluster) {
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Errors: the login is refused, or else `text_error` if the cache also speaks text.
+    async fn check_binary(&self, timeout: Duration, text_error: Error) -> Result<()> {
+        let asking = async { BinaryConnection::connect(self).await?.stats("settings").await };
+        match with_timeout(timeout.min(PROBE_TIME_MAX), "the cache", asking).await {
+            Ok(settings) if settings.text("binding_protocol") == Some("binary") => Ok(()),
+            Err(error) if error.is_denied() => Err(error),
+            _ => Err(text_error),
+        }
+    }
+}
+
+async fn cluster_id(node: &mut CacheConnection) -> Result<Option<String>> {
+    Ok(ServerStats::read(node, "stats").await?.text("ringcache_cluster_id").map(String::from))
+}
