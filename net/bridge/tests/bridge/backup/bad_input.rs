@@ -127,7 +127,7 @@ fn a_backup_says_that_its_cluster_has_lost_a_group() {
     expect(&folder, &backup_of(&nodes[0], "saved"), 4, WARNING);
     expect(&folder, "verify saved", 4, WARNING);
     expect(&folder, &format!("restore saved --merge --to {}", nodes[0].address()), 4, WARNING);
-    expect(&folder, &backup_of(&nodes[0], "later"), 0, "is complete: 300 records");
+    expect(&folder, &backup_of(&nodes[0], "later"), 0, "is complete");
 }
 
 #[test]

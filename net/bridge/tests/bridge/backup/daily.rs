@@ -68,7 +68,7 @@ fn one_prefix_or_the_intact_parts_are_restored() {
     assert_eq!(item_count(&third), 3000 - lost);
     fs::remove_file(part).unwrap();
     expect(&folder, "verify saved --salvage", 4, "backup is missing");
-    Bridge::start_with(&folder, &import, &["--restart"]).fails_with("backup is missing");
+    Bridge::start(&folder, &import.replace(".import", ".again")).fails_with("backup is missing");
 }
 
 #[test]
