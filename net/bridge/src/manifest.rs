@@ -45,11 +45,13 @@ pub(crate) struct BackupPlan {
 }
 
 /// What had happened to the cache between the start of a backup and the end of a part.
-#[derive(Clone, Copy, Debug, PartialEq, Deserialize, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Incident {
     Loss,
     Flush,
+    /// All nodes are new, so none would know of a flush: moves do not pass that on.
+    Replacement,
 }
 
 impl BackupPlan {
@@ -60,7 +62,15 @@ impl BackupPlan {
             None => self.has_lost_a_group(holders),
         };
         let is_flushed = origin.flushed.zip(self.flushed).is_some_and(|(now, start)| now > start);
-        has_lost.then_some(Incident::Loss).or(is_flushed.then_some(Incident::Flush))
+        let remains = |node| self.holders.iter().flatten().any(|first| first == node);
+        let is_replaced = origin.cluster.is_some() && !holders.iter().flatten().any(remains);
+        [
+            (has_lost, Incident::Loss),
+            (is_flushed, Incident::Flush),
+            (is_replaced, Incident::Replacement),
+        ]
+        .into_iter()
+        .find_map(|(has_happened, incident)| has_happened.then_some(incident))
     }
 
     /// Whether all processes of any group have gone since the start. That includes drains.
@@ -171,10 +181,16 @@ impl Coverage {
 impl Manifest {
     /// Why the backup is no faithful copy of its cache, if it is not.
     pub fn flaw(&self) -> Option<&'static str> {
-        let is_flushed = self.parts.iter().any(|part| part.incident == Some(Incident::Flush));
-        let loss = "all nodes of a group ended during this backup, so it lacks records";
-        let flush = "the cache was flushed during this backup, so it has some flushed records";
-        self.has_lost_a_group.then_some(loss).or(is_flushed.then_some(flush))
+        let first = self.parts.iter().filter_map(|part| part.incident).min();
+        Some(match self.has_lost_a_group.then_some(Incident::Loss).or(first)? {
+            Incident::Loss => "all nodes of a group ended during this backup, so it lacks records",
+            Incident::Flush => {
+                "the cache was flushed during this backup, so it has flushed records"
+            }
+            Incident::Replacement => {
+                "all nodes were replaced during this backup, which can hide a flush"
+            }
+        })
     }
 
     pub fn records(&self) -> u64 {

@@ -1,6 +1,5 @@
 //! `list` and `prune`: the backups that lie side by side in one place, and their names.
 
-use std::collections::HashMap;
 use std::io::Write;
 use std::num::{NonZeroU32, NonZeroUsize};
 use std::time::Duration;
@@ -100,20 +99,23 @@ pub(crate) async fn prune(PruneOptions { keep, dry_run, place }: &PruneOptions) 
     Ok(())
 }
 
-/// Those of `backups`, which are in the order of their start, that precede `keep` complete ones of
-/// their cluster. An unfinished one stays while it can be resumed.
+/// Those of `backups` that began before `keep` complete ones of their cluster. An unfinished one
+/// stays while it can be resumed.
 fn outdated(backups: &[ListedBackup], keep: usize, now: u64) -> Vec<&ListedBackup> {
-    let (mut newer, mut outdated) = (HashMap::<_, usize>::new(), Vec::new());
-    for backup in backups.iter().rev() {
-        let newer = newer.entry(&backup.plan.cluster).or_default();
+    let started = |backup: &ListedBackup| backup.plan.started_unix_seconds;
+    // Neither a cache that has lost everything nor a wrong clock may cost the useful backups.
+    let counts = |it: &&ListedBackup| {
+        it.state == BackupState::Complete && it.records > 0 && started(it) <= now
+    };
+    let is_outdated = |backup: &&ListedBackup| {
+        let is_newer = |it: &&ListedBackup| {
+            it.plan.cluster == backup.plan.cluster && started(it) > started(backup)
+        };
         let may_resume = backup.state == BackupState::Unfinished
-            && now.saturating_sub(backup.plan.started_unix_seconds) <= RESUME_WITHIN_DEFAULT;
-        if *newer >= keep && !may_resume {
-            outdated.push(backup);
-        }
-        *newer += usize::from(backup.state == BackupState::Complete);
-    }
-    outdated
+            && now.saturating_sub(started(backup)) <= RESUME_WITHIN_DEFAULT;
+        !may_resume && backups.iter().filter(counts).filter(is_newer).count() >= keep
+    };
+    backups.iter().filter(is_outdated).collect()
 }
 
 impl PlaceOptions {
@@ -136,7 +138,7 @@ impl PlaceOptions {
         backups.sort_by_key(|backup| backup.plan.started_unix_seconds);
         match backups.is_empty() {
             true => Err(Error::fatal(format!(
-                "{} has no backups: name the place that contains their folders",
+                "{} has no backups: name the place that has their folders directly below it",
                 self.place
             ))),
             false => Ok(backups),
@@ -175,25 +177,27 @@ mod tests {
 
     #[test]
     fn only_complete_backups_of_the_same_cluster_outdate_others() {
+        let now = RESUME_WITHIN_DEFAULT + 2;
         let all = [
-            ("a", Unfinished),
-            ("b", Complete),
-            ("a", Complete),
-            ("a", Unfinished),
-            ("a", Complete),
-            ("a", Incomplete),
-            ("a", Damaged),
+            (0, "a", Unfinished, 0),
+            (1, "b", Complete, 1),
+            (2, "a", Complete, 1),
+            (3, "a", Unfinished, 0),
+            (4, "a", Complete, 1),
+            (4, "a", Complete, 1),
+            (5, "a", Incomplete, 1),
+            (6, "a", Damaged, 1),
+            (7, "a", Complete, 0),
+            (now + 1, "a", Complete, 1),
         ];
-        let backups = Vec::from_iter(all.into_iter().zip(0..).map(|((cluster, state), time)| {
+        let backups = all.map(|(time, cluster, state, records)| {
             let plan = serde_json::json!({ "format": 1, "id": "", "started_unix_seconds": time,
                 "cluster": cluster, "seed": "", "pieces": 1 });
             let plan = serde_json::from_value(plan).unwrap();
-            ListedBackup { name: format!("{time}"), plan, state, records: 0, bytes: 0 }
-        }));
-        let names = |keep| {
-            let outdated = outdated(&backups, keep, RESUME_WITHIN_DEFAULT + 2);
-            String::from_iter(outdated.iter().map(|backup| &backup.name[..]))
-        };
-        assert_eq!([1, 2, 3].map(names), ["20", "0", ""]);
+            ListedBackup { name: format!("{time}"), plan, state, records, bytes: 0 }
+        });
+        let names =
+            |keep| String::from_iter(outdated(&backups, keep, now).iter().map(|it| &*it.name));
+        assert_eq!([1, 2, 3, 4].map(names), ["02", "02", "0", ""]);
     }
 }

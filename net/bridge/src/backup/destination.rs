@@ -30,7 +30,7 @@ pub(super) async fn find_plan(store: &dyn FileStore) -> Result<Option<BackupPlan
     let listing = store.list().await?;
     if listing.contains_key(MANIFEST) {
         return Err(Error::fatal(
-            "it already holds a backup: choose a new name, or put {date} into it",
+            "it already holds a backup: choose a new name, such as one with {date} or {time}",
         ));
     }
     if let Some(plan) = read_plan(store).await? {
@@ -112,8 +112,13 @@ pub(super) async fn discard_if_damaged(store: &dyn FileStore, part: &PartEntry) 
     store.delete(&part.file).await
 }
 
+/// Whether this is the name of a part, with its piece and its random number.
+fn is_generated(name: &str) -> bool {
+    is_part_file(name) && name.len() == "part-0000-0123456789abcdef.backup".len()
+}
+
 fn part_of_receipt(name: &str) -> Option<&str> {
-    name.strip_suffix(".json").filter(|file| is_part_file(file))
+    name.strip_suffix(".json").filter(|file| is_generated(file))
 }
 
 /// Writes the manifest if `coverage` is complete. Returns the manifest that exists afterwards,
@@ -144,7 +149,7 @@ pub(super) async fn commit(
 pub(super) async fn clean_up(store: &dyn FileStore, manifest: &Manifest) -> Result<()> {
     let needed: HashSet<_> = manifest.parts.iter().map(|part| &part.file).collect();
     let listing = store.list().await?;
-    let is_spare = |name: &String| is_part_file(name) && !needed.contains(name);
+    let is_spare = |name: &String| is_generated(name) && !needed.contains(name);
     // Some stores accept the condition of a write and ignore it, so this tries one.
     let deletes_spares = listing.keys().any(is_spare)
         && store.write_new(UNFINISHED, encode(&manifest.plan)).await? == Creation::Refused;
@@ -166,7 +171,7 @@ pub(super) async fn confirm(store: &dyn FileStore) -> Result<Manifest> {
 /// Deletes a backup, but no other file. What an interruption leaves can be deleted again.
 pub(super) async fn remove(store: &dyn FileStore) -> Result<()> {
     for name in store.list().await?.keys() {
-        if is_part_file(name) || is_working_file(name) {
+        if is_generated(name) || is_working_file(name) {
             store.delete(name).await?;
         }
     }

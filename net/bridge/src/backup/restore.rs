@@ -63,12 +63,10 @@ pub(crate) async fn restore(options: &RestoreOptions) -> Result<ExitCode> {
     cache.servers.retain(|address| !before.primaries.contains(address));
     cache.servers.extend(before.primaries.iter().cloned());
     let survey = verify::check(&backup).map_err(refused)?;
-    if survey.records == 0 && !options.selection.prefix.is_empty() && transfer.part.count == 1 {
-        return Err(refused(Error::fatal("no key of the backup has this --prefix")));
-    }
     room::check_item_size(&survey, &before).map_err(refused)?;
     if !options.allow_evictions {
-        room::check_memory(&backup, &survey, (&cache, &before), timeout).map_err(refused)?;
+        room::check_memory(&backup, &survey, (&cache, &before), options.merge, timeout)
+            .map_err(refused)?;
     }
     let StoreCounts { stored, kept, expired, left_out, reserved } =
         store(options, &backup, &cache, &before)

@@ -47,15 +47,22 @@ pub(super) fn check_memory(
     backup: &SavedBackup<'_>,
     survey: &BackupSurvey,
     (config, cache): (&CacheConfig, &CacheInventory),
+    merges: bool,
     timeout: Duration,
 ) -> Result<()> {
+    if cache.is_partial && merges {
+        return Err(Error::fatal(
+            "the other nodes cannot be reached, so it would go unnoticed if they evicted their own \
+             records: add --allow-evictions to accept that",
+        ));
+    }
     let of_all_shares = |bytes: u64| (bytes as f64 * backup.scale) as u64;
     let (mut needed, mut free) = (of_all_shares(survey.live_bytes), cache.memory_bytes);
-    if cache.records > 0 && needed <= free && config.route.reaches_primaries() {
+    if cache.records > 0 && needed <= free {
         free = ((free as f64 * USABLE_SHARE) as u64).saturating_sub(cache.used_bytes);
         // The other shares may be in the cache already.
         needed = survey.live_bytes;
-        if needed > free {
+        if needed > free && config.route.reaches_primaries() {
             let counter = || GrowthCounter(CacheSession::new(config, timeout));
             needed = backup.read("measure", counter)?.into_iter().sum();
         }

@@ -4,10 +4,12 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use super::catalog::with_time;
 use super::decoder::{PartDecoder, RecordBlock};
 use super::options::{Share, TransferOptions};
 use super::store::{FileStore, Location};
 use super::transfer::{Phase, Retries};
+use crate::change::unix_time;
 use crate::error::{Error, ErrorContext, Result};
 use crate::manifest::{MANIFEST, Manifest, PartContents, UNFINISHED};
 
@@ -22,7 +24,7 @@ pub(super) struct Selection {
     backup: Vec<String>,
     /// Only the keys that begin with this text. It can be repeated
     #[arg(long, value_name = "TEXT")]
-    pub prefix: Vec<String>,
+    prefix: Vec<String>,
     /// Leave out missing and damaged parts, and exit with 4 if there are any
     #[arg(long)]
     salvage: bool,
@@ -68,7 +70,11 @@ pub(super) trait BlockReader {
 impl<'s> SavedBackup<'s> {
     /// Reads the manifest, and checks that each of its parts exists with the right size.
     pub async fn open(selection: &'s Selection, options: &'s TransferOptions) -> Result<Self> {
-        let names = &selection.backup[..];
+        let dated = |name: &String| match Path::new(name).exists() {
+            true => name.clone(),
+            false => with_time(name, unix_time()),
+        };
+        let names = &Vec::from_iter(selection.backup.iter().map(dated))[..];
         let name = match options.part {
             Share::ALL => names.join(" "),
             share => format!("share {share} of {}", names.join(" ")),
@@ -102,6 +108,13 @@ impl<'s> SavedBackup<'s> {
             0 => self.flaw.map(String::from),
             count => Some(format!("{count} of {} parts were left out", self.parts.len())),
         }
+    }
+
+    /// Whether `--prefix` is the only reason why a record can be left out.
+    pub fn is_only_filtered(&self) -> bool {
+        !self.selection.prefix.is_empty()
+            && self.options.part == Share::ALL
+            && self.flaw().is_none()
     }
 
     /// The first reading. With `--salvage`, it marks damaged parts instead of failing.

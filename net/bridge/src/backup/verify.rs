@@ -9,7 +9,7 @@ use super::saved::{BlockReader, SavedBackup, Selection, exit_code};
 use super::transfer::{Retries, mebibytes};
 use crate::cache::{CacheConfig, CacheInventory, CacheSession, Comparison};
 use crate::change::unix_time;
-use crate::error::Result;
+use crate::error::{Error, Result};
 
 /// The backup is intact, but the cache lacks records of it or has others.
 const EXIT_DIFFERENT: u8 = 3;
@@ -103,7 +103,10 @@ pub(super) fn check(backup: &SavedBackup<'_>) -> Result<BackupSurvey> {
         sum.live_bytes += part.live_bytes;
         sum.largest_item = sum.largest_item.max(part.largest_item);
     }
-    Ok(sum)
+    match sum.records == 0 && backup.is_only_filtered() {
+        true => Err(Error::fatal(format!("no key of {} has this --prefix", backup.name))),
+        false => Ok(sum),
+    }
 }
 
 /// Reads each key of the backup from the cache.

@@ -88,7 +88,7 @@ impl BinaryConnection {
                 return Ok(());
             }
         }
-        Err(Error::denied("login refused: write USER:PASSWORD@HOST:PORT")
+        Err(Error::denied("login refused: check USER:PASSWORD@ before the address")
             .context(&self.socket.address))
     }
 

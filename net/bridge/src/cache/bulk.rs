@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::binary::BinaryConnection;
+use super::binary::{BinaryConnection, BinaryRecord};
 use super::route::Route;
 use super::saved_record::{Comparison, SavedRecord};
 use super::server::ServerTraits;
@@ -149,6 +149,9 @@ impl CacheSession {
     }
 
     async fn compare_by_binary(&mut self, records: &[&SavedRecord<'_>]) -> Result<Comparison> {
+        // In such a cache, a restored value has a new CAS unique, however old it is.
+        let has_versions = self.config.route != Route::Binary;
+        let version = |copy: BinaryRecord| if has_versions { copy.unique } else { 0 };
         let mut comparison = Comparison::default();
         for records in records.chunks(BINARY_READS_MAX) {
             let compared = self.with_binary(async |cache| {
@@ -158,7 +161,7 @@ impl CacheSession {
                         Some(copy) if copy.value == record.value && copy.flags == record.flags => {
                             comparison.equal += 1
                         }
-                        copy => comparison.count(record, copy.map(|copy| copy.unique)),
+                        copy => comparison.count(record, copy.map(version)),
                     }
                 }
                 Ok(())
@@ -251,8 +254,10 @@ async fn write<'k, 'r: 'k>(
     for (index, (record, replaced)) in records.enumerate() {
         let &SavedRecord { key, value, flags, expires, unique, .. } = record;
         push_store(requests, key, value.len(), flags, expires.min(connection.expires_max));
-        push_number(requests, b" q E", unique);
-        push_number(requests, b" O", index as u64);
+        push_number(requests, b" q O", index as u64);
+        if connection.stores_versions {
+            push_number(requests, b" E", unique);
+        }
         match replaced {
             Some(replaced) => push_number(requests, b" C", replaced),
             None => requests.extend_from_slice(b" ME"),

@@ -39,6 +39,8 @@ pub(crate) struct CacheConnection {
     socket: BufferedSocket,
     /// The latest expiry time that the server accepts. Conditional writes shorten later ones.
     pub(super) expires_max: u32,
+    /// False if the server is known to refuse the flag `E`, which sets a CAS unique.
+    pub(super) stores_versions: bool,
     /// Empty until the server's settings are read.
     pub(crate) locks: LockPrefixes,
 }
@@ -47,7 +49,12 @@ impl CacheConnection {
     pub(crate) async fn open(config: &CacheConfig, address: &str) -> Result<Self> {
         let stream = config.dial(address).await?;
         let socket = BufferedSocket::new(address, stream);
-        let mut connection = Self { socket, expires_max: u32::MAX, locks: LockPrefixes::default() };
+        let mut connection = Self {
+            socket,
+            expires_max: u32::MAX,
+            stores_versions: true,
+            locks: LockPrefixes::default(),
+        };
         connection.log_in(config).await?;
         Ok(connection)
     }

@@ -4,16 +4,15 @@ use std::time::Duration;
 
 use super::binary::BinaryConnection;
 use super::connection::Primaries;
-use super::route::Route;
+use super::route::{Route, several_caches};
 use super::server::{ServerStats, ServerTraits};
 use super::{CacheConfig, CacheConnection, dumped_key};
-use crate::error::{Error, Result, with_timeout};
+use crate::error::{Result, with_timeout};
 
 /// What `-I` counts for a CAS unique, which a server with `-C` does not store.
 const CAS_BYTES: u64 = 8;
 
-/// The statistics of all primaries together. If they cannot be reached, those of one node, without
-/// a limit on memory.
+/// The statistics of all primaries together.
 #[derive(Default)]
 pub(crate) struct CacheInventory {
     /// Their client ports.
@@ -28,6 +27,8 @@ pub(crate) struct CacheInventory {
     pub(crate) item_bytes_max: u64,
     /// Whether CAS uniques are versions, which say which of two records is newer.
     pub(crate) has_versions: bool,
+    /// Whether these are the figures of only one node of a cluster. Memory then has no limit.
+    pub(crate) is_partial: bool,
     topology: Primaries,
     /// For each primary: its process ID, and the number of flushes.
     processes: Vec<[Option<u64>; 2]>,
@@ -46,7 +47,9 @@ impl CacheInventory {
             };
             let (stats, settings) = with_timeout(timeout, "the cache", reading).await?;
             inventory.add(&stats, &settings);
-            return Ok(Self { memory_bytes: u64::MAX, ..inventory });
+            let is_partial = stats.cluster_id().is_some();
+            let memory_bytes = if is_partial { u64::MAX } else { inventory.memory_bytes };
+            return Ok(Self { memory_bytes, is_partial, ..inventory });
         }
         let finding = async {
             let (mut connection, server) = ServerTraits::connect(config).await?;
@@ -57,6 +60,7 @@ impl CacheInventory {
         (inventory.primaries, inventory.topology) = (topology.addresses.clone(), topology);
         if config.route == Route::Forwarded {
             (inventory.primaries, inventory.memory_bytes) = (vec![entry], u64::MAX);
+            inventory.is_partial = true;
         }
         for address in inventory.primaries.clone() {
             let reading = async {
@@ -95,16 +99,15 @@ impl CacheInventory {
         config: &CacheConfig,
         timeout: Duration,
     ) -> Result<()> {
+        if config.route == Route::Binary {
+            return Ok(());
+        }
         for address in config.servers.iter().filter(|address| !self.primaries.contains(address)) {
             let asking = async { CacheConnection::open(config, address).await?.primaries().await };
             if let Ok(theirs) = with_timeout(timeout, address, asking).await
                 && !theirs.addresses.iter().any(|primary| self.topology.addresses.contains(primary))
             {
-                return Err(Error::fatal(format!(
-                    "{address} and {} are not nodes of one cluster, and the bridge cannot divide \
-                     keys as your clients do: name one server, or a proxy",
-                    self.primaries.join(",")
-                )));
+                return Err(several_caches(&format!("{address} and {}", self.primaries.join(","))));
             }
         }
         Ok(())

@@ -1,6 +1,7 @@
 //! Finds out how the nodes of a cache can be reached from this machine. Clients may know a cluster
 //! only by one name or one forwarded port, and may have to use the binary protocol.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::binary::BinaryConnection;
@@ -53,7 +54,8 @@ impl CacheConfig {
         };
         let (primaries, cluster, entry) = match with_timeout(timeout, "the cache", asking).await {
             Err(error) if error.is_transient() => {
-                return self.check_binary(timeout, error).await.map(|()| with(Route::Binary));
+                self.check_binary(timeout, error).await?;
+                return self.check_binary_servers(timeout).await.map(|()| with(Route::Binary));
             }
             found => found?,
         };
@@ -98,8 +100,27 @@ impl CacheConfig {
             _ => Err(text_error),
         }
     }
+
+    /// Errors: the servers that answer belong to several caches.
+    async fn check_binary_servers(&self, timeout: Duration) -> Result<()> {
+        let mut caches = BTreeSet::new();
+        for address in &self.servers {
+            let one = Self { servers: vec![address.clone()], ..self.clone() };
+            let asking = async { BinaryConnection::connect(&one).await?.stats("").await };
+            let stats = with_timeout(timeout, address, asking).await;
+            caches.extend(stats.map(|stats| stats.cluster_id().unwrap_or_else(|| address.clone())));
+        }
+        if caches.len() > 1 { Err(several_caches(&self.servers.join(" and "))) } else { Ok(()) }
+    }
+}
+
+pub(super) fn several_caches(servers: &str) -> Error {
+    Error::fatal(format!(
+        "{servers} are not nodes of one cluster, and the bridge cannot divide keys as your clients \
+         do: name one server, or a proxy"
+    ))
 }
 
 async fn cluster_id(node: &mut CacheConnection) -> Result<Option<String>> {
-    Ok(ServerStats::read(node, "stats").await?.text("ringcache_cluster_id").map(String::from))
+    Ok(ServerStats::read(node, "stats").await?.cluster_id())
 }

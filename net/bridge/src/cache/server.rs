@@ -57,6 +57,7 @@ impl ServerTraits {
             })
         };
         connection.locks = LockPrefixes::of(&settings);
+        connection.stores_versions = no_versions.is_none();
         let is_ringcache = stats.text("ringcache_version").is_some();
         if !is_ringcache {
             connection.expires_max = MEMCACHED_EXPIRES_MAX;
@@ -109,6 +110,10 @@ impl ServerStats {
             line = connection.line().await?;
         }
         Ok(Self(stats))
+    }
+
+    pub(super) fn cluster_id(&self) -> Option<String> {
+        self.text("ringcache_cluster_id").map(String::from)
     }
 
     pub(super) fn number(&self, name: &str) -> Option<u64> {

@@ -29,9 +29,9 @@ impl Listing {
     }
 }
 
-/// Returns the parts if `folder` has a backup of a cluster, and warns if that is incomplete.
+/// Returns the parts if `folder` has a backup of a cluster.
 ///
-/// Errors: it is unfinished, or parts are missing.
+/// Errors: it is unfinished or incomplete, or parts are missing.
 pub(super) fn backup_parts(folder: &Path) -> Result<Option<Listing>> {
     let [manifest, plan] = [MANIFEST, UNFINISHED].map(|name| folder.join(name));
     if !manifest.is_file() {
@@ -40,7 +40,9 @@ pub(super) fn backup_parts(folder: &Path) -> Result<Option<Listing>> {
     }
     let manifest = Manifest::decode(&fs::read(&manifest).or_stop(manifest.display())?)?;
     manifest.check_files(|file| fs::metadata(folder.join(file)).ok().map(|file| file.len()))?;
-    manifest.flaw().into_iter().for_each(|flaw| tracing::warn!("{flaw}"));
+    if let Some(flaw) = manifest.flaw() {
+        return Err(format!("{flaw}: use `restore`, or name a part")).or_stop(folder.display());
+    }
     let files = manifest.parts.iter().map(|part| folder.join(&part.file)).collect();
     Ok(Some(Listing { files, ignored: Vec::new() }))
 }

@@ -22,7 +22,7 @@ fn pruning_keeps_the_newest_complete_backup_and_other_files() {
     }
     fs::remove_file(&files_in(&all.join("d"))[1]).unwrap();
     std::os::unix::fs::symlink("c", all.join("latest")).unwrap();
-    let note = folder.write("all/b/.partial-note.txt", "mine");
+    let note = folder.write("all/b/part-1.backup", "mine");
     let listed = command("list all").current_dir(folder.path()).output().unwrap().stdout;
     let listed = String::from_utf8(listed).unwrap();
     let states = Vec::from_iter(listed.lines().map(|line| line.split_whitespace().nth(1).unwrap()));
@@ -46,7 +46,8 @@ fn one_prefix_or_the_intact_parts_are_restored() {
     fill(&old, "key", 3000, 1000);
     expect(&folder, &backup_of(&old, "saved"), 0, "is complete");
     let restore = |node: &Node, flags| format!("restore saved --to {} {flags}", node.address());
-    expect(&folder, &restore(&first, "--prefix other"), 1, "no key of the backup has");
+    expect(&folder, &restore(&first, "--prefix other"), 1, "no key of saved has");
+    expect(&folder, "verify saved --prefix other", 1, "no key of saved has");
     expect(&folder, &restore(&first, "--prefix key29 --prefix key7"), 0, "222 records stored");
     assert_eq!(item_count(&first), 222);
     let from = "from = { type = 'file', path = 'saved', format = 'backup', prefixes = ['key29'] }";
@@ -88,6 +89,9 @@ fn a_restore_works_wherever_a_client_does() {
     let hidden = Node::cluster(&home, &["--advertise-client", &bystander.address().to_string()]);
     restore(&hidden[0].address().to_string(), "forwards all commands");
     assert_eq!(item_count(&bystander), 0);
+    let merge = format!("restore saved --merge --to {}", hidden[0].address());
+    expect(&folder, &merge, 1, "add --allow-evictions");
+    Server::memcached(&[]).inspect(|it| restore(&it.address().to_string(), "300 records stored"));
 
     let (home, signed) =
         (Directory::create(), rcgen::generate_simple_self_signed(["localhost".into()]));
@@ -105,5 +109,16 @@ fn a_restore_works_wherever_a_client_does() {
         1,
         "login refused",
     );
-    restore(&format!("ada:right@{}", sasl.address()), "300 records stored");
+    let to = format!("ada:right@{}", sasl.address());
+    restore(&to, "300 records stored");
+    old.connect().set("key0", "changed");
+    expect(&folder, &backup_of(&old, "later"), 0, "is complete");
+    expect(&folder, &format!("verify later --against {to}"), 3, "1 different");
+    let other = Node::start(&folder, &["-B", "binary"]);
+    expect(
+        &folder,
+        &format!("verify later --against {to},{}", other.address()),
+        1,
+        "not nodes of one",
+    );
 }

@@ -132,6 +132,8 @@ fn a_backup_survives_a_store_that_fails_and_a_crash() {
     assert!(count.uploaded.load(SeqCst) < 8 << 20, "the stored parts were taken again");
     expect(port, &backup, 1, "already holds a backup");
 
+    // Of two backups from one second, `prune` keeps both.
+    thread::sleep(std::time::Duration::from_secs(1));
     // This value needs a multipart upload.
     fill(&old, "large", 1, 6 << 20);
     let backup = backup_of(&old, "s3://bucket/day/10/");
