@@ -50,7 +50,7 @@ pub(crate) struct BackupPlan {
 pub(crate) enum Incident {
     Loss,
     Flush,
-    /// All nodes are new, so none would know of a flush: moves do not pass that on.
+    /// All nodes are new. That can hide a flush, because moves do not copy the flushed version.
     Replacement,
 }
 
@@ -179,7 +179,7 @@ impl Coverage {
 }
 
 impl Manifest {
-    /// Why the backup is no faithful copy of its cache, if it is not.
+    /// The reason why the backup is incomplete, if there is one.
     pub fn flaw(&self) -> Option<&'static str> {
         let first = self.parts.iter().filter_map(|part| part.incident).min();
         Some(match self.has_lost_a_group.then_some(Incident::Loss).or(first)? {

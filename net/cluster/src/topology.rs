@@ -277,7 +277,7 @@ pub struct HandoverToken {
 
 impl Topology {
     /// The last epoch in which slots lost their records, or 0. `None` if an older leader may have
-    /// left a loss unrecorded. Such versions do not report their memory either.
+    /// left a loss unrecorded. Older nodes are recognized by their missing memory size.
     pub fn last_loss(&self) -> Option<Epoch> {
         let is_recorded = self.nodes.iter().all(|node| node.fields.memory_bytes().is_some());
         is_recorded.then(|| self.fields.last_loss().unwrap_or(0))

@@ -1,4 +1,4 @@
-//! `list` and `prune`: the backups that lie side by side in one place, and their names.
+//! `list` and `prune`: the backups in one folder or S3 path, and the dates in their names.
 
 use std::io::Write;
 use std::num::{NonZeroU32, NonZeroUsize};
@@ -103,7 +103,7 @@ pub(crate) async fn prune(PruneOptions { keep, dry_run, place }: &PruneOptions) 
 /// stays while it can be resumed.
 fn outdated(backups: &[ListedBackup], keep: usize, now: u64) -> Vec<&ListedBackup> {
     let started = |backup: &ListedBackup| backup.plan.started_unix_seconds;
-    // Neither a cache that has lost everything nor a wrong clock may cost the useful backups.
+    // An empty backup, or one from a machine with a wrong clock, must not displace useful ones.
     let counts = |it: &&ListedBackup| {
         it.state == BackupState::Complete && it.records > 0 && started(it) <= now
     };

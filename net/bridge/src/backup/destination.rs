@@ -150,7 +150,7 @@ pub(super) async fn clean_up(store: &dyn FileStore, manifest: &Manifest) -> Resu
     let needed: HashSet<_> = manifest.parts.iter().map(|part| &part.file).collect();
     let listing = store.list().await?;
     let is_spare = |name: &String| is_generated(name) && !needed.contains(name);
-    // Some stores accept the condition of a write and ignore it, so this tries one.
+    // Some stores ignore the condition of a write, so this tests whether one is refused.
     let deletes_spares = listing.keys().any(is_spare)
         && store.write_new(UNFINISHED, encode(&manifest.plan)).await? == Creation::Refused;
     for name in listing.keys() {
@@ -161,14 +161,14 @@ pub(super) async fn clean_up(store: &dyn FileStore, manifest: &Manifest) -> Resu
     store.delete(UNFINISHED).await
 }
 
-/// Returns the manifest. Errors: it is gone, or a part that it lists.
+/// Returns the manifest. Errors: it is missing, or one of its parts is.
 pub(super) async fn confirm(store: &dyn FileStore) -> Result<Manifest> {
     let gone = || Error::fatal(format!("{MANIFEST} has disappeared"));
     let (manifest, listing) = (read_manifest(store).await?.ok_or_else(gone)?, store.list().await?);
     manifest.check_files(|file| listing.get(file).copied()).map(|()| manifest)
 }
 
-/// Deletes a backup, but no other file. What an interruption leaves can be deleted again.
+/// Deletes a backup, but no other file. It can be repeated after an interruption.
 pub(super) async fn remove(store: &dyn FileStore) -> Result<()> {
     for name in store.list().await?.keys() {
         if is_generated(name) || is_working_file(name) {

@@ -101,7 +101,7 @@ impl<'s> SavedBackup<'s> {
         Ok(Self { name, scale, parts, flaw, selection, location, options })
     }
 
-    /// Why the records that were read are not those of the saved cache, if they are not.
+    /// The reason why the records that were read are incomplete, if there is one.
     pub fn flaw(&self) -> Option<String> {
         let parts = self.parts.iter().filter(|part| part.is_damaged.load(Ordering::Relaxed));
         match parts.count() {

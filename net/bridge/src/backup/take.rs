@@ -28,7 +28,7 @@ use crate::subscription::NodeDialler;
 
 /// The usual size of a part before compression, and so the work that a failure wastes.
 const PART_BYTES: u64 = 64 << 20;
-/// With more, a part could exceed the 10,000 chunks of an object in S3.
+/// The largest planned part. S3 limits an object to 10,000 chunks, and ours have 5 MiB.
 const LARGE_PART_BYTES: u64 = 16 << 30;
 /// A small cache gets parts of this size, so that it is restored in parallel too.
 const SMALL_PART_BYTES: u64 = 1 << 20;

@@ -149,7 +149,7 @@ impl CacheSession {
     }
 
     async fn compare_by_binary(&mut self, records: &[&SavedRecord<'_>]) -> Result<Comparison> {
-        // In such a cache, a restored value has a new CAS unique, however old it is.
+        // A restore in the binary protocol gives each value a new CAS unique, however old it is.
         let has_versions = self.config.route != Route::Binary;
         let version = |copy: BinaryRecord| if has_versions { copy.unique } else { 0 };
         let mut comparison = Comparison::default();

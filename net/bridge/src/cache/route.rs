@@ -91,7 +91,9 @@ impl CacheConfig {
         true
     }
 
-    /// Errors: the login is refused, or else `text_error` if the cache also speaks text.
+    /// Checks that the cache accepts only the binary protocol.
+    ///
+    /// Errors: the login is refused. In all other cases, `text_error`.
     async fn check_binary(&self, timeout: Duration, text_error: Error) -> Result<()> {
         let asking = async { BinaryConnection::connect(self).await?.stats("settings").await };
         match with_timeout(timeout.min(PROBE_TIME_MAX), "the cache", asking).await {

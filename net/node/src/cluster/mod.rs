@@ -82,7 +82,7 @@ pub use voter_disk::VoterDiskError;
 /// How long a node that is shutting down waits for its last message to be sent; also the poll
 /// interval while it hands over its role and vote.
 const SEND_DELAY: Duration = Duration::from_millis(20);
-/// How long it waits for other nodes to stop forwarding commands to it.
+/// How long a stopping node waits for other nodes to stop forwarding commands to it.
 const PROXIES_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// `--cluster` and the flags that need it.
@@ -307,7 +307,7 @@ impl Cluster {
     }
 
     /// If this node has handed its slots over, waits until the others have closed their connections
-    /// to it. They do so when they have the new routes and all replies. After an earlier exit,
+    /// to it. They do so when they have the new routes and all replies. If it exited sooner,
     /// their last writes would be in doubt.
     fn await_proxies(&self) {
         if self.await_effects().is_err() || !self.routing.routes().served.is_empty() {

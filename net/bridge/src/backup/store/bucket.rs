@@ -31,7 +31,7 @@ pub(in crate::backup) struct BucketAccess {
     pub url: String,
     prefix: Path,
     builder: AmazonS3Builder,
-    /// Set when the store has asked for checksums, as with Object Lock. Other stores refuse them.
+    /// Set when the store has asked for checksums, as with Object Lock. Others may refuse them.
     needs_checksums: Arc<AtomicBool>,
 }
 
@@ -113,7 +113,7 @@ impl BucketAccess {
     }
 }
 
-/// Accepts the same words as the client.
+/// Whether a setting is true, in any spelling that `object_store` accepts.
 fn is_on(builder: &AmazonS3Builder, setting: Setting) -> bool {
     let value = builder.get_config_value(&setting).unwrap_or_default().to_ascii_lowercase();
     ["1", "true", "on", "yes", "y"].contains(&value.as_str())
@@ -213,7 +213,7 @@ fn describe(error: &object_store::Error) -> String {
     text.chars().map(|letter| if letter.is_control() { ' ' } else { letter }).take(800).collect()
 }
 
-/// Amazon S3 has no error code of its own for this.
+/// Whether an error demands a checksum header. Amazon S3 has no error code for that.
 fn asks_for_checksum(text: &str) -> bool {
     let text = text.to_ascii_lowercase();
     text.contains("code: 400") && ["checksum", "content-md5"].iter().any(|it| text.contains(it))

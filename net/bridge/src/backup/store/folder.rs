@@ -111,7 +111,7 @@ impl FileUpload {
                 // Linux also refuses a name that it knows, without asking the file system.
                 creation = if has_links(&failure.path) { Creation::Refused } else { creation };
             }
-            // They have neither hard links nor a rename that keeps existing files.
+            // Such mounts have neither hard links nor a rename that keeps existing files.
             Err(failure) if !path.try_exists()? => failure.path.persist(&path)?,
             _ => {}
         }
