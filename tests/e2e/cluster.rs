@@ -125,15 +125,19 @@ fn the_keys_of_a_silent_node_wait_for_as_long_as_the_setting_says() {
     nodes.set("crash-wait", "600");
     let (key, mut client) = (nodes.key_of(2), nodes.node(0).connect());
     assert_eq!(client.ask(&format!("set {key} 0 0 1\r\nx")), "STORED");
-    let mut answers =
-        |reply: &str, time| holds_within(time, || client.ask(&format!("mg {key}")) == reply);
+    let mut answers = |command: &str, reply: &str, time| {
+        holds_within(time, || client.ask(&command.replace("KEY", &key)) == reply)
+    };
     nodes.node(2).signal("STOP");
-    assert!(!answers("EN", Duration::from_secs(7)), "the default would have given the group up");
+    let is_given_up = answers("touch KEY 0", "NOT_FOUND", Duration::from_secs(7));
+    assert!(!is_given_up, "the default would have given the group up");
+    assert!(answers("get KEY", "END", CHANGE_TIMEOUT), "reads miss meanwhile");
+    assert!(answers("mg KEY v Oab k", &format!("EN Oab k{key}"), CHANGE_TIMEOUT));
     nodes.node(2).signal("CONT");
-    assert!(answers("HD", CHANGE_TIMEOUT));
+    assert!(answers("mg KEY", "HD", CHANGE_TIMEOUT));
     nodes.node(2).signal("STOP");
     nodes.set("crash-wait", "0");
-    assert!(answers("EN", CHANGE_TIMEOUT));
+    assert!(answers("touch KEY 0", "NOT_FOUND", CHANGE_TIMEOUT));
 }
 
 /// Goal: `flush_all` does not succeed while an unreachable node could return with its records.

@@ -11,6 +11,7 @@ use ringcache_node::cluster::{Etcd, EtcdCredentials, EtcdOptions};
 use ringcache_test_support::cluster::{Cluster, status};
 use ringcache_test_support::error::or_panic;
 use ringcache_test_support::etcd::EtcdCluster;
+use ringcache_test_support::proxy::{DataHandler, FrameSizes, Proxy, ProxyChunk};
 use serde_json::{Value, json};
 
 use crate::certificates::Authority;
@@ -323,4 +324,32 @@ fn refused_writes_are_reported() {
     etcd.post("maintenance/alarm", &alarm("DEACTIVATE"));
     nodes.await_groups("the replica has taken over", Some(primary), false);
     await_value(logs, |logs| logs.contains("etcd accepts writes again"));
+}
+
+/// One direction of a link with a round trip of 300 ms.
+struct Distance;
+
+impl DataHandler for Distance {
+    fn frames(&self) -> Option<FrameSizes> {
+        None
+    }
+
+    fn handle(&mut self, chunk: ProxyChunk) -> Vec<u8> {
+        std::thread::sleep(std::time::Duration::from_millis(150));
+        chunk.bytes
+    }
+
+    fn flush(&mut self) -> Vec<u8> {
+        Vec::new()
+    }
+}
+
+#[test]
+fn a_distant_etcd_is_reached() {
+    let Some(mut server) = EtcdServer::started() else { return };
+    let link =
+        Proxy::start_with(server.port, Box::new(|| [(); 2].map(|()| Box::new(Distance) as _)));
+    server.port = or_panic(link).port();
+    let mut client = server.client("any");
+    await_that("it answers again and again", || (0..3).all(|_| client.execute(&READ).is_ok()));
 }

@@ -2,7 +2,9 @@
 //! after the loss of a primary.
 
 use ringcache_test_support::cluster::Cluster;
-use ringcache_test_support::records::{await_equal, records, write_some};
+use ringcache_test_support::process::Signal;
+use ringcache_test_support::proxy::Proxy;
+use ringcache_test_support::records::{await_complete_copy, await_equal, records, write_some};
 use ringcache_test_support::text;
 
 use crate::server::Server;
@@ -140,6 +142,21 @@ fn a_replica_that_is_shut_down_delays_no_write() {
     assert!(first.wait().success());
     assert_eq!(primary.ask("set last 0 0 1\r\nx"), "STORED");
     await_equal(&primary, &second);
+}
+
+#[test]
+fn a_primary_that_stops_sends_a_burst_to_its_replica() {
+    let mut primary = Server::primary(&["-t", "1"]);
+    let link = Proxy::start(primary.replication_port());
+    let replica = Server::replica_of(link.port(), &[]);
+    await_complete_copy(&primary, &replica);
+    link.limit(1_000_000);
+    let (mut client, value) = (primary.connect(), "x".repeat(10_000));
+    for key in 0..400 {
+        assert_eq!(client.ask(&format!("set {key} 0 0 10000\r\n{value}")), "STORED");
+    }
+    primary.stop_with(Signal::TERM).unwrap();
+    assert_eq!(replica.stat_number("curr_items"), 400);
 }
 
 /// Goal: on a busy machine, heartbeats and changes of role do not wait for other processes.

@@ -197,6 +197,7 @@ short_round! {
     a_full_primary_restarts: Replica Evicting Large Epoll Restart;
     an_evicted_value_that_was_changed_stays_away: Voters Unequal Medium Uring Kill;
     a_replica_that_lags_after_a_burst_takes_over: Etcd Roomy Expiring SlowLink Kill;
+    a_replica_that_the_log_has_lost_takes_over: Voters Flash Medium SlowLink Kill;
     a_backup_of_flash_fits_into_an_equal_node: Single Flash Large Uring Restore;
     a_full_peer_that_only_receives_has_no_lag: Peers Evicting Medium Uring Flush;
     a_full_cluster_without_evictions_fails_over: Voters Refusing Expiring Uring Kill;

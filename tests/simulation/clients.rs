@@ -2,8 +2,8 @@
 //! oracle.
 
 use ringcache_engine::{
-    Arithmetic, Delete, Expiry, KeyHash, Op, Outcome, Seconds, Status, Store, Version, Write,
-    WriteRefusal,
+    Arithmetic, Delete, Expiry, KeyHash, Op, Outcome, Seconds, Status, Store, StoreMode, Version,
+    Write, WriteRefusal,
 };
 use ringcache_replication::role::Role;
 
@@ -87,6 +87,8 @@ impl World {
         let number = self.issued.len();
         let shard = if is_flush { 0 } else { usize::from(write.hash.shard(node.config.shards).0) };
         let before = node.workers[shard].shard.latest();
+        let misses = matches!(op, Op::Store(Store { mode: StoreMode::Replace, .. }))
+            && node.get(&key, moment.now).is_none();
         let reply = node.write(number as u32, &write, moment);
         if let Some(Outcome { status: Status::Refused(_), .. }) = reply {
             self.issued.push(PendingWrite::Other);
@@ -113,6 +115,10 @@ impl World {
                 latest,
                 self.nodes[self.primary].get(&key, moment.now),
             );
+        }
+        // A replica may still have the value that the primary has evicted.
+        if misses {
+            self.oracle.note_delete(&key, latest);
         }
         let issued = self.notify_oracle(&write, latest, latest != before, flushed);
         self.issued.push(issued);
@@ -172,6 +178,7 @@ pub fn random_op<'v>(random: &mut Random, value: &'v [u8], now: Seconds) -> Op<'
             expiry: None,
         }),
         8 if random.one_in(12) => Op::Flush { at: None },
+        9 => Op::Store(Store { mode: StoreMode::Replace, ..Store::set(value, flags, expiry) }),
         _ => Op::Store(Store::set(value, flags, expiry)),
     }
 }

@@ -115,6 +115,15 @@ pub struct NodeLoad {
     pub memory_bytes: u64,
 }
 
+impl NodeLoad {
+    /// The part of the memory limit that is `reachable`. It is rounded down to sixteenths of the limit,
+    /// because every change of this number moves slots.
+    pub fn usable_bytes(limit: u64, reachable: Option<u64>) -> u64 {
+        let step = (limit / 16).max(1);
+        reachable.filter(|bytes| *bytes < limit).map_or(limit, |bytes| (bytes / step).max(1) * step)
+    }
+}
+
 /// Requests and their bytes per second, estimated from samples.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RequestRate {

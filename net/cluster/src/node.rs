@@ -81,6 +81,8 @@ pub struct ClusterNode {
     joined_at: Time,
     /// When the node applied its newest topology.
     applied_at: Time,
+    /// When a replica of this node has last advanced while it was far behind.
+    catching_up_at: Option<Time>,
     /// The silent nodes and voters that this voter last reported.
     silence: Silence,
     /// Whether something has happened that may need a new plan.
@@ -139,6 +141,7 @@ impl ClusterNode {
             next_heartbeat: now,
             joined_at: now,
             applied_at: now,
+            catching_up_at: None,
             silence: Silence::default(),
             needs_plan: false,
             effects: write.map(Effect::Persist).into_iter().collect(),
@@ -248,9 +251,7 @@ impl ClusterNode {
     }
 
     /// Requests another in-sync set for this primary's group. Returns `false` if nothing would
-    /// change or another request is pending; then try again later. Before a replica gets a full
-    /// copy, it must have left the in-sync set and [`counted_replicas`](Self::counted_replicas),
-    /// otherwise it could be promoted half-way.
+    /// change or another request is pending; then try again later.
     pub(crate) fn request_in_sync(&mut self, replicas: BTreeSet<NodeId>, now: Time) -> bool {
         let has_changed = self.ownership.request_in_sync(replicas);
         self.expedite_heartbeat(has_changed, now);
@@ -273,7 +274,7 @@ impl ClusterNode {
         self.run_pending(now);
     }
 
-    /// Reports the progress of the slots that this node is receiving.
+    /// Reports the progress of the slots that this node receives, or of the hand-over of its role.
     pub(crate) fn report_copy(&mut self, copy: CopyProgress) {
         self.report.activity.copy = Some(copy);
     }

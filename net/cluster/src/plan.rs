@@ -97,7 +97,7 @@ pub fn plan(
     if next.placement != topology.placement {
         next.settings_term = next.epoch;
     }
-    locks::follow(topology, &mut next, observations.unix_seconds);
+    locks::follow(&view, &mut next);
     Some(next)
 }
 

@@ -40,6 +40,9 @@ pub enum NoClaim {
          newer version on all nodes, without --cluster-format (docs/upgrading.md)"
     )]
     Format(u16),
+    /// The next process would take the locks that this one could load for all of them.
+    #[error("this node had no memory for some of the saved records, which may have been locks")]
+    Incomplete,
     /// It has not finished dropping the records of its predecessor.
     #[error("the records that this node has loaded are outdated")]
     Outdated,
@@ -63,6 +66,8 @@ pub(crate) enum SavedRecords {
 #[derive(Debug, Default)]
 pub(crate) struct Restart {
     pub records: SavedRecords,
+    /// Whether loading has left out none of the saved locks.
+    pub has_all_locks: bool,
     pub has_memory_file: bool,
     /// Whether the node has announced that it returns with its records.
     pub will_save: bool,
@@ -117,6 +122,7 @@ impl Restart {
             will_save: self.will_save,
             claimed: self.open_claim().map(|claim| claim.node),
             is_loaded: matches!(self.records, SavedRecords::Claimed { is_loaded: true, .. }),
+            has_all_locks: self.has_all_locks,
             has_unaccepted_records: !self.may_take_role(),
             stop_request: self.stop_request,
         }

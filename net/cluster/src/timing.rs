@@ -48,8 +48,13 @@ pub const SHARED_NAME_QUIET: Duration = Duration::from_secs(2);
 pub const SHARED_NAME_QUIET_ALONE: Duration = Duration::from_secs(5);
 /// Longest time that an exiting node waits for another node to take over its vote.
 pub const VOTE_RETURN_MAX: Duration = Duration::from_secs(2);
-/// Longest time that an exiting primary waits for a replica to catch up and take over.
+/// Longest time that an exiting primary waits for a replica that neither advances nor takes over.
 pub const ROLE_RETURN_MAX: Duration = Duration::from_secs(20);
+/// Longest time that an exiting primary waits for a replica that is catching up.
+pub const CATCH_UP_MAX: Duration = Duration::from_secs(600);
+/// A replica that answers leaves the in-sync set when it has not advanced for this time, or in
+/// `semi-sync` mode when it has been behind for this time.
+pub const LAG_PATIENCE: Duration = Duration::from_secs(10);
 /// A hand-over is cancelled when its source has been fenced for this time.
 pub const FENCE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Longest pause of moving slots whose target cannot keep up with the writes.

@@ -244,6 +244,17 @@ impl Histories {
             after => HistoryStart::After(after),
         }
     }
+
+    /// Whether a replica needs a full copy for another reason than being behind. One that is only
+    /// behind can take over at any moment of the copy: each key has its former value or a newer one.
+    pub fn has_diverged(&self, state: &ReplicationState, start: HistoryStart) -> bool {
+        match start {
+            HistoryStart::After(_) | HistoryStart::Copy(Cause::Forgotten) => false,
+            // An earlier copy was interrupted.
+            HistoryStart::Copy(Cause::New) => state.history != self.current,
+            HistoryStart::Copy(Cause::Foreign | Cause::Ahead | Cause::Asked) => true,
+        }
+    }
 }
 
 #[cfg(test)]
@@ -335,6 +346,16 @@ mod tests {
         let mut state = state(OWN, &[40, 55]);
         state.offsets[1].reached = Version(101);
         assert_eq!(start(&state), HistoryStart::Copy(Cause::Ahead));
+    }
+
+    #[test]
+    fn a_replica_that_is_only_behind_has_not_diverged() {
+        let has_diverged =
+            |state: ReplicationState| histories().has_diverged(&state, start(&state));
+        let behind = [state(OWN, &[1, 29]), state(OWN, &[1, 0]), state(OLD, &[40, 20])];
+        assert_eq!(behind.map(has_diverged), [false; 3]);
+        let others = [state(OLD, &[40, 0]), state(OLD, &[51, 40]), state(HistoryId(3), &[1, 1])];
+        assert_eq!(others.map(has_diverged), [true; 3]);
     }
 
     #[test]

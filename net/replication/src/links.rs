@@ -21,6 +21,7 @@ mod writes;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use ringcache_engine::send_buffer::SendBuffer;
@@ -235,14 +236,17 @@ impl WorkerLinks {
         }
     }
 
-    /// Whether the links allow the node to exit: replicas have received every write, and the
-    /// progress of each link to a source has been reported.
-    pub fn may_stop(&self) -> bool {
-        let may_stop = |link: &Link| match &link.end {
-            Endpoint::Sender { sender, .. } => !sender.is_following() || sender.is_up_to_date(),
-            Endpoint::Receiver { .. } => false,
+    /// `None` if the links allow the node to exit: replicas have received every write, and the
+    /// progress of each link to a source has been reported. Otherwise a number that changes while
+    /// replicas advance.
+    pub fn delays_stop(&self) -> Option<u64> {
+        let progress = |link: &Link| match &link.end {
+            Endpoint::Sender { sender, .. } => (sender.is_following() && !sender.is_up_to_date())
+                .then(|| sender.counters.acknowledged_frames.load(Ordering::Relaxed)),
+            Endpoint::Receiver { .. } => Some(0),
         };
-        self.table.iter().filter_map(|entry| entry.link.as_deref()).all(may_stop)
+        let links = self.table.iter().filter_map(|entry| entry.link.as_deref());
+        links.filter_map(progress).reduce(u64::wrapping_add)
     }
 
     /// Does all work of the links for one turn. Each link sends or installs about `turn_bytes` at

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use ringcache_cluster::locks::LockView;
-use ringcache_cluster::{Address, ClusterId, NodeId, Topology};
+use ringcache_cluster::{Address, ClusterId, Group, NodeId, Topology, WithoutMajority};
 use ringcache_engine::limits::SLOTS;
 use ringcache_engine::{Slot, SlotSet};
 
@@ -31,6 +31,9 @@ pub struct Routes {
     pub locks: Option<LockView>,
     /// Whether this node serves all slots of its group, that is, no hand-over has fenced any.
     pub is_whole: bool,
+    /// Whether reads of [`Destination::Lost`] are misses, as they are when one memcached of a fleet
+    /// fails. They are errors in `stop` mode, and while the records are expected to return.
+    pub hides_losses: bool,
     /// Other nodes that serve slots.
     pub owners: Vec<SlotOwner>,
     /// All nodes that are up.
@@ -77,6 +80,7 @@ impl Default for Routes {
             warm_from: Arc::default(),
             locks: None,
             is_whole: true,
+            hides_losses: false,
             owners: Vec::new(),
             live: Vec::new(),
             group_slots: Vec::new(),
@@ -93,6 +97,12 @@ impl Routes {
         let mut routes =
             Self { cluster: Some(topology.cluster), epoch: topology.epoch, ..Self::default() };
         routes.live.extend(topology.nodes.iter().filter(|node| node.is_up).map(|node| node.id));
+        let is_awaited = |group: &Group| {
+            topology.node(group.primary).is_some_and(|it| !it.is_up && it.fields.keeps_records())
+        };
+        routes.hides_losses = topology.settings.replicas == 0
+            && topology.settings.without_majority == WithoutMajority::Serve
+            && !topology.groups.iter().any(is_awaited);
         let mut groups = Vec::new();
         for (range, group) in topology.slots.ranges() {
             let group = group.and_then(|group| topology.group(group));

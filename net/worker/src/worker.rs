@@ -339,7 +339,7 @@ impl Worker {
         let is_drained = self.clients.is_empty()
             && self.datagrams.as_ref().is_none_or(|datagrams| datagrams.is_drained())
             && self.local.outbox.is_idle();
-        let has_replicated = self.links.as_ref().is_none_or(|links| links.may_stop());
-        shutdown.is_over(&self.local.shared, is_drained, has_replicated)
+        let link_progress = self.links.as_ref().and_then(|links| links.delays_stop());
+        shutdown.is_over(&self.local.shared, is_drained, link_progress)
     }
 }

@@ -5,6 +5,7 @@ use std::process::Command;
 
 use ringcache_cluster::locks::floor_at;
 use ringcache_test_support::cluster::{Cluster, status};
+use ringcache_test_support::process::Signal;
 use ringcache_test_support::text;
 use serde_json::Value;
 
@@ -94,6 +95,18 @@ fn a_single_node_is_quiet_after_a_crash_and_its_tokens_grow() {
     nodes.start(0);
     assert!(await_granted(&mut nodes.node(0).connect(), "lock:job", 1) > first);
     assert!(nodes.node(0).stat_number("ringcache_lock_quiet_refusals") > 0);
+}
+
+#[test]
+fn owners_keep_their_locks_through_a_restart_with_a_memory_file() {
+    let mut nodes = formed(1, &["-e", "{node}.memory", "--lock-ttl-max", "3600"]);
+    let token = await_granted(&mut nodes.node(0).connect(), "lock:job", 3600);
+    nodes.nodes[0].stop_with(Signal::USR1).unwrap();
+    nodes.start(0);
+    let mut client = nodes.node(0).connect();
+    assert_eq!(renew_patiently(&mut client, "lock:job", token), "HD");
+    assert!(acquire(&mut client, "lock:job", 5).is_err());
+    assert!(acquire(&mut client, "lock:other", 5).expect("nothing is quiet") > token);
 }
 
 #[test]

@@ -57,6 +57,7 @@ pub enum Mistake {
     CopyEndsEarly,
     AsyncFailoverIsNotQuiet,
     LostGroupIsNotQuiet,
+    PartialLoadIsNotQuiet,
     ModeChangeIsNotQuiet,
     LowerTtlIsForgotten,
     MoveEndsQuiet,

@@ -10,6 +10,7 @@
 //!   for may be longer than the settings allow by then.
 //! - A lower maximum begins a period without slots, for the same reason. A higher one, and the
 //!   switch to `async`, begin none.
+//! - A primary that returns with all of its saved locks begins none.
 //! - A copy of a lock may end later than its original, but never earlier.
 //!
 //! There is one lock. Node 0 is its primary, node 1 the replica, and node 2 another group. A crash
@@ -45,6 +46,8 @@ pub enum LockAction {
     // The leader and operators.
     MarkPrimaryDown,
     PromoteReplica,
+    /// The primary saves, exits and returns. The argument says whether it can load its lock.
+    Resume(bool),
     GiveUpGroup(usize),
     DropReplica,
     MoveSlot(usize),
@@ -96,6 +99,7 @@ impl Model for Locks {
     fn actions(&self, state: &LockState, actions: &mut Vec<LockAction>) {
         actions.extend([Tick, SendRelease, MarkPrimaryDown, PromoteReplica, DropReplica]);
         actions.extend([ChangeMode, LowerTtlMax, RaiseTtlMax, StartCountdown, EndQuiet]);
+        actions.extend([Resume(true), Resume(false)]);
         for (n, node) in state.nodes.iter().enumerate() {
             let steps = [Release, Learn, RenewLease, Replicate, GiveUpGroup, MoveSlot];
             actions.extend(steps.map(|step| step(n)));
@@ -205,6 +209,16 @@ impl Locks {
                 if !old.is_semi_sync {
                     self.begin_quiet(s, old.ttl_max, AsyncFailoverIsNotQuiet);
                 }
+            }
+            Resume(is_whole) => {
+                require(is_primary_up).and(spend(&mut s.budget.restarts))?;
+                let saved = s.nodes[old.primary];
+                let stored = self.copy(saved.stored).filter(|_| is_whole);
+                if !is_whole {
+                    self.begin_quiet(s, old.ttl_max, PartialLoadIsNotQuiet);
+                }
+                let (view, newest) = (s.topology, Token::default());
+                s.nodes[old.primary] = LockNode { view, lease: 0, newest, stored, unconfirmed: None };
             }
             GiveUpGroup(n) => {
                 require(!is_primary_up && is_free(n))?;

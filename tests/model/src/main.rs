@@ -194,6 +194,7 @@ fn check_locks() {
         ("locks, to async", model(true, 2, LockBudget { mode_changes: 1, ..failure })),
         ("locks, a lower maximum", model(false, 3, LockBudget { ttl_changes: 1, ..failure })),
         ("locks, a higher maximum", model(false, 1, LockBudget { ttl_changes: 2, ..failure })),
+        ("locks, a restart and a failure", model(true, 2, LockBudget { restarts: 1, ..failure })),
     ];
     scenarios.iter().for_each(|(name, model)| assert!(!fails!(name, *model), "locks are unsafe"));
     for (mistake, scenario) in [
@@ -205,6 +206,7 @@ fn check_locks() {
         (CopyEndsEarly, 1),
         (AsyncFailoverIsNotQuiet, 0),
         (LostGroupIsNotQuiet, 1),
+        (PartialLoadIsNotQuiet, 8),
         (ModeChangeIsNotQuiet, 4),
         (LowerTtlIsForgotten, 6),
         (MoveEndsQuiet, 2),

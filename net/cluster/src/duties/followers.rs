@@ -1,7 +1,7 @@
 //! The progress of the nodes that follow a primary: its replicas, and a primary that receives its
 //! slots.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::ids::NodeId;
@@ -9,14 +9,15 @@ use crate::ids::NodeId;
 /// A place in the log of one shard. Later entries have higher positions.
 pub type LogPosition = u64;
 
-/// The links on which other nodes receive changes as they are made. A link that is still busy with
-/// a full copy is not among them.
+/// The links on which other nodes receive the records of this one.
 #[derive(Clone, Debug, Default)]
 pub struct Followers {
     /// The number of shards of the primary.
     pub shards: u16,
     /// By follower and shard.
     pub links: BTreeMap<(NodeId, u16), FollowerLink>,
+    /// In-sync replicas that get no link, because their records are not from this node's log.
+    pub diverged: BTreeSet<NodeId>,
 }
 
 /// How far a node has followed one shard.
@@ -27,7 +28,8 @@ pub struct FollowerLink {
     /// A number that changes whenever it acknowledges records. The position only changes when it
     /// has reached the end of the log, which can take long after a burst of writes.
     pub progress: u64,
-    /// The age of the oldest write that it has not acknowledged.
+    /// The age of the oldest write that it has not acknowledged. The maximum during a full copy,
+    /// and until a new link has caught up.
     pub lag: Duration,
     /// The lowest round-trip time of the link, if one was measured.
     pub round_trip: Option<Duration>,
@@ -52,6 +54,11 @@ impl Followers {
         links.filter_map(|(_, link)| link.round_trip).min().unwrap_or_default()
     }
 
+    /// A number that changes whenever a node acknowledges records of any shard.
+    pub(super) fn progress(&self, node: NodeId) -> u64 {
+        self.links.range((node, 0)..=(node, u16::MAX)).map(|(_, link)| link.progress).sum()
+    }
+
     /// Whether a node has everything up to these positions of all shards.
     pub(super) fn has_reached(&self, node: NodeId, positions: &[LogPosition]) -> bool {
         let has_reached = |(shard, position): (u16, &LogPosition)| {
@@ -70,7 +77,8 @@ mod tests {
         let ms = Duration::from_millis;
         let is_near = |round_trip| {
             let link = FollowerLink { position: 1, progress: 1, lag: ms(160), round_trip };
-            let followers = Followers { shards: 1, links: [((NodeId(1), 0), link)].into() };
+            let links = [((NodeId(1), 0), link)].into();
+            let followers = Followers { shards: 1, links, ..Followers::default() };
             followers.is_close_behind(NodeId(1), ms(20))
         };
         assert_eq!([None, Some(ms(1)), Some(ms(150))].map(is_near), [false, false, true]);

@@ -5,10 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::followers::{Followers, LogPosition};
+use crate::heartbeat::CopyProgress;
 use crate::ids::{Epoch, NodeId, Time};
 use crate::node::ClusterNode;
 use crate::timing;
-use crate::topology::{Group, HandoverToken, Member, Topology, Transfer};
+use crate::topology::{Group, Handover, HandoverToken, Member, Topology, Transfer};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How often a fenced primary checks whether its replicas have everything.
@@ -38,6 +39,8 @@ pub struct GroupKeeper {
     /// By in-sync replica and shard.
     watches: BTreeMap<(NodeId, u16), Watch>,
     watched_at: Time,
+    /// The sum of the progress of the replicas that are too far behind to take over the role.
+    catch_up: u64,
     /// Replicas that writes already wait for, and the positions that each must reach to be in sync.
     candidates: BTreeMap<NodeId, Option<Vec<LogPosition>>>,
     fence: Option<Fence>,
@@ -48,8 +51,24 @@ pub struct GroupKeeper {
 #[derive(Debug, Default)]
 struct Watch {
     progress: u64,
-    /// How long the replica has not followed this shard.
-    missed: Duration,
+    /// How long the replica has been behind in this shard.
+    behind: Duration,
+    /// How much of that time has passed since it last advanced.
+    stalled: Duration,
+}
+
+impl Watch {
+    /// A replica that is behind is far better than none, so it stays while it advances. In
+    /// `semi-sync` mode writes wait for it meanwhile, which limits the patience.
+    fn is_lost(&self, is_semi_sync: bool, has_diverged: bool) -> bool {
+        match (has_diverged, is_semi_sync) {
+            (true, _) => self.behind >= timing::FAILURE_TIMEOUT,
+            (false, true) => {
+                self.stalled >= timing::FAILURE_TIMEOUT || self.behind >= timing::LAG_PATIENCE
+            }
+            (false, false) => self.stalled >= timing::LAG_PATIENCE,
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -74,7 +93,8 @@ impl GroupKeeper {
         let led = topology.as_deref().and_then(|known| Some((known, known.led_by(node.id())?)));
         self.enter_tenure(node, led.map_or(0, |(_, group)| group.term));
         let step = led.and_then(|(topology, group)| {
-            self.watch(node, topology, group, followers, now);
+            self.watch(node, group, followers, now);
+            self.note_catch_up(node, topology, group, followers, now);
             let has_new_candidate = self.choose_candidates(node, topology, group, followers);
             self.request_change(node, topology, group, followers, now);
             let handover = self.hand_over(node, topology, group, followers, now);
@@ -115,21 +135,14 @@ impl GroupKeeper {
     /// Lag only counts while the workers of this node run. Otherwise a blocked primary
     /// would remove the replicas that must take over from it.
     fn idle_step(&self) -> GroupStep {
-        let has_suspect = self.watches.values().any(|watch| !watch.missed.is_zero());
+        let has_suspect = self.watches.values().any(|watch| !watch.behind.is_zero());
         match has_suspect && self.last_step != Some(GroupStep::AwaitWorkers) {
             true => GroupStep::AwaitWorkers,
             false => GroupStep::Wait(POLL_INTERVAL),
         }
     }
 
-    fn watch(
-        &mut self,
-        node: &ClusterNode,
-        topology: &Topology,
-        group: &Group,
-        followers: &Followers,
-        now: Time,
-    ) {
+    fn watch(&mut self, node: &ClusterNode, group: &Group, followers: &Followers, now: Time) {
         // A longer gap means that this node did not run.
         let elapsed = now.saturating_sub(self.watched_at).min(timing::REPORT_AGE_MAX);
         self.watched_at = now;
@@ -139,16 +152,38 @@ impl GroupKeeper {
                 let link = followers.links.get(&(*replica, shard));
                 let is_new = !self.watches.contains_key(&(*replica, shard));
                 let watch = self.watches.entry((*replica, shard)).or_default();
-                // Without acknowledgements to wait for, a replica may be behind and still take
-                // over, as long as it advances.
-                let follows = link.is_some_and(|link| {
-                    link.lag <= timing::FAILURE_TIMEOUT
-                        || !topology.settings.is_semi_sync && link.progress != watch.progress
-                });
-                watch.missed =
-                    if follows || is_new { Duration::ZERO } else { watch.missed + elapsed };
-                watch.progress = link.map_or(watch.progress, |link| link.progress);
+                let is_behind = !is_new && link.is_none_or(|it| it.lag > timing::FAILURE_TIMEOUT);
+                let progress = link.map_or(watch.progress, |link| link.progress);
+                let is_stalled = is_behind && progress == watch.progress;
+                let add = |time, counts| if counts { time + elapsed } else { Duration::ZERO };
+                let (behind, stalled) = (watch.behind, watch.stalled);
+                *watch = Watch {
+                    progress,
+                    behind: add(behind, is_behind),
+                    stalled: add(stalled, is_stalled),
+                };
             }
+        }
+    }
+
+    /// While a replica catches up, this node delays its exit, and the leader keeps the hand-over.
+    fn note_catch_up(
+        &mut self,
+        node: &mut ClusterNode,
+        topology: &Topology,
+        group: &Group,
+        followers: &Followers,
+        now: Time,
+    ) {
+        let behind = group.replicas.iter().filter(|it| !can_take_over(followers, **it));
+        let catch_up = behind.map(|replica| followers.progress(*replica)).sum();
+        if std::mem::replace(&mut self.catch_up, catch_up) == catch_up {
+            return;
+        }
+        node.note_catch_up(now);
+        if let Some(handover) = role_handover(topology, group) {
+            let (handover, received_bytes) = (handover.number, now.as_millis() as u64);
+            node.report_copy(CopyProgress { handover, received_bytes, expected_bytes: 0 });
         }
     }
 
@@ -184,8 +219,9 @@ impl GroupKeeper {
     ) {
         let is_lost = |replica: &NodeId| {
             let mut watches = self.watches.range((*replica, 0)..=(*replica, u16::MAX));
+            let has_diverged = followers.diverged.contains(replica);
             !is_present(node, topology, *replica)
-                || watches.any(|(_, watch)| watch.missed >= timing::FAILURE_TIMEOUT)
+                || watches.any(|(_, it)| it.is_lost(topology.settings.is_semi_sync, has_diverged))
         };
         let has_caught_up = |(replica, written): &(&NodeId, &Option<Vec<LogPosition>>)| {
             written.as_ref().is_some_and(|written| followers.has_reached(**replica, written))
@@ -208,14 +244,10 @@ impl GroupKeeper {
         followers: &Followers,
         now: Time,
     ) -> Option<GroupStep> {
-        let handover = topology.handovers.iter().find(|handover| {
-            matches!(handover.transfer, Transfer::Role { group: id, .. } if id == group.id)
-        });
-        let token = topology.token(handover?).filter(|_| node.is_acting_primary())?;
+        let handover = role_handover(topology, group)?;
+        let token = topology.token(handover).filter(|_| node.is_acting_primary())?;
         self.fence.take_if(|fence| fence.token != token);
-        // With a lagging replica the fence would time out, and a retry waits for 10 s or more.
-        let is_near = |it: &NodeId| followers.is_close_behind(*it, timing::FENCE_TIMEOUT / 2);
-        if self.fence.is_none() && !group.in_sync.iter().all(is_near) {
+        if self.fence.is_none() && !group.in_sync.iter().all(|it| can_take_over(followers, *it)) {
             return None;
         }
         let fence = self.fence.get_or_insert(Fence { token, since: now, written: None });
@@ -229,6 +261,17 @@ impl GroupKeeper {
         // After this time the leader cancels the hand-over.
         (now < fence.since + timing::FENCE_TIMEOUT).then_some(GroupStep::Wait(FENCED_POLL_INTERVAL))
     }
+}
+
+fn role_handover<'t>(topology: &'t Topology, group: &Group) -> Option<&'t Handover> {
+    let is_own =
+        |transfer: &_| matches!(transfer, Transfer::Role { group: id, .. } if *id == group.id);
+    topology.handovers.iter().find(|handover| is_own(&handover.transfer))
+}
+
+/// With a lagging replica the fence would time out, and a retry waits for 10 s or more.
+fn can_take_over(followers: &Followers, replica: NodeId) -> bool {
+    followers.is_close_behind(replica, timing::FENCE_TIMEOUT / 2)
 }
 
 /// Whether a replica is up and answers this node. Without writes, no lag shows a broken link.

@@ -23,6 +23,8 @@ pub(crate) struct RestartReport {
     pub claimed: Option<NodeId>,
     /// Whether the sender could serve these records.
     pub is_loaded: bool,
+    /// Whether it has loaded every lock among them.
+    pub has_all_locks: bool,
     /// Whether it still has records that the leader has not accepted.
     pub has_unaccepted_records: bool,
     /// The term of the settings in which an operator has asked to stop the cluster.
@@ -43,14 +45,15 @@ impl OptionalFields {
     /// `None`: the heartbeat is from a version without claims and stops.
     pub(crate) fn restart_report(&self) -> Option<RestartReport> {
         let bits = *self.get(RESTART_FLAGS)?.first()?;
-        let [has_memory_file, will_save, is_loaded, has_unaccepted_records] =
-            [1, 2, 4, 8].map(|bit| bits & bit != 0);
+        let [has_memory_file, will_save, is_loaded, has_unaccepted_records, has_all_locks] =
+            [1, 2, 4, 8, 16].map(|bit| bits & bit != 0);
         let (claimed, stop_request) = (self.claimed(), self.number(STOP_REQUEST));
         Some(RestartReport {
             has_memory_file,
             will_save,
             claimed,
             is_loaded,
+            has_all_locks,
             has_unaccepted_records,
             stop_request,
         })
@@ -58,6 +61,7 @@ impl OptionalFields {
 
     pub(crate) fn set_restart_report(&mut self, report: RestartReport) {
         let flags = [
+            report.has_all_locks,
             report.has_unaccepted_records,
             report.is_loaded,
             report.will_save,
@@ -97,6 +101,11 @@ impl OptionalFields {
 
     pub(crate) fn set_stop_mark(&mut self, mark: StopMark) {
         self.set(STOP_MARK, (mark != StopMark::None).then_some(&[mark as u8]));
+    }
+
+    /// Whether a member is expected to exit, and to return with its records.
+    pub fn keeps_records(&self) -> bool {
+        self.stop_mark() != StopMark::None
     }
 
     /// Whether `ringctl cluster stop` has ordered a member to save its records and exit.

@@ -119,6 +119,11 @@ impl ClusterNode {
         self.run_pending(now);
     }
 
+    /// Reports that a replica which is far behind has advanced.
+    pub(crate) fn note_catch_up(&mut self, now: Time) {
+        self.catching_up_at = Some(now);
+    }
+
     /// Whether a node that has announced its exit still waits for others to take over its role or
     /// its vote, or to learn that it is suspended or that the cluster is stopped.
     /// `waited` is the time since the announcement.
@@ -137,7 +142,9 @@ impl ClusterNode {
         let has_successor =
             topology.led_by(self.id()).is_some_and(|it| it.replicas.iter().any(stays));
         if is_late {
-            return has_successor && waited < timing::ROLE_RETURN_MAX && !self.lacks_majority(now);
+            let idle = self.catching_up_at.map_or(waited, |at| waited.min(now.saturating_sub(at)));
+            let is_patient = idle < timing::ROLE_RETURN_MAX && waited < timing::CATCH_UP_MAX;
+            return has_successor && is_patient && !self.lacks_majority(now);
         }
         let informed = others().filter(|it| it.voters_term >= topology.voters_term);
         let is_replaced = topology.voter(self.voter()).is_none()

@@ -47,8 +47,10 @@ impl ClusterNode {
     }
 
     /// Reports that the claimed records are in memory, so that the claim can be accepted.
-    pub fn records_loaded(&mut self, now: Time) {
+    /// Without `has_all_locks`, the slots are then quiet.
+    pub fn records_loaded(&mut self, has_all_locks: bool, now: Time) {
         self.change_restart(now, |restart| {
+            restart.has_all_locks = has_all_locks;
             if let SavedRecords::Claimed { is_loaded, .. } = &mut restart.records {
                 *is_loaded = true;
             }
@@ -75,6 +77,11 @@ impl ClusterNode {
         self.ownership.stop();
         self.effects.push(Effect::Publish);
         match (self.restart.records, self.topology()) {
+            (SavedRecords::Claimed { is_loaded: true, .. }, Some(known))
+                if known.settings.fields.has_locks() && !self.restart.has_all_locks =>
+            {
+                Err(NoClaim::Incomplete)
+            }
             (SavedRecords::Claimed { claim, .. }, _) => Ok(claim),
             (SavedRecords::Dropping, _) => Err(NoClaim::Outdated),
             (_, None) => Err(NoClaim::NoCluster),

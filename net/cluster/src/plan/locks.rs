@@ -7,7 +7,8 @@ use crate::topology::{Group, SlotRange, Topology};
 
 /// Completes any change with its consequences for locks. It compares the two topologies, so that a
 /// new rule that replaces a primary makes slots quiet unless it is known to keep their locks.
-pub(super) fn follow(old: &Topology, next: &mut Topology, unix_seconds: u64) {
+pub(super) fn follow(view: &View<'_>, next: &mut Topology) {
+    let (old, unix_seconds) = (view.topology, view.observations.unix_seconds);
     let (before, after) = (&old.settings, &next.settings);
     if !before.fields.has_locks() && !after.fields.has_locks() {
         // A floor that is set now must still count after it is lowered.
@@ -29,7 +30,7 @@ pub(super) fn follow(old: &Topology, next: &mut Topology, unix_seconds: u64) {
             let present = present.and_then(|id| next.group(id));
             if former.map(|it| it.primary) != present.map(|it| it.primary) {
                 has_new_primary = true;
-                lost.extend(Some(range).filter(|_| may_lose_locks(old, former, present)));
+                lost.extend(Some(range).filter(|_| may_lose_locks(view, former, present)));
             }
         }
     }
@@ -59,14 +60,19 @@ fn follow_settings(old: &Topology, next: &mut Topology, unix_seconds: u64) {
 }
 
 /// Whether the new primary of some slots may lack a lock that the former one has acknowledged.
-fn may_lose_locks(old: &Topology, former: Option<&Group>, present: Option<&Group>) -> bool {
+fn may_lose_locks(view: &View<'_>, former: Option<&Group>, present: Option<&Group>) -> bool {
+    let old = view.topology;
     // Slots without a group became quiet when they lost it.
     let Some(former) = former else { return false };
     let Some(present) = present else { return true };
     let is_move = former.id != present.id;
     let is_hand_over = old.is_up(former.primary);
     let is_heir = former.in_sync.contains(&present.primary);
-    !(is_move || is_heir && (is_hand_over || old.settings.is_semi_sync))
+    let heard = view.observations.heartbeat(present.primary);
+    let restart = heard.and_then(|heartbeat| heartbeat.fields.restart_report());
+    let is_resumed =
+        restart.is_some_and(|it| it.claimed == Some(former.primary) && it.has_all_locks);
+    !(is_move || is_resumed || is_heir && (is_hand_over || old.settings.is_semi_sync))
 }
 
 /// After a recovery: begins a new generation if the cluster has ever had one, and makes all slots

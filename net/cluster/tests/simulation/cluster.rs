@@ -6,6 +6,7 @@ use std::time::Duration;
 use ringcache_cluster::{Settings, WithoutMajority, settings};
 
 use crate::machine::MS;
+use crate::network::Links;
 use crate::random::Random;
 use crate::records::KEYS;
 use crate::restart_faults::RESTART_WAIT;
@@ -57,6 +58,10 @@ fn clusters_survive_random_faults() {
         world.confuse_names();
         world.start_in_any_order();
         world.await_healing();
+        if seed % 7 == 3 {
+            world.links =
+                Links { distance: world.random.next() % (200 * MS), entry_time: Some(MS) };
+        }
         world.storm(seed % 2 == 1, has_restarts);
         world.end_faults();
         world.await_healing();

@@ -3,6 +3,7 @@
 use ringcache_cluster::{Intent, PlacementCommand, SettingsRequest, SlotRange, Topology};
 
 use crate::machine::{MS, Micros};
+use crate::network::Links;
 use crate::records::{KEYS, SLOTS_WITH_KEY};
 use crate::world::World;
 
@@ -134,9 +135,10 @@ impl World {
     pub fn end_faults(&mut self) {
         self.trace(format_args!("the faults end"));
         self.cuts.clear();
+        self.links = Links::default();
         (self.store.down_until, self.store.read_only_until) = (0, 0);
         for machine in &mut self.machines {
-            (machine.blocked_until, machine.nameless_until) = (0, 0);
+            (machine.blocked_until, machine.nameless_until, machine.reachable_bytes) = (0, 0, None);
             machine.process.iter_mut().for_each(|process| process.node.withdraw_stop());
         }
         self.start_in_any_order();

@@ -35,7 +35,7 @@ impl World {
         [self.zone_of(at).unwrap_or(host), host]
     }
 
-    fn check_whole(&self) -> Result<(), &'static str> {
+    pub fn check_whole(&self) -> Result<(), &'static str> {
         let topology = self.oracle.newest().ok_or("it is not formed")?;
         for machine in &self.machines {
             let process = machine.process.as_ref().ok_or("a machine is stopped")?;

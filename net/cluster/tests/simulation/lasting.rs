@@ -11,7 +11,7 @@ use crate::world::World;
 impl World {
     pub fn lasting_fault(&mut self) {
         let (at, other) = (self.any_machine(), self.any_machine());
-        let kind = self.random.index(50);
+        let kind = self.random.index(80);
         self.trace(format_args!("lasting fault {kind} at {at} with {other}"));
         match kind {
             0..10 => self.keep_link_broken(self.host_of(at), self.host_of(other)),
@@ -22,6 +22,12 @@ impl World {
             39..43 => self.scale_down(),
             43..46 => self.stop_changes(at),
             46..49 => self.lose_zone(at),
+            49..56 => self.work_at_a_distance(at),
+            56..62 => self.burst(),
+            62..65 => self.fill_a_disk(),
+            65..70 => self.drain_without_pauses(),
+            70..75 => self.recover_at_once(),
+            75..79 => self.lose_stored_key(at),
             _ => self.start_many_visitors(at),
         }
     }
@@ -48,7 +54,7 @@ impl World {
         (0..self.machines.len()).filter(votes).collect()
     }
 
-    fn has_majority_without(&self, is_excluded: impl Fn(usize) -> bool) -> bool {
+    pub fn has_majority_without(&self, is_excluded: impl Fn(usize) -> bool) -> bool {
         let voters = self.oracle.newest().expect("the cluster is formed").voters.len();
         2 * self.live_voters().into_iter().filter(|at| !is_excluded(*at)).count() > voters
     }

@@ -16,6 +16,9 @@ use crate::threads::Threads;
 /// Microseconds since the run began, in real time.
 pub type Micros = u64;
 pub const MS: Micros = 1_000;
+/// The `-m` of each node, and the size of the records in each slot.
+const MEMORY_BYTES: u64 = 1 << 30;
+pub const SLOT_BYTES: u64 = 32 << 10;
 
 /// A key that fails and why, and the epoch of the node.
 pub type Failure = ((usize, &'static str), u64);
@@ -75,6 +78,17 @@ impl Process {
         self.threads.wake();
     }
 
+    pub fn record_bytes(&self) -> u64 {
+        let slots = self.node.topology().and_then(|it| Some((it, it.group_of(self.id)?.id)));
+        slots.map_or(0, |(known, group)| u64::from(known.slots.count(Some(group))) * SLOT_BYTES)
+    }
+
+    pub fn report_load(&mut self, reachable_bytes: Option<u64>) {
+        let memory_bytes = NodeLoad::usable_bytes(MEMORY_BYTES, reachable_bytes);
+        let record_bytes = self.record_bytes();
+        self.node.report_load(NodeLoad { memory_bytes, record_bytes, ..NodeLoad::default() }, &[]);
+    }
+
     pub fn has_lease(&self, now: Time) -> bool {
         self.node.serves_until().is_none_or(|end| now < end)
     }
@@ -92,6 +106,8 @@ pub struct Machine {
     pub disk: Option<VoterState>,
     /// The next process consumes it.
     pub memory_file: Option<MemoryFile>,
+    /// The size to which other files let that file grow.
+    pub reachable_bytes: Option<u64>,
     /// Whether its last process was suspended or stopped, and none has started since.
     pub has_exited: bool,
     /// `None`: the released program, and nothing is encoded, which is faster.
@@ -126,6 +142,7 @@ impl Machine {
             process: None,
             disk: None,
             memory_file: None,
+            reachable_bytes: None,
             has_exited: false,
             program: None,
             suspended_until: 0,
@@ -153,7 +170,7 @@ impl Machine {
             None => ClusterNode::new(options, saved, clock),
         };
         node.set_memory_file(true);
-        node.report_load(NodeLoad { memory_bytes: 1 << 30, ..NodeLoad::default() }, &[]);
+        node.report_load(NodeLoad { memory_bytes: MEMORY_BYTES, ..NodeLoad::default() }, &[]);
         let file_work = file.map(|file| FileWork::load(file, now)).unwrap_or_default();
         self.process = Some(Process { file_work, ..Process::new(node) });
         (self.suspended_until, self.blocked_until, self.has_exited) = (0, 0, false);

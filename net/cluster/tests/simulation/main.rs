@@ -12,12 +12,13 @@
 //! - `store`: clusters with an external store instead of the register.
 //! - `formats`: upgrades and rollbacks, with the `programs` of different versions.
 //! - `cluster`: whole nodes under random faults: short `faults`, then `lasting` ones, and
-//!   `restart_faults` among both. `oracle` checks the guarantees, `losses` that no records are
-//!   given up needlessly, `truth` the status, and `healing` that the cluster is whole afterwards.
+//!   `restart_faults` among both. The lasting ones include limits of `capacity`, and operators who
+//!   act on `old_news`. `oracle` checks the guarantees, `losses` that no records are given up
+//!   needlessly, `truth` the status, and `healing` that the cluster is whole afterwards.
 //!
 //! A `world` has machines and a `network`. On each `machine`, `threads` execute the steps of the
-//! shipped state machines on a model of the `records`. No workers run, and links have no bandwidth,
-//! so tests with real nodes catch the mistakes in those parts.
+//! shipped state machines on a model of the `records`. No workers run, so tests with real nodes
+//! catch the mistakes in those.
 //!
 //! The properties in addition to the guarantees:
 //!
@@ -36,6 +37,7 @@ use std::panic::RefUnwindSafe;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+mod capacity;
 mod cluster;
 mod faults;
 mod formats;
@@ -45,6 +47,7 @@ mod locks;
 mod losses;
 mod machine;
 mod network;
+mod old_news;
 mod operations;
 mod oracle;
 mod programs;

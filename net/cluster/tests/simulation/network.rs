@@ -1,10 +1,12 @@
-//! The network between simulated machines: names, cuts, and messages that are lost, late or
-//! repeated.
+//! The network between simulated machines: names, cuts, distance, bandwidth, and messages that are
+//! lost, late or repeated.
+
+use std::time::Duration;
 
 use ringcache_cluster::{Address, ClusterMessage, Envelope, NodeId};
 
 use crate::machine::{MS, Micros};
-use crate::records::DataMessage;
+use crate::records::{DataMessage, DataPath};
 use crate::store::STORE;
 use crate::world::{Event, World};
 
@@ -13,7 +15,20 @@ pub enum Message {
     Data(NodeId, DataMessage),
 }
 
+/// The links between the machines.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Links {
+    /// The round trip between two hosts of different parity.
+    pub distance: Micros,
+    /// The time that each entry of a log takes. `None`: there is no limit.
+    pub entry_time: Option<Micros>,
+}
+
 impl World {
+    fn distance(&self, from: usize, to: usize) -> Micros {
+        if (self.host_of(from) + self.host_of(to)) % 2 == 1 { self.links.distance } else { 0 }
+    }
+
     /// The machine that answers at an address. Its port is the number of the machine.
     pub fn resolve(&self, address: &Address) -> Option<usize> {
         let at: usize = address.rsplit_once(':')?.1.parse().ok()?;
@@ -84,7 +99,7 @@ impl World {
             },
             Message::Data(..) => 0,
         };
-        let delay = delay + late_until.saturating_sub(self.now);
+        let delay = delay + self.distance(from, to) / 2 + late_until.saturating_sub(self.now);
         self.schedule(delay, Event::Deliver { from, to, message });
     }
 
@@ -92,6 +107,9 @@ impl World {
         if self.is_cut(from, to) {
             return;
         }
+        let round_trip = Duration::from_micros(self.distance(from, to) + 5 * MS);
+        let path =
+            DataPath { round_trip, entry_time: self.links.entry_time.map(Duration::from_micros) };
         let machine = &mut self.machines[to];
         if let (Message::Cluster(envelope), Some(program)) = (&message, &mut machine.program)
             && !program.can_read(envelope)
@@ -107,7 +125,7 @@ impl World {
             Message::Data(..) if is_blocked => {}
             Message::Data(sender, message) => {
                 let (node, records) = (&mut process.node, &mut process.records);
-                process.threads.receive(node, records, sender, message, now);
+                process.threads.receive(node, records, (sender, path), message, now);
             }
         }
     }

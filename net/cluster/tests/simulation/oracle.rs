@@ -59,6 +59,11 @@ impl Oracle {
         }
     }
 
+    /// The committed topologies, oldest first.
+    pub fn history(&self) -> impl DoubleEndedIterator<Item = &Arc<Topology>> {
+        self.committed.values()
+    }
+
     pub fn newest(&self) -> Option<&Arc<Topology>> {
         self.committed.values().next_back()
     }
@@ -138,6 +143,7 @@ impl World {
             }
         }
         last.iter().for_each(|last| self.check_losses(last, topology));
+        last.iter().for_each(|last| self.check_returns(last, topology));
         self.oracle.note_topology(topology, self.now / MS);
     }
 

@@ -17,7 +17,7 @@ use crate::locks::records::LockRecord;
 /// The slots that have a key.
 pub const SLOTS_WITH_KEY: [u16; 6] = [0, 3_000, 6_000, 9_000, 12_000, 16_383];
 pub const KEYS: usize = SLOTS_WITH_KEY.len();
-/// Entries of one message, so that a full copy takes a while.
+/// Entries of one message on a link without a limit, so that a full copy takes a while.
 const BATCH: usize = 8;
 /// A silent link shows a lag after the first time, and is closed after the second.
 const LINK_SILENCE: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(2)];
@@ -55,7 +55,19 @@ impl Entry {
 
 /// The records in a memory file.
 #[derive(Clone, Default)]
-pub struct SavedLog(Vec<Entry>);
+pub struct SavedLog {
+    entries: Vec<Entry>,
+    pub lacks_locks: bool,
+}
+
+impl SavedLog {
+    /// The next process has no memory for the locks.
+    pub fn drop_locks(&mut self) {
+        let locks = self.entries.iter_mut().filter(|it| matches!(it.change, Change::Lock(..)));
+        locks.for_each(|entry| entry.change = Change::Nothing);
+        self.lacks_locks = true;
+    }
+}
 
 /// Messages on the connections between two nodes.
 #[derive(Clone, Debug)]
@@ -66,7 +78,7 @@ pub enum DataMessage {
         length: usize,
         last: u64,
     },
-    /// The entries after `previous`.
+    /// The entries after `previous`. The first ones may have arrived before.
     Append {
         session: u64,
         previous: u64,
@@ -100,12 +112,24 @@ pub enum DataMessage {
     },
 }
 
+#[derive(Clone, Copy)]
 struct Follower {
     session: u64,
     length: usize,
     /// Whether its full copy is complete.
     is_following: bool,
     heard_at: Time,
+    /// How much of the log a limited link has carried, and when.
+    carried: (usize, Time),
+    round_trip: Duration,
+}
+
+/// The path from another node.
+#[derive(Clone, Copy)]
+pub struct DataPath {
+    pub round_trip: Duration,
+    /// The time that each entry takes. `None`: the link has no limit.
+    pub entry_time: Option<Duration>,
 }
 
 /// A write that is not replicated yet.
@@ -127,6 +151,8 @@ pub struct Records {
     session: u64,
     last_id: u64,
     followers: BTreeMap<NodeId, Follower>,
+    /// Counted replicas that were refused a full copy.
+    diverged: BTreeSet<NodeId>,
     pub pending: Vec<PendingWrite>,
     /// Requests whose answers wait for the replicas, each with the length that their logs need.
     pub pending_locks: Vec<(LockRequest, usize)>,
@@ -154,6 +180,7 @@ impl Records {
             session: 0,
             last_id: me.0 << 24,
             followers: BTreeMap::new(),
+            diverged: BTreeSet::new(),
             pending: vec![],
             pending_locks: vec![],
             counted: None,
@@ -161,13 +188,14 @@ impl Records {
     }
 
     pub fn save(&self, now: Time) -> SavedLog {
-        SavedLog(self.log.iter().map(|(entry, _)| entry.convert(LockRecord::sent, now)).collect())
+        let entries = self.log.iter().map(|(entry, _)| entry.convert(LockRecord::sent, now));
+        SavedLog { entries: entries.collect(), lacks_locks: false }
     }
 
     /// Replaces all records.
     pub fn load(&mut self, saved: SavedLog, now: Time) {
         (self.log, self.versions, self.locks) = (vec![], [0; KEYS], BTreeMap::new());
-        self.append_received(saved.0, now);
+        self.append_received(saved.entries, now);
     }
 
     pub fn is_primary(&self) -> bool {
@@ -265,6 +293,7 @@ impl Records {
         if std::mem::replace(&mut self.primary, primary) != primary {
             self.session += 1;
             self.followers.clear();
+            self.diverged.clear();
             self.doubt_waiting_writes();
         }
     }
@@ -299,12 +328,13 @@ impl Records {
             let silence = now - follower.heard_at;
             let unconfirmed = self.log.get(follower.length).map(|(_, at)| now - *at);
             let lag = silence.saturating_sub(LINK_SILENCE[0]).max(unconfirmed.unwrap_or_default());
-            let round_trip = Some(Duration::from_millis(5));
+            let lag = if follower.is_following { lag } else { Duration::MAX };
+            let round_trip = Some(follower.round_trip);
             let position = position(follower.length);
             let link = FollowerLink { position, progress: position, lag, round_trip };
-            (follower.is_following && silence < LINK_SILENCE[1]).then_some(((*node, 0), link))
+            (silence < LINK_SILENCE[1]).then_some(((*node, 0), link))
         });
-        Followers { shards: 1, links: links.collect() }
+        Followers { shards: 1, links: links.collect(), diverged: self.diverged.clone() }
     }
 
     /// The request of a replica to its primary.
@@ -316,19 +346,19 @@ impl Records {
     /// Handles a message of a link, and returns the answer.
     pub fn receive(
         &mut self,
-        from: NodeId,
+        (from, path): (NodeId, DataPath),
         message: DataMessage,
         now: Time,
     ) -> Option<DataMessage> {
         let is_current = |session| self.primary == Some(from) && session == self.session;
         match message {
             DataMessage::Pull { session, length, last } if self.is_primary() => {
-                self.answer_pull(from, session, length, last, now)
+                self.answer_pull((from, path), session, length, last, now)
             }
-            DataMessage::Append { session, previous, entries }
-                if is_current(session) && previous == self.last() =>
-            {
-                self.append_received(entries, now);
+            DataMessage::Append { session, previous, mut entries } if is_current(session) => {
+                let ids = [previous].into_iter().chain(entries.iter().map(|entry| entry.id));
+                let known = ids.take(entries.len()).position(|id| id == self.last())?;
+                self.append_received(entries.split_off(known), now);
                 self.pull().map(|(_, pull)| pull)
             }
             DataMessage::Reset { session } if is_current(session) => {
@@ -338,8 +368,9 @@ impl Records {
             }
             DataMessage::Fetch { copy, length } if self.is_primary() => {
                 // The confirmations of a target do not count for a replica with the same id.
-                if self.counted.as_ref().is_some_and(|counted| !counted.contains(&from)) {
-                    length.into_iter().for_each(|length| self.confirm(from, copy, length, now));
+                let is_replica = self.counted.as_ref().is_none_or(|all| all.contains(&from));
+                if let Some(length) = length.filter(|_| !is_replica) {
+                    self.confirm((from, path), copy, length, now).is_following = true;
                 }
                 let (session, length, versions) = (self.session, self.log.len(), self.versions);
                 let locks = self.locks.iter().map(|(key, it)| (*key, it.sent(now))).collect();
@@ -352,7 +383,7 @@ impl Records {
     /// A replica that has diverged gets no full copy while it is counted.
     fn answer_pull(
         &mut self,
-        from: NodeId,
+        (from, path): (NodeId, DataPath),
         session: u64,
         length: usize,
         last: u64,
@@ -360,10 +391,15 @@ impl Records {
     ) -> Option<DataMessage> {
         let counted = self.counted.as_ref().filter(|_| from != self.me)?;
         if length > 0 && self.log.get(length - 1).is_none_or(|(entry, _)| entry.id != last) {
+            self.diverged.insert(from);
             return (!counted.contains(&from)).then_some(DataMessage::Reset { session });
         }
-        self.confirm(from, session, length, now);
-        let batch = self.log[length..].iter().take(BATCH);
+        self.diverged.remove(&from);
+        let written = self.log.len();
+        let follower = self.confirm((from, path), session, length, now);
+        let end = path.entry_time.map_or(length + BATCH, |time| follower.carry(time, written, now));
+        follower.is_following |= end >= written && follower.session == session;
+        let batch = self.log[length..].iter().take(end.saturating_sub(length));
         let entries: Vec<_> = batch.map(|(it, _)| it.convert(LockRecord::sent, now)).collect();
         (!entries.is_empty()).then_some(DataMessage::Append { session, previous: last, entries })
     }
@@ -374,12 +410,33 @@ impl Records {
         self.session
     }
 
-    fn confirm(&mut self, from: NodeId, session: u64, length: usize, now: Time) {
-        let known = self.followers.get(&from);
-        if known.is_none_or(|known| (known.session, known.length) <= (session, length)) {
-            let is_following = length + BATCH >= self.log.len()
-                || known.is_some_and(|known| known.session == session && known.is_following);
-            self.followers.insert(from, Follower { session, length, is_following, heard_at: now });
+    fn confirm(
+        &mut self,
+        (from, DataPath { round_trip, .. }): (NodeId, DataPath),
+        session: u64,
+        length: usize,
+        now: Time,
+    ) -> &mut Follower {
+        let (is_following, carried) = (false, (length, now));
+        let new = Follower { session, length, is_following, heard_at: now, carried, round_trip };
+        let known = self.followers.entry(from).or_insert(new);
+        if known.session < session {
+            *known = new;
+        } else if known.session == session && known.length <= length {
+            (known.length, known.heard_at, known.round_trip) = (length, now, round_trip);
         }
+        known
+    }
+}
+
+impl Follower {
+    /// Returns how much of the log the link has carried by now. A pause earns no credit.
+    fn carry(&mut self, entry_time: Duration, written: usize, now: Time) -> usize {
+        let (length, at) = self.carried;
+        let count = (now - at).min(LINK_SILENCE[0]).div_duration_f64(entry_time) as usize;
+        if count > 0 {
+            self.carried = (written.min(length.max(self.length) + count), now);
+        }
+        self.carried.0
     }
 }

@@ -79,8 +79,8 @@ impl World {
         let (node, work) = (&mut process.node, &mut process.file_work);
         match work.loading.take_if(|(end, _)| *end <= real) {
             Some((_, Some(log))) => {
+                node.records_loaded(!log.lacks_locks, now);
                 process.records.load(log, now);
-                node.records_loaded(now);
             }
             Some((_, None)) => work.dropping = Some(real),
             None => {}

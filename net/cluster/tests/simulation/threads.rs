@@ -10,7 +10,7 @@ use ringcache_cluster::duties::{
 };
 use ringcache_cluster::{Address, Assignment, ClusterNode, NodeId, SlotRange, Time};
 
-use crate::records::{DataMessage, KEYS, Records, keys_in, position};
+use crate::records::{DataMessage, DataPath, KEYS, Records, keys_in, position};
 
 const REPLY_TIME_MAX: Duration = Duration::from_millis(900);
 
@@ -211,7 +211,7 @@ impl Threads {
         &mut self,
         node: &mut ClusterNode,
         records: &mut Records,
-        from: NodeId,
+        (from, path): (NodeId, DataPath),
         message: DataMessage,
         now: Time,
     ) {
@@ -236,7 +236,7 @@ impl Threads {
                 }
                 None
             }
-            message => records.receive(from, message, now),
+            message => records.receive((from, path), message, now),
         };
         self.outbox.extend(answer.map(|answer| (Recipient::Process(from), answer)));
     }

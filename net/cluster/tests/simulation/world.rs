@@ -12,7 +12,7 @@ use crate::locks::clients::LockClients;
 use crate::locks::oracle::LockOracle;
 use crate::losses::LossCheck;
 use crate::machine::{MS, Machine, Micros, Process};
-use crate::network::Message;
+use crate::network::{Links, Message};
 use crate::oracle::Oracle;
 use crate::programs::Program;
 use crate::random::Random;
@@ -71,6 +71,7 @@ pub struct World {
     pub lock_clients: LockClients,
     pub lock_oracle: LockOracle,
     pub has_lost_disk: bool,
+    pub links: Links,
     /// One-way cuts: no message from the first to the second machine arrives before this time.
     pub cuts: BTreeMap<(usize, usize), Micros>,
     /// The newest format that each process has accepted.
@@ -98,6 +99,7 @@ impl World {
             lock_clients: LockClients::default(),
             lock_oracle: LockOracle::default(),
             has_lost_disk: false,
+            links: Links::default(),
             accepted_formats: BTreeMap::new(),
             events: BTreeMap::new(),
             last_id: 0,
@@ -318,6 +320,7 @@ impl World {
         }
         let worked_at = *process.worked_at.get_or_insert(self.now);
         process.node.set_blocked(self.now >= worked_at + BLOCKED_AFTER, now);
+        process.report_load(machine.reachable_bytes);
         process.node.tick(now);
         if !is_blocked {
             process.threads.poll_links(&process.records);

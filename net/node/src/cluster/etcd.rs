@@ -101,7 +101,7 @@ impl Etcd {
         !self.has_cluster && !matches!(error, EtcdError::Gateway(_))
     }
 
-    /// Executes a request. Blocks for up to 200 ms, plus name lookups and a login if it must
+    /// Executes a request. Blocks for up to 1.6 s, plus name lookups and a login if it must
     /// connect first.
     ///
     /// Errors: there is no valid answer. A write may have been executed nevertheless.

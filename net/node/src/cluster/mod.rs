@@ -61,7 +61,7 @@ use std::time::{Duration, Instant};
 
 use ringcache_cluster::{
     Address, Claim, ClusterNode, Envelope, FormatRange, Intent, Settings, SharedName, StoreReply,
-    Time,
+    Time, timing,
 };
 use ringcache_monitor::admin::SaveOutcome;
 use ringcache_worker::routing::Routing;
@@ -288,8 +288,9 @@ impl Cluster {
 
     /// Hands the role and the vote of this node over, as far as others can take them, and tells
     /// them that the node is about to exit. If it `keeps_records` in a memory file, the cluster
-    /// then waits for its return. Takes 3 s at most, or 21 s while a replica catches up.
-    pub fn retire(&self, keeps_records: bool) {
+    /// then waits for its return. Takes 3 s at most, unless a replica is behind. `waits` is called
+    /// repeatedly while that replica catches up.
+    pub fn retire(&self, keeps_records: bool, waits: impl Fn()) {
         self.is_retiring.store(true, Ordering::Relaxed);
         let returns = keeps_records && self.has_memory_file.load(Ordering::Relaxed);
         let intent = if returns { Intent::Suspend } else { Intent::Restart };
@@ -299,7 +300,12 @@ impl Cluster {
         while self.call(move |node, now| node.is_needed_before_exit(began.elapsed(), now))
             == Ok(true)
         {
+            (began.elapsed() > timing::ROLE_RETURN_MAX).then(&waits);
             thread::sleep(SEND_DELAY);
+        }
+        let has_waited = began.elapsed() >= timing::ROLE_RETURN_MAX;
+        if has_waited && !self.routing.routes().served.is_empty() {
+            tracing::warn!("no replica has taken over: the writes that they lack are lost");
         }
         self.await_proxies();
         let _ = self.call(|node, now| node.announce(Intent::Exit, now));

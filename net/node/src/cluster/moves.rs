@@ -94,20 +94,21 @@ impl MoveContext {
         let (all, at) = (self.replication.links.all(), self.began.elapsed());
         let links = all.iter().filter_map(|link| {
             let LinkInfo::Sender { node, shard, counters, .. } = link else { return None };
-            if counters.following.load(Ordering::Relaxed) == 0 {
-                return None;
-            }
+            let is_following = counters.following.load(Ordering::Relaxed) != 0;
+            let lag = counters.lag_millis(at).filter(|_| is_following);
             let round_trip_us = counters.round_trip_min_us.load(Ordering::Relaxed);
             let link = FollowerLink {
                 position: counters.position.load(Ordering::Relaxed),
                 progress: counters.acknowledged_frames.load(Ordering::Relaxed),
-                lag: Duration::from_millis(counters.lag_millis(at)?),
+                lag: lag.map_or(Duration::MAX, Duration::from_millis),
                 round_trip: (round_trip_us != u64::MAX)
                     .then(|| Duration::from_micros(round_trip_us)),
             };
             Some(((NodeId(*node as u64), *shard), link))
         });
-        Followers { shards: self.tasks.workers(), links: links.collect() }
+        let diverged = self.replication.control.cluster().map(|it| it.in_sync.diverged());
+        let diverged = diverged.into_iter().flatten().map(|node| NodeId(node as u64)).collect();
+        Followers { shards: self.tasks.workers(), links: links.collect(), diverged }
     }
 
     /// The version of the routes. Read it before a decision, and wait for a newer one after it, so

@@ -157,23 +157,23 @@ impl JoinedCluster {
 
     /// Starts the threads that need the workers. They run until the process ends.
     /// `dial_forwarding` opens the connections on which workers forward commands. `loaded` is the
-    /// replication state of the claimed records, if they could be loaded.
+    /// replication state of the claimed records, if they could be loaded, and whether all were.
     ///
     /// Errors: a thread cannot be started.
     pub fn start(
         self,
         dial_forwarding: DialForwarding,
         moves: MoveContext,
-        loaded: Option<ReplicationState>,
+        loaded: Option<(ReplicationState, bool)>,
     ) -> Result<(), ClusterError> {
         let Self { cluster, role_tasks, has_claim } = self;
         cluster.routing.set_dial(dial_forwarding);
         // Both fail only if the cluster thread has ended.
         let _ = cluster.events.send(Event::WorkersStarted(moves.tasks.clone()));
-        let is_loaded = loaded.is_some();
-        let _ = cluster.call(move |node, now| match (has_claim, is_loaded) {
-            (true, true) => node.records_loaded(now),
-            (true, false) => node.records_dropped(now),
+        let (loaded, is_whole) = loaded.unzip();
+        let _ = cluster.call(move |node, now| match (has_claim, is_whole) {
+            (true, Some(is_whole)) => node.records_loaded(is_whole, now),
+            (true, None) => node.records_dropped(now),
             (false, _) => {}
         });
         let roles = RoleManager::new(moves.clone(), loaded);

@@ -25,7 +25,8 @@ use std::path::{Path, PathBuf};
 
 use ringcache_cluster::Claim;
 use ringcache_engine::{
-    Engine, EngineOptions, HashSeed, MemoryFile, Shard, StartOutcome, UnsupportedFormat,
+    Engine, EngineOptions, HashSeed, LoadSummary, MemoryFile, Shard, StartOutcome,
+    UnsupportedFormat,
 };
 use ringcache_uring::sys;
 use ringcache_worker::clock::Clock;
@@ -127,8 +128,8 @@ pub(super) struct InitialState {
     pub shards: Vec<Shard>,
     /// The replication state that belongs to the loaded records; the default if there are none.
     pub replication_state: saved_state::SavedState,
-    /// Whether the records of an earlier process were loaded.
-    pub is_loaded: bool,
+    /// The records of an earlier process, if they were loaded.
+    pub loaded: Option<LoadSummary>,
     /// Whether records of the last stop are missing, so that replicas must keep theirs.
     pub lacks_records: bool,
     /// The memory file of the records; `None` without `-e`.
@@ -223,15 +224,15 @@ impl LockedMemoryFile {
         let open =
             if flash_seed.is_some() { Engine::open_whole_file } else { Engine::open_in_file };
         let (engine, shards, outcome) = open(options, options.shards, memory, saved, clock.now())?;
-        let is_loaded = matches!(outcome, StartOutcome::Loaded(_));
+        let loaded = if let StartOutcome::Loaded(summary) = outcome { Some(summary) } else { None };
         let evictions = shards.iter().map(|shard| engine.stats(shard.id()).evictions).sum();
         log_outcome(&path, outcome, evictions);
-        let replication_state = replication_state.filter(|_| is_loaded).unwrap_or_default();
+        let replication_state = replication_state.filter(|_| loaded.is_some()).unwrap_or_default();
         Ok(InitialState {
             engine,
             shards,
             replication_state,
-            is_loaded,
+            loaded,
             lacks_records: false,
             memory_file: Some(OpenMemoryFile { path: absolute, metadata, file }),
         })

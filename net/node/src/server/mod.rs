@@ -140,13 +140,13 @@ pub fn serve(mut config: Config) -> Result<(), ServeError> {
         }
     }
     let has_replicas = parts.cluster.as_ref().is_some_and(|cluster| cluster.has_replicas());
-    let InitialState { engine, shards, replication_state, is_loaded, lacks_records, memory_file } =
+    let InitialState { engine, shards, replication_state, loaded, lacks_records, memory_file } =
         records.open(&mut sources, &config.tuning, has_replicas)?;
     let end =
         (stop, SavingFiles { memory: memory_file, flash: sources.flash, trace: sources.trace });
     if let Some(opened) = &mut opened {
         let is_empty = (0..config.workers).all(|id| engine.stats(ShardId(id)).items == 0);
-        opened.begin(replication_state, is_loaded, is_empty || lacks_records);
+        opened.begin(replication_state, loaded, is_empty || lacks_records);
     }
     let started = parts.clock.now().seconds;
     let node = Arc::new(Node::from_parts(parts, config, engine, started));

@@ -79,7 +79,7 @@ impl Records {
             let checked = cluster.check_claim(claim);
             let failure = checked.and_then(Result::err).map(ClusterError::from);
             if let Some(error) = failure.or_else(|| cluster.take_failure()) {
-                cluster.retire(false);
+                cluster.retire(false, || ());
                 return Err(self.explain(error));
             }
             if checked.is_some() || stop.is_received() {
@@ -141,7 +141,7 @@ impl Records {
                 engine,
                 shards,
                 replication_state: SavedState::default(),
-                is_loaded: false,
+                loaded: None,
                 lacks_records: false,
                 memory_file: None,
             },
@@ -150,16 +150,16 @@ impl Records {
                 file.open(options, (*seed, flash.as_ref().map(FlashFiles::seed)), clock)?
             }
         };
-        let mut is_flash_loaded = false;
+        let (is_loaded, mut is_flash_loaded) = (state.loaded.is_some(), false);
         if let Some(flash) = flash {
-            if facts.replicates && !state.is_loaded {
+            if facts.replicates && !is_loaded {
                 flash.discard(Discard::NeedsMemory);
             }
             is_flash_loaded = flash.open((&state.engine, &mut state.shards), clock)?;
             config::tune_flash(&state.engine, tuning);
             move_excess(&state.engine, &mut state.shards, &flash.files, clock);
         }
-        state.lacks_records = state.is_loaded && facts.lacks_flash(is_flash_loaded);
+        state.lacks_records = is_loaded && facts.lacks_flash(is_flash_loaded);
         if facts.had_flash && !is_flash_loaded {
             tracing::warn!("the records that the last stop saved on flash are not loaded");
         }
@@ -172,7 +172,7 @@ impl Records {
             backups.install(&state.engine, &mut state.shards, (clock, files))?;
         }
         // The files of a stop are consumed only if this start has all of them.
-        let has_all = state.is_loaded && (is_flash_loaded || !facts.had_flash);
+        let has_all = is_loaded && (is_flash_loaded || !facts.had_flash);
         let consumed = facts.memory.stop.filter(|_| has_all);
         trace.note_start(consumed.map(|stop| stop.at));
         Ok(state)

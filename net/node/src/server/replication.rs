@@ -17,6 +17,7 @@ mod node_file;
 mod refusal_log;
 
 use ringcache_cluster::{NodeId, host};
+use ringcache_engine::LoadSummary;
 use ringcache_replication::history::ReplicationState;
 use ringcache_replication::links::{GreetedLink, LinkEnd};
 use ringcache_replication::role::SourceId;
@@ -59,8 +60,8 @@ pub struct OpenedReplication {
     /// The cluster, until the node has joined it.
     opened_cluster: Option<cluster::OpenedCluster>,
     joined_cluster: Option<JoinedCluster>,
-    /// The replication state of the records that were loaded, if any were.
-    loaded: Option<ReplicationState>,
+    /// The replication state of the records that were loaded, if any were, and whether all were.
+    loaded: Option<(ReplicationState, bool)>,
 }
 
 /// The state that the replication threads share.
@@ -216,11 +217,16 @@ impl OpenedReplication {
 
     /// Sets the replication state of the records with which the node starts. If it `lacks_records`,
     /// its replicas keep theirs until an operator decides.
-    pub(super) fn begin(&mut self, saved: SavedState, is_loaded: bool, lacks_records: bool) {
+    pub(super) fn begin(
+        &mut self,
+        saved: SavedState,
+        loaded: Option<LoadSummary>,
+        lacks_records: bool,
+    ) {
         self.replication.begin(saved.positions.clone(), lacks_records);
         let emptied_at = if lacks_records { sys::unix_millis() } else { saved.emptied_at };
         self.replication.set_emptied_at(emptied_at);
-        self.loaded = is_loaded.then_some(saved.positions);
+        self.loaded = loaded.map(|loaded| (saved.positions, loaded.lost == 0));
     }
 
     fn start_accepting(&mut self) -> Result<(), ServeError> {

@@ -18,8 +18,10 @@ use crate::config::EXIT_SYSTEM;
 use crate::node::reload::Reload;
 use crate::threads;
 
-/// A stop that saves nothing ends the process after this time, whatever it waits for.
+/// A stop that saves nothing ends the process after this time, unless a replica is catching up.
 const STOP_TIME_MAX: Duration = Duration::from_secs(25);
+/// The time that remains for a stop that has waited longer, because a replica was catching up.
+const STOP_TIME_LEFT: Duration = Duration::from_secs(10);
 /// How long a stop waits for an optional step, or for a start that has not opened the records yet.
 const STEP_TIME_MAX: Duration = Duration::from_secs(2);
 
@@ -32,6 +34,8 @@ pub(super) struct StopRequest {
     pub has_records: AtomicBool,
     /// Records are being saved, which may take long.
     pub is_saving: AtomicBool,
+    /// A replica has been catching up since the deadline was last extended.
+    has_waited: AtomicBool,
 }
 
 impl StopRequest {
@@ -82,6 +86,9 @@ fn limit_stop(request: &StopRequest) {
         process::exit(0);
     }
     thread::sleep(STOP_TIME_MAX - STEP_TIME_MAX);
+    while request.has_waited.swap(false, Ordering::SeqCst) {
+        thread::sleep(STOP_TIME_LEFT);
+    }
     if !request.keeps_records() && !request.is_saving.load(Ordering::SeqCst) {
         tracing::error!("the stop has hung for {STOP_TIME_MAX:?}: ending the process");
         queued_stderr::flush();
@@ -101,7 +108,8 @@ pub(super) fn stop_workers_at(
         request.received.wait();
         tracing::info!("stopping");
         if let Some(cluster) = &cluster {
-            cluster.retire(request.keeps_records());
+            let waits = || request.has_waited.store(true, Ordering::SeqCst);
+            cluster.retire(request.keeps_records(), waits);
         }
         shared.saves_records.store(request.keeps_records(), Ordering::SeqCst);
         shared.stopping.store(true, Ordering::SeqCst);

@@ -102,8 +102,8 @@ impl Replicas {
         let has_writes = position.unix_millis() > Version::ZERO.unix_millis();
         if let Control::Cluster(cluster) = &replication.control
             && has_writes
-            && matches!(start, HistoryStart::Copy(_))
-            && !cluster.in_sync.may_copy_to(peer)
+            && histories.has_diverged(&follow_request.state, start)
+            && !cluster.in_sync.admit_diverged(peer)
         {
             self.log_refusal(peer, Refuse::InSync);
             return sender.refuse(Refuse::InSync, out);

@@ -1,6 +1,7 @@
 //! The in-sync replicas of a primary in a cluster: any of them may take over, so each of them needs
 //! every acknowledged write. The cluster decides which ones these are.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -15,6 +16,8 @@ pub struct InSyncReplicas {
     /// Changes with `replicas`, so that workers need the lock only after a change.
     version: AtomicU64,
     depositions: AtomicU64,
+    /// Members of the set that were refused a full copy.
+    diverged: Mutex<BTreeSet<u128>>,
 }
 
 impl InSyncReplicas {
@@ -26,6 +29,8 @@ impl InSyncReplicas {
         let has_changed = current.as_deref() != replicas.as_deref();
         if has_changed {
             self.depositions.fetch_add(u64::from(replicas.is_none()), Ordering::Relaxed);
+            let stays = |it: &u128| replicas.as_ref().is_some_and(|all| all.contains(it));
+            super::lock(&self.diverged).retain(stays);
             *current = replicas.map(Arc::from);
             self.version.fetch_add(1, Ordering::Release);
         }
@@ -47,10 +52,18 @@ impl InSyncReplicas {
         self.lock().is_some()
     }
 
-    /// Whether `replica` may get a full copy although the node has writes. It must not be in the
-    /// set, because it could be promoted while the copy is incomplete.
-    pub fn may_copy_to(&self, replica: u128) -> bool {
-        self.lock().as_ref().is_some_and(|replicas| !replicas.contains(&replica))
+    /// Whether a replica whose records are not from this node's log may get a full copy. It must
+    /// not be in the set, because it could be promoted while the copy is incomplete.
+    pub fn admit_diverged(&self, replica: u128) -> bool {
+        let replicas = self.lock();
+        let is_member = replicas.as_ref().is_some_and(|replicas| replicas.contains(&replica));
+        super::lock(&self.diverged).extend(is_member.then_some(replica));
+        replicas.is_some() && !is_member
+    }
+
+    /// The members of the set that [`InSyncReplicas::admit_diverged`] has refused.
+    pub fn diverged(&self) -> BTreeSet<u128> {
+        super::lock(&self.diverged).clone()
     }
 
     fn lock(&self) -> MutexGuard<'_, CountedReplicas> {
@@ -84,11 +97,12 @@ mod tests {
     fn workers_see_each_change() {
         let (shared, mut view) = (InSyncReplicas::default(), InSyncView::default());
         assert_eq!(view.get(&shared), None);
-        assert!(!shared.may_copy_to(1), "nobody knows yet who is in sync");
+        assert!(!shared.admit_diverged(1), "nobody knows yet who is in sync");
         assert!(shared.set(Some(vec![1, 2])) && !shared.set(Some(vec![1, 2])));
         assert_eq!(view.get(&shared), Some(&[1, 2][..]));
-        assert!(!shared.may_copy_to(1) && shared.may_copy_to(3));
-        assert!(shared.set(None));
+        assert!(!shared.admit_diverged(1) && shared.admit_diverged(3));
+        assert_eq!(shared.diverged(), [1].into());
+        assert!(shared.set(None) && shared.diverged().is_empty());
         assert_eq!(view.get(&shared), None);
     }
 }

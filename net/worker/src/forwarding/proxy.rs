@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use ringcache_cluster::NodeId;
 use ringcache_engine::{Slot, Version};
-use ringcache_protocol::forward::{ForwardError, ForwardedCommand, Forwarder, Target};
+use ringcache_protocol::forward::{ForwardError, ForwardedCommand, Forwarder, Target, miss_of};
 use ringcache_protocol::lock;
 use ringcache_protocol::node_control::SessionId;
 
@@ -94,7 +94,8 @@ pub struct CompleteCommand {
     pub session_id: SessionId,
     /// Number of the command within the session.
     pub number: u32,
-    /// The combined reply of a command to all nodes. `None`: use the reply that has just arrived.
+    /// The combined reply of a command to all nodes, or the miss of a key whose node has failed.
+    /// `None`: use the reply that has just arrived.
     pub reply: Option<Result<Vec<u8>, ForwardError>>,
 }
 
@@ -360,7 +361,13 @@ impl Proxy {
     /// of it are still pending.
     pub fn take_failed(&mut self) -> Option<(ForwardError, Option<CompleteCommand>)> {
         let FailedCommand { number, error } = self.failed.pop()?;
-        Some((error, self.complete(number, Err(error))))
+        let is_lost =
+            |it: &&mut Request| it.is_read && self.routes.destination(it.slot) == Destination::Lost;
+        let lost = find(&mut self.requests, number).filter(is_lost);
+        let miss = lost.filter(|_| self.routes.hides_losses).map(|it| miss_of(&it.command));
+        let mut command = self.complete(number, Err(error));
+        command.iter_mut().zip(miss).for_each(|(command, miss)| command.reply = Some(Ok(miss)));
+        Some((error, command))
     }
 
     /// The time until [`Proxy::expire`] and [`Proxy::dispatch`] must be called again.

@@ -174,9 +174,9 @@ impl Links {
         self.state.has_jobs()
     }
 
-    /// Whether the links allow the node to exit.
-    pub fn may_stop(&self) -> bool {
-        self.state.may_stop()
+    /// See [`WorkerLinks::delays_stop`].
+    pub fn delays_stop(&self) -> Option<u64> {
+        self.state.delays_stop()
     }
 
     /// Calls `call` with the links and their context.

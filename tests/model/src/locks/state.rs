@@ -61,6 +61,7 @@ pub struct LockBudget {
     pub renewals: u8,
     pub releases: u8,
     pub failures: u8,
+    pub restarts: u8,
     pub drops: u8,
     pub moves: u8,
     pub mode_changes: u8,

@@ -6,7 +6,7 @@ use ringcache_cluster::{Intent, PlacementCommand, SlotRange, WithoutMajority, se
 use super::clients::{Acquisition, CLIENT_TURN, LockCommand, LockRequest};
 use super::oracle::is_quiet;
 use crate::machine::{MS, Micros};
-use crate::records::{KEYS, SLOTS_WITH_KEY};
+use crate::records::{KEYS, SLOTS_WITH_KEY, SavedLog};
 use crate::scenarios::{both, is_served, newest, options, started, voters};
 use crate::world::{World, WorldOptions};
 
@@ -251,18 +251,22 @@ fn an_async_failover_is_quiet() {
     contest.await_rival();
 }
 
-/// The memory file lacks the lock, as that of a replica may.
 #[test]
-fn a_resumed_group_is_quiet() {
-    let (mut contest, _) = Contest::held(with_locks(3, 0, "semi-sync"));
-    contest.world.overwrite_lock(contest.primary(), contest.key);
-    contest.replace_primary(|world, at| {
-        world.suspend(at);
-        world.run_until(3_000 * MS, |world| world.machines[at].process.is_none());
-        world.start(at);
-    });
-    assert_eq!(contest.world.oracle.resumed, 1);
-    contest.await_rival();
+fn a_resumed_group_is_quiet_only_if_it_lacks_locks() {
+    for lacks_locks in [false, true] {
+        let (mut contest, lock) = Contest::held(with_locks(3, 0, "semi-sync"));
+        contest.replace_primary(|world, at| {
+            world.suspend(at);
+            world.run_until(3_000 * MS, |world| world.machines[at].process.is_none());
+            let log = world.machines[at].memory_file.as_mut().and_then(|it| it.log.as_mut());
+            log.into_iter().filter(|_| lacks_locks).for_each(SavedLog::drop_locks);
+            world.start(at);
+        });
+        contest.compete_for(300 * MS);
+        assert_eq!((contest.world.oracle.resumed, contest.is_quiet()), (1, lacks_locks));
+        assert_eq!(contest.command(lock, LockCommand::Renew(1)).is_none(), lacks_locks);
+        contest.await_rival();
+    }
 }
 
 /// The survivor does not know that another node has granted its lock.

@@ -3,7 +3,7 @@
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use ringcache_cluster::limits::topology_bytes_max;
 use ringcache_cluster::{Address, FormatRange};
@@ -20,9 +20,11 @@ use crate::certificates::files::{TlsFileError, read_chain};
 use crate::files;
 use crate::limits::TLS_FILE_BYTES_MAX;
 
-/// Timeout of one request. A lease lasts for 500 ms, and another member of etcd must be able to
-/// renew it.
-const REQUEST_TIME_MAX: Duration = Duration::from_millis(200);
+/// Timeout of a request to a member that is near. A lease lasts for 500 ms, and another member of
+/// etcd must be able to renew it.
+const TIMEOUT_MIN: Duration = Duration::from_millis(200);
+/// Timeout of a request to a distant member. A new connection takes up to four round trips.
+const TIMEOUT_MAX: Duration = Duration::from_millis(1600);
 /// Timeout of a login. etcd makes it slow on purpose, so that passwords cannot be guessed.
 const LOGIN_TIME_MAX: Duration = Duration::from_secs(2);
 /// Addresses of one host name that are tried.
@@ -93,6 +95,8 @@ pub struct Gateway {
     addresses: Vec<Vec<SocketAddr>>,
     /// Requests that have failed since the last success.
     failures: usize,
+    /// Three times what the last request took. It doubles when all members have failed.
+    timeout: Duration,
 }
 
 struct Connection {
@@ -113,10 +117,18 @@ impl Gateway {
             *path = std::path::absolute(&*path).unwrap_or_else(|_| path.clone());
         }
         let (connection, token, addresses) = (None, None, vec![]);
-        Self { options, current: 0, connection, token, addresses, failures: 0 }
+        Self {
+            options,
+            current: 0,
+            connection,
+            token,
+            addresses,
+            failures: 0,
+            timeout: TIMEOUT_MIN,
+        }
     }
 
-    /// Sends a request and waits for the reply, for [`REQUEST_TIME_MAX`] at most. The first
+    /// Sends a request and waits for the reply, for [`TIMEOUT_MAX`] at most. The first
     /// request, and one after a failure, can also wait for names and for a login.
     pub fn post(&mut self, method: &str, body: &Value) -> Result<Value, GatewayError> {
         let result = self.try_to_post(method, body);
@@ -131,6 +143,7 @@ impl Gateway {
             self.current = (self.current + 1) % self.options.endpoints.len();
             if self.failures.is_multiple_of(self.options.endpoints.len()) {
                 self.addresses.clear();
+                self.timeout = TIMEOUT_MAX.min(2 * self.timeout);
             }
         }
         result
@@ -146,8 +159,10 @@ impl Gateway {
             let reply = connection.post("auth/authenticate", &login, None, LOGIN_TIME_MAX)?;
             self.token = Some(reply["token"].as_str().ok_or(GatewayError::Reply)?.to_owned());
         }
-        let token = self.token.as_deref();
-        self.connection.insert(connection).post(method, body, token, REQUEST_TIME_MAX)
+        let (token, began) = (self.token.as_deref(), Instant::now());
+        let reply = self.connection.insert(connection).post(method, body, token, self.timeout)?;
+        self.timeout = (3 * began.elapsed()).clamp(TIMEOUT_MIN, TIMEOUT_MAX);
+        Ok(reply)
     }
 
     /// Prepares a connection to the current member. Reads the certificates each time, so they can

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
-use ringcache_cluster::NodeId;
+use ringcache_cluster::{NodeId, NodeLoad};
 use ringcache_engine::{ShardId, SlotSpan};
 use ringcache_protocol::sampler::Volume;
 use ringcache_replication::links::LinkEnd;
@@ -86,7 +86,7 @@ impl MoveHost for ThreadContext {
     fn memory_bytes(&self) -> u64 {
         let engine = &self.shared.engine;
         let (limit, file) = (engine.memory_limit(), self.memory_file.as_deref());
-        usable_bytes(limit, file.and_then(reachable_bytes))
+        NodeLoad::usable_bytes(limit, file.and_then(reachable_bytes))
             + engine.flash_stats().unwrap_or_default().capacity_bytes
     }
 
@@ -103,13 +103,6 @@ impl MoveHost for ThreadContext {
 fn reachable_bytes(path: &Path) -> Option<u64> {
     let file = File::open(path).ok()?;
     Some(file.metadata().ok()?.blocks() * 512 + sys::free_bytes(file.as_fd()).ok()??)
-}
-
-/// The part of the memory limit that is `reachable`. It is rounded down to sixteenths of the limit,
-/// because every change of this number moves slots.
-fn usable_bytes(limit: u64, reachable: Option<u64>) -> u64 {
-    let step = (limit / 16).max(1);
-    reachable.filter(|bytes| *bytes < limit).map_or(limit, |bytes| (bytes / step).max(1) * step)
 }
 
 impl ThreadContext {
@@ -138,14 +131,5 @@ impl ThreadContext {
             host: Arc::new(self.clone()),
             began: self.shared.began,
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn a_full_file_system_lowers_the_memory_in_steps() {
-        let reachable = [None, Some(5000), Some(850), Some(810), Some(0)];
-        assert_eq!(reachable.map(|it| super::usable_bytes(1600, it)), [1600, 1600, 800, 800, 100]);
     }
 }
