@@ -147,6 +147,12 @@ impl Engine {
         usages.fold(LockUsage::default(), LockUsage::plus)
     }
 
+    /// The lower limit that applies while the file system of the memory file is full, or address
+    /// space has run out. It returns to [`Engine::memory_limit`] within about a minute afterwards.
+    pub fn restricted_limit(&self) -> Option<u64> {
+        self.shared.pool.is_restricted().then(|| self.shared.pool.limit())
+    }
+
     /// Bytes in use by slabs, extents, the holes between them, and index tables.
     pub fn memory_used(&self) -> u64 {
         self.shared.pool.used()

@@ -62,6 +62,21 @@ fn an_expired_certificate_replaces_no_valid_one() {
     assert_eq!(authority.client().connect(node.port()).try_ask("mn").as_deref(), Ok("MN"));
 }
 
+#[test]
+fn a_full_volume_under_the_memory_file_is_named() {
+    let volume = Directory::create();
+    let Some(_disk) = Disk::mount(&volume, 32) else { return };
+    let file = volume.path().join("memory").display().to_string();
+    let node = Server::ringcached(&["-m", "16", "-t", "1", "-e", &file]);
+    assert!(fs::write(volume.path().join("other"), vec![1; 32 << 20]).is_err());
+    let (mut client, value) = (node.connect(), "x".repeat(10_000));
+    for key in 0..1_500 {
+        client.ask(&format!("set {key} 0 0 10000\r\n{value}"));
+    }
+    assert!(node.status()["memory_usable_bytes"].as_u64().is_some_and(|bytes| bytes < 16 << 20));
+    await_value(|| node.stderr(), |log| log.contains("evicts before -m is full"));
+}
+
 /// Goal: a stop saves the records although the folder of the admin socket hangs.
 #[test]
 fn a_folder_that_hangs_does_not_hold_up_the_save() {

@@ -14,7 +14,7 @@ use crate::record::RECORD_ALIGN;
 const BLOCK: u64 = FLASH_BLOCK_BYTES as u64;
 /// With this many segments, the free and the half filled ones cost about 1 % of the space.
 const SEGMENTS_WANTED: u64 = 128;
-/// Segments grow for the sake of large items until this few are left.
+/// Segments grow for the sake of large items until about this few are left.
 const SEGMENTS_FEW: u64 = 32;
 /// Three segments can be open, and two are kept free.
 const SEGMENTS_MIN: u64 = 8;
@@ -79,8 +79,10 @@ impl Layout {
         let largest = options.segment_bytes_max.clamp(SEGMENT_BYTES_MIN, SEGMENT_BYTES_MAX);
         let for_items = (u64::from(item_bytes_max) + 2 * BLOCK).min(SEGMENT_BYTES_MAX);
         let count = SEGMENTS_WANTED.max(total.div_ceil(largest)).min(total / for_items);
-        let for_several = for_items * u64::from(options.items_per_segment.max(1));
-        let count = count.min(SEGMENTS_FEW.max(total / for_several));
+        // Room for a fraction of an item would stay unused.
+        let items = (total / SEGMENTS_FEW + for_items / 2) / for_items;
+        let items = items.min(options.items_per_segment.into()).max(1);
+        let count = count.min(total / (items * for_items));
         // Each file can waste almost a segment.
         let least = SEGMENTS_MIN + options.file_bytes.len().saturating_sub(1) as u64;
         let segment_bytes = (total / count.max(least)).min(SEGMENT_BYTES_MAX) / BLOCK * BLOCK;
@@ -171,6 +173,17 @@ mod tests {
                 }
             }
             assert!(ends.iter().zip(file_bytes).all(|(end, bytes)| end <= bytes));
+        }
+    }
+
+    #[test]
+    fn the_largest_items_fill_their_segments() {
+        for (file_mib, item_mib) in [(128, 1), (256, 5), (512, 5), (700, 5), (4096, 32)] {
+            let mut options = FlashOptions::new(vec![file_mib << 20], 1);
+            options.items_per_segment = 4;
+            let layout = Layout::new(&options, 2, item_mib << 20).expect("large enough");
+            let items = 2 * layout.segments() * (layout.segment_bytes >> 20).div_euclid(item_mib);
+            assert!(u64::from(items * item_mib) > file_mib * 9 / 10, "{file_mib}, {item_mib}");
         }
     }
 

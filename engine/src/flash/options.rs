@@ -17,7 +17,7 @@ pub struct FlashOptions {
     pub identity: u64,
     /// The largest segment. A segment is the unit in which space is reused.
     pub segment_bytes_max: u64,
-    /// A segment has room for this many of the largest items, unless that leaves fewer than 32
+    /// A segment has room for this many of the largest items, unless that leaves far fewer than 32
     /// segments. The end of a segment is unused if the next record does not fit there.
     pub items_per_segment: u32,
     /// Overrides the size that follows from the other options: see

@@ -116,8 +116,8 @@ pub struct NodeLoad {
 }
 
 impl NodeLoad {
-    /// The part of the memory limit that is `reachable`. It is rounded down to sixteenths of the limit,
-    /// because every change of this number moves slots.
+    /// The part of the memory limit that is `reachable`. It is rounded down to sixteenths of the
+    /// limit, because every change of this number moves slots.
     pub fn usable_bytes(limit: u64, reachable: Option<u64>) -> u64 {
         let step = (limit / 16).max(1);
         reachable.filter(|bytes| *bytes < limit).map_or(limit, |bytes| (bytes / step).max(1) * step)

@@ -52,9 +52,10 @@ pub const VOTE_RETURN_MAX: Duration = Duration::from_secs(2);
 pub const ROLE_RETURN_MAX: Duration = Duration::from_secs(20);
 /// Longest time that an exiting primary waits for a replica that is catching up.
 pub const CATCH_UP_MAX: Duration = Duration::from_secs(600);
-/// A replica that answers leaves the in-sync set when it has not advanced for this time, or in
-/// `semi-sync` mode when it has been behind for this time.
-pub const LAG_PATIENCE: Duration = Duration::from_secs(10);
+/// A replica that answers leaves the in-sync set when it has not advanced for this time.
+pub const STALL_MAX: Duration = Duration::from_secs(10);
+/// In `semi-sync` mode, it also leaves when it has been behind for this time.
+pub const SEMI_SYNC_LAG_MAX: Duration = Duration::from_secs(60);
 /// A hand-over is cancelled when its source has been fenced for this time.
 pub const FENCE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Longest pause of moving slots whose target cannot keep up with the writes.

@@ -18,13 +18,23 @@ pub enum LinkTrouble {
 /// The recent failures of this node.
 #[derive(Debug, Default)]
 pub(crate) struct Troubles {
-    /// The times of the first and the last failure of a series.
-    series: BTreeMap<(LinkTrouble, NodeId), (Time, Time)>,
+    series: BTreeMap<(LinkTrouble, NodeId), Series>,
+}
+
+#[derive(Debug, Default)]
+struct Series {
+    /// The first failure that no outage of the node explains.
+    first: Option<Time>,
+    last: Time,
+    /// How often the node has counted as down or cut off. A link that flaps has a trouble in
+    /// between too.
+    outages: u32,
+    is_out: bool,
 }
 
 /// A series of failed commands ends after this time without one. A client that waits for each
 /// timeout causes a failure every 1.5 s.
-const COMMANDS_PAUSE: Duration = Duration::from_secs(4);
+const COMMANDS_PAUSE: Duration = Duration::from_secs(6);
 
 impl LinkTrouble {
     /// Shorter series are ignored, such as the commands on one connection that was reset.
@@ -38,24 +48,32 @@ impl LinkTrouble {
 
 impl Troubles {
     pub fn note_failure(&mut self, trouble: LinkTrouble, to: NodeId, now: Time) {
-        self.series.entry((trouble, to)).or_insert((now, now)).1 = now;
+        let series = self.series.entry((trouble, to)).or_default();
+        (series.first, series.last) = (series.first.or(Some(now)), now);
     }
 
     pub fn note_connected(&mut self, to: NodeId) {
         self.series.remove(&(LinkTrouble::Connections, to));
     }
 
-    /// Ends the series that have paused, and those that the state of their node explains.
+    /// Ends the series that have paused, and hides those that the state of their node explains.
     pub fn tick(&mut self, should_work: impl Fn(NodeId) -> bool, now: Time) {
-        self.series.retain(|(trouble, to), (_, last)| {
-            should_work(*to) && (*trouble != LinkTrouble::Commands || now < *last + COMMANDS_PAUSE)
+        self.series.retain(|(trouble, to), series| {
+            let is_out = !should_work(*to);
+            series.outages += u32::from(is_out && !series.is_out);
+            (series.is_out, series.first) = (is_out, series.first.filter(|_| !is_out));
+            match trouble {
+                LinkTrouble::Commands => now < series.last + COMMANDS_PAUSE,
+                LinkTrouble::Connections => !is_out,
+            }
         });
     }
 
     /// The nodes with which this one has the trouble.
     pub fn lasting(&self, trouble: LinkTrouble) -> impl Iterator<Item = NodeId> {
-        let series = self.series.iter().filter(move |((kind, _), (first, last))| {
-            *kind == trouble && *last >= *first + trouble.time_min()
+        let series = self.series.iter().filter(move |((kind, _), series)| {
+            let is_long = series.first.is_some_and(|it| series.last >= it + trouble.time_min());
+            *kind == trouble && !series.is_out && (is_long || series.outages > 1)
         });
         series.map(|((_, to), _)| *to)
     }
@@ -75,10 +93,22 @@ mod tests {
             [Commands, Connections].map(|trouble| troubles.lasting(trouble).count())
         };
         assert_eq!([step(Some(Commands), 0), step(Some(Commands), 10)], [[0, 0]; 2]);
-        assert_eq!(step(Some(Commands), 5000), [0, 0], "it begins another series");
-        assert_eq!([step(Some(Commands), 6500), step(None, 10_000)], [[1, 0]; 2]);
-        assert_eq!(step(Some(Connections), 10_500), [0, 0]);
-        assert_eq!([step(Some(Connections), 12_500), step(None, 60_000)], [[0, 1]; 2]);
+        assert_eq!(step(Some(Commands), 6100), [0, 0], "it begins another series");
+        assert_eq!([step(Some(Commands), 6500), step(None, 12_000)], [[1, 0]; 2]);
+        assert_eq!(step(Some(Connections), 12_500), [0, 0]);
+        assert_eq!([step(Some(Connections), 14_500), step(None, 60_000)], [[0, 1]; 2]);
         assert_eq!(step(None, 90_000), [0, 0], "the node is down");
+    }
+
+    #[test]
+    fn a_link_that_flaps_has_a_trouble_between_its_outages() {
+        let (mut troubles, at) = (Troubles::default(), Time::from_secs);
+        let counts = [0, 3].map(|second| {
+            troubles.note_failure(Commands, NodeId(7), at(second));
+            troubles.tick(|_| false, at(second + 1));
+            troubles.tick(|_| true, at(second + 2));
+            troubles.lasting(Commands).count()
+        });
+        assert_eq!(counts, [0, 1]);
     }
 }

@@ -61,8 +61,8 @@ fn upper_bound(bucket: usize) -> u64 {
 pub struct SenderCounters {
     /// The replica has applied everything up to this version.
     pub position: AtomicU64,
-    /// Frames that it has acknowledged. Unlike the position, this also rises while it is behind.
-    pub acknowledged_frames: AtomicU64,
+    /// Its acknowledgements. Unlike the position, their number also rises while it is behind.
+    pub acknowledgements: AtomicU64,
     /// 1 if the replica has a full copy.
     pub following: AtomicU64,
     /// Changes that the replica has not acknowledged. `UNKNOWN` before its first position.
@@ -96,7 +96,7 @@ impl Default for SenderCounters {
     fn default() -> Self {
         Self {
             position: AtomicU64::default(),
-            acknowledged_frames: AtomicU64::default(),
+            acknowledgements: AtomicU64::default(),
             following: AtomicU64::default(),
             lag_records: AtomicU64::new(UNKNOWN),
             applied_millis: AtomicU64::default(),

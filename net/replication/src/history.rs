@@ -246,7 +246,7 @@ impl Histories {
     }
 
     /// Whether a replica needs a full copy for another reason than being behind. One that is only
-    /// behind can take over at any moment of the copy: each key has its former value or a newer one.
+    /// behind can take over during the copy: each key has its former value or a newer one.
     pub fn has_diverged(&self, state: &ReplicationState, start: HistoryStart) -> bool {
         match start {
             HistoryStart::After(_) | HistoryStart::Copy(Cause::Forgotten) => false,

@@ -242,7 +242,7 @@ impl WorkerLinks {
     pub fn delays_stop(&self) -> Option<u64> {
         let progress = |link: &Link| match &link.end {
             Endpoint::Sender { sender, .. } => (sender.is_following() && !sender.is_up_to_date())
-                .then(|| sender.counters.acknowledged_frames.load(Ordering::Relaxed)),
+                .then(|| sender.counters.acknowledgements.load(Ordering::Relaxed)),
             Endpoint::Receiver { .. } => Some(0),
         };
         let links = self.table.iter().filter_map(|entry| entry.link.as_deref());

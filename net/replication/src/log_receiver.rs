@@ -176,6 +176,7 @@ impl LogReceiver {
     /// Stores received bytes for [`LogReceiver::poll`].
     pub fn handle_bytes(&mut self, bytes: &[u8], moment: Moment) {
         self.liveness.note_bytes(bytes.len(), self.is_mid_frame, moment);
+        self.ack_pace.note_partial(if self.is_mid_frame { bytes.len() } else { 0 });
         self.counters.received_bytes.add(bytes.len() as u64);
         self.reader.push(bytes);
     }

@@ -327,7 +327,7 @@ impl LogSender {
             }
         }
         self.publish_counters();
-        self.counters.acknowledged_frames.store(ack.sequence, Ordering::Relaxed);
+        self.counters.acknowledgements.fetch_add(1, Ordering::Relaxed);
         self.position = self.position.max(ack.position);
         self.counters.note_ack(self.position, self.applied, self.liveness.round_trip(), moment);
         Ok(SenderEvent::Acked)

@@ -218,7 +218,8 @@ impl Locks {
                     self.begin_quiet(s, old.ttl_max, PartialLoadIsNotQuiet);
                 }
                 let (view, newest) = (s.topology, Token::default());
-                s.nodes[old.primary] = LockNode { view, lease: 0, newest, stored, unconfirmed: None };
+                s.nodes[old.primary] =
+                    LockNode { view, lease: 0, newest, stored, unconfirmed: None };
             }
             GiveUpGroup(n) => {
                 require(!is_primary_up && is_free(n))?;

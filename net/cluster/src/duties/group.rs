@@ -39,8 +39,8 @@ pub struct GroupKeeper {
     /// By in-sync replica and shard.
     watches: BTreeMap<(NodeId, u16), Watch>,
     watched_at: Time,
-    /// The sum of the progress of the replicas that are too far behind to take over the role.
-    catch_up: u64,
+    /// The progress of each replica at the last step.
+    progress: BTreeMap<NodeId, u64>,
     /// Replicas that writes already wait for, and the positions that each must reach to be in sync.
     candidates: BTreeMap<NodeId, Option<Vec<LogPosition>>>,
     fence: Option<Fence>,
@@ -59,14 +59,13 @@ struct Watch {
 
 impl Watch {
     /// A replica that is behind is far better than none, so it stays while it advances. In
-    /// `semi-sync` mode writes wait for it meanwhile, which limits the patience.
+    /// `semi-sync` mode writes wait for it, so it must show at once that its link is only slow.
     fn is_lost(&self, is_semi_sync: bool, has_diverged: bool) -> bool {
-        match (has_diverged, is_semi_sync) {
-            (true, _) => self.behind >= timing::FAILURE_TIMEOUT,
-            (false, true) => {
-                self.stalled >= timing::FAILURE_TIMEOUT || self.behind >= timing::LAG_PATIENCE
-            }
-            (false, false) => self.stalled >= timing::LAG_PATIENCE,
+        let has_advanced = self.stalled < self.behind;
+        match has_diverged || is_semi_sync && !has_advanced {
+            true => self.behind >= timing::FAILURE_TIMEOUT,
+            false if is_semi_sync && self.behind >= timing::SEMI_SYNC_LAG_MAX => true,
+            false => self.stalled >= timing::STALL_MAX,
         }
     }
 }
@@ -175,9 +174,12 @@ impl GroupKeeper {
         followers: &Followers,
         now: Time,
     ) {
-        let behind = group.replicas.iter().filter(|it| !can_take_over(followers, **it));
-        let catch_up = behind.map(|replica| followers.progress(*replica)).sum();
-        if std::mem::replace(&mut self.catch_up, catch_up) == catch_up {
+        let progress = group.replicas.iter().map(|it| (*it, followers.progress(*it))).collect();
+        let before = std::mem::replace(&mut self.progress, progress);
+        let is_catching_up = |(replica, before): (&NodeId, &u64)| {
+            followers.progress(*replica) > *before && !can_take_over(followers, *replica)
+        };
+        if !before.iter().any(is_catching_up) {
             return;
         }
         node.note_catch_up(now);

@@ -69,6 +69,18 @@ impl ClusterNode {
         }
     }
 
+    /// Whether a node that has just started may have read a key that was restored from a copy. A
+    /// successor of that topology would compete with the ones that the members have.
+    pub(super) fn may_be_rolled_back(&self, topology: &Topology, now: Time) -> bool {
+        let members = || {
+            let heard = self.observations.live_heartbeats(now);
+            heard.filter(|it| it.node_term.is_some()).map(|heartbeat| heartbeat.epoch)
+        };
+        now < self.joined_at + timing::FAILURE_TIMEOUT
+            && members().max().is_none_or(|epoch| epoch > topology.epoch)
+            && topology.node(self.id()).is_none()
+    }
+
     /// Whether no leader can exist, because most voters are lost: a leader would have marked this
     /// node as down by now. Then the node replaces the voters, and the store accepts the first one
     /// that tries.

@@ -12,7 +12,7 @@ use crate::ids::{Address, NodeId, Time};
 use crate::locks;
 use crate::plan::FormatTooOld;
 use crate::timing;
-use crate::topology::{HandoverToken, limits};
+use crate::topology::{HandoverToken, Topology, limits};
 use crate::troubles::LinkTrouble;
 
 impl ClusterNode {
@@ -124,6 +124,16 @@ impl ClusterNode {
         self.catching_up_at = Some(now);
     }
 
+    /// A full link also delays heartbeats, so neither a replica that counts as down nor a missing
+    /// majority ends this wait.
+    fn awaits_catch_up(&self, topology: &Topology, now: Time) -> bool {
+        let stays = |it: &NodeId| {
+            self.observations.report(*it).is_none_or(|report| report.intent == Intent::Stay)
+        };
+        self.catching_up_at.is_some_and(|at| now < at + timing::ROLE_RETURN_MAX)
+            && topology.led_by(self.id()).is_some_and(|group| group.replicas.iter().any(stays))
+    }
+
     /// Whether a node that has announced its exit still waits for others to take over its role or
     /// its vote, or to learn that it is suspended or that the cluster is stopped.
     /// `waited` is the time since the announcement.
@@ -132,6 +142,9 @@ impl ClusterNode {
         let is_late = waited >= timing::VOTE_RETURN_MAX;
         if self.is_stopped() {
             return !is_late && self.has_stop_to_announce(topology);
+        }
+        if self.awaits_catch_up(topology, now) {
+            return waited < timing::CATCH_UP_MAX;
         }
         let others = || self.observations.live_heartbeats(now).filter(|it| it.node != self.id());
         // A replica that is not in sync yet may be so in a moment.
@@ -142,9 +155,7 @@ impl ClusterNode {
         let has_successor =
             topology.led_by(self.id()).is_some_and(|it| it.replicas.iter().any(stays));
         if is_late {
-            let idle = self.catching_up_at.map_or(waited, |at| waited.min(now.saturating_sub(at)));
-            let is_patient = idle < timing::ROLE_RETURN_MAX && waited < timing::CATCH_UP_MAX;
-            return has_successor && is_patient && !self.lacks_majority(now);
+            return has_successor && waited < timing::ROLE_RETURN_MAX && !self.lacks_majority(now);
         }
         let informed = others().filter(|it| it.voters_term >= topology.voters_term);
         let is_replaced = topology.voter(self.voter()).is_none()

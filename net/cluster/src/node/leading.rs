@@ -27,6 +27,7 @@ impl ClusterNode {
         let has_lost_voters = self.has_lost_voters(topology, now);
         let is_store = matches!(self.backend, Backend::Store(_));
         let challenge = is_store.then(|| self.challenge(topology, now)).flatten();
+        let may_write = is_store && !self.may_be_rolled_back(topology, now);
         let plan_next = |voter| plan(topology, &self.observations, voter, now);
         let event = match &mut self.backend {
             Backend::Register { proposer: None, .. } => None,
@@ -46,7 +47,8 @@ impl ClusterNode {
                 }
             }
             Backend::Store(store) => {
-                let revision = store.revision_of(topology).filter(|_| store.is_idle(now));
+                let revision =
+                    store.revision_of(topology).filter(|_| may_write && store.is_idle(now));
                 let (voter, address) = (store.voter(), &self.options.address);
                 let next = match revision {
                     Some(_) if has_lost_voters => {

@@ -1,7 +1,7 @@
 //! Lasting faults of links that are long or slow, and of memory that shrinks.
 
 use ringcache_cluster::move_plan::MovePlan;
-use ringcache_cluster::{PlacementCommand, SlotRange, Topology};
+use ringcache_cluster::{Intent, PlacementCommand, SlotRange, Topology};
 
 use crate::machine::{MS, Micros};
 use crate::network::Links;
@@ -63,6 +63,17 @@ impl World {
         let (written, pause) = (self.oracle.written[key], self.random.next() % (5_000 * MS));
         self.run_for(pause);
         let is_stopped = self.random.percent(50);
+        if is_stopped && self.random.percent(50) {
+            self.announce(at, Intent::Restart);
+            self.run_for(2_000 * MS);
+            // A full link also loses heartbeats.
+            let replicas = group.replicas.iter().filter_map(|it| self.machine_of(*it));
+            let replicas: Vec<usize> = replicas.filter(|_| seconds > 10).collect();
+            let is_tolerable = self.has_majority_without(|it| replicas.contains(&it));
+            for replica in replicas.into_iter().filter(|_| is_tolerable) {
+                self.isolate(replica, 2_500 * MS, true, true);
+            }
+        }
         if is_stopped {
             self.stop(at)
         } else {

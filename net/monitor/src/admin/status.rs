@@ -37,6 +37,9 @@ pub struct NodeStatus {
     pub memory_used_bytes: u64,
     /// `-m`.
     pub memory_limit_bytes: u64,
+    /// The part of `-m` that the node can use, while the file system of `-e` is full.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub memory_usable_bytes: Option<u64>,
     /// With a flash tier.
     pub flash: Option<FlashStatus>,
     /// The first of the node's own certificates to expire, if it has any.

@@ -42,6 +42,7 @@ pub fn report(
         damaged_records: sum(|shard| shard.damaged),
         memory_used_bytes: shared.engine.memory_used(),
         memory_limit_bytes: shared.engine.memory_limit(),
+        memory_usable_bytes: shared.engine.restricted_limit(),
         flash,
         certificate: validity::first_to_expire().map(|it| CertificateStatus {
             seconds_left: it.seconds_left(shared.clock.now().wall.0),

@@ -99,7 +99,7 @@ impl MoveContext {
             let round_trip_us = counters.round_trip_min_us.load(Ordering::Relaxed);
             let link = FollowerLink {
                 position: counters.position.load(Ordering::Relaxed),
-                progress: counters.acknowledged_frames.load(Ordering::Relaxed),
+                progress: counters.acknowledgements.load(Ordering::Relaxed),
                 lag: lag.map_or(Duration::MAX, Duration::from_millis),
                 round_trip: (round_trip_us != u64::MAX)
                     .then(|| Duration::from_micros(round_trip_us)),

@@ -12,6 +12,7 @@ use std::sync::atomic::Ordering;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use ringcache_engine::Engine;
 use ringcache_uring::sys;
 use ringcache_uring::wakers::Wakers;
 use ringcache_worker::shared::WorkerShared;
@@ -76,7 +77,7 @@ fn watch_for_cluster(shared: &WorkerShared, wakers: &Wakers, cluster: &Cluster) 
 }
 
 fn watch(shared: &WorkerShared, health: &NodeHealth, wakers: &Wakers) {
-    let (mut checked_at, mut was_disk_stalled) = (Instant::now(), false);
+    let (mut checked_at, mut shortages) = (Instant::now(), Shortages::default());
     let mut counts = vec![TurnCount { turns: u64::MAX, since: checked_at }; shared.workers.len()];
     while !shared.stopping.load(Ordering::Relaxed) {
         thread::sleep(CHECK_INTERVAL);
@@ -103,14 +104,36 @@ fn watch(shared: &WorkerShared, health: &NodeHealth, wakers: &Wakers) {
         let pause = now.duration_since(oldest.since);
         health.set_has_blocked_worker(pause >= BLOCKED_AFTER);
         report(worker as u16, pause, shared, wakers);
-        let is_disk_stalled = shared.engine.flash_stats().is_some_and(|flash| flash.stalled > 0);
-        match (std::mem::replace(&mut was_disk_stalled, is_disk_stalled), is_disk_stalled) {
+        shortages.log_changes(&shared.engine);
+    }
+}
+
+/// The lasting problems of the engine's files that the log has named.
+#[derive(Default)]
+struct Shortages {
+    is_disk_stalled: bool,
+    lacks_space: bool,
+}
+
+impl Shortages {
+    fn log_changes(&mut self, engine: &Engine) {
+        let is_disk_stalled = engine.flash_stats().is_some_and(|flash| flash.stalled > 0);
+        match (std::mem::replace(&mut self.is_disk_stalled, is_disk_stalled), is_disk_stalled) {
             (false, true) => {
                 tracing::warn!("the flash disk has stalled: reads of its records are misses")
             }
             (true, false) => tracing::warn!("the flash disk responds again"),
             _ => {}
         }
+        let usable = engine.restricted_limit();
+        if let (false, Some(usable_bytes)) = (self.lacks_space, usable) {
+            tracing::warn!(
+                usable_bytes,
+                "the node evicts before -m is full: the file system of -e has no space, or the \
+                 process no address space"
+            );
+        }
+        self.lacks_space = usable.is_some();
     }
 }
 

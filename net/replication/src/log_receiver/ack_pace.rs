@@ -3,10 +3,15 @@
 //! In asynchronous mode, a primary sends its next batch when the last one is acknowledged. On a
 //! fast network that would be one batch for every few writes, each with a send and a wake-up on
 //! both nodes. So a busy replica delays its acknowledgements, which needs no timer on the primary.
+//!
+//! On a slow link, one frame can take seconds. Meanwhile the replica repeats its last
+//! acknowledgement, so that the primary sees it advance.
 
 use std::time::Duration;
 
-use crate::limits::{LINK_ACK_BYTES, LINK_ACK_INTERVAL};
+use crate::limits::{
+    LINK_ACK_BYTES, LINK_ACK_INTERVAL, LINK_ACK_REPEAT_INTERVAL, LINK_TRICKLE_BYTES,
+};
 
 /// Limits the rate of acknowledgements. The first one after a pause is never delayed.
 #[derive(Debug, Default)]
@@ -17,6 +22,8 @@ pub(super) struct AckPace {
     due: Duration,
     /// Bytes of the frames that were applied since the last one.
     bytes: usize,
+    /// Bytes that have arrived since the last one, while a frame was incomplete.
+    partial_bytes: usize,
     is_delayed: bool,
 }
 
@@ -25,12 +32,21 @@ impl AckPace {
         self.bytes += bytes;
     }
 
+    pub(super) fn note_partial(&mut self, bytes: usize) {
+        self.partial_bytes += bytes;
+    }
+
+    /// Whether the last acknowledgement must be sent again.
+    pub(super) fn repeats(&self, at: Duration) -> bool {
+        self.partial_bytes >= LINK_TRICKLE_BYTES && at >= self.due + LINK_ACK_REPEAT_INTERVAL
+    }
+
     /// Whether a new acknowledgement may be sent now. If so, it counts as sent.
     pub(super) fn admit(&mut self, at: Duration, is_urgent: bool) -> bool {
         self.is_delayed =
             !(self.is_awaited || is_urgent) && at < self.due && self.bytes < LINK_ACK_BYTES;
         if !self.is_delayed {
-            (self.due, self.bytes) = (at + LINK_ACK_INTERVAL, 0);
+            (self.due, self.bytes, self.partial_bytes) = (at + LINK_ACK_INTERVAL, 0, 0);
         }
         !self.is_delayed
     }

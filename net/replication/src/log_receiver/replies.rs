@@ -43,7 +43,7 @@ impl LogReceiver {
         let is_following = self.phase == Phase::Following;
         let position = if is_following { self.progress.offset.position } else { Version::ZERO };
         let ack = Ack { sequence: self.applied, position };
-        if ack == self.last_ack {
+        if ack == self.last_ack && !self.ack_pace.repeats(moment.at) {
             return;
         }
         self.counters.position.store(position.0, std::sync::atomic::Ordering::Release);

@@ -13,9 +13,10 @@ use std::time::Duration;
 
 use ringcache_cluster::NodeId;
 use ringcache_engine::{Slot, Version};
-use ringcache_protocol::forward::{ForwardError, ForwardedCommand, Forwarder, Target, miss_of};
+use ringcache_protocol::forward::{ForwardError, ForwardedCommand, Forwarder, Target};
 use ringcache_protocol::lock;
 use ringcache_protocol::node_control::SessionId;
+use ringcache_protocol::session::relayed::miss_of;
 
 use crate::limits::{
     FORWARD_BYTES_MAX, FORWARD_PROBE_PAUSE, FORWARD_REQUESTS_MAX, FORWARD_RETRY_PAUSE,

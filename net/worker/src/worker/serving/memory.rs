@@ -44,7 +44,7 @@ pub struct MemoryAccount {
     held: HeldMemory,
     /// Connections that hold memory, roughly in the order in which they started to.
     holders: VecDeque<ConnectionId>,
-    /// Sessions that wait for memory for a large value, oldest first.
+    /// Sessions that wait for memory for a large value: slow readers, then the others by age.
     pub starving: VecDeque<ConnectionId>,
     /// The one of them that was last retried in turn.
     starving_at: usize,
@@ -79,6 +79,9 @@ pub struct ConnectionMemory {
     /// bytes since then.
     transferred_at: u32,
     transferred_bytes: usize,
+    /// The tick since which it has held large values, and whether the last ones took over a tick.
+    pinned_at: u32,
+    is_slow: bool,
     /// Whether the send was canceled to find out how much the client has received.
     is_probed: bool,
 }
@@ -227,6 +230,12 @@ impl MemoryAccount {
     #[cold]
     fn note_held(&mut self, connection: &mut Connection, held: HeldMemory, counters: &Counters) {
         let before = std::mem::replace(&mut connection.memory.held, held);
+        match before.pinned {
+            0 => connection.memory.pinned_at = self.tick,
+            _ => {
+                connection.memory.is_slow = self.tick.wrapping_sub(connection.memory.pinned_at) > 1
+            }
+        }
         self.replied_bytes += held.buffers.saturating_sub(before.buffers);
         self.held.buffers = self.held.buffers + held.buffers - before.buffers;
         self.held.pinned = self.held.pinned + held.pinned - before.pinned;
@@ -284,8 +293,21 @@ impl MemoryAccount {
     pub fn add_starving(&mut self, connection: &mut Connection) {
         connection.waits_for_memory = true;
         if !std::mem::replace(&mut connection.is_queued_for_memory, true) {
-            self.starving.push_back(connection.id);
+            match connection.memory.is_slow {
+                true => self.starving.push_front(connection.id),
+                false => self.starving.push_back(connection.id),
+            }
         }
+    }
+
+    /// Whether a client that has read its replies must queue for the next ones. Otherwise slow
+    /// readers would keep the memory for large values to themselves.
+    #[inline]
+    pub fn must_yield(&self, connection: &Connection) -> bool {
+        connection.memory.is_slow
+            && self.lacks_uploads
+            && connection.is_paused
+            && connection.session.writes_waiting() == 0
     }
 
     /// The newest waiting session or the next one in turn, with its index. There must be one.

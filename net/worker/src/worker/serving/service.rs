@@ -362,6 +362,10 @@ impl Service {
         }
         self.spare.put(outgoing);
         self.memory.note_sending(connection, HeldMemory::default(), host.local.counters());
+        if self.memory.must_yield(connection) {
+            self.memory.add_starving(connection);
+            return self.schedule.queue_send(connection);
+        }
         self.schedule.queue(connection);
     }
 

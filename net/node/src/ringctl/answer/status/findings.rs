@@ -48,6 +48,10 @@ pub(super) fn all(
         (None, None) => {}
     }
     findings.extend(of_readiness(status, background));
+    findings.extend(status.memory_usable_bytes.map(|bytes| {
+        let text = format!("This node can use only {} of its -m.", units::bytes(bytes as f64));
+        finding(Degraded, text, "free space on the file system of -e, or check `ulimit -v`")
+    }));
     findings.extend(status.flash.and_then(of_flash));
     findings.extend(status.certificate.and_then(of_certificate));
     findings.extend(background.report.problems.iter().map(|problem| {
