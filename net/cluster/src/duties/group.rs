@@ -55,14 +55,15 @@ struct Watch {
     behind: Duration,
     /// How much of that time has passed since it last advanced.
     stalled: Duration,
+    /// Whether its lag was high when it last advanced, which shows that its link is only slow.
+    is_congested: bool,
 }
 
 impl Watch {
     /// A replica that is behind is far better than none, so it stays while it advances. In
-    /// `semi-sync` mode writes wait for it, so it must show at once that its link is only slow.
+    /// `semi-sync` mode writes wait for it, so only a slow link is an excuse for a pause.
     fn is_lost(&self, is_semi_sync: bool, has_diverged: bool) -> bool {
-        let has_advanced = self.stalled < self.behind;
-        match has_diverged || is_semi_sync && !has_advanced {
+        match has_diverged || is_semi_sync && !self.is_congested {
             true => self.behind >= timing::FAILURE_TIMEOUT,
             false if is_semi_sync && self.behind >= timing::SEMI_SYNC_LAG_MAX => true,
             false => self.stalled >= timing::STALL_MAX,
@@ -156,8 +157,11 @@ impl GroupKeeper {
                 let is_stalled = is_behind && progress == watch.progress;
                 let add = |time, counts| if counts { time + elapsed } else { Duration::ZERO };
                 let (behind, stalled) = (watch.behind, watch.stalled);
+                let near = CANDIDATE_LAG_MAX + 2 * followers.round_trip(*replica);
+                let advanced = link.filter(|_| progress != watch.progress);
                 *watch = Watch {
                     progress,
+                    is_congested: advanced.map_or(watch.is_congested, |link| link.lag > near),
                     behind: add(behind, is_behind),
                     stalled: add(stalled, is_stalled),
                 };

@@ -12,7 +12,7 @@ use crate::ids::{Address, NodeId, Time};
 use crate::locks;
 use crate::plan::FormatTooOld;
 use crate::timing;
-use crate::topology::{HandoverToken, Topology, limits};
+use crate::topology::{Group, HandoverToken, Topology, limits};
 use crate::troubles::LinkTrouble;
 
 impl ClusterNode {
@@ -130,8 +130,11 @@ impl ClusterNode {
         let stays = |it: &NodeId| {
             self.observations.report(*it).is_none_or(|report| report.intent == Intent::Stay)
         };
+        // A replica that counts as down is removed just before a spare takes its place.
+        let may_get_successor =
+            |group: &Group| group.replicas.is_empty() || group.replicas.iter().any(stays);
         self.catching_up_at.is_some_and(|at| now < at + timing::ROLE_RETURN_MAX)
-            && topology.led_by(self.id()).is_some_and(|group| group.replicas.iter().any(stays))
+            && topology.led_by(self.id()).is_some_and(may_get_successor)
     }
 
     /// Whether a node that has announced its exit still waits for others to take over its role or

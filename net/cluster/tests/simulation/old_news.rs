@@ -75,9 +75,10 @@ impl World {
     }
 
     fn repeat_recovery(&mut self, at: usize) {
-        let end = self.now + 5_000 * MS;
-        while self.recover(at).is_err() {
+        let (end, term) = (self.now + 5_000 * MS, newest(self).voters_term);
+        while newest(self).voters_term == term {
             assert!(self.now < end, "there is nothing to recover");
+            _ = self.recover(at);
             self.run_for(30 * MS);
         }
     }

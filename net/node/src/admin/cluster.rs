@@ -170,11 +170,19 @@ pub(super) fn recover(
     sink: &mut ProgressSink<'_>,
 ) -> Result<ClusterStatus, AdminError> {
     let cluster = context.cluster;
-    let epoch =
-        |cluster: &Cluster| cluster.call(|node, _| node.topology().map(|topology| topology.epoch));
-    let before = epoch(cluster)?;
-    cluster.call(|node, now| node.recover(now))?.map_err(AdminError::new)?;
-    await_topology(cluster, sink, || Ok((epoch(cluster)? > before).then_some(())))?;
+    let terms = || cluster.call(|node, _| node.topology().map(|it| (it.epoch, it.voters_term)));
+    let request = || cluster.call(|node, now| node.recover(now))?.map_err(AdminError::new);
+    let mut tried = terms()?.unwrap_or_default();
+    request()?;
+    await_topology(cluster, sink, || {
+        let present = terms()?.unwrap_or_default();
+        let before = std::mem::replace(&mut tried, present);
+        // In etcd, a last change of the lost leader can take the place of the recovery.
+        if present.0 > before.0 && present.1 == before.1 {
+            request()?;
+        }
+        Ok((present.1 > before.1).then_some(()))
+    })?;
     show(context)
 }
 

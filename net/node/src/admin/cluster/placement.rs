@@ -122,30 +122,34 @@ pub fn drain(
     if options.dry_run {
         return preview(cluster, &[command], options);
     }
-    let was_up = commit(
-        context,
-        sink,
-        &[command],
-        MoveOptions { evict: options.evict || cancel, ..options },
-    )?
-    .is_up(node);
+    let options = MoveOptions { evict: options.evict || cancel, ..options };
+    let ordered = commit(context, sink, &[command], options)?;
     if !cancel {
-        await_moves(cluster, sink, |topology| remaining_on(node, was_up, topology))?;
+        await_moves(cluster, sink, |topology| remaining_on(node, &ordered, topology))?;
     }
     show(context).map(MoveResult::Done)
 }
 
+/// `ordered` is the topology in which the drain has begun.
 fn remaining_on(
     node: NodeId,
-    was_up: bool,
+    ordered: &Topology,
     topology: &Topology,
 ) -> Result<Option<Remaining>, AdminError> {
+    let was_up = ordered.is_up(node);
     if was_up && topology.node(node).is_some_and(|member| member.fields.is_stopped()) {
         let reason = "the cluster was stopped before the node was empty: start all nodes, and \
             draining continues";
         return Err(AdminError::new(reason));
     }
-    if was_up && !topology.is_up(node) {
+    // A primary that was only silent for a moment continues.
+    let is_awaited = topology.led_by(node).is_some() && topology.last_loss().is_some();
+    let has_lost = topology.last_loss() > Some(ordered.epoch);
+    if was_up && has_lost && topology.is_up(node) {
+        let reason = "a group has lost its records during the drain: see `ringctl cluster status`";
+        return Err(AdminError::new(reason));
+    }
+    if was_up && !topology.is_up(node) && !is_awaited {
         let reason = "the node has failed or was stopped before it was empty: see `ringctl \
             cluster status`";
         return Err(AdminError::new(reason));

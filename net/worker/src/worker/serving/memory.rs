@@ -44,8 +44,8 @@ pub struct MemoryAccount {
     held: HeldMemory,
     /// Connections that hold memory, roughly in the order in which they started to.
     holders: VecDeque<ConnectionId>,
-    /// Sessions that wait for memory for a large value: slow readers, then the others by age.
-    pub starving: VecDeque<ConnectionId>,
+    /// Sessions that wait for memory for a large value: by their speed, and then by their age.
+    pub starving: VecDeque<(ConnectionId, ReadSpeed)>,
     /// The one of them that was last retried in turn.
     starving_at: usize,
     /// Connections that may not receive the rest of a long request yet, with the bytes that each
@@ -79,11 +79,20 @@ pub struct ConnectionMemory {
     /// bytes since then.
     transferred_at: u32,
     transferred_bytes: usize,
-    /// The tick since which it has held large values, and whether the last ones took over a tick.
+    /// The tick since which it has held large values.
     pinned_at: u32,
-    is_slow: bool,
+    speed: ReadSpeed,
     /// Whether the send was canceled to find out how much the client has received.
     is_probed: bool,
+}
+
+/// Whether a client has taken over a tick to read its last large values.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ReadSpeed {
+    Slow,
+    #[default]
+    Unknown,
+    Fast,
 }
 
 impl HeldMemory {
@@ -230,11 +239,12 @@ impl MemoryAccount {
     #[cold]
     fn note_held(&mut self, connection: &mut Connection, held: HeldMemory, counters: &Counters) {
         let before = std::mem::replace(&mut connection.memory.held, held);
-        match before.pinned {
-            0 => connection.memory.pinned_at = self.tick,
-            _ => {
-                connection.memory.is_slow = self.tick.wrapping_sub(connection.memory.pinned_at) > 1
-            }
+        let memory = &mut connection.memory;
+        match (before.pinned, held.pinned) {
+            (0, _) => memory.pinned_at = self.tick,
+            _ if self.tick.wrapping_sub(memory.pinned_at) > 1 => memory.speed = ReadSpeed::Slow,
+            (_, 0) => memory.speed = ReadSpeed::Fast,
+            _ => {}
         }
         self.replied_bytes += held.buffers.saturating_sub(before.buffers);
         self.held.buffers = self.held.buffers + held.buffers - before.buffers;
@@ -293,10 +303,9 @@ impl MemoryAccount {
     pub fn add_starving(&mut self, connection: &mut Connection) {
         connection.waits_for_memory = true;
         if !std::mem::replace(&mut connection.is_queued_for_memory, true) {
-            match connection.memory.is_slow {
-                true => self.starving.push_front(connection.id),
-                false => self.starving.push_back(connection.id),
-            }
+            let speed = connection.memory.speed;
+            let at = self.starving.partition_point(|(_, other)| *other <= speed);
+            self.starving.insert(at, (connection.id, speed));
         }
     }
 
@@ -304,17 +313,18 @@ impl MemoryAccount {
     /// readers would keep the memory for large values to themselves.
     #[inline]
     pub fn must_yield(&self, connection: &Connection) -> bool {
-        connection.memory.is_slow
+        connection.memory.speed == ReadSpeed::Slow
             && self.lacks_uploads
             && connection.is_paused
             && connection.session.writes_waiting() == 0
     }
 
-    /// The newest waiting session or the next one in turn, with its index. There must be one.
+    /// The newest of the fastest waiting sessions, or the next one in turn, with its index. There
+    /// must be one.
     pub fn next_starving(&mut self, is_newest: bool) -> (usize, ConnectionId) {
         self.starving_at = (self.starving_at + usize::from(!is_newest)) % self.starving.len();
         let at = if is_newest { self.starving.len() - 1 } else { self.starving_at };
-        (at, self.starving[at])
+        (at, self.starving[at].0)
     }
 
     /// Stops receiving for a connection that has started a long request while buffers are over
