@@ -24,7 +24,8 @@ impl World {
         self.trace(format_args!("fault {kind} at {at} with {other} for {} ms", time / MS));
         match kind {
             0..4 => self.crash(at),
-            4 => self.machines[at].suspended_until = end,
+            // Its events have been postponed, so a suspension cannot be shortened.
+            4 => self.machines[at].suspended_until = end.max(self.machines[at].suspended_until),
             5 => self.isolate(at, time, true, true),
             6 => self.isolate_unnoticed(at),
             7 => self.isolate(at, time, true, false),

@@ -167,6 +167,19 @@ fn lost_topology_is_recovered() {
     }
 }
 
+#[test]
+fn a_restarted_leader_does_not_continue_a_restored_key() {
+    for seed in 0..5 {
+        let mut world = started(seed, with_store(options(2, 1, WithoutMajority::Serve)));
+        world.store.put(world.oracle.history().nth_back(1).cloned());
+        let (restored, leader) = (world.store.content.clone(), voters(&world)[0]);
+        world.crash(leader);
+        world.start(leader);
+        world.run_for(2_000 * MS);
+        assert_eq!(world.store.content, restored);
+    }
+}
+
 /// New machines cannot know whether the old ones are gone. They wait for an operator's word, or
 /// until no leader has contradicted them.
 #[test]
