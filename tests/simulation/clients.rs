@@ -82,6 +82,10 @@ impl World {
         let value = &VALUES[first..first + length as usize];
         let op = random_op(random, value, moment.now.seconds);
         let is_flush = matches!(op, Op::Flush { .. });
+        // Memory would never fill between two flushes.
+        if is_flush && self.oracle.evicts && !random.one_in(20) {
+            return;
+        }
         let key = if is_flush { Vec::new() } else { key };
         let write = Write { hash: KeyHash::of(&key), key: &key, op };
         let number = self.issued.len();
