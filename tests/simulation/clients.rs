@@ -1,6 +1,8 @@
 //! The simulated clients. They send random writes, and report each write and its reply to the
 //! oracle.
 
+use std::time::Duration;
+
 use ringcache_engine::{
     Arithmetic, Delete, Expiry, KeyHash, Op, Outcome, Seconds, Status, Store, StoreMode, Version,
     Write, WriteRefusal,
@@ -81,11 +83,30 @@ impl World {
         let first = usize::from(random.next() as u8);
         let value = &VALUES[first..first + length as usize];
         let op = random_op(random, value, moment.now.seconds);
-        let is_flush = matches!(op, Op::Flush { .. });
-        // Memory would never fill between two flushes.
-        if is_flush && self.oracle.evicts && !random.one_in(20) {
-            return;
+        self.execute(index, key, op);
+    }
+
+    /// Stores more than the primary can hold, and then replaces every key. Nodes with other numbers
+    /// of shards evict other records.
+    pub fn overfill(&mut self) {
+        for mode in [StoreMode::Set, StoreMode::Replace] {
+            for key in 0..self.keys {
+                let node = &self.nodes[self.primary];
+                let store = Store { mode, ..Store::set(&VALUES[..1_000], 0, Expiry::NEVER) };
+                if node.paused_until <= self.at && node.role() != Role::Replica {
+                    self.execute(self.primary, format!("key:{key}").into(), Op::Store(store));
+                }
+                if key % 10 == 0 {
+                    self.step(Duration::from_millis(2));
+                }
+            }
         }
+    }
+
+    fn execute(&mut self, index: usize, key: Vec<u8>, op: Op<'_>) {
+        let node = &mut self.nodes[index];
+        let moment = node.moment(START_MILLIS + self.at.as_millis() as u64, self.at);
+        let is_flush = matches!(op, Op::Flush { .. });
         let key = if is_flush { Vec::new() } else { key };
         let write = Write { hash: KeyHash::of(&key), key: &key, op };
         let number = self.issued.len();
@@ -103,6 +124,7 @@ impl World {
         let flushed = node.workers[0].shard.flushed();
         self.log_event(|| {
             let key = String::from_utf8_lossy(&key);
+            let length = if let Op::Store(store) = &write.op { store.value.len() } else { 0 };
             format!("write {number}: {} {key} {length} bytes up to {}", name(&write.op), latest.0)
         });
         if index != self.primary {

@@ -172,6 +172,9 @@ impl World {
                 self.check_replicas();
             }
         }
+        if self.oracle.evicts {
+            self.overfill();
+        }
         self.end_faults();
         let Self { network, report, nodes, .. } = self;
         report.counts.add(&network.counts);
