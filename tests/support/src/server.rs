@@ -267,7 +267,17 @@ impl Server {
 
     /// Everything that it has written since its last start.
     pub fn stderr(&self) -> String {
+        // A thread writes the log, so a reply can overtake the line about its request.
+        _ = poll(Duration::from_secs(1), || self.is_logging(), |is_logging| !is_logging);
         read_log(&self.launch.file("log"), self.earlier_log_bytes)
+    }
+
+    fn is_logging(&self) -> bool {
+        let threads =
+            self.process.iter().flat_map(|it| fs::read_dir(format!("/proc/{}/task", it.pid())));
+        let stat = |thread: fs::DirEntry| fs::read_to_string(thread.path().join("stat")).ok();
+        let mut stats = threads.flatten().flatten().filter_map(stat);
+        stats.any(|stat| stat.contains("(log) R") || stat.contains("(log) D"))
     }
 
     /// The output of all its processes.

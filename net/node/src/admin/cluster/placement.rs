@@ -144,8 +144,8 @@ fn remaining_on(
     }
     // A primary that was only silent for a moment continues.
     let is_awaited = topology.led_by(node).is_some() && topology.last_loss().is_some();
-    let has_lost = topology.last_loss() > Some(ordered.epoch);
-    if was_up && has_lost && topology.is_up(node) {
+    let has_returned = topology.node(node).is_some_and(|it| it.is_up && it.term > ordered.epoch);
+    if was_up && has_returned && topology.last_loss() > Some(ordered.epoch) {
         let reason = "a group has lost its records during the drain: see `ringctl cluster status`";
         return Err(AdminError::new(reason));
     }
