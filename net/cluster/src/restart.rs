@@ -40,7 +40,7 @@ pub enum NoClaim {
          newer version on all nodes, without --cluster-format (docs/upgrading.md)"
     )]
     Format(u16),
-    /// The next process would take the locks that this one could load for all of them.
+    /// Locks may be missing, and the next process could not know that.
     #[error("this node had no memory for some of the saved records, which may have been locks")]
     Incomplete,
     /// It has not finished dropping the records of its predecessor.
@@ -66,7 +66,7 @@ pub(crate) enum SavedRecords {
 #[derive(Debug, Default)]
 pub(crate) struct Restart {
     pub records: SavedRecords,
-    /// Whether loading has left out none of the saved locks.
+    /// Whether all saved locks were loaded.
     pub has_all_locks: bool,
     pub has_memory_file: bool,
     /// Whether the node has announced that it returns with its records.

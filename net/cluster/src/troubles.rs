@@ -26,8 +26,8 @@ struct Series {
     /// The first failure that no outage of the node explains.
     first: Option<Time>,
     last: Time,
-    /// How often the node has counted as down or cut off. A link that flaps has a trouble in
-    /// between too.
+    /// How often the node has counted as down or cut off. After two outages the link counts
+    /// as flapping, and is reported while the node is up too.
     outages: u32,
     is_out: bool,
 }

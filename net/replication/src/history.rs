@@ -245,7 +245,7 @@ impl Histories {
         }
     }
 
-    /// Whether a replica needs a full copy for another reason than being behind. One that is only
+    /// Whether a replica needs a full copy for a reason other than its lag. One that is only
     /// behind can take over during the copy: each key has its former value or a newer one.
     pub fn has_diverged(&self, state: &ReplicationState, start: HistoryStart) -> bool {
         match start {

@@ -10,7 +10,7 @@
 //!   for may be longer than the settings allow by then.
 //! - A lower maximum begins a period without slots, for the same reason. A higher one, and the
 //!   switch to `async`, begin none.
-//! - A primary that returns with all of its saved locks begins none.
+//! - A primary that returns with all of its saved locks begins no quiet period.
 //! - A copy of a lock may end later than its original, but never earlier.
 //!
 //! There is one lock. Node 0 is its primary, node 1 the replica, and node 2 another group. A crash

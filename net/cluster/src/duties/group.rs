@@ -61,7 +61,7 @@ struct Watch {
 
 impl Watch {
     /// A replica that is behind is far better than none, so it stays while it advances. In
-    /// `semi-sync` mode writes wait for it, so only a slow link is an excuse for a pause.
+    /// `semi-sync` mode writes wait for it, so it may pause only if its link is slow.
     fn is_lost(&self, is_semi_sync: bool, has_diverged: bool) -> bool {
         match has_diverged || is_semi_sync && !self.is_congested {
             true => self.behind >= timing::FAILURE_TIMEOUT,

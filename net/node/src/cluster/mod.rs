@@ -305,7 +305,7 @@ impl Cluster {
         }
         let has_waited = began.elapsed() >= timing::ROLE_RETURN_MAX;
         if has_waited && !self.routing.routes().served.is_empty() {
-            tracing::warn!("no replica has taken over: the writes that they lack are lost");
+            tracing::warn!("no replica has taken over: writes that were not replicated are lost");
         }
         self.await_proxies();
         let _ = self.call(|node, now| node.announce(Intent::Exit, now));

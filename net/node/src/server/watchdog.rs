@@ -108,7 +108,7 @@ fn watch(shared: &WorkerShared, health: &NodeHealth, wakers: &Wakers) {
     }
 }
 
-/// The lasting problems of the engine's files that the log has named.
+/// The problems that were logged, so that each is logged once.
 #[derive(Default)]
 struct Shortages {
     is_disk_stalled: bool,

@@ -142,7 +142,7 @@ fn remaining_on(
             draining continues";
         return Err(AdminError::new(reason));
     }
-    // A primary that was only silent for a moment continues.
+    // The drain continues if the primary was only silent for a moment.
     let is_awaited = topology.led_by(node).is_some() && topology.last_loss().is_some();
     let has_returned = topology.node(node).is_some_and(|it| it.is_up && it.term > ordered.epoch);
     if was_up && has_returned && topology.last_loss() > Some(ordered.epoch) {

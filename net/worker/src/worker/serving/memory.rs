@@ -86,7 +86,7 @@ pub struct ConnectionMemory {
     is_probed: bool,
 }
 
-/// Whether a client has taken over a tick to read its last large values.
+/// `Slow` if a client has needed more than a tick to read its last large values.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ReadSpeed {
     Slow,
