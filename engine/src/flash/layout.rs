@@ -15,7 +15,7 @@ const BLOCK: u64 = FLASH_BLOCK_BYTES as u64;
 /// With this many segments, the free and the half filled ones cost about 1 % of the space.
 const SEGMENTS_WANTED: u64 = 128;
 /// Segments grow for the sake of large items until about this few are left.
-const SEGMENTS_FEW: u64 = 32;
+pub(super) const SEGMENTS_FEW: u64 = 32;
 /// Three segments can be open, and two are kept free.
 const SEGMENTS_MIN: u64 = 8;
 const SEGMENT_BYTES_MIN: u64 = 16 * 1024;

@@ -11,6 +11,7 @@ use super::entry::{Entry, FlashPlace};
 use super::index::FlashIndex;
 use super::io::{FlashIo, Origin};
 use super::lateness::Lateness;
+use super::layout::SEGMENTS_FEW;
 use super::loads::{FlashRequest, Loads, Purpose, Returning};
 use super::log::FlashLog;
 use super::segments::{Loss, Losses, Segment, SegmentState};
@@ -35,6 +36,13 @@ const SWEEP_PAGES_URGENT: usize = 64;
 /// The time since `since`. A step of the wall clock makes it seem long.
 pub(super) fn elapsed(since: Now, now: Now) -> Duration {
     Duration::from_millis(now.unix_millis.abs_diff(since.unix_millis))
+}
+
+/// Whether the next segment need not be freed yet. Among few, an empty one wastes much of the file.
+fn has_time(log: &FlashLog) -> bool {
+    let segment_bytes = log.flash.layout.segment_bytes();
+    log.segments.count() as u64 <= SEGMENTS_FEW
+        && log.writer.fullest().is_some_and(|filled| filled < segment_bytes / 4 * 3)
 }
 
 /// Whether the tier accepts a record.
@@ -333,7 +341,7 @@ impl FlashTier {
         {
             self.cleaner.start(log, segment);
             self.cleaner.step(log, flushed, turns, now);
-        } else if available(log) < reserve / 2 {
+        } else if available(log) < reserve / 2 && (self.is_blocked || !has_time(log)) {
             // One sweep serves several segments of a large file.
             while available(log) < (reserve - reserve / 4).min(reserve - 1)
                 && log.segments.drop_oldest()

@@ -197,6 +197,11 @@ impl Writer {
         });
     }
 
+    /// The bytes in the fullest open segment.
+    pub(super) fn fullest(&self) -> Option<u32> {
+        self.heads.iter().flatten().map(|head| head.start + head.filled).max()
+    }
+
     /// Whether every write has completed.
     pub(super) fn is_idle(&self) -> bool {
         self.pending.is_empty()

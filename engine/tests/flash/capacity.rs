@@ -181,6 +181,21 @@ fn values_above_half_of_the_largest_item_fill_three_quarters_of_the_file() {
 }
 
 #[test]
+fn a_file_with_few_segments_keeps_none_empty_for_long() {
+    let mut setup = Setup::new(1, 4 << 20, &[16 << 20]);
+    setup.flash.segment_bytes = Some(2_000 * 1024);
+    let mut node = FlashNode::open(&setup, Faults::NONE, 0);
+    fill(&mut node, 0..400, 75_000);
+    let most = (400..500).map(|number| {
+        fill(&mut node, number..number + 1, 75_000);
+        node.turn();
+        node.stats().records
+    });
+    assert!(most.sum::<u64>() / 100 * 75_000 > 13_500 << 10, "{:?}", node.stats());
+    assert_eq!(node.stats().skipped, 0);
+}
+
+#[test]
 fn small_values_stay_in_memory_while_large_ones_are_demoted() {
     let mut node = FlashNode::open(&Setup::new(1, 4 << 20, &[64 << 20]), Faults::NONE, 0);
     node.engine.flash_settings().expect("it has flash").set_value_bytes_min(512);
