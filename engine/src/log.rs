@@ -13,8 +13,8 @@
 //! open, and that all earlier slabs are read. Of the records it reads, it returns those that are
 //! new to its follower, which means that their version is above the position that the follower had.
 //! When the cleaner moves a record, the copy keeps its version. So a record that was returned
-//! before is not returned again, and one that was not is found at its new place. When everything is
-//! read, the cursor is at the shard's position.
+//! before that position is not returned again, and one that was not is found at its new place. When
+//! everything is read, the cursor is at the shard's position.
 //!
 //! The cursor returns a record if it is the latest one of its key. This includes records that were
 //! evicted or expired before the follower had read them: without them, an older copy at the
@@ -29,6 +29,7 @@ mod flash;
 mod reading;
 
 use std::mem;
+use std::sync::Arc;
 
 use crate::hash::SlotSpan;
 use crate::home::Home;
@@ -114,6 +115,8 @@ pub struct LogCursor {
     reads_tail_first: bool,
     /// Verify the checksum of the next large record before returning it.
     verifies_next_large: bool,
+    /// Identifies a follower that confirms what it has read.
+    confirming: Option<Arc<()>>,
 }
 
 /// The log up to the start of the cursor.
@@ -165,6 +168,7 @@ impl LogCursor {
             tail: Tail::default(),
             reads_tail_first: false,
             verifies_next_large: false,
+            confirming: None,
         }
     }
 
@@ -249,8 +253,8 @@ impl LogCursor {
         self.emit_flush(shard, out);
         let is_full_copy = self.position == Version::ZERO;
         let (above, origins, slots) = (self.position, self.origins, self.slots);
-        let filter =
-            RecordFilter { above, origins, slots, has_locks: self.has_locks, is_full_copy };
+        let (has_locks, confirms) = (self.has_locks, self.confirming.is_some());
+        let filter = RecordFilter { above, origins, slots, has_locks, is_full_copy, confirms };
         let mut reading = ReadStep::new(shard, filter, now, before, bytes, out);
         self.reads_tail_first = !self.reads_tail_first;
         let mut read_past = |reading: &mut ReadStep<'_>| {
@@ -312,6 +316,23 @@ impl LogCursor {
             (self.reached, self.flash) = (began, FlashCopy::begin(shard));
         }
         self.has_started = true;
+    }
+
+    /// Like [`LogCursor::begin`], for a follower that [confirms](LogCursor::confirm) its records.
+    pub fn begin_confirming(&mut self, shard: &mut Shard) {
+        if !self.has_started {
+            self.begin(shard);
+            self.confirming = Some(shard.owner.log.confirmations.add(self.backlog.end.clone()));
+        }
+    }
+
+    /// Records that the follower has all that was read up to this clone. It then does not get those
+    /// records again when the cleaner moves them. Don't resume from an earlier clone afterwards.
+    pub fn confirm(&self, shard: &mut Shard) {
+        let Some(id) = &self.confirming else { return };
+        let backlog = (self.backlog.sequence, self.backlog.read_to);
+        let open = self.tail.open.iter().map(|open| (open.sequence, open.read_to));
+        shard.owner.log.confirmations.update(id, backlog, self.tail.frontier, open);
     }
 
     /// Appends new flushes and flush requests to `out`, ahead of the records that were written

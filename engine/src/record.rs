@@ -12,7 +12,7 @@
 //! through atomics; all other fields never change after publication and are covered by the CRC32C.
 //! (o): present only if its bit in `kind` is set.
 //!
-//! docs/internals/formats.md describes the bits of `access`, `token` and `kind`. `mark` and four
+//! docs/internals/formats.md describes the bits of `access`, `token` and `kind`. `mark` and five
 //! bits of `token` are local metadata, zero on the wire: how the record was installed, and
 //! why it was removed.
 #![allow(unsafe_code)]
@@ -26,6 +26,7 @@ mod head;
 mod integrity;
 mod lock;
 mod received;
+mod token;
 mod unix_time;
 
 use std::sync::atomic::Ordering;
@@ -45,6 +46,7 @@ pub(crate) use integrity::PartialChecksum;
 pub(crate) use lock::{TOKEN_LOCK, TOKEN_ON_WIRE, continue_lock, is_flushed};
 pub(crate) use received::{ParsedRecord, length_in_header, parse, parse_without_checksum};
 pub use received::{RecordError, record_bytes, tombstone_of};
+pub(crate) use token::*;
 pub use unix_time::{head_to_unix_time, records_to_unix_time};
 
 /// Size of the header: the bytes before the optional fields.
@@ -63,20 +65,6 @@ const MARK_AT: u64 = 27;
 const HAS_FLAGS: u8 = 1 << 4;
 const HAS_CAS: u8 = 1 << 5;
 const KIND_MASK: u8 = 0x0f;
-
-pub(crate) const TOKEN_STALE: u8 = 1;
-pub(crate) const TOKEN_TAKEN: u8 = 2;
-/// The bits of the token that clients can see.
-pub(crate) const TOKEN_OF_CLIENTS: u8 = TOKEN_STALE | TOKEN_TAKEN;
-/// The record was installed with a version below a position that followers of the log already had.
-/// This bit tells them that the record is new (`log.rs`).
-pub(crate) const TOKEN_LATE: u8 = 4;
-/// The expiry comes from a backup, and no client has changed it since.
-pub(crate) const TOKEN_RESTORED: u8 = 16;
-/// The record is dead, and no newer record of its key replaced it.
-pub(crate) const TOKEN_LOST: u8 = 8;
-/// The record has returned from flash, so the log may have a dead copy with the same version.
-pub(crate) const TOKEN_LOADED: u8 = 64;
 
 const _: () = assert!(SHAPE_AT as usize + 4 == HEADER_BYTES);
 
@@ -286,8 +274,19 @@ impl<'a> RecordView<'a> {
         }
     }
 
+    /// The token without [`TOKEN_SENT`], which no copy of the record may inherit.
     #[inline]
     pub(crate) fn token(self) -> u8 {
+        self.stored_token() & !TOKEN_SENT
+    }
+
+    #[inline]
+    pub(crate) fn is_sent(self) -> bool {
+        self.stored_token() & TOKEN_SENT != 0
+    }
+
+    #[inline]
+    fn stored_token(self) -> u8 {
         // SAFETY: clauses 1 and 3 hold for a published location.
         unsafe { self.arena.byte(self.offset + TOKEN_AT) }.load(Ordering::Relaxed)
     }

@@ -16,6 +16,7 @@ mod balance;
 mod bulk_load;
 mod clears;
 mod compaction;
+mod confirmed;
 mod damage;
 mod delete;
 mod eviction;

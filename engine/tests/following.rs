@@ -20,7 +20,7 @@ struct Link {
 impl Link {
     fn new(source: &mut Node, at: usize, position: Version) -> Self {
         let mut cursor = LogCursor::new(position);
-        cursor.begin(&mut source.shards[at]);
+        cursor.begin_confirming(&mut source.shards[at]);
         Self { acknowledged: cursor.clone(), cursor }
     }
 }
@@ -75,6 +75,7 @@ impl Follower {
         } else {
             link.acknowledged = link.cursor.clone();
         }
+        link.acknowledged.confirm(&mut source.shards[at]);
         let (followed, position) = (link.acknowledged.followed(), link.acknowledged.position());
         assert!(
             position == Version::ZERO || followed <= position,
@@ -247,6 +248,40 @@ fn a_lagging_follower_is_equal_after_more_copies() {
         copies += run.copies - 1;
     }
     assert!(copies > 12, "the log has lost a change only {copies} times");
+}
+
+/// Goal: copies of a nearly full cache end on links that carry three times its writes, although the
+/// cleaner moves more than that. Method: a second follower starts late, and must get the records
+/// that were marked as sent to the first.
+#[test]
+fn a_slow_copy_of_a_nearly_full_cache_ends() {
+    let mut random = Random(1);
+    let mut source = Node::open(&small(1));
+    let mut targets = [2, 3].map(|node| Node::open(&large(1, node)));
+    let mut overwrite = |source: &mut Node| {
+        let (key, value) = (random.below(11_500).to_le_bytes(), [random.below(256) as u8; 200]);
+        source.apply(&key, Op::Store(Store::set(&value, 0, Expiry::NEVER)));
+        source.maintain();
+    };
+    (0..60_000).for_each(|_| overwrite(&mut source));
+    let (mut followers, mut steps) = (Vec::<Follower>::new(), 0);
+    while followers.len() < 2 || followers.iter().any(|follower| follower.copying) {
+        if steps == 0 || steps == 500 {
+            followers.push(Follower::new(&mut source, &mut targets[followers.len()]));
+        }
+        (0..4).for_each(|_| overwrite(&mut source));
+        for (follower, target) in followers.iter_mut().zip(&mut targets) {
+            follower.step(&mut source, target, &mut Random(steps), 4_000);
+        }
+        steps += 1;
+        assert!(steps < 5_000, "the links have carried the cache four times");
+    }
+    for (follower, target) in followers.iter_mut().zip(&mut targets) {
+        follower.catch_up(&mut source, target);
+        for key in (0..11_500u64).map(u64::to_le_bytes).filter(|key| source.get(key).is_some()) {
+            assert_eq!(target.get(&key), source.get(&key));
+        }
+    }
 }
 
 /// Goal: after a full copy, a node has exactly the records of its source, even if it had newer

@@ -34,6 +34,8 @@ pub(super) struct RecordFilter {
     /// In a full copy, dead records from before its start are skipped, because the follower has no
     /// older copies of them.
     pub(super) is_full_copy: bool,
+    /// The follower confirms its records, so it has those that were moved with `TOKEN_SENT`.
+    pub(super) confirms: bool,
 }
 
 /// The input, output and limits of one step.
@@ -42,6 +44,8 @@ pub(super) struct ReadStep<'a> {
     filter: RecordFilter,
     /// Whether to return dead records that no newer record of their key replaced.
     returns_dead: bool,
+    /// Whether to pass over records with `TOKEN_SENT`.
+    skips_sent: bool,
     flushed: Version,
     now: Now,
     out: &'a mut Vec<u8>,
@@ -74,6 +78,7 @@ impl<'a> ReadStep<'a> {
             shard,
             filter,
             returns_dead: false,
+            skips_sent: false,
             flushed,
             now,
             out,
@@ -88,12 +93,14 @@ impl<'a> ReadStep<'a> {
     /// Prepares for the part of the log that existed when the cursor started.
     pub(super) fn enter_backlog(&mut self) {
         self.returns_dead = !self.filter.is_full_copy;
+        self.skips_sent = false;
         self.is_cold = true;
     }
 
     /// Prepares for the part of the log that was written since the cursor started.
     pub(super) fn enter_tail(&mut self) {
         self.returns_dead = true;
+        self.skips_sent = self.filter.confirms;
         self.is_cold = false;
     }
 
@@ -227,7 +234,8 @@ impl<'a> ReadStep<'a> {
         let is_wanted = is_new && (self.filter.origins >> version.node() & 1 != 0 || is_restored);
         match view.kind() {
             RecordKind::Value | RecordKind::Tombstone => {
-                let is_selected = is_wanted && self.is_latest(view) && self.is_in_slots(view);
+                let is_needed = is_wanted && !(self.skips_sent && view.is_sent());
+                let is_selected = is_needed && self.is_latest(view) && self.is_in_slots(view);
                 is_selected.then_some(view)
             }
             RecordKind::Touch if is_wanted && self.is_in_slots(view) => self.touch_or_touched(view),

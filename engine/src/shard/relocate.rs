@@ -3,7 +3,7 @@
 use crate::home::Home;
 use crate::index::Place;
 use crate::limits::BEYOND_LIMIT;
-use crate::record::{Draft, RecordKind, RecordView};
+use crate::record::{Draft, RecordKind, RecordView, TOKEN_SENT};
 use crate::shard::Owner;
 use crate::shard::flash::Demotion;
 use crate::shared::Shared;
@@ -30,7 +30,11 @@ impl Owner {
                 return self.extents.requeue(id, queue, self.slabs.next_sequence());
             }
         };
-        let draft = Draft { access, ..view.draft() };
+        let mut draft = Draft { access, ..view.draft() };
+        let confirmed = &self.log.confirmations;
+        if !confirmed.is_empty() && confirmed.include(self.log_order().get(Home::Slab(id)), view) {
+            draft.token |= TOKEN_SENT;
+        }
         match self.append_again(shared, place, &draft, queue, now) {
             true => {
                 self.part(shared).counters.records_moved.add(1);

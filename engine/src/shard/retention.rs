@@ -13,6 +13,7 @@ use crate::home::Home;
 use crate::index::Place;
 use crate::limits::LOG_HOLD_PERCENT;
 use crate::record::{Draft, ExpiryChange, Location, RecordView, TOKEN_LATE, TOKEN_RESTORED};
+use crate::shard::confirmed::Confirmations;
 use crate::shard::{Owner, Shard};
 use crate::shared::Shared;
 use crate::slab::Queue;
@@ -37,6 +38,7 @@ pub(crate) struct LogState {
     /// Dead slabs and extents that followers need up to a version, lowest first, and their bytes.
     held: BinaryHeap<Reverse<(Version, Home)>>,
     held_bytes: u64,
+    pub(crate) confirmations: Confirmations,
 }
 
 impl Shard {

@@ -259,7 +259,7 @@ impl LogSender {
         }
         // Needed before the cursor is cloned: a clone without a start would begin later when it is
         // used to rewind.
-        cursor.begin(shard);
+        cursor.begin_confirming(shard);
         self.acked = cursor.clone();
         self.cursor = cursor;
         self.welcome(history, copy, false, shard, out);
@@ -386,6 +386,7 @@ impl LogSender {
         if !matches!(self.phase, Phase::Copying { .. } | Phase::Following) {
             return Ok(false);
         }
+        self.acked.confirm(shard);
         if let Some((applied, _)) = self.applied {
             self.counters.note_lag(shard.changes() - applied);
         }
