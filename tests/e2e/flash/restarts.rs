@@ -141,6 +141,29 @@ fn a_run_without_the_memory_file_outdates_it() {
     }
 }
 
+/// Goal: memcached knows none of our files, but the kernel remembers its connections.
+#[test]
+fn a_run_of_another_program_outdates_the_memory_file() {
+    let (file, port) = (FlashFile::new(), crate::ports::free_port());
+    let start = || {
+        let launch = Launch::ringcached(&["-v", "-e", &file.beside("memory")]);
+        let wrapper = vec!["env".into(), format!("STATE_DIRECTORY={}", file.beside("")).into()];
+        Server::start(Launch { listen: Listen::Port(port), wrapper, ..launch })
+    };
+    let (server, mut ledger) = (start(), Ledger::default());
+    ledger.fill(&server, 0..FEW_RECORDS);
+    let closed_late = server.connect();
+    stop(server, "USR1");
+    drop(closed_late);
+    let server = start();
+    ledger.check(&server);
+    stop(server, "USR1");
+    let other = std::net::TcpListener::bind(("127.0.0.1", port)).unwrap();
+    let client = std::net::TcpStream::connect(("127.0.0.1", port)).unwrap();
+    drop((other.accept().unwrap(), client, other));
+    assert_starts_empty(&start(), &ledger, "this address");
+}
+
 #[test]
 fn records_beyond_a_smaller_memory_move_to_flash() {
     let file = FlashFile::new();

@@ -5,6 +5,7 @@
 //! records are outdated once any later process has served the same clients.
 
 pub(super) mod companion;
+mod connections;
 pub(super) mod trace;
 
 /// A graceful stop that has saved records.

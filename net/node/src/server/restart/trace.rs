@@ -2,9 +2,10 @@
 //! has served it since. So a start detects a run that had none of its files.
 //!
 //! Each address has a file, which only a stop that saves records creates. It is JSON: by the time
-//! of each stop, whether it is outdated.
+//! of each stop, whether it is outdated. Other programs don't write that file, so a second one has
+//! the [`connections`] that the kernel listed at the last stop.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder};
 use std::net::SocketAddr;
 use std::os::unix::ffi::OsStrExt;
@@ -14,11 +15,14 @@ use std::path::{Path, PathBuf};
 use ringcache_engine::checksum::crc32c;
 use ringcache_uring::sys;
 
+use super::connections;
 use crate::admin::socket_path::is_private;
 use crate::files;
 
 const STOPS_MAX: usize = 16;
 const BYTES_MAX: u64 = 4096;
+/// Enough for a million connections.
+const CONNECTIONS_BYTES_MAX: u64 = 16 << 20;
 /// The host in the name of a file, for a socket on all addresses.
 const ANY_HOST: &str = "any";
 
@@ -28,6 +32,7 @@ pub(in crate::server) struct AddressTrace {
     directory: PathBuf,
     /// The two parts of each file's name: the network with the port, and the host.
     addresses: Vec<(String, String)>,
+    ports: Vec<SocketAddr>,
     /// A cluster detects replaced nodes itself, so its nodes only outdate the stops of others.
     is_in_cluster: bool,
 }
@@ -41,16 +46,16 @@ impl AddressTrace {
         is_in_cluster: bool,
     ) -> Self {
         let network = fs::metadata("/proc/self/ns/net").map_or(0, |it| it.ino());
-        let ports = ports.iter().map(|address| {
+        let names = ports.iter().map(|address| {
             let host = Some(address.ip().to_canonical()).filter(|ip| !ip.is_unspecified());
             let host = host.map_or(ANY_HOST.to_owned(), |ip| ip.to_string());
             (format!("{network}-{}", address.port()), host)
         });
         let socket = socket.map(|path| crc32c(path.as_os_str().as_bytes()));
-        let addresses = ports.chain(socket.map(|it| ("unix".to_owned(), format!("{it:08x}"))));
+        let addresses = names.chain(socket.map(|it| ("unix".to_owned(), format!("{it:08x}"))));
         let usual = || PathBuf::from(format!("/var/tmp/ringcache-{}", sys::user_id()));
         let directory = state.map_or_else(usual, Path::to_owned);
-        Self { directory, addresses: addresses.collect(), is_in_cluster }
+        Self { directory, addresses: addresses.collect(), ports: ports.to_vec(), is_in_cluster }
     }
 
     fn has_private_directory(&self) -> bool {
@@ -78,7 +83,16 @@ impl AddressTrace {
     pub fn outdated(&self) -> Vec<u64> {
         let files = if self.is_in_cluster { Vec::new() } else { self.overlapping_files() };
         let stops = files.iter().flat_map(|file| read(file));
-        stops.filter_map(|(at, is_outdated)| is_outdated.then_some(at)).collect()
+        let marked = stops.filter_map(|(at, is_outdated)| is_outdated.then_some(at));
+        marked.chain(files.iter().filter_map(|file| self.outdated_by_connections(file))).collect()
+    }
+
+    /// The time of the last stop in `file`, if the kernel lists a connection that was served later.
+    fn outdated_by_connections(&self, file: &Path) -> Option<u64> {
+        let bytes = files::read(&connections_file(file), CONNECTIONS_BYTES_MAX).ok()?;
+        let (at, ports, known): (u64, Vec<SocketAddr>, BTreeSet<u32>) =
+            serde_json::from_slice(&bytes).ok()?;
+        connections::has_other(&ports, &known).then_some(at)
     }
 
     /// Marks all stops as outdated, and forgets the one that this process has `consumed`.
@@ -90,6 +104,7 @@ impl AddressTrace {
             if stops != before {
                 write(&file, &stops);
             }
+            _ = files::remove(&connections_file(&file));
         }
     }
 
@@ -102,12 +117,21 @@ impl AddressTrace {
         if !self.has_private_directory() {
             return warn(&self.directory, "it is missing, or other users can write to it");
         }
-        for (port, host) in &self.addresses {
-            let file = self.directory.join(format!("{port}-{host}.stops"));
+        let file = |(port, host): &(_, _)| self.directory.join(format!("{port}-{host}.stops"));
+        for file in self.addresses.iter().map(file) {
             let older = read(&file).into_iter().rev().take(STOPS_MAX - 1);
             write(&file, &older.chain([(at, false)]).collect());
         }
+        if !self.ports.is_empty() {
+            let file = connections_file(&file(&self.addresses[0]));
+            let text = serde_json::json!((at, &self.ports, connections::all(&self.ports)));
+            files::replace(&file, &text.to_string()).unwrap_or_else(|error| warn(&file, error));
+        }
     }
+}
+
+fn connections_file(stops: &Path) -> PathBuf {
+    stops.with_extension("connections")
 }
 
 fn read(file: &Path) -> BTreeMap<u64, bool> {
