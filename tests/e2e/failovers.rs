@@ -159,6 +159,25 @@ fn a_primary_that_stops_sends_a_burst_to_its_replica() {
     assert_eq!(replica.stat_number("curr_items"), 400);
 }
 
+#[test]
+fn a_primary_whose_replica_hangs_in_a_burst_exits_with_an_error() {
+    let mut nodes = Cluster::new(2, &["-t", "1", "--replicas", "1"]);
+    nodes.proxies = nodes.ports.iter().copied().map(Proxy::start).collect();
+    nodes.form();
+    nodes.await_groups("the replica is in sync", None, true);
+    let primary = nodes.primary();
+    nodes.proxies[primary].limit(200_000);
+    let (mut client, value) = (nodes.node(primary).connect(), "x".repeat(10_000));
+    for key in 0..1000 {
+        assert_eq!(client.ask(&format!("set {key} 0 0 10000\r\n{value}")), "STORED");
+    }
+    nodes.node(primary).signal("TERM");
+    await_that("it advances", || nodes.node(1 - primary).stat_number("curr_items") > 60);
+    nodes.node(1 - primary).signal("STOP");
+    await_that("it gives up", || nodes.node(primary).log().contains("no replica has taken over"));
+    assert_eq!(nodes.nodes[primary].wait().code(), Some(71));
+}
+
 /// Goal: on a busy machine, heartbeats and changes of role do not wait for other processes.
 #[test]
 fn threads_that_detect_failures_keep_their_priority() {

@@ -27,7 +27,7 @@ struct Series {
     first: Option<Time>,
     last: Time,
     /// How often the node has counted as down or cut off. After two outages the link counts
-    /// as flapping, and is reported while the node is up too.
+    /// as flapping, and is reported without a gap.
     outages: u32,
     is_out: bool,
 }
@@ -73,7 +73,7 @@ impl Troubles {
     pub fn lasting(&self, trouble: LinkTrouble) -> impl Iterator<Item = NodeId> {
         let series = self.series.iter().filter(move |((kind, _), series)| {
             let is_long = series.first.is_some_and(|it| series.last >= it + trouble.time_min());
-            *kind == trouble && !series.is_out && (is_long || series.outages > 1)
+            *kind == trouble && (is_long && !series.is_out || series.outages > 1)
         });
         series.map(|((_, to), _)| *to)
     }
@@ -101,14 +101,15 @@ mod tests {
     }
 
     #[test]
-    fn a_link_that_flaps_has_a_trouble_between_its_outages() {
+    fn a_link_that_flaps_has_a_trouble_in_and_between_its_outages() {
         let (mut troubles, at) = (Troubles::default(), Time::from_secs);
         let counts = [0, 3].map(|second| {
             troubles.note_failure(Commands, NodeId(7), at(second));
             troubles.tick(|_| false, at(second + 1));
+            let during = troubles.lasting(Commands).count();
             troubles.tick(|_| true, at(second + 2));
-            troubles.lasting(Commands).count()
+            [during, troubles.lasting(Commands).count()]
         });
-        assert_eq!(counts, [0, 1]);
+        assert_eq!(counts, [[0, 0], [1, 1]]);
     }
 }

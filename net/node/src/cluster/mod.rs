@@ -207,6 +207,7 @@ pub struct Cluster {
     stuck_since: Mutex<Option<Instant>>,
     has_memory_file: AtomicBool,
     is_retiring: AtomicBool,
+    has_missed_hand_over: AtomicBool,
     /// Why the node must end.
     failure: Mutex<Option<ClusterError>>,
 }
@@ -224,6 +225,7 @@ impl Cluster {
             stuck_since: Mutex::default(),
             has_memory_file: AtomicBool::new(false),
             is_retiring: AtomicBool::new(false),
+            has_missed_hand_over: AtomicBool::new(false),
             failure: Mutex::default(),
         }
     }
@@ -304,9 +306,8 @@ impl Cluster {
             thread::sleep(SEND_DELAY);
         }
         let has_waited = began.elapsed() >= timing::ROLE_RETURN_MAX;
-        if has_waited && !self.routing.routes().served.is_empty() {
-            tracing::warn!("no replica has taken over: writes that were not replicated are lost");
-        }
+        let has_slots = !self.routing.routes().served.is_empty();
+        self.has_missed_hand_over.store(has_waited && has_slots, Ordering::Relaxed);
         self.await_proxies();
         let _ = self.call(|node, now| node.announce(Intent::Exit, now));
         thread::sleep(SEND_DELAY);
@@ -331,6 +332,11 @@ impl Cluster {
     /// Whether [`Cluster::retire`] has been called.
     pub fn is_retiring(&self) -> bool {
         self.is_retiring.load(Ordering::Relaxed)
+    }
+
+    /// Whether [`Cluster::retire`] has waited for a replica that did not take over.
+    pub fn has_missed_hand_over(&self) -> bool {
+        self.has_missed_hand_over.load(Ordering::Relaxed)
     }
 
     /// Returns the claim to save with the records, after the workers have ended.

@@ -84,6 +84,9 @@ pub enum ServeError {
     /// A node of a cluster was asked to keep its records, and has failed.
     #[error("-e: the records were not saved, so the next start lacks them: {0}")]
     Save(String),
+    /// A primary has stopped without saving its records or handing them over.
+    #[error("no replica has taken over: writes that were not replicated are lost")]
+    HandOver,
     /// The backups of `--restore` cannot be used.
     #[error("--restore: {0}")]
     Restore(#[from] BackupError),

@@ -314,11 +314,7 @@ fn run(
         };
     };
     cluster.saves.publish(outcome.clone());
-    match (cluster.take_failure(), outcome) {
-        (Some(error), _) => Err(records::explain_late(error, config.memory.file.as_deref())),
-        (None, SaveOutcome::Failed { reason }) => Err(ServeError::Save(reason)),
-        (None, _) => Ok(()),
-    }
+    records::result_in_cluster(cluster, outcome, config.memory.file.as_deref())
 }
 
 /// Collects the parts of the node that the commands of operators use.

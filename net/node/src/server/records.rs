@@ -214,13 +214,29 @@ impl SavingFiles {
 }
 
 /// Like [`Records::explain`], after the records of the memory file at `path` were loaded.
-pub(super) fn explain_late(error: ClusterError, path: Option<&Path>) -> ServeError {
+fn explain_late(error: ClusterError, path: Option<&Path>) -> ServeError {
     match (error, path) {
         (ClusterError::Claim(reason), Some(path)) => ServeError::MemoryFile {
             path: path.display().to_string(),
             source: MemoryFileError::Rejected { reason, file: path.to_owned() },
         },
         (error, _) => error.into(),
+    }
+}
+
+/// How a node of a cluster ends. `path` is its memory file.
+pub(super) fn result_in_cluster(
+    cluster: &Cluster,
+    outcome: SaveOutcome,
+    path: Option<&Path>,
+) -> Result<(), ServeError> {
+    match (cluster.take_failure(), outcome) {
+        (Some(error), _) => Err(explain_late(error, path)),
+        (None, SaveOutcome::Failed { reason }) => Err(ServeError::Save(reason)),
+        (None, SaveOutcome::Skipped { .. }) if cluster.has_missed_hand_over() => {
+            Err(ServeError::HandOver)
+        }
+        (None, _) => Ok(()),
     }
 }
 
