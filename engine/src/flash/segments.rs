@@ -363,7 +363,11 @@ impl Segments {
         let shares = written.map(|(number, segment)| {
             let (shared, expired) = (self.shared(number), segment.lifetimes.expired_bytes(now));
             let expired_share = expired as f64 / shared.added.value().max(1) as f64;
-            (number, shared.live_share() * (1.0 - expired_share))
+            // A restart closes segments early. The rest behind large records can't be gained.
+            let filled =
+                shared.filled.value() as f64 / f64::from(self.flash.layout.segment_bytes());
+            let filled_share = if filled < 0.5 { filled } else { 1.0 };
+            (number, filled_share * shared.live_share() * (1.0 - expired_share))
         });
         shares.min_by(|one, other| one.1.total_cmp(&other.1))
     }

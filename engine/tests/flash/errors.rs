@@ -160,6 +160,17 @@ fn a_restart_keeps_every_record_on_flash_and_a_pending_flush() {
 }
 
 #[test]
+fn the_segments_that_restarts_leave_nearly_empty_are_merged() {
+    let mut node = filled(0);
+    for number in 0..300 {
+        fill(&mut node, number..number + 1, 1000);
+        node.demote_all();
+        node = node.restart(&setup());
+    }
+    assert_eq!(held(&mut node, 0..300, 1000), 300);
+}
+
+#[test]
 fn a_saved_index_with_another_layout_or_with_changed_bytes_is_harmless() {
     let (node, mut saved, mut random) = (filled(300), Vec::new(), Random(0));
     node.engine.save_flash(&node.shards, &mut saved).expect("a vector has room");
