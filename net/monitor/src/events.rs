@@ -9,7 +9,7 @@ use crate::units::slots;
 
 /// The urgency of an event or a problem.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
+#[serde(rename_all = "snake_case", from = "String")]
 pub enum Severity {
     /// No action is needed.
     #[default]
@@ -18,6 +18,17 @@ pub enum Severity {
     Warning,
     /// Clients get errors, or records are lost.
     Critical,
+}
+
+/// A word of a newer node counts as a warning.
+impl From<String> for Severity {
+    fn from(word: String) -> Self {
+        match word.as_str() {
+            "normal" => Self::Normal,
+            "critical" => Self::Critical,
+            _ => Self::Warning,
+        }
+    }
 }
 
 /// A text for operators.

@@ -103,6 +103,8 @@ fn unknown_words_of_newer_nodes_are_no_sign_of_health() {
     let typed = TypedResult::decode(&request, &status).expect("a status");
     let table = crate::cluster::table(&typed).expect("a status has a table");
     assert!(table.starts_with("degraded: ") && table.contains(" unknown "), "{table}");
+    let severity = serde_json::from_value(json!("newer")).ok();
+    assert_eq!(severity, Some(ringcache_monitor::events::Severity::Warning));
     status["nodes"] = "no list".into();
     assert!(TypedResult::decode(&request, &status).is_err(), "it is not taken for unformed");
 }
