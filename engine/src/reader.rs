@@ -263,6 +263,16 @@ impl Reader {
         self.shared.pinned.load(Ordering::Relaxed) != 0
     }
 
+    /// The bytes of all pinned values of the node.
+    pub fn pinned_bytes(&self) -> u64 {
+        self.shared.pinned.load(Ordering::Relaxed)
+    }
+
+    /// Copies bytes that are about to be sent, and counts them as pinned, even beyond the limit.
+    pub fn pin_copy(&self, bytes: &[u8]) -> PinnedValue {
+        PinnedValue::of_value(&self.shared, bytes)
+    }
+
     /// Ends the turn: this worker no longer uses any record it has read. Cost: one load, one store
     /// and one fence.
     #[inline]

@@ -35,13 +35,16 @@ pub struct SendBuffer {
     pinned_bytes: usize,
     /// Bytes reserved for pending replies.
     pub reserved: usize,
+    /// Bytes that it may hold above the usual limit.
+    pub extra: usize,
 }
 
 impl SendBuffer {
     /// Whether the unsent replies have reached the limit at which a session stops parsing.
     #[inline]
     pub fn is_full(&self) -> bool {
-        self.len() + self.reserved >= OUTPUT_BYTES_HIGH
+        let over = (self.len() + self.reserved).checked_sub(OUTPUT_BYTES_HIGH);
+        over.is_some_and(|over| over >= self.extra)
     }
 
     /// Total length of the pinned values.

@@ -9,6 +9,7 @@ use ringcache_node::peer::credentials::Credentials;
 use ringcache_replication::wire::greeting::{Hello, Purpose};
 use ringcache_test_support::cluster::{CHANGE_TIMEOUT, Cluster, status};
 use ringcache_test_support::frames::Frame;
+use ringcache_test_support::proxy::Proxy;
 use ringcache_test_support::text;
 use ringcache_worker::forwarding::frame::{ForwardHeader, ForwardKind, ForwardReader};
 
@@ -103,6 +104,58 @@ fn a_multi_get_returns_the_records_of_the_living_nodes() {
     let replies = Frame::read_all(&binary.receive_to_end());
     let statuses: Vec<_> = replies.iter().map(|frame| (frame.opcode, frame.status)).collect();
     assert_eq!(statuses, [(0x0d, 0), (0x0a, 0), (0x60, 0)]);
+}
+
+/// Goal: values that need seconds to cross a link arrive, in both directions.
+#[test]
+fn a_slow_link_fails_no_command() {
+    let mut nodes = Cluster::new(2, &["-t", "1"]);
+    nodes.proxies = nodes.ports.iter().copied().map(Proxy::start).collect();
+    nodes.form();
+    let (key, value) = (nodes.key_of(1), "x".repeat(900_000));
+    nodes.proxies[1].limit(400_000);
+    let mut clients = [(); 3].map(|()| nodes.node(0).connect());
+    assert_eq!(clients[0].ask(&format!("set {key} 0 0 900000\r\n{value}")), "STORED");
+    clients.iter_mut().for_each(|client| client.send(format!("mg {key} v\r\n")));
+    for client in &mut clients {
+        assert_eq!(client.receive_line(), "VA 900000");
+        assert!(client.receive_line() == value);
+    }
+}
+
+/// Goal: clients that hang take no more memory for other nodes' values than for this node's, and
+/// keep nobody else from them.
+#[test]
+fn replies_for_clients_that_hang_stay_within_the_limit() {
+    let nodes = Cluster::formed(2, &["-t", "1", "-m", "64"]);
+    let (node, value) = (nodes.node(0), "x".repeat(900_000));
+    let (mut client, keys) = (node.connect(), Vec::from_iter((0..30).map(|it| format!("k{it}"))));
+    for key in &keys {
+        assert_eq!(client.ask(&format!("set {key} 0 0 900000\r\n{value}")), "STORED");
+    }
+    let (before, get) = (node.peak_mib(), format!("get {}\r\n", keys.join(" ")));
+    let mut hanging = [(); 100].map(|()| node.connect());
+    hanging.iter_mut().for_each(|client| client.send(&get));
+    client.send(&get);
+    assert!(client.receive_until(b"END\r\n").len() > keys.len() * value.len());
+    await_that("one is closed", || node.stat_number("ringcache_silent_kicks") > 0);
+    assert!(node.peak_mib() < before + 48, "{before} MiB, then {}", node.peak_mib());
+}
+
+/// Goal: writers that the node itself has paused are not closed as silent.
+#[test]
+fn many_large_writes_wait_for_a_slow_link() {
+    let mut nodes = Cluster::new(2, &["-t", "1", "-m", "64"]);
+    nodes.proxies = nodes.ports.iter().copied().map(Proxy::start).collect();
+    nodes.form();
+    let set = format!("set {} 0 0 900000\r\n{}", nodes.key_of(1), "x".repeat(900_000));
+    nodes.proxies[1].limit(10_000_000);
+    std::thread::scope(|scope| {
+        for mut client in [(); 40].map(|()| nodes.node(0).connect()) {
+            let set = &set;
+            scope.spawn(move || assert_eq!(client.ask(set), "STORED"));
+        }
+    });
 }
 
 /// Goal: a firewall that forgets idle connections keeps those between nodes.

@@ -18,7 +18,7 @@ enum PinnedMemory {
     },
     /// The copy of a record on flash. No record is at the offset zero.
     Copy(Box<FlashBuffer>),
-    /// The value of a record on flash, which counts as pinned.
+    /// A value from flash or from another node, which counts as pinned.
     Value(Box<(Arc<Shared>, Box<[u8]>)>),
 }
 

@@ -25,8 +25,8 @@ pub struct ClusterContext<'a> {
 
 /// Passes commands to other nodes.
 pub trait Forwarder {
-    /// Whether another command may be forwarded in this turn.
-    fn has_room(&self) -> bool;
+    /// Whether another command may be forwarded there in this turn.
+    fn has_room(&self, target: Target) -> bool;
 
     /// Forwards a command. `Session::store_forwarded` is called exactly once for it, with an error
     /// if no reply arrives in time.
@@ -43,6 +43,8 @@ pub struct ForwardedCommand<'c> {
     pub target: Target,
     /// Whether it changes nothing, so that it may be executed twice.
     pub is_read: bool,
+    /// If its reply can contain a value: how many such replies the session awaits before it.
+    pub earlier_values: Option<u16>,
     /// The parts whose concatenation is the command.
     pub parts: &'c [&'c [u8]],
 }

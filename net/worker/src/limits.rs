@@ -152,12 +152,28 @@ pub const LINK_QUIET_TIME: Duration = Duration::from_millis(1);
 
 // Clusters.
 
-/// Forwarded commands that one worker may have in flight.
+/// Forwarded commands that one worker may have in flight. Those for one node count twice.
 pub const FORWARD_REQUESTS_MAX: usize = 16 * 1024;
 /// Total length of these commands, above which no further one is forwarded.
 pub const FORWARD_BYTES_MAX: usize = 16 << 20;
-/// How long a forwarded command may take, with all retries.
+/// How long a forwarded command waits for a node that is silent or does not serve its slot.
 pub const FORWARD_TIME_MAX: Duration = Duration::from_millis(1500);
+/// How long it waits in all, while a link is full or there is no memory for its reply.
+pub const FORWARD_SLOW_TIME_MAX: Duration = Duration::from_secs(60);
+/// Pause between two checks of such a command.
+pub const FORWARD_OVERDUE_PAUSE: Duration = Duration::from_millis(50);
+/// A node that receives a long command tells the sender so this often.
+pub const FORWARD_NOTICE_PAUSE: Duration = Duration::from_millis(250);
+/// Bytes of large replies that a worker requests from one node at a time.
+pub const FORWARD_WINDOW_BYTES: usize = 4 << 20;
+/// Replies up to this length are requested regardless of that window.
+pub const FORWARD_REPLY_BYTES_SMALL: usize = 4 * 1024;
+/// The expected length of the first reply from a slot.
+pub const FORWARD_REPLY_BYTES_UNKNOWN: usize = 16 * 1024;
+/// Large replies from other nodes that may wait for one client.
+pub const FORWARD_CLIENT_BYTES_MAX: usize = 8 << 20;
+/// Reads without memory for their replies that are checked in one turn.
+pub const FORWARD_STARVED_PER_TURN: usize = 1024;
 /// Pause before a command is sent again to a node that did not serve its slot.
 pub const FORWARD_RETRY_PAUSE: Duration = Duration::from_millis(1);
 /// Pause before a worker connects again to a node that it could not reach.

@@ -134,6 +134,12 @@ impl Routes {
         routes
     }
 
+    /// The index in `owners` of the node that serves a slot. Without one, it is beyond their end.
+    #[inline]
+    pub fn owner_index(&self, slot: Slot) -> usize {
+        self.destinations[usize::from(slot.0)].into()
+    }
+
     /// Reads missing keys from `servers`, in the slots that `is_warmable` accepts.
     pub fn warm(&mut self, servers: Vec<Address>, is_warmable: impl Fn(u16) -> bool) {
         if !servers.is_empty() {

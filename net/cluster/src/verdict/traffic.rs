@@ -12,9 +12,10 @@ pub(super) fn problems(sight: &Sight<'_>) -> Vec<ClusterProblem> {
         group.is_some_and(|group| sight.topology.slots.count(Some(group.id)) > 0)
     };
     let commands = links(sight, LinkTrouble::Commands, has_slots).map(|links| {
-        let text = format!("forwarded commands fail although heartbeats arrive: {links}");
+        let text =
+            format!("forwarded commands fail or are late although heartbeats arrive: {links}");
         let advice = "read the logs of both nodes, and check their load, their certificates, and \
-                      the firewall and the MTU between them";
+                      the firewall, the bandwidth and the MTU between them";
         ClusterProblem::new(Failing, "commands_fail", text, advice)
     });
     let connections = links(sight, LinkTrouble::Connections, |_| true).map(|links| {

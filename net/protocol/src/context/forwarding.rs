@@ -4,7 +4,6 @@ use ringcache_engine::limits::KEY_BYTES_MAX;
 use ringcache_engine::{Expiry, KeyHash};
 
 use super::command::CommandContext;
-use super::pending_replies::Keys;
 use super::read_batch::ReadReply;
 use crate::context::Flow;
 use crate::forward::{DISCARD, ForwardedCommand, NODE_LIST_KEY, Target};
@@ -42,12 +41,9 @@ impl CommandContext<'_, '_, '_> {
         template: ReplyTemplate,
         stored: &[u8],
     ) -> bool {
-        let shard = self.shard_of(hash);
-        let may_follow =
-            self.may_read(hash) && self.pending_replies.may_write(shard, Keys::One(hash));
+        let (shard, has_memory) = (self.shard_of(hash), self.output.reserved == 0);
         self.finish_reads()
-            && may_follow
-            && self.pending_replies.may_forward(template.verb)
+            && self.pending_replies.may_forward((shard, hash), template.verb, has_memory)
             && self.send_to_forwarder(Target::Slot(hash.slot()), hash, parts, template, stored)
     }
 
@@ -76,17 +72,21 @@ impl CommandContext<'_, '_, '_> {
     ) -> bool {
         let cluster =
             self.session.cluster.as_mut().expect("only a node of a cluster forwards commands");
-        if !cluster.forwarder.has_room() {
+        if !cluster.forwarder.has_room(target) {
             // Without a pending reply, only a later turn can resume this session.
             self.waits_for_sends = self.pending_replies.is_empty();
             return false;
         }
         let (shard, shards) =
             (hash.shard(self.session.reader.shards()), self.session.reader.shards());
+        let earlier_values = template.verb.returns_value().then(|| self.pending_replies.values());
         let number = self.pending_replies.forward(shard, hash, shards, template, stored);
+        self.pending_replies.allow_later_replies(self.output.reserved == 0);
         let is_read = matches!(template.verb, Verb::Forwarded { is_read: true, .. });
         let session_id = self.session.session_id;
-        cluster.forwarder.forward(&ForwardedCommand { session_id, number, target, is_read, parts });
+        let command =
+            ForwardedCommand { session_id, number, target, is_read, earlier_values, parts };
+        cluster.forwarder.forward(&command);
         true
     }
 

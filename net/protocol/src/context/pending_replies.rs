@@ -19,6 +19,7 @@ use std::ops::Range;
 use ringcache_engine::send_buffer::SendBuffer;
 use ringcache_engine::{KeyHash, Outcome, ShardId, Slot, SlotSpan, Status};
 
+use self::forwarded::ForwardedValues;
 use super::flash::FlashWait;
 use crate::limits::{
     BACKLOG_KEPT_BYTES, BACKLOG_KEPT_REPLIES, FORWARDED_BYTES_INITIAL, OUTPUT_BYTES_HIGH,
@@ -80,8 +81,9 @@ struct Backlog {
     unfinished: usize,
     /// Total length of the keys and values of the unfinished writes.
     in_flight_bytes: usize,
-    /// Reads that wait for a write, for the upstream or for another node.
+    /// Reads that wait for a write or for the upstream.
     reads: usize,
+    forwarded: ForwardedValues,
     /// Number of the latest fetch from the upstream or forwarded command.
     last_request_number: u32,
     /// Whether the session parses no command until the queue is empty.
@@ -177,7 +179,7 @@ fn bit(hash: KeyHash) -> u64 {
 
 struct PendingReply {
     shard: ShardId,
-    /// The slot of its key. `None` for commands that another server answers.
+    /// The slot of its key. `None` for a flush, and for commands that the upstream answers.
     slot: Option<Slot>,
     template: ReplyTemplate,
     /// Length of the write's key and value.
@@ -214,7 +216,9 @@ impl PendingReplies {
     pub fn has_pending_reads(&self, slots: SlotSpan) -> bool {
         let mut queue = self.backlog.iter().flat_map(|backlog| &backlog.queue);
         queue.any(|pending| {
-            pending.template.verb.reads() && pending.slot.is_some_and(|slot| slots.has(slot))
+            let verb = pending.template.verb;
+            let is_local = verb.reads() && !matches!(verb, Verb::Forwarded { .. });
+            is_local && pending.slot.is_some_and(|slot| slots.has(slot))
         })
     }
 
@@ -288,7 +292,8 @@ impl PendingReplies {
     /// commands.
     pub fn is_full(&self) -> bool {
         self.backlog.as_ref().is_some_and(|backlog| {
-            backlog.holds_input || backlog.side.len() + backlog.text.len() >= OUTPUT_BYTES_HIGH
+            let bytes = backlog.side.len() + backlog.text.len();
+            backlog.holds_input || bytes >= OUTPUT_BYTES_HIGH + backlog.side.extra
         })
     }
 
@@ -359,7 +364,7 @@ impl PendingReplies {
             state.written.insert(Keys::One(key));
         }
         backlog.unfinished += 1;
-        backlog.reads += usize::from(verb.returns_value());
+        backlog.reads += usize::from(verb.is_plain_read());
         backlog.last_request_number = backlog.last_request_number.wrapping_add(1);
         backlog.queue.push_back(PendingReply {
             shard,
@@ -408,7 +413,7 @@ impl PendingReplies {
     pub fn pop_ready(&mut self, output: &mut SendBuffer) {
         let backlog = self.backlog.as_mut().expect("a reply is ready");
         let pending = backlog.queue.pop_front().expect("a reply is ready");
-        backlog.release_read(&pending);
+        backlog.release_read(&pending, output);
         let end = backlog.queue.front().map_or(backlog.side.bytes.len(), |next| next.side_at);
         output.take(&mut backlog.side, backlog.side_moved..end);
         backlog.side_moved = end;
@@ -441,21 +446,24 @@ impl Backlog {
     }
 
     /// Allows later writes of the key after a reply has read its record.
-    fn release_read(&mut self, pending: &PendingReply) {
+    fn release_read(&mut self, pending: &PendingReply, output: &mut SendBuffer) {
         if !pending.template.verb.reads() {
             return;
         }
         let state = &mut self.shards[usize::from(pending.shard.0)];
         state.reading -= 1;
         state.clear_unused_filters();
-        self.reads -= usize::from(pending.template.verb.returns_value());
+        match pending.template.verb {
+            Verb::Forwarded { has_value: true, .. } => self.forwarded.pop(pending, output),
+            verb => self.reads -= usize::from(verb.returns_value()),
+        }
     }
 
     /// Returns the buffers for reuse. The queue is empty, so every counter is already zero.
     fn recycle(mut self: Box<Self>) {
         self.side.clear();
         self.side.bytes.shrink_to(BACKLOG_KEPT_BYTES);
-        self.side_moved = 0;
+        (self.side_moved, self.side.extra) = (0, 0);
         self.holds_input = false;
         self.text.clear();
         self.text.shrink_to(BACKLOG_KEPT_BYTES);

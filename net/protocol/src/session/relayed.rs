@@ -3,7 +3,7 @@
 
 use ringcache_engine::limits::KEY_BYTES_MAX;
 use ringcache_engine::send_buffer::SendBuffer;
-use ringcache_engine::{KeyHash, Outcome, ShardId, SlotSpan};
+use ringcache_engine::{KeyHash, Outcome, Reader, ShardId, SlotSpan};
 
 use super::dialect::Dialect;
 use super::{Login, Session, SessionProgress};
@@ -147,8 +147,23 @@ impl Session {
     /// Accepts the reply to a command that another node has executed. Call
     /// [`Session::handle_forwarded`] after one or several of them.
     #[inline]
-    pub fn store_forwarded(&mut self, number: u32, reply: Result<&[u8], ForwardError>) {
-        self.pending_replies.handle_forwarded(number, reply);
+    pub fn store_forwarded(
+        &mut self,
+        number: u32,
+        reply: Result<&[u8], ForwardError>,
+        reader: &Reader,
+    ) {
+        self.pending_replies.handle_forwarded(number, reply, reader);
+    }
+
+    /// Whether the reply to this forwarded command can be sent as soon as it arrives.
+    pub fn is_next_reply(&self, number: u32) -> bool {
+        self.pending_replies.is_next(number)
+    }
+
+    /// The length of the large replies from other nodes that wait for earlier ones.
+    pub fn forwarded_bytes(&self) -> usize {
+        self.pending_replies.forwarded_large_bytes()
     }
 
     /// Sends the stored replies that no earlier one holds back, then resumes processing buffered

@@ -15,6 +15,8 @@ use ringcache_engine::{Slot, Version};
 
 /// Length of a header.
 pub const HEADER_BYTES: usize = 28;
+/// No command of a client has this number, so a reply with it only shows that the link works.
+pub const PROBE_NUMBER: u64 = u64::MAX;
 /// Largest payload: a value, and the line before it.
 const PAYLOAD_BYTES_MAX: u32 = ITEM_BYTES_MAX + 64 * 1024;
 

@@ -8,8 +8,10 @@
 //!
 //! - `frame`: the wire format of commands and replies.
 //! - `proxy`: commands that this node has forwarded, until their replies arrive.
+//! - `room`: whether a client can take such a reply.
 //!
 //! `worker/forwarding.rs` sends and receives, and executes the commands of other nodes.
 
 pub mod frame;
 pub(crate) mod proxy;
+pub(crate) mod room;

@@ -3,9 +3,13 @@
 //! A command that was not executed is sent again, possibly to another node after a failover. A
 //! command whose connection was lost may have been executed: a read is retried once, and a write
 //! fails as in doubt. After a timeout, commands with the same destination fail without waiting.
+//! A command that only waits for a full link, or for memory for its reply, has no such timeout.
 
 mod broadcast;
+mod deadlines;
+mod lanes;
 mod outages;
+mod requests;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -18,62 +22,42 @@ use ringcache_protocol::lock;
 use ringcache_protocol::node_control::SessionId;
 use ringcache_protocol::session::relayed::miss_of;
 
+use super::room::{AwaitedReply, ReplyRoom};
 use crate::limits::{
-    FORWARD_BYTES_MAX, FORWARD_PROBE_PAUSE, FORWARD_REQUESTS_MAX, FORWARD_RETRY_PAUSE,
-    FORWARD_TIME_MAX,
+    FORWARD_PROBE_PAUSE, FORWARD_REPLY_BYTES_SMALL, FORWARD_RETRY_PAUSE, FORWARD_SLOW_TIME_MAX,
+    FORWARD_STARVED_PER_TURN, FORWARD_TIME_MAX,
 };
 use crate::routes::{Destination, Routes};
 use broadcast::Broadcast;
+use deadlines::Deadlines;
+use lanes::Lanes;
 use outages::{Outages, Passage};
+use requests::{Request, RequestState, Requests};
 
-/// Buffer capacity that the entry of a finished command keeps for the next one.
-const KEPT_COMMAND_BYTES: usize = 4096;
+const SEND_NOW: RequestState = RequestState::Unsent { not_before: Duration::ZERO };
 
 /// The forwarded commands of a worker.
 ///
 /// Begin each turn with [`Proxy::begin_turn`], pass every reply to [`Proxy::complete`], and end the
-/// turn with [`Proxy::expire`] and [`Proxy::dispatch`].
+/// turn with [`Proxy::expire`], [`Proxy::wake`], [`Proxy::dispatch`] and [`Proxy::dispatch_large`].
 pub struct Proxy {
     routes: Arc<Routes>,
-    requests: Vec<Request>,
-    free: Vec<u32>,
+    requests: Requests,
+    lanes: Lanes,
     /// Requests that must be sent, some of them again.
     unsent: VecDeque<u64>,
-    /// All requests in the order of their deadlines. Completed ones are removed lazily.
-    deadlines: VecDeque<(Duration, u64)>,
+    /// Whether any lane may have a queue.
+    has_queued: bool,
+    starved: VecDeque<u64>,
+    deadlines: Deadlines,
     /// Commands to all nodes.
     broadcasts: Vec<Broadcast>,
-    /// Total length of the commands in flight.
-    bytes: usize,
     /// The time of the turn.
     at: Duration,
     failed: Vec<FailedCommand>,
+    /// The nodes for which a command has become overdue. Clients may have given up by then.
+    pub late: Vec<NodeId>,
     outages: Outages,
-}
-
-struct Request {
-    /// Distinguishes the command from earlier ones at the same index.
-    generation: u32,
-    state: RequestState,
-    session_id: SessionId,
-    session_number: u32,
-    slot: Slot,
-    is_read: bool,
-    is_repeated: bool,
-    /// Whether it has a second deadline.
-    is_extended: bool,
-    /// The node that has last answered that it does not serve the slot.
-    refused_by: Option<NodeId>,
-    /// Whether it is a part of a command to all nodes.
-    is_part: bool,
-    command: Vec<u8>,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum RequestState {
-    Free,
-    Unsent { not_before: Duration },
-    Sent { node: NodeId, at: Duration },
 }
 
 /// A command that can be sent now.
@@ -107,9 +91,12 @@ struct FailedCommand {
 }
 
 impl Forwarder for Proxy {
-    fn has_room(&self) -> bool {
-        self.requests.len() - self.free.len() < FORWARD_REQUESTS_MAX
-            && self.bytes < FORWARD_BYTES_MAX
+    fn has_room(&self, target: Target) -> bool {
+        let lane = match target {
+            Target::Slot(slot) => self.lanes.of_slot(&self.routes, slot),
+            Target::AllNodes => 0,
+        };
+        self.requests.has_room(&self.lanes[lane])
     }
 
     fn forward(&mut self, command: &ForwardedCommand<'_>) {
@@ -127,15 +114,17 @@ impl Proxy {
     /// Creates the state of a worker without commands.
     pub fn new(routes: Arc<Routes>) -> Self {
         Self {
+            lanes: Lanes::new(&routes),
             routes,
-            requests: Vec::new(),
-            free: Vec::new(),
+            requests: Requests::default(),
             unsent: VecDeque::new(),
-            deadlines: VecDeque::new(),
+            has_queued: false,
+            starved: VecDeque::new(),
+            deadlines: Deadlines::default(),
             broadcasts: Vec::new(),
-            bytes: 0,
             at: Duration::ZERO,
             failed: Vec::new(),
+            late: Vec::new(),
             outages: Outages::default(),
         }
     }
@@ -144,11 +133,12 @@ impl Proxy {
     pub fn set_routes(&mut self, routes: Arc<Routes>) {
         let has_new_groups = self.routes.epoch != routes.epoch;
         self.outages.note_routes(&routes);
+        self.lanes.set_routes(&routes);
         self.routes = routes;
         if has_new_groups {
             self.restart_broadcasts();
         }
-        for request in &mut self.requests {
+        for (_, request) in self.requests.iter_mut() {
             if let RequestState::Unsent { not_before } = &mut request.state {
                 *not_before = Duration::ZERO;
             }
@@ -156,25 +146,15 @@ impl Proxy {
     }
 
     fn add(&mut self, command: &ForwardedCommand<'_>, slot: Slot, is_part: bool) {
-        let index = self.free.pop().unwrap_or_else(|| {
-            self.requests.push(Request::free());
-            (self.requests.len() - 1) as u32
-        });
-        let request = &mut self.requests[index as usize];
-        request.generation = request.generation.wrapping_add(1);
-        request.state = RequestState::Unsent { not_before: Duration::ZERO };
-        (request.session_id, request.session_number) = (command.session_id, command.number);
-        (request.slot, request.is_read, request.is_part) = (slot, command.is_read, is_part);
-        (request.is_repeated, request.is_extended, request.refused_by) = (false, false, None);
-        command.parts.iter().for_each(|part| request.command.extend_from_slice(part));
-        self.bytes += request.command.len();
-        let number = number(index, request.generation);
-        self.deadlines.push_back((self.at + FORWARD_TIME_MAX, number));
+        let lane = self.lanes.of_slot(&self.routes, slot);
+        let number = self.requests.add(command, (slot, is_part), (lane, &mut self.lanes), self.at);
+        self.deadlines.add(number, self.at);
         self.unsent.push_back(number);
     }
 
     /// Passes each command that may be sent now to `send`, which returns false if there is no
     /// connection to that node, or if its output is full; the command is then retried later.
+    /// Commands whose replies may be large are left for [`Proxy::dispatch_large`].
     ///
     /// `serves` is true if this node may execute commands for its own slots. A new flush deletes
     /// the records up to the version `newest`.
@@ -188,9 +168,9 @@ impl Proxy {
         for _ in 0..self.unsent.len() {
             let Some(number) = self.unsent.pop_front() else { return };
             // It may have expired.
-            let Some(request) = find(&mut self.requests, number) else { continue };
+            let Some(request) = self.requests.find(number) else { continue };
             let RequestState::Unsent { not_before } = request.state else { continue };
-            let destination = self.routes.destination(request.slot);
+            let destination = self.routes.destination(request.slot());
             let node = match destination {
                 Destination::Here if serves => Some(NodeId::default()),
                 Destination::Node(owner) => Some(owner.node),
@@ -204,20 +184,126 @@ impl Proxy {
                 self.failed.push(FailedCommand { number, error: ForwardError::NotServed });
                 continue;
             }
-            let is_due = not_before <= self.at && passage == Passage::Send;
-            let sendable = SendableCommand {
-                number,
-                slot: request.slot,
-                flush: request
-                    .is_part
-                    .then(|| Broadcast::agree_on(&mut self.broadcasts, request, newest)),
-                command: &request.command,
-            };
+            let is_given_up = request.refused_by == node
+                && request.refused_by.is_some()
+                && self.at >= request.served_at + FORWARD_TIME_MAX;
+            let is_due = not_before <= self.at && passage == Passage::Send && !is_given_up;
+            let slot = request.slot();
+            request.move_to(self.lanes.of_slot(&self.routes, slot), &mut self.lanes);
+            if let Some(earlier) = request.earlier_values.filter(|_| is_due && request.lane != 0)
+                && self.lanes.expected_bytes(slot) > FORWARD_REPLY_BYTES_SMALL
+            {
+                (request.state, self.has_queued) = (RequestState::Queued, true);
+                self.lanes[request.lane].push(number, earlier);
+                continue;
+            }
+            let flush =
+                request.is_part.then(|| Broadcast::agree_on(&mut self.broadcasts, request, newest));
+            let sendable = SendableCommand { number, slot, flush, command: &request.command };
             match node.filter(|_| is_due && send(destination, sendable)) {
                 Some(node) => request.state = RequestState::Sent { node, at: self.at },
                 None => self.unsent.push_back(number),
             }
         }
+    }
+
+    /// Like [`Proxy::dispatch`], for the commands that wait for a window. `room` says whether the
+    /// session could take the reply.
+    pub fn dispatch_large(
+        &mut self,
+        mut room: impl FnMut(AwaitedReply) -> ReplyRoom,
+        mut send: impl FnMut(Destination<'_>, SendableCommand<'_>) -> bool,
+    ) {
+        if !std::mem::take(&mut self.has_queued) {
+            return;
+        }
+        for lane in self.lanes.ids() {
+            while let Some(number) = self.lanes[lane].peek() {
+                if !self.send_large(number, &mut room, &mut send) {
+                    self.has_queued = true;
+                    break;
+                }
+                self.lanes[lane].pop();
+            }
+        }
+    }
+
+    /// Returns false if the request stays in its queue.
+    fn send_large(
+        &mut self,
+        number: u64,
+        room: impl FnOnce(AwaitedReply) -> ReplyRoom,
+        send: impl FnOnce(Destination<'_>, SendableCommand<'_>) -> bool,
+    ) -> bool {
+        let Some(request) = self.requests.find(number) else { return true };
+        let (slot, lane) = (request.slot(), &self.lanes[request.lane]);
+        let (node, bytes) = (lane.node, self.lanes.expected_bytes(slot));
+        if self.lanes.of_slot(&self.routes, slot) != request.lane
+            || self.outages.admit(Some(node), false, self.at) != Passage::Send
+        {
+            request.state = SEND_NOW;
+            self.unsent.push_back(number);
+            return true;
+        }
+        if !lane.has_window_for(bytes) {
+            return false;
+        }
+        match room(AwaitedReply::of(request.id(), bytes, lane.requested_bytes)) {
+            ReplyRoom::Gone if request.is_read => self.requests.release(number, &mut self.lanes),
+            ReplyRoom::Later => {
+                request.state = RequestState::Starved;
+                self.starved.push_back(number);
+            }
+            ReplyRoom::Free | ReplyRoom::Gone => {
+                let sendable =
+                    SendableCommand { number, slot, flush: None, command: &request.command };
+                if !send(self.routes.destination(slot), sendable) {
+                    return false;
+                }
+                request.state = RequestState::Sent { node, at: self.at };
+                request.request_bytes(bytes, &mut self.lanes);
+            }
+        }
+        true
+    }
+
+    /// Checks some of the commands that wait for memory. Returns how many there are.
+    pub fn wake(&mut self, mut room: impl FnMut(AwaitedReply) -> ReplyRoom) -> usize {
+        for _ in 0..self.starved.len().min(FORWARD_STARVED_PER_TURN) {
+            let Some(number) = self.starved.pop_front() else { break };
+            let Some(request) = self.requests.find(number) else { continue };
+            let bytes = self.lanes.expected_bytes(request.slot());
+            let requested = self.lanes[request.lane].requested_bytes;
+            if room(AwaitedReply::of(request.id(), bytes, requested)) == ReplyRoom::Later {
+                self.starved.push_back(number);
+            } else {
+                (request.state, request.served_at) = (SEND_NOW, self.at);
+                self.unsent.push_back(number);
+            }
+        }
+        self.starved.len()
+    }
+
+    /// Drops the reply to a read if there is no `room` for it, and returns whether it has. The read
+    /// is sent again when there is. Waiting would hold up all later replies on the link.
+    pub fn postpone(
+        &mut self,
+        number: u64,
+        bytes: usize,
+        room: impl FnOnce(AwaitedReply) -> ReplyRoom,
+    ) -> bool {
+        let Some(request) = self.requests.find(number).filter(|it| it.is_read) else {
+            return false;
+        };
+        let reply = AwaitedReply { has_arrived: true, ..AwaitedReply::of(request.id(), bytes, 0) };
+        let is_sent = matches!(request.state, RequestState::Sent { .. });
+        if !is_sent || room(reply) != ReplyRoom::Later {
+            return false;
+        }
+        self.lanes.note_reply(request.slot(), bytes);
+        request.set_state(RequestState::Starved, &mut self.lanes);
+        self.starved.push_back(number);
+        true
     }
 
     /// Completes a command with its reply. Returns `None` if the command has expired, or if it went
@@ -227,35 +313,31 @@ impl Proxy {
         number: u64,
         reply: Result<&[u8], ForwardError>,
     ) -> Option<CompleteCommand> {
-        let request = find(&mut self.requests, number)?;
+        let request = self.requests.find(number)?;
         let (id, is_part) = (request.id(), request.is_part);
-        self.release(number as u32);
+        if let (RequestState::Sent { at, .. }, Ok(reply)) = (request.state, reply) {
+            let lane = &mut self.lanes[request.lane];
+            lane.answered_up_to = lane.answered_up_to.max(at);
+            if request.earlier_values.is_some() {
+                self.lanes.note_reply(request.slot(), reply.len());
+            }
+        }
+        self.requests.release(number, &mut self.lanes);
         if is_part {
             return self.complete_part(id, reply);
         }
         Some(CompleteCommand { session_id: id.0, number: id.1, reply: None })
     }
 
-    /// Frees the entry of a command.
-    fn release(&mut self, index: u32) {
-        let request = &mut self.requests[index as usize];
-        request.state = RequestState::Free;
-        self.bytes -= request.command.len();
-        request.command.clear();
-        request.command.shrink_to(KEPT_COMMAND_BYTES);
-        self.free.push(index);
-    }
-
     /// Schedules a retry of a command that a node has refused because it does not serve the slot.
     /// For a refused flush, `latest` is the version of that node's newest record, or zero.
     pub fn retry(&mut self, number: u64, latest: Version) {
         let not_before = self.at + FORWARD_RETRY_PAUSE;
-        let request = find(&mut self.requests, number);
-        let Some(request) = request else { return };
+        let Some(request) = self.requests.find(number) else { return };
         let RequestState::Sent { node, .. } = request.state else { return };
         // Newer records are no sign of an outage.
         request.refused_by = Some(node).filter(|_| latest == Version::ZERO);
-        request.state = RequestState::Unsent { not_before };
+        request.set_state(RequestState::Unsent { not_before }, &mut self.lanes);
         self.unsent.push_back(number);
         if request.is_part {
             let command = request.id();
@@ -265,31 +347,28 @@ impl Proxy {
 
     /// Whether a command was sent to this node and has no reply. Cost: a pass over all commands.
     pub fn is_waiting_for(&self, node: NodeId) -> bool {
-        self.requests.iter().any(|request| request.is_sent_to(node))
+        self.requests.any_sent_to(node)
     }
 
     /// Whether the session of this command still waits for its reply.
     pub fn is_pending(&mut self, number: u64) -> bool {
-        find(&mut self.requests, number).is_some()
+        self.requests.find(number).is_some()
     }
 
     /// Records that data has arrived from `node`, which ends its outage.
     #[inline]
     pub fn handle_heard(&mut self, node: NodeId) {
         self.outages.note_heard(node);
+        self.lanes.note_heard(node, self.at);
     }
 
     /// Handles the loss of the connection to `node`: retries its reads once, and fails all other
     /// commands in flight.
     pub fn handle_lost(&mut self, node: NodeId) {
         self.outages.note_lost(node);
-        for (index, request) in (0..).zip(&mut self.requests) {
-            if !request.is_sent_to(node) {
-                continue;
-            }
-            let number = number(index, request.generation);
+        for (number, request) in self.requests.iter_mut().filter(|it| it.1.is_sent_to(node)) {
             if request.is_read && !std::mem::replace(&mut request.is_repeated, true) {
-                request.state = RequestState::Unsent { not_before: Duration::ZERO };
+                request.set_state(SEND_NOW, &mut self.lanes);
                 self.unsent.push_back(number);
                 continue;
             }
@@ -306,52 +385,44 @@ impl Proxy {
     /// command that was sent, and the time of sending.
     pub fn expire(&mut self, mut unanswered: impl FnMut(NodeId, Duration)) {
         self.outages.expire(self.at, &mut unanswered);
-        while let Some((deadline, number)) = self.deadlines.front().copied() {
-            let Some(request) = find(&mut self.requests, number) else {
-                self.deadlines.pop_front();
-                continue;
+        let at = self.at;
+        while let Some((number, is_first)) = self.deadlines.pop_due(&mut self.requests, at) {
+            let request = self.requests.find(number).expect("only pending requests are due");
+            let lane = match request.state {
+                RequestState::Sent { .. } => &self.lanes[request.lane],
+                _ => &self.lanes[self.lanes.of_slot(&self.routes, request.slot())],
             };
-            if deadline > self.at {
-                return;
-            }
-            // A wait for a lock that was sent late is no sign of a silent node.
-            if let RequestState::Sent { at, .. } = request.state
-                && self.at < at + FORWARD_TIME_MAX
-                && lock::is_wait(&request.command)
-                && !std::mem::replace(&mut request.is_extended, true)
-            {
-                self.deadlines.pop_front();
-                self.deadlines.push_back((self.at + FORWARD_TIME_MAX, number));
-                continue;
-            }
-            let error = match request.state {
-                RequestState::Sent { node, at } => {
+            let is_advancing = request.is_advancing(lane, at);
+            let is_unsent = !matches!(request.state, RequestState::Sent { .. });
+            let has_time = is_advancing || is_unsent && at < request.served_at + FORWARD_TIME_MAX;
+            if !has_time || at >= request.added_at + FORWARD_SLOW_TIME_MAX {
+                let mut error = ForwardError::NotServed;
+                if let RequestState::Sent { node, at } = request.state {
                     unanswered(node, at);
-                    request.lost_error()
+                    error = request.lost_error();
                 }
-                _ => ForwardError::NotServed,
-            };
-            match (self.routes.destination(request.slot), request.state) {
-                (Destination::Node(owner), state) => {
-                    // The command may have gone to an earlier owner of the slot.
-                    if !matches!(state, RequestState::Sent { node, .. } if node != owner.node) {
-                        let is_refused = request.refused_by == Some(owner.node);
-                        self.outages.note_timeout(Some(owner.node), is_refused, self.at);
-                    }
+                if !has_time {
+                    self.outages.note_timeout(request, &self.routes, at);
                 }
-                (_, RequestState::Sent { .. }) => {}
-                _ => self.outages.note_timeout(None, false, self.at),
+                self.failed.push(FailedCommand { number, error });
+                continue;
             }
-            self.failed.push(FailedCommand { number, error });
-            self.deadlines.pop_front();
+            if is_advancing && request.refused_by != Some(lane.node) {
+                request.served_at = at;
+            }
+            let waits_here = request.state == RequestState::Starved || request.lane == 0;
+            if is_first && !waits_here && !lock::is_wait(&request.command) {
+                self.late.push(lane.node);
+            }
+            self.deadlines.extend(number, at);
         }
     }
 
     /// The present owner of the key of the command that [`Proxy::take_failed`] returns next, unless
     /// the command was sent to a former one.
     pub fn owner_of_failed(&mut self) -> Option<NodeId> {
-        let request = find(&mut self.requests, self.failed.last()?.number)?;
-        let Destination::Node(owner) = self.routes.destination(request.slot) else { return None };
+        let request = self.requests.find(self.failed.last()?.number)?;
+        let Destination::Node(owner) = self.routes.destination(request.slot()) else { return None };
         match request.state {
             RequestState::Sent { node, .. } if node != owner.node => None,
             _ => Some(owner.node),
@@ -362,9 +433,10 @@ impl Proxy {
     /// of it are still pending.
     pub fn take_failed(&mut self) -> Option<(ForwardError, Option<CompleteCommand>)> {
         let FailedCommand { number, error } = self.failed.pop()?;
-        let is_lost =
-            |it: &&mut Request| it.is_read && self.routes.destination(it.slot) == Destination::Lost;
-        let lost = find(&mut self.requests, number).filter(is_lost);
+        let is_lost = |it: &&mut Request| {
+            it.is_read && self.routes.destination(it.slot()) == Destination::Lost
+        };
+        let lost = self.requests.find(number).filter(is_lost);
         let miss = lost.filter(|_| self.routes.hides_losses).map(|it| miss_of(&it.command));
         let mut command = self.complete(number, Err(error));
         command.iter_mut().zip(miss).for_each(|(command, miss)| command.reply = Some(Ok(miss)));
@@ -373,59 +445,16 @@ impl Proxy {
 
     /// The time until [`Proxy::expire`] and [`Proxy::dispatch`] must be called again.
     pub fn next_timeout(&self, at: Duration) -> Option<Duration> {
-        if !self.unsent.is_empty() || !self.failed.is_empty() {
+        if !self.unsent.is_empty() || !self.failed.is_empty() || !self.starved.is_empty() {
             return Some(FORWARD_RETRY_PAUSE);
         }
         if self.outages.has_silent_nodes() {
             return Some(FORWARD_PROBE_PAUSE);
         }
-        self.deadlines.front().map(|(deadline, _)| deadline.saturating_sub(at))
+        let next = self.deadlines.next().map(|deadline| deadline.saturating_sub(at));
+        // A link that could not be opened or was full causes no event.
+        next.into_iter().chain(self.has_queued.then_some(FORWARD_PROBE_PAUSE)).min()
     }
-}
-
-impl Request {
-    fn free() -> Self {
-        Self {
-            generation: 0,
-            state: RequestState::Free,
-            session_id: SessionId(0),
-            session_number: 0,
-            slot: Slot(0),
-            is_read: false,
-            is_repeated: false,
-            is_extended: false,
-            refused_by: None,
-            is_part: false,
-            command: Vec::new(),
-        }
-    }
-
-    /// Identifies the client's command. All parts of a flush have the same ID.
-    fn id(&self) -> (SessionId, u32) {
-        (self.session_id, self.session_number)
-    }
-
-    fn is_sent_to(&self, node: NodeId) -> bool {
-        matches!(self.state, RequestState::Sent { node: to, .. } if to == node)
-    }
-
-    /// The error if a node may have received the command.
-    fn lost_error(&self) -> ForwardError {
-        if self.is_read { ForwardError::NoReply } else { ForwardError::InDoubt }
-    }
-}
-
-/// The number that identifies a request to other nodes. The generation is long enough that a late
-/// reply never belongs to a newer request.
-fn number(index: u32, generation: u32) -> u64 {
-    u64::from(generation) << 32 | u64::from(index)
-}
-
-/// Returns the request with this number, unless it is complete.
-fn find(requests: &mut [Request], number: u64) -> Option<&mut Request> {
-    let (index, generation) = (number as u32, (number >> 32) as u32);
-    let request = requests.get_mut(index as usize)?;
-    (request.generation == generation && request.state != RequestState::Free).then_some(request)
 }
 
 #[cfg(test)]

@@ -35,6 +35,8 @@ use relays::{Origin, Relays};
 
 /// Number of forwarded commands whose records are prefetched together.
 const PREFETCH_FRAMES: usize = Reader::PREFETCH_KEYS_MAX;
+/// A reply up to this length is never dropped for lack of memory.
+const REPLY_BYTES_KEPT: usize = 1024;
 
 /// A worker's part in a cluster. In each turn, call [`Forwarding::begin_turn`], then
 /// [`Forwarding::serve`], and [`Forwarding::end_turn`] last.
@@ -154,7 +156,11 @@ impl Forwarding {
     /// Sends commands and replies to other nodes.
     pub fn end_turn(&mut self, host: &mut ForwardHost<'_>) {
         self.cluster.proxy.expire(|node, sent_at| self.links.close_if_silent(node, sent_at));
+        let LocalCluster { routing, routes, proxy, .. } = &mut self.cluster;
+        proxy.late.drain(..).for_each(|node| routing.failures.note(routes, node));
         self.fail_commands(host);
+        let starved = self.cluster.proxy.wake(|reply| host.clients.room_for(reply, host.local));
+        host.clients.note_starved_replies(starved, host.local);
         self.send_commands(host);
         self.fail_commands(host);
         // The lease must be checked before any reply to another node reaches the kernel.
@@ -188,6 +194,7 @@ impl Forwarding {
         }
         self.has_more |=
             !link.connection.is_closing() && !link.is_blocked() && link.reader.has_frame();
+        link.report_progress(host.local.at, self.cluster.routes.epoch);
         *self.links.table.value(index) = Some(link);
         self.resume_answered(host);
     }
@@ -272,6 +279,11 @@ impl Forwarding {
 
     /// Passes the reply to a forwarded command to the proxy.
     fn complete(&mut self, number: u64, reply: &[u8], host: &mut ForwardHost<'_>) {
+        let room = |reply| host.clients.room_for(reply, host.local);
+        if reply.len() > REPLY_BYTES_KEPT && self.cluster.proxy.postpone(number, reply.len(), room)
+        {
+            return;
+        }
         if let Some(command) = self.cluster.proxy.complete(number, Ok(reply)) {
             self.answer(&command, Ok(reply), host);
         }
@@ -292,7 +304,7 @@ impl Forwarding {
         let Some(session) = host.clients.session(client) else { return };
         let combined = command.reply.as_ref();
         let reply = combined.map_or(reply, |combined| combined.as_deref().map_err(|error| *error));
-        session.store_forwarded(command.number, reply);
+        session.store_forwarded(command.number, reply, &host.local.reader);
         self.answered = Some(client);
     }
 
@@ -327,7 +339,7 @@ impl Forwarding {
         let newest = soon.max(host.local.shard.latest());
         let LocalCluster { routing, routes, proxy, has_lease, .. } = &mut self.cluster;
         let mut local_commands: Vec<(Origin, Option<Version>, Vec<u8>)> = Vec::new();
-        proxy.dispatch(*has_lease, newest, |destination, sendable| {
+        let mut send = |destination: Destination<'_>, sendable: SendableCommand<'_>| {
             let Destination::Node(owner) = destination else {
                 let SendableCommand { number, slot, flush, command } = sendable;
                 let origin = Origin { connection_id: None, number, slot };
@@ -343,7 +355,9 @@ impl Forwarding {
                 routing.dial(worker, owner);
             }
             false
-        });
+        };
+        proxy.dispatch(*has_lease, newest, &mut send);
+        proxy.dispatch_large(|reply| host.clients.room_for(reply, host.local), send);
         for (origin, flush, command) in local_commands {
             // The command may be a write that the replication links must send.
             self.has_more = true;

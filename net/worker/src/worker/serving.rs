@@ -22,7 +22,8 @@ use ringcache_uring::connection::ConnectionId;
 use ringcache_uring::driver::{Outgoing, Received, ReceivedValue};
 
 use super::handshakes::TlsConnection;
-use super::{Host, observing};
+use super::{Host, Local, observing};
+use crate::forwarding::room::{AwaitedReply, ReplyRoom};
 use crate::limits::{
     RESUME_WORK_MIN, SHORTENED_PER_TURN, STARVING_PER_TURN, STARVING_SERVED_PER_TURN,
     WATCH_PAUSE_MILLIS,
@@ -260,7 +261,22 @@ impl ClientServer {
                 break;
             }
         }
-        host.local.counters().starving.set(self.service.memory.starving.len() as u64);
+        self.service.memory.publish_starving(host.local.counters());
+    }
+
+    /// Whether a client can take a reply from another node now.
+    pub fn room_for(&mut self, reply: AwaitedReply, local: &Local) -> ReplyRoom {
+        let connection = self.connections.find(ConnectionId::from_bits(reply.session_id.0));
+        match connection.filter(|connection| connection.phase != Phase::Closing) {
+            Some(connection) => self.service.memory.room_for(connection, reply, local),
+            None => ReplyRoom::Gone,
+        }
+    }
+
+    /// Records how many forwarded reads wait for memory. Silent clients are closed for them.
+    #[inline]
+    pub fn note_starved_replies(&mut self, count: usize, local: &Local) {
+        self.service.memory.note_starved_replies(count, local.counters());
     }
 
     /// Passes new events to watchers, and starts a send for every connection that has replies and

@@ -1,26 +1,82 @@
 //! The pending replies to commands that were forwarded to another node.
 
 use ringcache_engine::send_buffer::SendBuffer;
-use ringcache_engine::{KeyHash, Outcome, ShardId, Status};
+use ringcache_engine::{KeyHash, Outcome, PinnedValue, Reader, ShardId, Status};
 
-use super::PendingReplies;
+use super::{Keys, PendingReplies, PendingReply};
 use crate::forward::ForwardError;
-use crate::limits::{OUTPUT_BYTES_HIGH, SESSION_READS_WAITING_MAX, SESSION_WRITES_WAITING_MAX};
+use crate::limits::{
+    FORWARDED_BYTES_MAX, FORWARDED_READS_MAX, OUTPUT_BYTES_HIGH, PINNED_VALUE_BYTES_MIN,
+    SESSION_WRITE_BYTES_WAITING_MAX, SESSION_WRITES_WAITING_MAX,
+};
 use crate::reply::binary::push_miss;
 use crate::reply::text::END;
 use crate::reply::{KeyPlace, ReplyTemplate, Verb};
 use crate::wire::frame::{self, RequestTag};
 
+/// The pending replies from other nodes that can contain a value.
+#[derive(Default)]
+pub(super) struct ForwardedValues {
+    count: usize,
+    /// The large ones that have arrived, with the numbers of their commands.
+    large: Vec<(u32, PinnedValue)>,
+    large_bytes: usize,
+}
+
+impl ForwardedValues {
+    /// Removes the oldest one, and appends it to `output` if it is large.
+    pub(super) fn pop(&mut self, pending: &PendingReply, output: &mut SendBuffer) {
+        self.count -= 1;
+        if let Some(at) = self.large.iter().position(|it| Some(it.0) == pending.request_number) {
+            let (_, reply) = self.large.swap_remove(at);
+            self.large_bytes -= reply.bytes().len();
+            output.push_pinned(reply);
+        }
+    }
+}
+
 impl PendingReplies {
-    /// Whether one more command may be forwarded. A reply with a value is not counted as output
-    /// before it arrives, so its length is estimated.
-    pub fn may_forward(&self, verb: Verb) -> bool {
-        self.backlog.as_ref().is_none_or(|backlog| {
-            let expected = (backlog.reads + 1) * self.forwarded_bytes as usize;
-            let fits = backlog.reads < SESSION_READS_WAITING_MAX && expected <= OUTPUT_BYTES_HIGH;
-            backlog.queue.len() < SESSION_WRITES_WAITING_MAX
-                && (!verb.returns_value() || backlog.reads == 0 || fits)
-        })
+    /// Whether one more command may be forwarded: none is pending for its key, and the replies
+    /// would fit. They are not counted as output before they arrive, so their length is estimated.
+    /// Reads get more room while the node `has_memory`, because their replies can be dropped.
+    pub fn may_forward(&self, key: (ShardId, KeyHash), verb: Verb, has_memory: bool) -> bool {
+        let Some(backlog) = &self.backlog else { return true };
+        let (state, keys) = (&backlog.shards[usize::from(key.0.0)], Keys::One(key.1));
+        // With a hundred keys, the filters alone would often be wrong.
+        let is_busy = (state.written.may_contain(keys) || state.read.may_contain(keys))
+            && backlog.queue.iter().any(|it| it.slot.is_none_or(|slot| slot == key.1.slot()));
+        let is_read = matches!(verb, Verb::Forwarded { is_read: true, .. });
+        let bytes_max = if is_read && has_memory { FORWARDED_BYTES_MAX } else { OUTPUT_BYTES_HIGH };
+        let values = backlog.forwarded.count;
+        let fits = values < FORWARDED_READS_MAX
+            && (values + 1) * self.forwarded_bytes as usize <= bytes_max;
+        !is_busy
+            && backlog.queue.len() < SESSION_WRITES_WAITING_MAX
+            && backlog.in_flight_bytes < SESSION_WRITE_BYTES_WAITING_MAX
+            && (!verb.returns_value() || values == 0 || fits)
+    }
+
+    /// The number of pending replies from other nodes that can contain a value.
+    pub fn values(&self) -> u16 {
+        self.backlog.as_ref().map_or(0, |backlog| backlog.forwarded.count as u16)
+    }
+
+    /// The length of the large replies from other nodes that wait for earlier ones.
+    pub fn forwarded_large_bytes(&self) -> usize {
+        self.backlog.as_ref().map_or(0, |backlog| backlog.forwarded.large_bytes)
+    }
+
+    /// Whether the command with this number has the oldest pending reply.
+    pub fn is_next(&self, number: u32) -> bool {
+        let oldest = self.backlog.as_ref().and_then(|backlog| backlog.queue.front());
+        oldest.is_some_and(|pending| pending.request_number == Some(number))
+    }
+
+    /// While the node `has_memory`, the values of its own keys don't keep a read of several keys
+    /// from asking for the others. A reply must be pending.
+    pub fn allow_later_replies(&mut self, has_memory: bool) {
+        let backlog = self.backlog.as_mut().expect("a reply is pending");
+        backlog.side.extra = if has_memory { FORWARDED_BYTES_MAX - OUTPUT_BYTES_HIGH } else { 0 };
     }
 
     /// Updates the estimate. It rises immediately with a longer reply, and falls by at most an
@@ -44,7 +100,9 @@ impl PendingReplies {
     ) -> u32 {
         let number = self.queue_request(shard, key, shards, template.verb, [stored, b"", b""]);
         let backlog = self.backlog.as_mut().expect("its reply was just queued");
-        backlog.queue.back_mut().expect("its reply was just queued").template = template;
+        let pending = backlog.queue.back_mut().expect("its reply was just queued");
+        (pending.template, pending.slot) = (template, Some(key.slot()));
+        backlog.forwarded.count += usize::from(template.verb.returns_value());
         number
     }
 
@@ -54,7 +112,12 @@ impl PendingReplies {
     }
 
     /// Records the reply to the command with this number.
-    pub fn handle_forwarded(&mut self, number: u32, reply: Result<&[u8], ForwardError>) {
+    pub fn handle_forwarded(
+        &mut self,
+        number: u32,
+        reply: Result<&[u8], ForwardError>,
+        reader: &Reader,
+    ) {
         let backlog = self.backlog.as_mut().expect("a reply belongs to a pending command");
         let pending =
             backlog.queue.iter_mut().find(|pending| pending.request_number == Some(number));
@@ -66,14 +129,20 @@ impl PendingReplies {
         let text_at = backlog.text.len();
         let is_text = pending.text.is_empty();
         match (reply, place) {
-            // More keys of the line follow, so `END` is removed. An error counts as a miss.
-            (Ok(reply), KeyPlace::Inner) => {
-                backlog.text.extend_from_slice(reply.strip_suffix(END).unwrap_or_default());
+            (Ok(reply), _) => {
+                let reply = match place {
+                    // More keys of the line follow, so `END` is removed. An error counts as a miss.
+                    KeyPlace::Inner => reply.strip_suffix(END).unwrap_or_default(),
+                    KeyPlace::Last if is_text && !reply.ends_with(END) => END,
+                    KeyPlace::Last | KeyPlace::Alone => reply,
+                };
+                if returns_value && reply.len() >= PINNED_VALUE_BYTES_MIN {
+                    backlog.forwarded.large_bytes += reply.len();
+                    backlog.forwarded.large.push((number, reader.pin_copy(reply)));
+                } else {
+                    backlog.text.extend_from_slice(reply);
+                }
             }
-            (Ok(reply), KeyPlace::Last) if is_text && !reply.ends_with(END) => {
-                backlog.text.extend_from_slice(END);
-            }
-            (Ok(reply), _) => backlog.text.extend_from_slice(reply),
             (Err(_), _) if place == KeyPlace::Inner || pending.template.silent => {}
             (Err(error), _) => {
                 let stored = &backlog.text[pending.text.clone()];

@@ -5,7 +5,7 @@ use ringcache_engine::{KeyHash, Slot, SlotSet};
 
 use super::frames::Frame;
 use super::{TestMesh, World};
-use crate::forward::{ForwardError, ForwardedCommand, Forwarder};
+use crate::forward::{ForwardError, ForwardedCommand, Forwarder, Target};
 use crate::session::SessionProgress;
 use crate::session::relayed::{RelayStage, RelayedCommand};
 
@@ -26,7 +26,7 @@ pub struct TestConnection {
 }
 
 impl Forwarder for TestConnection {
-    fn has_room(&self) -> bool {
+    fn has_room(&self, _: Target) -> bool {
         !self.is_full
     }
 
@@ -55,7 +55,7 @@ impl World {
         let (number, command) = cluster.connection.commands.swap_remove(at);
         let reply = self.relay(&command);
         self.call(|session, context, output| {
-            session.store_forwarded(number, Ok(&reply));
+            session.store_forwarded(number, Ok(&reply), context.reader);
             session.handle_forwarded(context, output)
         });
     }
@@ -101,7 +101,7 @@ fn failed(commands: &[u8], error: ForwardError) -> Vec<u8> {
         world.cluster.as_mut().and_then(|cluster| cluster.connection.commands.pop())
     {
         world.call(|session, context, output| {
-            session.store_forwarded(number, Err(error));
+            session.store_forwarded(number, Err(error), context.reader);
             session.handle_forwarded(context, output)
         });
     }
@@ -144,13 +144,13 @@ fn only_commands_for_keys_are_executed_for_other_nodes() {
 fn few_large_values_are_requested_at_once() {
     let mut world = proxy(1);
     let value = "x".repeat(100_000);
-    for key in 0..40 {
+    for key in 0..60 {
         let set = format!("set {key} 0 0 {}\r\n{value}\r\n", value.len());
         assert_eq!(world.ask(set), b"STORED\r\n");
     }
     world.ask("get 0\r\n");
-    for command in ["get K", "gat 0 K", "mg K v T0", "mg K v"] {
-        let commands = (0..40).map(|key| command.replace('K', &key.to_string()) + "\r\n");
+    for (command, most) in [("get K", 41), ("gat 0 K", 2), ("mg K v T0", 2), ("mg K v", 41)] {
+        let commands = (0..60).map(|key| command.replace('K', &key.to_string()) + "\r\n");
         world.send_at_once(commands.collect::<String>().as_bytes());
         let mut peak = 0;
         while world.session.writes_waiting() > 0 {
@@ -158,10 +158,30 @@ fn few_large_values_are_requested_at_once() {
             world.deliver_forwarded();
             world.take_output();
         }
-        assert_eq!(peak, 2, "{command}: they fit into the output of a session");
+        assert_eq!(peak, most, "{command}: only the replies to plain reads can be dropped");
         let received = std::mem::take(&mut world.received).len();
-        assert!(received > 40 * value.len(), "{command}: {received} bytes");
+        assert!(received > 60 * value.len(), "{command}: {received} bytes");
     }
+}
+
+#[test]
+fn a_get_of_a_hundred_keys_takes_one_round_trip() {
+    let mut world = World::new(1);
+    world.serve_one_slot_in(3);
+    let (value, keys) = ("x".repeat(16_000), Vec::from_iter((0..100).map(|it| format!("k{it}"))));
+    let mut expected = String::new();
+    for key in &keys {
+        assert_eq!(world.ask(format!("set {key} 0 0 16000\r\n{value}\r\n")), b"STORED\r\n");
+        expected += &format!("VALUE {key} 0 16000\r\n{value}\r\n");
+    }
+    world.send_at_once(format!("get {}\r\n", keys.join(" ")).as_bytes());
+    let is_remote = |key: &&String| !KeyHash::of(key.as_bytes()).slot().0.is_multiple_of(3);
+    assert_eq!(world.forwards(), keys.iter().filter(is_remote).count());
+    while world.forwards() > 0 {
+        world.deliver_forwarded();
+    }
+    world.take_output();
+    assert!(world.received == (expected + "END\r\n").as_bytes());
 }
 
 /// Goal: clients that route keys themselves find the nodes, in the form that AWS documents.

@@ -11,7 +11,8 @@ use ringcache_protocol::forward::{ForwardError, ForwardedCommand, Target};
 use ringcache_protocol::node_control::SessionId;
 use ringcache_protocol::reply::is_success;
 
-use super::{CompleteCommand, Proxy, Request, RequestState};
+use super::requests::{Request, RequestState};
+use super::{CompleteCommand, Proxy};
 use crate::limits::{FORWARD_RETRY_PAUSE, FORWARD_TIME_MAX};
 
 /// Identifies a command: its session, and its number there.
@@ -106,16 +107,13 @@ impl Proxy {
             return;
         }
         (broadcast.reply, broadcast.version) = (None, latest);
-        let is_part = |request: &Request| {
-            request.state != RequestState::Free && request.is_part && request.id() == id
-        };
-        let mut command = Vec::new();
-        for index in 0..self.requests.len() {
-            if is_part(&self.requests[index]) {
-                command.clone_from(&self.requests[index].command);
-                self.release(index as u32);
-            }
+        let (mut command, mut parts) = (Vec::new(), Vec::new());
+        for (number, part) in self.requests.iter_mut().filter(|it| it.1.is_part && it.1.id() == id)
+        {
+            command.clone_from(&part.command);
+            parts.push(number);
         }
+        parts.into_iter().for_each(|number| self.requests.release(number, &mut self.lanes));
         let (session_id, number) = id;
         let first = self.unsent.len();
         self.add_parts(&ForwardedCommand {
@@ -123,11 +121,13 @@ impl Proxy {
             number,
             target: Target::AllNodes,
             is_read: false,
+            earlier_values: None,
             parts: &[&command],
         });
         let not_before = self.at + FORWARD_RETRY_PAUSE;
         for number in self.unsent.range(first..) {
-            self.requests[*number as u32 as usize].state = RequestState::Unsent { not_before };
+            let part = self.requests.find(*number).expect("it was just added");
+            part.state = RequestState::Unsent { not_before };
         }
     }
 }

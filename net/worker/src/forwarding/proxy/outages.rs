@@ -9,12 +9,14 @@ use ringcache_cluster::NodeId;
 use ringcache_engine::Slot;
 
 use super::SendableCommand;
+use super::requests::{Request, RequestState};
+use crate::forwarding::frame::PROBE_NUMBER;
 use crate::limits::{FORWARD_OUTAGE_GRACE, FORWARD_OUTAGE_MEMORY, FORWARD_TIME_MAX};
 use crate::routes::{Destination, Routes};
 
-/// An empty command, which every node answers. No request has this number.
+/// An empty command, which every node answers.
 const PROBE: SendableCommand<'static> =
-    SendableCommand { number: u64::MAX, slot: Slot(0), flush: None, command: &[] };
+    SendableCommand { number: PROBE_NUMBER, slot: Slot(0), flush: None, command: &[] };
 
 /// The destinations at which commands of a worker have recently timed out.
 #[derive(Default)]
@@ -46,11 +48,19 @@ pub(super) enum Passage {
 }
 
 impl Outages {
-    /// Records a timeout. `node` is `None` if the command had no destination. `is_refused` is true
-    /// if a node has answered that it does not serve the slot.
-    pub fn note_timeout(&mut self, node: Option<NodeId>, is_refused: bool, at: Duration) {
+    /// Records that a command has timed out.
+    pub fn note_timeout(&mut self, request: &Request, routes: &Routes, at: Duration) {
+        let owner = match routes.destination(request.slot()) {
+            Destination::Node(owner) => Some(owner.node),
+            _ => None,
+        };
+        // The command may have gone to an earlier owner of the slot.
+        if matches!(request.state, RequestState::Sent { node, .. } if Some(node) != owner) {
+            return;
+        }
         self.failed_at = at;
-        let Some(node) = node else { return self.has_unrouted = true };
+        let Some(node) = owner else { return self.has_unrouted = true };
+        let is_refused = request.refused_by == owner;
         if is_refused && !self.refusing.contains(&node) {
             self.refusing.push(node);
         } else if !is_refused && !self.silent.iter().any(|silent| silent.node == node) {
@@ -59,7 +69,8 @@ impl Outages {
         }
     }
 
-    /// Decides on a command. The arguments are those of [`Outages::note_timeout`].
+    /// Decides on a command. `node` is `None` if it has no destination. `is_refused` is true if
+    /// that node has answered that it does not serve the slot.
     #[inline]
     pub fn admit(&mut self, node: Option<NodeId>, is_refused: bool, at: Duration) -> Passage {
         let silent = self.silent.iter().find(|silent| Some(silent.node) == node);

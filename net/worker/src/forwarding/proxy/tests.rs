@@ -40,6 +40,7 @@ fn forward(
         number,
         target,
         is_read,
+        earlier_values: None,
         parts: &[b"a ", b"command"],
     });
 }
@@ -47,7 +48,7 @@ fn forward(
 /// Sends everything that can be sent, and returns the numbers with their nodes.
 fn sent(proxy: &mut Proxy) -> Vec<(u64, u64)> {
     let mut sent = vec![];
-    proxy.dispatch(true, Version(5), |destination, sendable| {
+    let mut send = |destination: Destination<'_>, sendable: SendableCommand<'_>| {
         assert_eq!(sendable.command, b"a command");
         sent.push((
             sendable.number,
@@ -57,8 +58,26 @@ fn sent(proxy: &mut Proxy) -> Vec<(u64, u64)> {
             },
         ));
         true
-    });
+    };
+    proxy.dispatch(true, Version(5), &mut send);
+    proxy.dispatch_large(|_| ReplyRoom::Free, send);
     sent
+}
+
+const LARGE: usize = 900_000;
+
+/// Forwards a read with a value, whose session awaits `earlier` ones.
+fn get(proxy: &mut Proxy, number: u32, slot: u16, earlier: u16) {
+    let (session_id, number, target, is_read) = command(number, slot, true);
+    let (earlier_values, parts): (_, &[&[u8]]) = (Some(earlier), &[b"a command"]);
+    proxy.forward(&ForwardedCommand { session_id, number, target, is_read, earlier_values, parts });
+}
+
+fn assert_empty(proxy: &Proxy) {
+    assert_eq!((proxy.requests.len(), proxy.broadcasts.len()), (0, 0));
+    for lane in proxy.lanes.ids().map(|id| &proxy.lanes[id]) {
+        assert_eq!((lane.commands, lane.command_bytes, lane.requested_bytes), (0, 0, 0));
+    }
 }
 
 #[test]
@@ -76,15 +95,19 @@ fn each_command_gets_one_reply_under_random_faults() {
         at += Duration::from_micros(below(3_000));
         proxy.begin_turn(at);
         proxy.expire(|_, _| ());
-        if step < 19_000 && proxy.has_room() {
+        if step < 19_000 && proxy.has_room(Target::AllNodes) {
             let target = if below(50) == 0 {
                 Target::AllNodes
             } else {
                 Target::Slot(Slot(below(16384) as u16))
             };
-            forward(&mut proxy, (SessionId(7), step, target, below(2) == 0));
+            match target {
+                Target::Slot(slot) if below(3) == 0 => get(&mut proxy, step, slot.0 % 64 * 256, 0),
+                _ => forward(&mut proxy, (SessionId(7), step, target, below(2) == 0)),
+            }
             replies.insert(step, 0);
         }
+        proxy.wake(|_| [ReplyRoom::Free, ReplyRoom::Later][below(2) as usize]);
         in_flight.extend(sent(&mut proxy));
         let mut complete = vec![];
         if !in_flight.is_empty() {
@@ -93,6 +116,7 @@ fn each_command_gets_one_reply_under_random_faults() {
                 0 => proxy.retry(number, Version(7)),
                 1 => proxy.handle_lost(NodeId(node)),
                 2 => {}
+                3 => _ = proxy.postpone(number, LARGE, |_| ReplyRoom::Later),
                 _ => complete.extend(proxy.complete(number, Ok(b"OK"))),
             }
         }
@@ -103,7 +127,7 @@ fn each_command_gets_one_reply_under_random_faults() {
             *replies.get_mut(&command.number).expect("a command of this test") += 1;
         }
     }
-    proxy.begin_turn(at + 2 * FORWARD_TIME_MAX);
+    proxy.begin_turn(at + FORWARD_SLOW_TIME_MAX);
     proxy.expire(|_, _| ());
     while let Some((_, failed)) = proxy.take_failed() {
         failed
@@ -111,8 +135,7 @@ fn each_command_gets_one_reply_under_random_faults() {
             .for_each(|command| *replies.get_mut(&command.number).expect("known") += 1);
     }
     assert!(replies.len() > 10_000 && replies.values().all(|count| *count == 1));
-    assert_eq!((proxy.bytes, proxy.broadcasts.len()), (0, 0));
-    assert_eq!(proxy.free.len(), proxy.requests.len());
+    assert_empty(&proxy);
 }
 
 #[test]
@@ -187,7 +210,7 @@ fn a_flush_that_one_node_refuses_restarts_on_all() {
     assert_eq!(third.len(), 2, "the groups have changed");
     let replies = third.iter().filter_map(|(number, _)| proxy.complete(*number, Ok(b"OK\r\n")));
     assert_eq!(replies.count(), 1);
-    assert_eq!((proxy.bytes, proxy.broadcasts.len()), (0, 0));
+    assert_empty(&proxy);
 }
 
 /// Goal: the caller can close a connection before the other node executes an expired command.
@@ -292,7 +315,14 @@ fn a_wait_for_a_lock_that_was_sent_late_gets_one_more_deadline() {
     let mut proxy = Proxy::new(Arc::new(routes()));
     let (session_id, number, target, is_read) = command(1, 16000, true);
     let parts: &[&[u8]] = &[b"mg lock:job Lwait\r\n"];
-    proxy.forward(&ForwardedCommand { session_id, number, target, is_read, parts });
+    proxy.forward(&ForwardedCommand {
+        session_id,
+        number,
+        target,
+        is_read,
+        earlier_values: None,
+        parts,
+    });
     proxy.begin_turn(Duration::from_secs(1));
     proxy.dispatch(true, Version(5), |_, _| true);
     for (at, has_failed) in [(FORWARD_TIME_MAX, false), (2 * FORWARD_TIME_MAX, true)] {
@@ -300,4 +330,74 @@ fn a_wait_for_a_lock_that_was_sent_late_gets_one_more_deadline() {
         proxy.expire(|_, _| assert!(has_failed));
         assert_eq!(proxy.take_failed().is_some(), has_failed);
     }
+}
+
+/// Goal: a full link delays reads and fails none. A client with one read, and a small command, do
+/// not wait for all reads of another client.
+#[test]
+fn a_full_link_is_shared_and_fails_nothing() {
+    let (mut proxy, reply) = (Proxy::new(Arc::new(routes())), vec![0; LARGE]);
+    proxy.lanes.note_reply(Slot(16000), LARGE);
+    (0..40).for_each(|earlier| get(&mut proxy, earlier.into(), 16000, earlier));
+    let (mut link, mut answered) = (VecDeque::new(), Vec::new());
+    for second in 0..42 {
+        proxy.begin_turn(Duration::from_secs(second));
+        proxy.handle_heard(NodeId(3));
+        let first = link.pop_front().and_then(|(number, _)| proxy.complete(number, Ok(&reply)));
+        answered.extend(first.map(|command| command.number));
+        proxy.expire(|_, _| panic!("the link works"));
+        link.extend(sent(&mut proxy));
+        assert!(link.len() <= 4 && proxy.take_failed().is_none(), "{second}");
+        if second == 5 {
+            get(&mut proxy, 100, 16000, 0);
+            forward(&mut proxy, command(101, 16001, false));
+            let [(small, _)] = sent(&mut proxy)[..] else { panic!("one command is sent") };
+            proxy.complete(small, Ok(b"OK"));
+        }
+    }
+    assert_eq!((answered.len(), answered[9]), (41, 100));
+    assert!(proxy.late.contains(&NodeId(3)), "the status names the link");
+    assert_empty(&proxy);
+}
+
+#[test]
+fn a_write_that_its_node_holds_back_fails_although_the_link_works() {
+    let mut proxy = Proxy::new(Arc::new(routes()));
+    forward(&mut proxy, command(1, 16000, false));
+    sent(&mut proxy);
+    let failed_at = (100..3000).step_by(100).find(|millis| {
+        proxy.begin_turn(Duration::from_millis(*millis));
+        forward(&mut proxy, command(2, 16001, true));
+        let (later, _) = sent(&mut proxy)[0];
+        proxy.handle_heard(NodeId(3));
+        proxy.complete(later, Ok(b"END"));
+        proxy.expire(|_, _| ());
+        proxy.take_failed().is_some()
+    });
+    assert_eq!(failed_at, Some(1500));
+}
+
+#[test]
+fn a_read_without_memory_for_its_reply_is_repeated_later_and_a_write_never() {
+    let mut proxy = Proxy::new(Arc::new(routes()));
+    forward(&mut proxy, command(1, 16000, false));
+    get(&mut proxy, 2, 16000, 0);
+    let [(write, _), (read, _)] = sent(&mut proxy)[..] else { panic!("both are sent") };
+    let dropped = [write, read].map(|number| proxy.postpone(number, LARGE, |_| ReplyRoom::Later));
+    assert_eq!(dropped, [false, true]);
+    proxy.complete(write, Ok(b"OK"));
+    assert_eq!((proxy.wake(|_| ReplyRoom::Later), turn(&mut proxy, 9000, false)), (1, (0, 0)));
+    assert_eq!((proxy.wake(|_| ReplyRoom::Free), sent(&mut proxy)), (0, vec![(read, 3)]));
+}
+
+#[test]
+fn a_silent_node_leaves_room_for_the_others() {
+    let (mut proxy, value) = (Proxy::new(Arc::new(routes())), vec![0; LARGE]);
+    let (session_id, number, target, is_read) = command(1, 16000, false);
+    let (earlier_values, parts) = (None, &[&value[..]]);
+    let set = ForwardedCommand { session_id, number, target, is_read, earlier_values, parts };
+    while proxy.has_room(target) {
+        proxy.forward(&set);
+    }
+    assert!(proxy.has_room(Target::Slot(Slot(8000))));
 }

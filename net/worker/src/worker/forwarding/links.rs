@@ -21,10 +21,10 @@ use ringcache_uring::driver::{Driver, Outgoing, Received};
 
 use super::LocalCluster;
 use crate::endpoint::Endpoint;
-use crate::forwarding::frame::{ForwardHeader, ForwardKind, ForwardReader};
+use crate::forwarding::frame::{ForwardHeader, ForwardKind, ForwardReader, PROBE_NUMBER};
 use crate::forwarding::proxy::{Proxy, SendableCommand};
 use crate::limits::{
-    FORWARD_INPUT_BYTES_MAX, FORWARD_OUTPUT_BYTES_MAX, FORWARD_RELAYS_MAX,
+    FORWARD_INPUT_BYTES_MAX, FORWARD_NOTICE_PAUSE, FORWARD_OUTPUT_BYTES_MAX, FORWARD_RELAYS_MAX,
     FORWARD_UNORDERED_SILENCE_MAX,
 };
 use crate::routing::Routing;
@@ -54,6 +54,8 @@ pub struct ForwardLink {
     pub reader: ForwardReader,
     /// When data last arrived from the other node.
     received_at: Duration,
+    /// When this node last reported that it is receiving a long command.
+    reported_at: Duration,
     /// The send time of the first command that has timed out after `received_at`.
     unanswered_since: Option<Duration>,
     /// Data that is sent next.
@@ -76,6 +78,20 @@ impl ForwardLink {
     fn is_full(&self) -> bool {
         let has_enough = self.reader.waiting_bytes() >= FORWARD_INPUT_BYTES_MAX;
         self.is_blocked() || has_enough && self.end == ForwardEnd::Proxy && self.reader.has_frame()
+    }
+
+    /// While a long command arrives slowly, sends the reply to a probe. The other node would take
+    /// silence for a failure.
+    pub fn report_progress(&mut self, at: Duration, epoch: u64) {
+        if self.end == ForwardEnd::Proxy
+            && self.reader.waiting_bytes() > 0
+            && self.received_at >= self.reported_at + FORWARD_NOTICE_PAUSE
+        {
+            self.reported_at = at;
+            let (kind, number) = (ForwardKind::Reply, PROBE_NUMBER);
+            let header = ForwardHeader { kind, number, epoch, payload_bytes: 0 };
+            self.output.output.push(&header.to_bytes());
+        }
     }
 
     /// Appends a command. Returns false if the output is full.
@@ -158,6 +174,7 @@ impl ForwardLinks {
             began,
             reader,
             received_at: at,
+            reported_at: at,
             unanswered_since: None,
             output: Box::default(),
             relayed: 0,

@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | buffers: open requests, unsent replies | `-m` / `BUFFERS_SHARE` | backpressure |
 //! | large values being received | a quarter of `-m` (engine) | clients wait |
-//! | large values being sent | a quarter of `-m` (engine) | reads wait |
+//! | large values being sent, also from other nodes | a quarter of `-m` (engine) | reads wait |
 //!
 //! In each case, silent clients that hold this kind of memory are then closed.
 //!
@@ -17,15 +17,18 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use ringcache_engine::limits::OUTPUT_BYTES_HIGH;
+use ringcache_protocol::limits::PINNED_VALUE_BYTES_MIN;
+use ringcache_protocol::session::AwaitedInput;
 use ringcache_uring::connection::ConnectionId;
 use ringcache_uring::driver::Outgoing;
 
 use super::connections::{Connection, Connections, Phase, Receiving};
 use crate::counters::Counters;
+use crate::forwarding::room::{AwaitedReply, ReplyRoom};
 use crate::limits::{
-    HOLDERS_PAUSE, HOLDERS_PER_TURN, NONBLOCKING_SEND_BYTES_MAX, OUTPUT_BYTES_SHORT, PINNED_SHARE,
-    SILENT_TICKS, STARVING_PAUSE, TRANSFERRED_BYTES_MIN, TURN_OUTPUT_BYTES_MAX,
-    UNFINISHED_BYTES_SHORT, buffer_bytes_max,
+    FORWARD_CLIENT_BYTES_MAX, HOLDERS_PAUSE, HOLDERS_PER_TURN, NONBLOCKING_SEND_BYTES_MAX,
+    OUTPUT_BYTES_SHORT, PINNED_SHARE, SILENT_TICKS, STARVING_PAUSE, TRANSFERRED_BYTES_MIN,
+    TURN_OUTPUT_BYTES_MAX, UNFINISHED_BYTES_SHORT, buffer_bytes_max,
 };
 use crate::worker::Local;
 
@@ -48,10 +51,15 @@ pub struct MemoryAccount {
     pub starving: VecDeque<(ConnectionId, ReadSpeed)>,
     /// The one of them that was last retried in turn.
     starving_at: usize,
+    /// Forwarded reads that wait for this memory, and the last tick in which a client that had read
+    /// everything found none.
+    starved_replies: usize,
+    starved_at: Option<u32>,
     /// Connections that may not receive the rest of a long request yet, with the bytes that each
     /// holds.
     suspended: VecDeque<(ConnectionId, usize)>,
     suspended_bytes: usize,
+    resumes_newest: bool,
     /// Number of ticks so far. A tick lasts 256 ms.
     tick: u32,
     tick_of_clock: u64,
@@ -61,6 +69,7 @@ pub struct MemoryAccount {
     lacks_uploads: bool,
     /// Many clients wait, or backpressure was not enough: silent clients get less time.
     is_urgent: bool,
+    is_in_cluster: bool,
     buffers_limit: usize,
     /// The table index at which `next_to_shorten` continues; `None` after the last connection.
     shortening: Option<usize>,
@@ -166,6 +175,7 @@ impl MemoryAccount {
         }
         self.lacks_pins = pinned > memory_limit / PINNED_SHARE;
         self.lacks_uploads = starving > 0;
+        self.is_in_cluster = local.shared.routing.is_some();
         self.is_urgent = buffers > 2 * self.buffers_limit || starving > HOLDERS_PER_TURN as u64;
         Some(self.holders.len().min(if self.is_short() { HOLDERS_PER_TURN } else { 2 }))
     }
@@ -190,9 +200,14 @@ impl MemoryAccount {
         let timeout = if self.is_urgent { 1 } else { SILENT_TICKS };
         // The comparison is strict because that tick may have ended just now.
         let is_silent = self.tick.wrapping_sub(connection.memory.transferred_at) > timeout;
-        let waits_for_node = connection.session.writes_waiting() > 0
+        let has_read_all = connection.memory.sending == HeldMemory::default();
+        // A value for another node is buffered whole, so a few writers can cause the urgency.
+        let is_writer =
+            || has_read_all && connection.session.awaited_input() == AwaitedInput::Value;
+        let waits_for_node = connection.session.writes_waiting() > 0 && has_read_all
             || connection.is_queued_to_resume
-            || connection.waits_for_memory && !self.is_urgent;
+            || connection.waits_for_memory
+                && (!self.is_urgent || self.is_in_cluster && is_writer());
         (holds_scarce_memory && is_silent && !waits_for_node && connection.phase != Phase::Closing)
             .then_some(connection.id)
     }
@@ -309,6 +324,49 @@ impl MemoryAccount {
         }
     }
 
+    /// Publishes the number of commands that wait for memory for a large value.
+    pub fn publish_starving(&self, counters: &Counters) {
+        counters.starving.set((self.starving.len() + self.starved_replies) as u64);
+    }
+
+    /// Reads that only wait for their own client don't count.
+    #[inline]
+    pub fn note_starved_replies(&mut self, count: usize, counters: &Counters) {
+        let is_short = self.starved_at.is_some_and(|at| self.tick.wrapping_sub(at) <= 1);
+        let count = if is_short { count } else { 0 };
+        if std::mem::replace(&mut self.starved_replies, count) != count {
+            self.publish_starving(counters);
+        }
+    }
+
+    /// Whether a client can take a reply from another node. Half of the memory for large values is
+    /// kept for replies that can be sent at once, so later ones never keep those out.
+    pub fn room_for(
+        &mut self,
+        connection: &Connection,
+        reply: AwaitedReply,
+        local: &Local,
+    ) -> ReplyRoom {
+        let Connection { session, memory, .. } = connection;
+        let is_awaited = memory.sending == HeldMemory::default()
+            && !connection.has_unsent()
+            && session.is_next_reply(reply.number);
+        let has_room = if reply.bytes < PINNED_VALUE_BYTES_MIN {
+            is_awaited || !self.lacks_buffers || reply.has_arrived && !self.is_urgent
+        } else {
+            let limit = local.shared.engine.memory_limit() as usize / PINNED_SHARE;
+            let pinned = local.reader.pinned_bytes() as usize + reply.bytes_ahead;
+            let own = memory.held.pinned + session.forwarded_bytes() + reply.bytes;
+            let may_run_ahead = memory.speed != ReadSpeed::Slow && own <= FORWARD_CLIENT_BYTES_MAX;
+            let fits = |limit| pinned == 0 || pinned + reply.bytes <= limit;
+            if is_awaited && !fits(limit) {
+                self.starved_at = Some(self.tick);
+            }
+            if is_awaited { fits(limit) } else { may_run_ahead && fits(limit / 2) }
+        };
+        if has_room { ReplyRoom::Free } else { ReplyRoom::Later }
+    }
+
     /// Whether a client that has read its replies must queue for the next ones. Otherwise slow
     /// readers would keep the memory for large values to themselves.
     #[inline]
@@ -345,13 +403,16 @@ impl MemoryAccount {
         }
     }
 
-    /// Takes the next suspended connection, if there is memory for it.
+    /// Takes the oldest or the newest suspended connection in turn, if there is memory for it. Many
+    /// of the others may have stalled.
     pub fn next_to_resume(&mut self, workers: usize) -> Option<ConnectionId> {
         let active_bytes = self.held.buffers.saturating_sub(self.suspended_bytes);
         if self.lacks_buffers && active_bytes > self.buffers_limit / workers / 2 {
             return None;
         }
-        let (connection_id, bytes) = self.suspended.pop_front()?;
+        let at = if self.resumes_newest { self.suspended.len().saturating_sub(1) } else { 0 };
+        let (connection_id, bytes) = self.suspended.remove(at)?;
+        self.resumes_newest = !self.resumes_newest;
         self.suspended_bytes -= bytes;
         Some(connection_id)
     }

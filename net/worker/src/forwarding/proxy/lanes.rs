@@ -1,0 +1,135 @@
+//! What a worker has on its way to each other node, and which large read is sent next.
+//!
+//! On a link, no reply can pass another. So only a window of large replies is requested at a time,
+//! and the other reads wait here, where the first read of a client goes before the later ones of
+//! other clients. Small commands never wait for the window.
+
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+use std::ops::{Index, IndexMut};
+use std::time::Duration;
+
+use ringcache_cluster::NodeId;
+use ringcache_engine::Slot;
+use ringcache_engine::limits::SLOTS;
+
+use crate::limits::{FORWARD_REPLY_BYTES_UNKNOWN, FORWARD_WINDOW_BYTES};
+use crate::routes::Routes;
+
+/// The index of a [`Lane`]. Zero is for commands without another node.
+pub(super) type LaneId = u16;
+
+/// The commands for one node.
+#[derive(Default)]
+pub(super) struct Lane {
+    pub node: NodeId,
+    /// Its unanswered commands, and their length.
+    pub commands: usize,
+    pub command_bytes: usize,
+    /// The expected length of the large replies that were requested.
+    pub requested_bytes: usize,
+    /// When data last arrived from the node.
+    pub heard_at: Duration,
+    /// When the newest command that it has answered was sent.
+    pub answered_up_to: Duration,
+    /// The round, the order of arrival and the number of each read that waits for the window.
+    queue: BinaryHeap<Reverse<(u64, u64, u64)>>,
+    round: u64,
+    arrivals: u64,
+}
+
+impl Lane {
+    /// Queues a read whose session has `earlier` reads pending: it waits for that many rounds.
+    pub fn push(&mut self, number: u64, earlier: u16) {
+        self.arrivals += 1;
+        self.queue.push(Reverse((self.round + u64::from(earlier), self.arrivals, number)));
+    }
+
+    pub fn peek(&self) -> Option<u64> {
+        self.queue.peek().map(|Reverse((.., number))| *number)
+    }
+
+    pub fn pop(&mut self) {
+        self.round = self.queue.pop().map_or(self.round, |Reverse((round, ..))| round);
+    }
+
+    pub fn has_window_for(&self, bytes: usize) -> bool {
+        self.requested_bytes == 0 || self.requested_bytes + bytes <= FORWARD_WINDOW_BYTES
+    }
+}
+
+pub(super) struct Lanes {
+    all: Vec<Lane>,
+    /// By the index in [`Routes::owners`].
+    of_owners: Vec<LaneId>,
+    /// By slot, the length of its last reply in KiB, or zero. Unlike an estimate for each session,
+    /// this knows a hot key on a new connection.
+    reply_kib: Box<[u16]>,
+}
+
+impl Lanes {
+    pub fn new(routes: &Routes) -> Self {
+        let reply_kib = vec![0; SLOTS].into();
+        let mut lanes = Self { all: vec![Lane::default()], of_owners: Vec::new(), reply_kib };
+        lanes.set_routes(routes);
+        lanes
+    }
+
+    /// Gives each owner a lane. That of a former owner is reused when it has no commands.
+    pub fn set_routes(&mut self, routes: &Routes) {
+        let is_unused =
+            |lane: &Lane| lane.commands == 0 && routes.owners.iter().all(|it| it.node != lane.node);
+        self.of_owners.clear();
+        for owner in &routes.owners {
+            let own = self.all.iter().position(|lane| lane.node == owner.node);
+            let at = own.unwrap_or_else(|| {
+                let unused = (1..self.all.len()).find(|at| is_unused(&self.all[*at]));
+                let at = unused.unwrap_or(self.all.len());
+                self.all.resize_with(self.all.len().max(at + 1), Lane::default);
+                self.all[at] = Lane { node: owner.node, ..Lane::default() };
+                at
+            });
+            self.of_owners.push(at as LaneId);
+        }
+    }
+
+    #[inline]
+    pub fn of_slot(&self, routes: &Routes, slot: Slot) -> LaneId {
+        self.of_owners.get(routes.owner_index(slot)).copied().unwrap_or(0)
+    }
+
+    pub fn ids(&self) -> impl Iterator<Item = LaneId> + use<> {
+        0..self.all.len() as LaneId
+    }
+
+    pub fn note_heard(&mut self, node: NodeId, at: Duration) {
+        self.all.iter_mut().filter(|lane| lane.node == node).for_each(|lane| lane.heard_at = at);
+    }
+
+    #[inline]
+    pub fn expected_bytes(&self, slot: Slot) -> usize {
+        match self.reply_kib[usize::from(slot.0)] {
+            0 => FORWARD_REPLY_BYTES_UNKNOWN,
+            kib => usize::from(kib) << 10,
+        }
+    }
+
+    #[inline]
+    pub fn note_reply(&mut self, slot: Slot, bytes: usize) {
+        self.reply_kib[usize::from(slot.0)] = u16::try_from((bytes >> 10) + 1).unwrap_or(u16::MAX);
+    }
+}
+
+impl Index<LaneId> for Lanes {
+    type Output = Lane;
+
+    fn index(&self, id: LaneId) -> &Lane {
+        &self.all[usize::from(id)]
+    }
+}
+
+impl IndexMut<LaneId> for Lanes {
+    fn index_mut(&mut self, id: LaneId) -> &mut Lane {
+        &mut self.all[usize::from(id)]
+    }
+}

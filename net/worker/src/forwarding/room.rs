@@ -1,0 +1,35 @@
+//! The question whether a client can take the reply to a forwarded command.
+
+use ringcache_protocol::node_control::SessionId;
+
+/// A reply from another node.
+#[derive(Clone, Copy, Debug)]
+pub struct AwaitedReply {
+    /// The session that waits for it.
+    pub session_id: SessionId,
+    /// Number of the command within the session.
+    pub number: u32,
+    /// Its length, which is only expected unless it `has_arrived`.
+    pub bytes: usize,
+    /// The expected length of the large replies that will arrive before it.
+    pub bytes_ahead: usize,
+    /// Refusing it would waste its transfer.
+    pub has_arrived: bool,
+}
+
+impl AwaitedReply {
+    pub(super) fn of(command: (SessionId, u32), bytes: usize, bytes_ahead: usize) -> Self {
+        Self { session_id: command.0, number: command.1, bytes, bytes_ahead, has_arrived: false }
+    }
+}
+
+/// Whether there is memory for an [`AwaitedReply`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReplyRoom {
+    /// There is.
+    Free,
+    /// This client or others must read their replies first.
+    Later,
+    /// The client's connection is closed.
+    Gone,
+}
