@@ -142,6 +142,25 @@ fn replies_for_clients_that_hang_stay_within_the_limit() {
     assert!(node.peak_mib() < before + 48, "{before} MiB, then {}", node.peak_mib());
 }
 
+/// Goal: values that wait behind the reply of another node never keep that reply from its memory.
+#[test]
+fn multi_gets_of_large_values_on_both_nodes_are_complete() {
+    let nodes = Cluster::formed(2, &["-t", "1", "-m", "64"]);
+    let (mut client, value) = (nodes.node(0).connect(), "x".repeat(900_000));
+    for key in 0..80 {
+        assert_eq!(client.ask(&format!("set {key} 0 0 900000\r\n{value}")), "STORED");
+    }
+    std::thread::scope(|scope| {
+        for (first, mut client) in (0..80).step_by(4).map(|it| (it, nodes.node(0).connect())) {
+            let keys = Vec::from_iter((first..first + 12).map(|key| (key % 80).to_string()));
+            scope.spawn(move || {
+                client.send(format!("get {}\r\n", keys.join(" ")));
+                assert!(client.receive_until(b"END\r\n").len() > keys.len() * 900_000);
+            });
+        }
+    });
+}
+
 /// Goal: writers that the node itself has paused are not closed as silent.
 #[test]
 fn many_large_writes_wait_for_a_slow_link() {

@@ -192,6 +192,7 @@ impl Proxy {
             request.move_to(self.lanes.of_slot(&self.routes, slot), &mut self.lanes);
             if let Some(earlier) = request.earlier_values.filter(|_| is_due && request.lane != 0)
                 && self.lanes.expected_bytes(slot) > FORWARD_REPLY_BYTES_SMALL
+                && !lock::is_wait(&request.command)
             {
                 (request.state, self.has_queued) = (RequestState::Queued, true);
                 self.lanes[request.lane].push(number, earlier);

@@ -339,8 +339,8 @@ impl MemoryAccount {
         }
     }
 
-    /// Whether a client can take a reply from another node. Half of the memory for large values is
-    /// kept for replies that can be sent at once, so later ones never keep those out.
+    /// Whether a client can take a reply from another node. Replies that can be sent at once
+    /// always get half of the memory for large values, because the others may wait for them.
     pub fn room_for(
         &mut self,
         connection: &Connection,
@@ -355,14 +355,19 @@ impl MemoryAccount {
             is_awaited || !self.lacks_buffers || reply.has_arrived && !self.is_urgent
         } else {
             let limit = local.shared.engine.memory_limit() as usize / PINNED_SHARE;
-            let pinned = local.reader.pinned_bytes() as usize + reply.bytes_ahead;
-            let own = memory.held.pinned + session.forwarded_bytes() + reply.bytes;
-            let may_run_ahead = memory.speed != ReadSpeed::Slow && own <= FORWARD_CLIENT_BYTES_MAX;
-            let fits = |limit| pinned == 0 || pinned + reply.bytes <= limit;
-            if is_awaited && !fits(limit) {
-                self.starved_at = Some(self.tick);
+            let needed = reply.bytes_ahead + reply.bytes;
+            let pinned = local.reader.pinned_bytes() as usize + needed;
+            if is_awaited {
+                let sending = local.shared.workers.iter().map(|it| it.held_pins.value() as usize);
+                let sending = sending.sum::<usize>() + needed;
+                let fits = pinned <= limit || sending <= reply.bytes.max(limit / 2);
+                self.starved_at = if fits { self.starved_at } else { Some(self.tick) };
+                fits
+            } else {
+                let own = memory.held.pinned + session.forwarded_bytes() + reply.bytes;
+                let is_fast = memory.speed != ReadSpeed::Slow;
+                is_fast && own <= FORWARD_CLIENT_BYTES_MAX && pinned <= limit / 2
             }
-            if is_awaited { fits(limit) } else { may_run_ahead && fits(limit / 2) }
         };
         if has_room { ReplyRoom::Free } else { ReplyRoom::Later }
     }
