@@ -158,7 +158,7 @@ pub const FORWARD_REQUESTS_MAX: usize = 16 * 1024;
 pub const FORWARD_BYTES_MAX: usize = 16 << 20;
 /// How long a forwarded command waits for a node that is silent or does not serve its slot.
 pub const FORWARD_TIME_MAX: Duration = Duration::from_millis(1500);
-/// How long it waits in all, while a link is full or there is no memory for its reply.
+/// How long it waits in all while a link is full.
 pub const FORWARD_SLOW_TIME_MAX: Duration = Duration::from_secs(60);
 /// Pause between two checks of such a command.
 pub const FORWARD_OVERDUE_PAUSE: Duration = Duration::from_millis(50);
@@ -172,8 +172,8 @@ pub const FORWARD_REPLY_BYTES_SMALL: usize = 4 * 1024;
 pub const FORWARD_REPLY_BYTES_UNKNOWN: usize = 16 * 1024;
 /// Large replies from other nodes that may wait for one client.
 pub const FORWARD_CLIENT_BYTES_MAX: usize = 8 << 20;
-/// Reads without memory for their replies that are checked in one turn.
-pub const FORWARD_STARVED_PER_TURN: usize = 1024;
+/// Reads without memory for their replies that are checked at a time.
+pub const FORWARD_STARVED_CHECKS: usize = 1024;
 /// Pause before a command is sent again to a node that did not serve its slot.
 pub const FORWARD_RETRY_PAUSE: Duration = Duration::from_millis(1);
 /// Pause before a worker connects again to a node that it could not reach.

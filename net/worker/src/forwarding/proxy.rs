@@ -25,12 +25,12 @@ use ringcache_protocol::session::relayed::miss_of;
 use super::room::{AwaitedReply, ReplyRoom};
 use crate::limits::{
     FORWARD_PROBE_PAUSE, FORWARD_REPLY_BYTES_SMALL, FORWARD_RETRY_PAUSE, FORWARD_SLOW_TIME_MAX,
-    FORWARD_STARVED_PER_TURN, FORWARD_TIME_MAX,
+    FORWARD_STARVED_CHECKS, FORWARD_TIME_MAX,
 };
 use crate::routes::{Destination, Routes};
 use broadcast::Broadcast;
 use deadlines::Deadlines;
-use lanes::Lanes;
+use lanes::{Lanes, NO_NODE};
 use outages::{Outages, Passage};
 use requests::{Request, RequestState, Requests};
 
@@ -48,7 +48,9 @@ pub struct Proxy {
     unsent: VecDeque<u64>,
     /// Whether any lane may have a queue.
     has_queued: bool,
+    /// Requests that wait for memory, and when they are checked next.
     starved: VecDeque<u64>,
+    wakes_at: Duration,
     deadlines: Deadlines,
     /// Commands to all nodes.
     broadcasts: Vec<Broadcast>,
@@ -94,9 +96,9 @@ impl Forwarder for Proxy {
     fn has_room(&self, target: Target) -> bool {
         let lane = match target {
             Target::Slot(slot) => self.lanes.of_slot(&self.routes, slot),
-            Target::AllNodes => 0,
+            Target::AllNodes => NO_NODE,
         };
-        self.requests.has_room(&self.lanes[lane])
+        self.requests.has_room(lane, &self.lanes)
     }
 
     fn forward(&mut self, command: &ForwardedCommand<'_>) {
@@ -120,6 +122,7 @@ impl Proxy {
             unsent: VecDeque::new(),
             has_queued: false,
             starved: VecDeque::new(),
+            wakes_at: Duration::ZERO,
             deadlines: Deadlines::default(),
             broadcasts: Vec::new(),
             at: Duration::ZERO,
@@ -190,7 +193,8 @@ impl Proxy {
             let is_due = not_before <= self.at && passage == Passage::Send && !is_given_up;
             let slot = request.slot();
             request.move_to(self.lanes.of_slot(&self.routes, slot), &mut self.lanes);
-            if let Some(earlier) = request.earlier_values.filter(|_| is_due && request.lane != 0)
+            if let Some(earlier) =
+                request.earlier_values.filter(|_| is_due && request.lane != NO_NODE)
                 && self.lanes.expected_bytes(slot) > FORWARD_REPLY_BYTES_SMALL
                 && !lock::is_wait(&request.command)
             {
@@ -252,7 +256,7 @@ impl Proxy {
         match room(AwaitedReply::of(request.id(), bytes, lane.requested_bytes)) {
             ReplyRoom::Gone if request.is_read => self.requests.release(number, &mut self.lanes),
             ReplyRoom::Later => {
-                request.state = RequestState::Starved;
+                request.starve(&mut self.lanes);
                 self.starved.push_back(number);
             }
             ReplyRoom::Free | ReplyRoom::Gone => {
@@ -270,15 +274,20 @@ impl Proxy {
 
     /// Checks some of the commands that wait for memory. Returns how many there are.
     pub fn wake(&mut self, mut room: impl FnMut(AwaitedReply) -> ReplyRoom) -> usize {
-        for _ in 0..self.starved.len().min(FORWARD_STARVED_PER_TURN) {
+        if self.starved.is_empty() || self.at < self.wakes_at {
+            return self.starved.len();
+        }
+        self.wakes_at = self.at + FORWARD_RETRY_PAUSE;
+        for _ in 0..self.starved.len().min(FORWARD_STARVED_CHECKS) {
             let Some(number) = self.starved.pop_front() else { break };
             let Some(request) = self.requests.find(number) else { continue };
             let bytes = self.lanes.expected_bytes(request.slot());
-            let requested = self.lanes[request.lane].requested_bytes;
+            let lane = self.lanes.of_slot(&self.routes, request.slot());
+            let requested = self.lanes[lane].requested_bytes;
             if room(AwaitedReply::of(request.id(), bytes, requested)) == ReplyRoom::Later {
                 self.starved.push_back(number);
             } else {
-                (request.state, request.served_at) = (SEND_NOW, self.at);
+                (request.state, request.added_at, request.served_at) = (SEND_NOW, self.at, self.at);
                 self.unsent.push_back(number);
             }
         }
@@ -302,7 +311,7 @@ impl Proxy {
             return false;
         }
         self.lanes.note_reply(request.slot(), bytes);
-        request.set_state(RequestState::Starved, &mut self.lanes);
+        request.starve(&mut self.lanes);
         self.starved.push_back(number);
         true
     }
@@ -390,6 +399,10 @@ impl Proxy {
         while let Some((number, is_first)) = self.deadlines.pop_due(&mut self.requests, at) {
             let request = self.requests.find(number).expect("only pending requests are due");
             let lane = match request.state {
+                RequestState::Starved => {
+                    self.deadlines.add(number, at);
+                    continue;
+                }
                 RequestState::Sent { .. } => &self.lanes[request.lane],
                 _ => &self.lanes[self.lanes.of_slot(&self.routes, request.slot())],
             };
@@ -411,8 +424,10 @@ impl Proxy {
             if is_advancing && request.refused_by != Some(lane.node) {
                 request.served_at = at;
             }
-            let waits_here = request.state == RequestState::Starved || request.lane == 0;
-            if is_first && !waits_here && !lock::is_wait(&request.command) {
+            if is_first
+                && at >= request.added_at + FORWARD_TIME_MAX
+                && !lock::is_wait(&request.command)
+            {
                 self.late.push(lane.node);
             }
             self.deadlines.extend(number, at);

@@ -16,8 +16,12 @@ use ringcache_engine::limits::SLOTS;
 use crate::limits::{FORWARD_REPLY_BYTES_UNKNOWN, FORWARD_WINDOW_BYTES};
 use crate::routes::Routes;
 
-/// The index of a [`Lane`]. Zero is for commands without another node.
+/// The index of a [`Lane`].
 pub(super) type LaneId = u16;
+/// For commands without another node.
+pub(super) const NO_NODE: LaneId = 0;
+/// For commands that wait for memory, which a client can keep waiting for as long as it likes.
+pub(super) const STARVED: LaneId = 1;
 
 /// The commands for one node.
 #[derive(Default)]
@@ -70,7 +74,8 @@ pub(super) struct Lanes {
 impl Lanes {
     pub fn new(routes: &Routes) -> Self {
         let reply_kib = vec![0; SLOTS].into();
-        let mut lanes = Self { all: vec![Lane::default()], of_owners: Vec::new(), reply_kib };
+        let all = vec![Lane::default(), Lane::default()];
+        let mut lanes = Self { all, of_owners: Vec::new(), reply_kib };
         lanes.set_routes(routes);
         lanes
     }
@@ -83,7 +88,8 @@ impl Lanes {
         for owner in &routes.owners {
             let own = self.all.iter().position(|lane| lane.node == owner.node);
             let at = own.unwrap_or_else(|| {
-                let unused = (1..self.all.len()).find(|at| is_unused(&self.all[*at]));
+                let unused =
+                    (usize::from(STARVED) + 1..self.all.len()).find(|at| is_unused(&self.all[*at]));
                 let at = unused.unwrap_or(self.all.len());
                 self.all.resize_with(self.all.len().max(at + 1), Lane::default);
                 self.all[at] = Lane { node: owner.node, ..Lane::default() };
@@ -95,7 +101,7 @@ impl Lanes {
 
     #[inline]
     pub fn of_slot(&self, routes: &Routes, slot: Slot) -> LaneId {
-        self.of_owners.get(routes.owner_index(slot)).copied().unwrap_or(0)
+        self.of_owners.get(routes.owner_index(slot)).copied().unwrap_or(NO_NODE)
     }
 
     pub fn ids(&self) -> impl Iterator<Item = LaneId> + use<> {

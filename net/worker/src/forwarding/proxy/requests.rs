@@ -7,7 +7,7 @@ use ringcache_engine::Slot;
 use ringcache_protocol::forward::{ForwardError, ForwardedCommand};
 use ringcache_protocol::node_control::SessionId;
 
-use super::lanes::{Lane, LaneId, Lanes};
+use super::lanes::{Lane, LaneId, Lanes, STARVED};
 use crate::limits::{FORWARD_BYTES_MAX, FORWARD_REQUESTS_MAX, FORWARD_TIME_MAX};
 
 /// Buffer capacity that the entry of a finished command keeps for the next one.
@@ -29,8 +29,9 @@ pub(super) struct Request {
     pub is_part: bool,
     /// The node that has last answered that it does not serve the slot.
     pub refused_by: Option<NodeId>,
+    /// When it was added, or last waited for memory.
     pub added_at: Duration,
-    /// When it was added, or was last seen to wait only for a link or for memory.
+    /// When it was added, or was last seen to wait only for a link.
     pub served_at: Duration,
     /// The lane that counts it, and its part of [`Lane::requested_bytes`].
     pub lane: LaneId,
@@ -74,8 +75,8 @@ impl Request {
         if self.is_read { ForwardError::NoReply } else { ForwardError::InDoubt }
     }
 
-    /// Whether the command is only delayed by a link that works, or by memory. `lane` is the one
-    /// that it was sent on, or would be.
+    /// Whether the command is only delayed by a link that works. `lane` is the one that it was sent
+    /// on, or would be.
     pub fn is_advancing(&self, lane: &Lane, now: Duration) -> bool {
         let silence = |since: Duration| now.saturating_sub(lane.heard_at.max(since));
         match self.state {
@@ -84,7 +85,6 @@ impl Request {
                 let passed = lane.answered_up_to.saturating_sub(at) * u32::from(!self.is_read);
                 silence(at) + passed < FORWARD_TIME_MAX
             }
-            RequestState::Starved => true,
             _ => {
                 let is_served =
                     lane.node != NodeId::default() && self.refused_by != Some(lane.node);
@@ -114,6 +114,12 @@ impl Request {
         lanes[self.lane].command_bytes -= self.command.len();
     }
 
+    /// Lets the command wait until there is memory for its reply.
+    pub fn starve(&mut self, lanes: &mut Lanes) {
+        self.move_to(STARVED, lanes);
+        self.state = RequestState::Starved;
+    }
+
     /// Takes a part of the lane's window, until the state changes.
     pub fn request_bytes(&mut self, bytes: usize, lanes: &mut Lanes) {
         self.requested_bytes = bytes;
@@ -140,10 +146,12 @@ pub(super) struct Requests {
 
 impl Requests {
     /// A node may hold only as much as is still free, so silent ones leave room for the others.
+    /// Commands that wait for memory are limited for each session instead.
     #[inline]
-    pub fn has_room(&self, lane: &Lane) -> bool {
-        self.len() + lane.commands < FORWARD_REQUESTS_MAX
-            && self.bytes + lane.command_bytes < FORWARD_BYTES_MAX
+    pub fn has_room(&self, lane: LaneId, lanes: &Lanes) -> bool {
+        let (lane, starved) = (&lanes[lane], &lanes[STARVED]);
+        self.len() - starved.commands + lane.commands < FORWARD_REQUESTS_MAX
+            && self.bytes - starved.command_bytes + lane.command_bytes < FORWARD_BYTES_MAX
     }
 
     pub fn len(&self) -> usize {

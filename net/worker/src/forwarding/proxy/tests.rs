@@ -127,7 +127,9 @@ fn each_command_gets_one_reply_under_random_faults() {
             *replies.get_mut(&command.number).expect("a command of this test") += 1;
         }
     }
-    proxy.begin_turn(at + FORWARD_SLOW_TIME_MAX);
+    proxy.begin_turn(at + FORWARD_TIME_MAX);
+    proxy.wake(|_| ReplyRoom::Free);
+    proxy.begin_turn(at + 2 * FORWARD_SLOW_TIME_MAX);
     proxy.expire(|_, _| ());
     while let Some((_, failed)) = proxy.take_failed() {
         failed
@@ -386,7 +388,7 @@ fn a_read_without_memory_for_its_reply_is_repeated_later_and_a_write_never() {
     let dropped = [write, read].map(|number| proxy.postpone(number, LARGE, |_| ReplyRoom::Later));
     assert_eq!(dropped, [false, true]);
     proxy.complete(write, Ok(b"OK"));
-    assert_eq!((proxy.wake(|_| ReplyRoom::Later), turn(&mut proxy, 9000, false)), (1, (0, 0)));
+    assert_eq!((proxy.wake(|_| ReplyRoom::Later), turn(&mut proxy, 900_000, false)), (1, (0, 0)));
     assert_eq!((proxy.wake(|_| ReplyRoom::Free), sent(&mut proxy)), (0, vec![(read, 3)]));
 }
 
@@ -400,4 +402,15 @@ fn a_silent_node_leaves_room_for_the_others() {
         proxy.forward(&set);
     }
     assert!(proxy.has_room(Target::Slot(Slot(8000))));
+}
+
+#[test]
+fn clients_that_hang_leave_room_for_the_others() {
+    let mut proxy = Proxy::new(Arc::new(routes()));
+    for number in 0..20_000 {
+        assert!(proxy.has_room(Target::Slot(Slot(16000))));
+        get(&mut proxy, number, 16000, 0);
+        proxy.dispatch(true, Version(5), |_, _| true);
+        proxy.dispatch_large(|_| ReplyRoom::Later, |_, _| true);
+    }
 }
