@@ -326,7 +326,7 @@ impl LogCursor {
         }
     }
 
-    /// Records that the follower has all that was read up to this clone. It then does not get those
+    /// Notes that the follower has every record that this cursor has read. It does not get those
     /// records again when the cleaner moves them. Don't resume from an earlier clone afterwards.
     pub fn confirm(&self, shard: &mut Shard) {
         let Some(id) = &self.confirming else { return };

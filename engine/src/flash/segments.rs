@@ -363,7 +363,8 @@ impl Segments {
         let shares = written.map(|(number, segment)| {
             let (shared, expired) = (self.shared(number), segment.lifetimes.expired_bytes(now));
             let expired_share = expired as f64 / shared.added.value().max(1) as f64;
-            // A restart closes segments early. The rest behind large records can't be gained.
+            // A restart closes segments early, and cleaning frees their empty part. A smaller gap
+            // may be left by large records, and would return after cleaning.
             let filled =
                 shared.filled.value() as f64 / f64::from(self.flash.layout.segment_bytes());
             let filled_share = if filled < 0.5 { filled } else { 1.0 };

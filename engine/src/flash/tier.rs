@@ -38,7 +38,7 @@ pub(super) fn elapsed(since: Now, now: Now) -> Duration {
     Duration::from_millis(now.unix_millis.abs_diff(since.unix_millis))
 }
 
-/// Whether the next segment need not be freed yet. Among few, an empty one wastes much of the file.
+/// Whether freeing the next segment can wait. With few segments, an empty one wastes much space.
 fn has_time(log: &FlashLog) -> bool {
     let segment_bytes = log.flash.layout.segment_bytes();
     log.segments.count() as u64 <= SEGMENTS_FEW

@@ -27,7 +27,7 @@ struct Series {
     first: Option<Time>,
     last: Time,
     /// How often the node has counted as down or cut off. After two outages the link counts
-    /// as flapping, and is reported without a gap.
+    /// as flapping, and is reported both during and between outages.
     outages: u32,
     is_out: bool,
 }

@@ -20,7 +20,7 @@ pub enum Severity {
     Critical,
 }
 
-/// A word of a newer node counts as a warning.
+/// An unknown severity from a newer node counts as a warning.
 impl From<String> for Severity {
     fn from(word: String) -> Self {
         match word.as_str() {

@@ -42,9 +42,9 @@ pub const SESSION_WRITES_WAITING_MAX: usize = 1024;
 pub const SESSION_WRITE_BYTES_WAITING_MAX: usize = 1 << 20;
 /// Reads of one session that may wait for its own writes or the upstream.
 pub const SESSION_READS_WAITING_MAX: usize = 64;
-/// Reads of one session that may wait for other nodes, and the expected length of their replies.
+/// Reads of one session that may wait for other nodes.
 pub const FORWARDED_READS_MAX: usize = 256;
-/// See [`FORWARDED_READS_MAX`].
+/// Expected total length of the replies to these reads.
 pub const FORWARDED_BYTES_MAX: usize = 4 << 20;
 /// Initial estimate of the length of a forwarded reply that has a value.
 pub const FORWARDED_BYTES_INITIAL: u32 = 16 * 1024;

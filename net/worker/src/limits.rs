@@ -152,7 +152,7 @@ pub const LINK_QUIET_TIME: Duration = Duration::from_millis(1);
 
 // Clusters.
 
-/// Forwarded commands that one worker may have in flight. Those for one node count twice.
+/// Forwarded commands that one worker may have in flight. One node gets at most half of them.
 pub const FORWARD_REQUESTS_MAX: usize = 16 * 1024;
 /// Total length of these commands, above which no further one is forwarded.
 pub const FORWARD_BYTES_MAX: usize = 16 << 20;
@@ -172,7 +172,7 @@ pub const FORWARD_REPLY_BYTES_SMALL: usize = 4 * 1024;
 pub const FORWARD_REPLY_BYTES_UNKNOWN: usize = 16 * 1024;
 /// Large replies from other nodes that may wait for one client.
 pub const FORWARD_CLIENT_BYTES_MAX: usize = 8 << 20;
-/// Reads without memory for their replies that are checked at a time.
+/// How many of the reads that wait for memory are checked at a time.
 pub const FORWARD_STARVED_CHECKS: usize = 1024;
 /// Pause before a command is sent again to a node that did not serve its slot.
 pub const FORWARD_RETRY_PAUSE: Duration = Duration::from_millis(1);

@@ -1,4 +1,4 @@
-//! The question whether a client can take the reply to a forwarded command.
+//! The types with which the proxy asks whether a client has room for a forwarded reply.
 
 use ringcache_protocol::node_control::SessionId;
 
@@ -9,11 +9,11 @@ pub struct AwaitedReply {
     pub session_id: SessionId,
     /// Number of the command within the session.
     pub number: u32,
-    /// Its length, which is only expected unless it `has_arrived`.
+    /// Its length: exact if it `has_arrived`, otherwise an estimate.
     pub bytes: usize,
     /// The expected length of the large replies that will arrive before it.
     pub bytes_ahead: usize,
-    /// Refusing it would waste its transfer.
+    /// Whether it has been received. Refusing it then wastes its transfer.
     pub has_arrived: bool,
 }
 
@@ -26,7 +26,7 @@ impl AwaitedReply {
 /// Whether there is memory for an [`AwaitedReply`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReplyRoom {
-    /// There is.
+    /// The client can take it now.
     Free,
     /// This client or others must read their replies first.
     Later,

@@ -31,7 +31,7 @@ pub(super) fn all(ports: &[SocketAddr]) -> BTreeSet<u32> {
 
 /// Whether a program has served a connection to these ports that is not among the `known` ones.
 pub(super) fn has_other(ports: &[SocketAddr], known: &BTreeSet<u32>) -> bool {
-    // Any client of this machine may get a port of this range for its own end.
+    // Outgoing connections use ports of this range too, and would look like served ones.
     let range = fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").unwrap_or_default();
     let range: Vec<u16> = range.split_whitespace().filter_map(|it| it.parse().ok()).collect();
     let [first, last] = range[..] else { return false };

@@ -72,8 +72,8 @@ impl PendingReplies {
         oldest.is_some_and(|pending| pending.request_number == Some(number))
     }
 
-    /// While the node `has_memory`, the values of its own keys don't keep a read of several keys
-    /// from asking for the others. A reply must be pending.
+    /// Raises the limit for buffered local replies while the node `has_memory`, so that a multi-get
+    /// can forward all of its other keys at once. A reply must be pending.
     pub fn allow_later_replies(&mut self, has_memory: bool) {
         let backlog = self.backlog.as_mut().expect("a reply is pending");
         backlog.side.extra = if has_memory { FORWARDED_BYTES_MAX - OUTPUT_BYTES_HIGH } else { 0 };

@@ -20,7 +20,7 @@ use crate::routes::Routes;
 pub(super) type LaneId = u16;
 /// For commands without another node.
 pub(super) const NO_NODE: LaneId = 0;
-/// For commands that wait for memory, which a client can keep waiting for as long as it likes.
+/// For commands that wait for memory. A client that does not read can keep them here indefinitely.
 pub(super) const STARVED: LaneId = 1;
 
 /// The commands for one node.

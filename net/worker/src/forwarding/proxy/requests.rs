@@ -1,4 +1,4 @@
-//! The forwarded commands of a worker that have no reply yet, and what they count for in the lanes.
+//! The forwarded commands of a worker that have no reply yet. Each one is counted in a lane.
 
 use std::time::Duration;
 
@@ -81,7 +81,7 @@ impl Request {
         let silence = |since: Duration| now.saturating_sub(lane.heard_at.max(since));
         match self.state {
             RequestState::Sent { at, .. } => {
-                // A write that later commands have passed waits at its node, and not in the link.
+                // If later commands were answered, the node is delaying this write, not the link.
                 let passed = lane.answered_up_to.saturating_sub(at) * u32::from(!self.is_read);
                 silence(at) + passed < FORWARD_TIME_MAX
             }

@@ -201,7 +201,8 @@ impl MemoryAccount {
         // The comparison is strict because that tick may have ended just now.
         let is_silent = self.tick.wrapping_sub(connection.memory.transferred_at) > timeout;
         let has_read_all = connection.memory.sending == HeldMemory::default();
-        // A value for another node is buffered whole, so a few writers can cause the urgency.
+        // A value for another node is buffered whole, so a few healthy writers can fill the
+        // buffers. They must not be closed for that.
         let is_writer =
             || has_read_all && connection.session.awaited_input() == AwaitedInput::Value;
         let waits_for_node = connection.session.writes_waiting() > 0 && has_read_all
@@ -329,7 +330,7 @@ impl MemoryAccount {
         counters.starving.set((self.starving.len() + self.starved_replies) as u64);
     }
 
-    /// Reads that only wait for their own client don't count.
+    /// Publishes the forwarded reads that wait, but only while the node lacks memory for them.
     #[inline]
     pub fn note_starved_replies(&mut self, count: usize, counters: &Counters) {
         let is_short = self.starved_at.is_some_and(|at| self.tick.wrapping_sub(at) <= 1);
