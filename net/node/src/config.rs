@@ -23,7 +23,9 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
+use ringcache_engine::EngineOptions;
 use ringcache_engine::limits::{ITEM_BYTES_MAX, SHARDS_MAX};
+use ringcache_protocol::limits::ITEM_CAS_BYTES;
 use ringcache_protocol::options::{Binding, SessionOptions};
 use ringcache_protocol::tuning::Tuning;
 use ringcache_uring::driver::IoInterface;
@@ -155,6 +157,26 @@ impl Config {
             upstream_timeout: self.upstream.timeout,
         }
     }
+
+
+/// Returns the options of the engine.
+pub fn engine_options(&self) -> EngineOptions {
+    let links = &self.replication.links;
+    EngineOptions {
+        memory_bytes: self.memory.bytes,
+        shards: self.workers,
+        // Without CAS, memcached's items are smaller by the size of a CAS unique; the engine always
+        // counts it.
+        item_bytes_max: self.sessions.item_bytes_max
+            + if self.sessions.cas { 0 } else { ITEM_CAS_BYTES as u32 },
+        evictions: self.memory.evictions,
+        huge_pages: self.memory.huge_pages,
+        slab_bytes: None,
+        // Only peers need a number, and a version with one does not fit into a double.
+        node: if links.peers.is_empty() { 0 } else { links.node_number },
+        log_changes: self.logs_changes(),
+    }
+}
 
     /// Parses a command line, program name first, and reads the environment through `env`.
     ///

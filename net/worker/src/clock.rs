@@ -236,7 +236,7 @@ fn read(debug: Option<&DebugClock>) -> SystemTime {
 }
 
 /// Identifies the current boot of the system; 0 if it is unknown.
-fn boot_id() -> u64 {
+pub fn boot_id() -> u64 {
     let id = std::fs::read("/proc/sys/kernel/random/boot_id");
     id.map_or(0, |id| u64::from(crc32c(&id)))
 }

@@ -164,6 +164,28 @@ fn a_run_of_another_program_outdates_the_memory_file() {
     assert_starts_empty(&start(), &ledger, "this address");
 }
 
+/// Goal: a program that has left no connection behind may have served the address too.
+#[test]
+fn saved_records_expire_after_the_longest_downtime() {
+    let (file, port) = (FlashFile::new(), crate::ports::free_port());
+    let start = |downtime| {
+        let flags = file.flags(&["-e", &file.beside("memory"), "--downtime-max", downtime]);
+        let wrapper = vec!["env".into(), format!("STATE_DIRECTORY={}", file.beside("")).into()];
+        let launch = Launch::ringcached(&borrowed(&flags));
+        Server::start(Launch { listen: Listen::Port(port), wrapper, ..launch })
+    };
+    let restart = |server, downtime| {
+        stop(server, "USR1");
+        std::thread::sleep(std::time::Duration::from_millis(1100));
+        start(downtime)
+    };
+    let (server, mut ledger) = (start("1s"), Ledger::default());
+    ledger.fill(&server, 0..FEW_RECORDS);
+    let server = restart(server, "0");
+    ledger.check(&server);
+    assert_starts_empty(&restart(server, "1s"), &ledger, "--downtime-max");
+}
+
 #[test]
 fn records_beyond_a_smaller_memory_move_to_flash() {
     let file = FlashFile::new();

@@ -307,7 +307,7 @@ fn protocol_flags() -> [Arg; 12] {
     ]
 }
 
-fn operator_flags() -> [Arg; 6] {
+fn operator_flags() -> [Arg; 7] {
     [
         long_only(
             "admin-socket",
@@ -326,6 +326,12 @@ fn operator_flags() -> [Arg; 6] {
             .long("salvage")
             .help("with --restore: skip damaged parts of the backups")
             .action(ArgAction::SetTrue),
+        long_only(
+            "downtime-max",
+            "time",
+            "drop saved records if this machine has run for longer since the stop; 0 is no limit; \
+             no effect in a cluster (default: 1h)",
+        ),
         Arg::new("log-changes")
             .long("log-changes")
             .help("keep deletes, touches and flushes in the log, for incremental backups")

@@ -2,9 +2,11 @@
 //! the scrubber.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use ringcache_engine::HashSeed;
 
+use super::amounts::Unit;
 use super::flags::Flags;
 use super::{Config, ConfigError, failure, number};
 use crate::limits::SCRUB_SECONDS_MAX;
@@ -64,6 +66,13 @@ impl Config {
             let message = format!("--scrub-seconds takes 0 to {SCRUB_SECONDS_MAX}");
             self.memory.scrub_seconds =
                 number("--scrub-seconds", text, 0, SCRUB_SECONDS_MAX, &message)?;
+        }
+        if let Some(text) = flags.text("downtime-max") {
+            let message = "--downtime-max takes a time, or 0 for no limit";
+            self.memory.downtime_max = match Unit::Seconds.read("--downtime-max", text, 0, message)? {
+                0 => Duration::MAX,
+                seconds => Duration::from_secs(seconds.into()),
+            };
         }
         if let Some(text) = flags.text("hash-seed") {
             let seed = u128::from_str_radix(text, 16);

@@ -1,6 +1,7 @@
 //! The groups of options that `Config` consists of, with memcached's defaults.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use ringcache_uring::driver::IoInterface;
 
@@ -53,6 +54,8 @@ pub struct MemoryOptions {
     pub evictions: bool,
     /// `-e`: the file that holds the records' memory, so that the next process can reuse it.
     pub file: Option<PathBuf>,
+    /// `--downtime-max`: for how long saved records stay valid while the machine runs.
+    pub downtime_max: Duration,
     /// `-L`.
     pub huge_pages: bool,
     /// `-k`.
@@ -69,6 +72,7 @@ impl Default for MemoryOptions {
             bytes: 64 << 20,
             evictions: true,
             file: None,
+            downtime_max: Duration::from_secs(3600),
             huge_pages: false,
             is_locked: false,
             log_changes: false,

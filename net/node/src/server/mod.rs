@@ -42,9 +42,8 @@ use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use ringcache_engine::{EngineOptions, Shard, ShardId};
+use ringcache_engine::{Shard, ShardId};
 use ringcache_monitor::admin::SaveOutcome;
-use ringcache_protocol::limits::ITEM_CAS_BYTES;
 use ringcache_replication::credential_text::secret_warning;
 use ringcache_uring::queued_stderr;
 use ringcache_uring::sys::{self, Daemon, Resource};
@@ -170,7 +169,7 @@ fn prepare_records<'a>(
     sockets: &Sockets,
     clock: &'a Clock,
 ) -> Result<(Records, RecordSources<'a>), ServeError> {
-    let (options, seed) = (engine_options(config), config.replication.hash_seed);
+    let (options, seed) = (config.engine_options(), config.replication.hash_seed);
     let backups = VerifiedBackups::check(&config.restore)?;
     let state = config.process.service.state_directory.as_deref();
     // Clients cannot know a port that the kernel has chosen.
@@ -179,7 +178,8 @@ fn prepare_records<'a>(
     let socket = sockets.file.as_ref().map(SocketFile::path);
     let trace = AddressTrace::of(&ports, socket, state, config.cluster.is_some());
     let flash = FlashFiles::lock(config)?;
-    let sources = RecordSources { options, seed, backups, clock, flash, trace };
+    let downtime_max = config.memory.downtime_max;
+    let sources = RecordSources { options, seed, backups, clock, flash, trace, downtime_max };
     let cluster_seed = seed.filter(|_| config.cluster.is_some());
     let records = match &config.memory.file {
         Some(path) => {
@@ -474,23 +474,5 @@ fn descriptor_needs(config: &Config) -> DescriptorNeeds<'_> {
         is_in_cluster: config.cluster.is_some(),
         has_http: config.http.is_some(),
         flash_files: config.flash.files.len(),
-    }
-}
-
-fn engine_options(config: &Config) -> EngineOptions {
-    let links = &config.replication.links;
-    EngineOptions {
-        memory_bytes: config.memory.bytes,
-        shards: config.workers,
-        // Without CAS, memcached's items are smaller by the size of a CAS unique; the engine always
-        // counts it.
-        item_bytes_max: config.sessions.item_bytes_max
-            + if config.sessions.cas { 0 } else { ITEM_CAS_BYTES as u32 },
-        evictions: config.memory.evictions,
-        huge_pages: config.memory.huge_pages,
-        slab_bytes: None,
-        // Only peers need a number, and a version with one does not fit into a double.
-        node: if links.peers.is_empty() { 0 } else { links.node_number },
-        log_changes: config.logs_changes(),
     }
 }

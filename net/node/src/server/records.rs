@@ -47,6 +47,8 @@ pub(super) struct RecordSources<'a> {
     pub clock: &'a Clock,
     pub flash: Option<FlashFiles>,
     pub trace: AddressTrace,
+    /// `--downtime-max`.
+    pub downtime_max: Duration,
 }
 
 impl Records {
@@ -103,6 +105,7 @@ impl Records {
         let mut facts = RestartFacts {
             flash: flash.map(|flash| flash.found.clone()).unwrap_or_default(),
             outdated: sources.trace.outdated(),
+            expired: sources.trace.expired(sources.downtime_max),
             replicates: flash.is_some_and(FlashFiles::replicates),
             ..RestartFacts::default()
         };
@@ -133,7 +136,7 @@ impl Records {
         let (facts, former_flash) = self.facts(sources);
         let facts = RestartFacts { has_replicas, ..facts };
         let plan = facts.plan();
-        let RecordSources { options, seed, backups, clock, flash, trace } = sources;
+        let RecordSources { options, seed, backups, clock, flash, trace, .. } = sources;
         former_flash.into_iter().for_each(|former| former.outdate(facts.memory.stop.as_ref()));
         flash.iter_mut().zip(plan.discards_flash).for_each(|(flash, why)| flash.discard(why));
         let mut state = match self {

@@ -39,6 +39,8 @@ pub(super) struct RestartFacts {
     pub was_incomplete: bool,
     /// The times of stops after which another process has served this address.
     pub outdated: Vec<u64>,
+    /// The times of stops that are older than `--downtime-max`.
+    pub expired: Vec<u64>,
     /// This process replicates, or the one that has saved the flash did.
     pub replicates: bool,
     /// The node is in a cluster whose groups have replicas.
@@ -50,6 +52,10 @@ pub(super) struct RestartFacts {
 pub(super) enum Discard {
     #[error("another process has served this address since they were saved")]
     Served,
+    #[error(
+        "they are older than --downtime-max, so another program may have served this address"
+    )]
+    Expired,
     #[error("a process has used the flash file without them since they were saved")]
     FlashUsed,
     #[error("a process has used the memory file without them since they were saved")]
@@ -82,8 +88,12 @@ impl RestartFacts {
         let Self { memory, flash, .. } = self;
         let outdated = |own: &TierFiles, other: &TierFiles, reason| {
             let stop = own.stop.as_ref()?;
-            let is_served = self.outdated.contains(&stop.at);
-            other.is_later_than(stop).then_some(reason).or(is_served.then_some(Discard::Served))
+            let reasons = [
+                (other.is_later_than(stop), reason),
+                (self.outdated.contains(&stop.at), Discard::Served),
+                (self.expired.contains(&stop.at), Discard::Expired),
+            ];
+            reasons.into_iter().find_map(|(applies, reason)| applies.then_some(reason))
         };
         let mut discards_memory = outdated(memory, flash, Discard::FlashUsed);
         let mut discards_flash = outdated(flash, memory, Discard::MemoryUsed);

@@ -3,7 +3,8 @@
 //!
 //! Each address has a file, which only a stop that saves records creates. It is JSON: by the time
 //! of each stop, whether it is outdated. Other programs don't write that file, so a second one has
-//! the [`connections`] that the kernel listed at the last stop.
+//! the [`connections`] that the kernel listed at the last stop. The kernel soon forgets them, so
+//! that file also tells for how long the machine has run since.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder};
@@ -11,9 +12,12 @@ use std::net::SocketAddr;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use ringcache_engine::checksum::crc32c;
 use ringcache_uring::sys;
+use ringcache_worker::clock::boot_id;
+use serde::{Deserialize, Serialize};
 
 use super::connections;
 use crate::admin::socket_path::is_private;
@@ -25,6 +29,29 @@ const BYTES_MAX: u64 = 4096;
 const CONNECTIONS_BYTES_MAX: u64 = 16 << 20;
 /// The host in the name of a file, for a socket on all addresses.
 const ANY_HOST: &str = "any";
+
+/// The state of the machine at the last stop.
+#[derive(Serialize, Deserialize)]
+struct LastStop {
+    at: u64,
+    ports: Vec<SocketAddr>,
+    connections: BTreeSet<u32>,
+    boot_id: u64,
+    uptime_millis: u64,
+}
+
+impl LastStop {
+    fn read(stops: &Path) -> Option<Self> {
+        let bytes = files::read(&connections_file(stops), CONNECTIONS_BYTES_MAX).ok()?;
+        serde_json::from_slice(&bytes).ok()
+    }
+
+    /// For how long the machine has run since. No program serves while it is off.
+    fn downtime(&self) -> Duration {
+        let before = if self.boot_id == boot_id() { self.uptime_millis } else { 0 };
+        Duration::from_millis(sys::monotonic_millis().saturating_sub(before))
+    }
+}
 
 /// The files of the addresses that a node serves.
 #[derive(Clone)]
@@ -79,20 +106,24 @@ impl AddressTrace {
         own.map(|file| file.path()).collect()
     }
 
-    /// The times of the stops after which another process has served one of these addresses.
-    pub fn outdated(&self) -> Vec<u64> {
-        let files = if self.is_in_cluster { Vec::new() } else { self.overlapping_files() };
-        let stops = files.iter().flat_map(|file| read(file));
-        let marked = stops.filter_map(|(at, is_outdated)| is_outdated.then_some(at));
-        marked.chain(files.iter().filter_map(|file| self.outdated_by_connections(file))).collect()
+    fn own_files(&self) -> Vec<PathBuf> {
+        if self.is_in_cluster { Vec::new() } else { self.overlapping_files() }
     }
 
-    /// The time of the last stop in `file`, if the kernel lists a connection that was served later.
-    fn outdated_by_connections(&self, file: &Path) -> Option<u64> {
-        let bytes = files::read(&connections_file(file), CONNECTIONS_BYTES_MAX).ok()?;
-        let (at, ports, known): (u64, Vec<SocketAddr>, BTreeSet<u32>) =
-            serde_json::from_slice(&bytes).ok()?;
-        connections::has_other(&ports, &known).then_some(at)
+    /// The times of the stops after which another process has served one of these addresses.
+    pub fn outdated(&self) -> Vec<u64> {
+        let files = self.own_files();
+        let stops = files.iter().flat_map(|file| read(file));
+        let marked = stops.filter_map(|(at, is_outdated)| is_outdated.then_some(at));
+        let last = files.iter().filter_map(|file| LastStop::read(file));
+        let served = last.filter(|stop| connections::has_other(&stop.ports, &stop.connections));
+        marked.chain(served.map(|stop| stop.at)).collect()
+    }
+
+    /// The times of the stops since which the machine has run for longer than `downtime_max`.
+    pub fn expired(&self, downtime_max: Duration) -> Vec<u64> {
+        let last = self.own_files().into_iter().filter_map(|file| LastStop::read(&file));
+        last.filter(|stop| stop.downtime() > downtime_max).map(|stop| stop.at).collect()
     }
 
     /// Marks all stops as outdated, and forgets the one that this process has `consumed`.
@@ -122,11 +153,11 @@ impl AddressTrace {
             let older = read(&file).into_iter().rev().take(STOPS_MAX - 1);
             write(&file, &older.chain([(at, false)]).collect());
         }
-        if !self.ports.is_empty() {
-            let file = connections_file(&file(&self.addresses[0]));
-            let text = serde_json::json!((at, &self.ports, connections::all(&self.ports)));
-            files::replace(&file, &text.to_string()).unwrap_or_else(|error| warn(&file, error));
-        }
+        let (ports, connections) = (self.ports.clone(), connections::all(&self.ports));
+        let (boot_id, uptime_millis) = (boot_id(), sys::monotonic_millis());
+        let text = serde_json::json!(LastStop { at, ports, connections, boot_id, uptime_millis });
+        let file = connections_file(&file(&self.addresses[0]));
+        files::replace(&file, &text.to_string()).unwrap_or_else(|error| warn(&file, error));
     }
 }
 
