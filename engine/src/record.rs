@@ -144,6 +144,7 @@ impl Location {
 }
 
 /// Writes a record into reserved memory. Readers find it once its location is stored in a bucket.
+#[inline(always)]
 pub(crate) fn publish(arena: &Arena, mut reservation: Reservation, draft: &Draft<'_>) -> Location {
     match draft.received {
         Some(extent) => {

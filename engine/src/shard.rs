@@ -322,7 +322,7 @@ impl Owner {
     }
 
     /// The second half of [`Owner::find_live`].
-    #[inline]
+    #[inline(always)]
     fn keep_if_live(
         &mut self,
         shared: &Shared,

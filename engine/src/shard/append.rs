@@ -117,6 +117,7 @@ impl Owner {
     /// Returns the initial queue and access word of a record. An overwrite keeps the queue and half
     /// of the credit of its key. A key that was evicted recently belongs in the main queue
     /// (S3-FIFO, section 4.2), and its return counts as an access.
+    #[inline(always)]
     fn initial_queue(
         &mut self,
         shared: &Shared,

@@ -63,6 +63,7 @@ impl<'i> PlainGet<'i> {
     }
 
     /// Whether `expiry` is before the time of the flag `R`. Either may be a Unix time.
+    #[inline(never)]
     fn is_due(&self, expiry: Expiry, now: Now) -> bool {
         expiry.left(now).zip(self.recache.left(now)).is_some_and(|(left, wanted)| left < wanted)
     }
@@ -83,7 +84,7 @@ impl<'i> PlainGet<'i> {
 }
 
 /// Updates the counters and encodes the reply to an `mg` that only reads.
-#[inline]
+#[inline(always)]
 pub fn encode_plain_get(
     found: Lookup<'_>,
     plain: &PlainGet<'_>,
