@@ -1,5 +1,5 @@
-//! Explores every interleaving of the mesh's queue, sleep flag and loans with loom, on the server's
-//! own source files.
+//! Explores every interleaving of the mesh's queue, sleep flag and loans, and of the times of
+//! writes, with loom, on the server's own source files.
 //!
 //! A lost wake-up appears as a deadlock, a missing ordering as two threads in one slot. To see the
 //! models fail, remove the fence from `SleepFlag::must_wake`, or publish a position or a
@@ -11,13 +11,15 @@ mod loan;
 mod queue;
 #[path = "../net/uring/src/sleep_flag.rs"]
 mod sleep_flag;
+#[path = "../net/worker/src/write_times.rs"]
+mod write_times;
 
 /// Loom's replacements for the types that `net/uring/src/lib.rs` provides to these files.
 mod sync {
     use std::ops::Deref;
 
     pub use loom::cell::UnsafeCell;
-    pub use loom::sync::atomic::{AtomicBool, AtomicUsize, Ordering, fence};
+    pub use loom::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering, fence};
     pub use loom::sync::{Arc, Condvar, Mutex};
 
     /// One poll reaches both ways in which an owner gets its value back.
@@ -48,6 +50,20 @@ use loom::thread;
 use loan::{Borrower, Lender};
 use queue::{Consumer, Producer, queue};
 use sleep_flag::SleepFlag;
+
+/// A worker whose turn began earlier does not hide the write of another one.
+#[test]
+fn the_latest_write_time_stays() {
+    explore(|| {
+        let at = std::time::Duration::from_secs;
+        let times = Arc::new(write_times::WriteTimes::new(1));
+        let of_other = Arc::clone(&times);
+        let other = thread::spawn(move || of_other.note(Some(7), at(1)));
+        times.note(Some(7), at(2));
+        other.join().expect("it does not panic");
+        assert_eq!(times.last(7), at(2));
+    });
+}
 
 /// Three messages through two slots: the queue is full, and its positions wrap around.
 #[test]

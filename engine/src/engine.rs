@@ -139,6 +139,11 @@ impl Engine {
         Version(self.shared.shards[0].flushed.load(Ordering::Acquire))
     }
 
+    /// A position of a shard's log that is at or after each write that the shard has answered.
+    pub fn latest(&self, shard: ShardId) -> Version {
+        Version(self.shared.shards[usize::from(shard.0)].latest.load(Ordering::Acquire))
+    }
+
     /// The locks of all shards, including those that were received from other nodes.
     pub fn lock_usage(&self) -> LockUsage {
         let counters = self.shared.shards.iter().map(|shard| &shard.counters);

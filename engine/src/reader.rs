@@ -260,17 +260,24 @@ impl Reader {
     /// Whether any value is pinned, see [`RecordRef::pin`]. Cost: one load.
     #[inline]
     pub fn has_pinned(&self) -> bool {
-        self.shared.pinned.load(Ordering::Relaxed) != 0
+        self.pinned_bytes() != 0
     }
 
     /// The bytes of all pinned values of the node.
+    #[inline]
     pub fn pinned_bytes(&self) -> u64 {
         self.shared.pinned.load(Ordering::Relaxed)
     }
 
     /// Copies bytes that are about to be sent, and counts them as pinned, even beyond the limit.
     pub fn pin_copy(&self, bytes: &[u8]) -> PinnedValue {
-        PinnedValue::of_value(&self.shared, bytes)
+        PinnedValue::of_value(&self.shared, bytes.into())
+    }
+
+    /// Like [`Reader::pin_copy`], without a copy. `None`: the limit for pinned memory is reached.
+    pub fn pin_shared(&self, bytes: &Arc<[u8]>) -> Option<PinnedValue> {
+        let has_room = !self.shared.lacks_pin_room(bytes.len() as u64);
+        has_room.then(|| PinnedValue::of_value(&self.shared, Arc::clone(bytes)))
     }
 
     /// Ends the turn: this worker no longer uses any record it has read. Cost: one load, one store
@@ -361,6 +368,11 @@ impl<'r> RecordRef<'r> {
         self.view.cas()
     }
 
+    /// The version and the checksum. A touch changes neither.
+    pub fn identity(&self) -> (Version, u32) {
+        (self.view.version(), self.view.crc())
+    }
+
     /// When the record expires.
     #[inline]
     pub fn expiry(&self) -> Expiry {
@@ -439,7 +451,9 @@ impl<'r> RecordRef<'r> {
     pub fn pin(&self) -> Option<PinnedValue> {
         match self.is_pin_limit_reached() {
             true => None,
-            false if self.is_large_copy() => Some(PinnedValue::of_value(self.shared, self.value())),
+            false if self.is_large_copy() => {
+                Some(PinnedValue::of_value(self.shared, self.value().into()))
+            }
             false => self.pin_always(),
         }
     }

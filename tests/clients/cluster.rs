@@ -1,4 +1,5 @@
-//! Runs a client's test against a single server and against a cluster of three nodes.
+//! Runs a client's test against a single server, against a cluster of three nodes, and through a
+//! proxy.
 
 use ringcache_test_support::cluster::Cluster;
 
@@ -10,6 +11,18 @@ pub fn alone_and_in_cluster(start: impl Fn(&[&str]) -> Server, test: impl Fn(&Se
     test(&start(&["-t", "2"]));
     println!("in a cluster:");
     in_cluster(start, test);
+}
+
+/// Calls `test` with the proxy of a cluster that has a replica and a `read-lag`.
+pub fn through_proxy(start: impl Fn(&[&str]) -> Server, test: impl Fn(&Server)) {
+    let mut cluster = Cluster::new(2, &["-t", "2", "--replicas", "1"]);
+    let secret = cluster.directory().write("secret", "the secret of the cluster");
+    let secret = format!("--replication-secret={}", secret.display());
+    cluster.flags.push(secret.clone());
+    cluster.form();
+    cluster.await_that("it has its format", |status| status["format"] == 4);
+    cluster.set("read-lag", "100ms");
+    test(&start(&["-t", "2", "--proxy", "--cluster", &cluster.list(2), &secret]));
 }
 
 /// Calls `test` with the first node of a cluster of three. The others need no login.

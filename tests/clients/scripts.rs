@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::certificates::Authority;
-use crate::cluster::{alone_and_in_cluster, in_cluster};
+use crate::cluster::{alone_and_in_cluster, in_cluster, through_proxy};
 use crate::server::{Directory, Server, run, skip};
 use crate::{PASSWORD, USER, peers, script, users};
 
@@ -231,7 +231,7 @@ fn run_client(name: &str, command: impl Fn() -> Command, runs: &[(&str, Login)])
             File => Server::ringcached(&[&["-Y", path], flags].concat()),
             Tls => authority.server("", flags),
         };
-        alone_and_in_cluster(start, |server| {
+        let test = |server: &Server| {
             let mut command = command();
             command
                 .args([&server.port().to_string(), protocol])
@@ -247,7 +247,11 @@ fn run_client(name: &str, command: impl Fn() -> Command, runs: &[(&str, Login)])
             let is_ok = output.status.success()
                 && String::from_utf8_lossy(&output.stdout).trim_end().ends_with("ok");
             assert!(is_ok, "{name}, {protocol}, {login:?}:\n{text}");
-        });
+        };
+        alone_and_in_cluster(start, test);
+        if matches!(login, Nothing) {
+            through_proxy(start, test);
+        }
     }
 }
 

@@ -121,7 +121,7 @@ fn a_node_without_a_majority_can_stop_to_serve() {
 #[test]
 fn the_keys_of_a_silent_node_wait_for_as_long_as_the_setting_says() {
     let nodes = Cluster::formed(3, &["-t", "1"]);
-    nodes.await_that("the format has risen", |status| status["format"] == 3);
+    nodes.await_that("the format has risen", |status| status["format"] == 4);
     nodes.set("crash-wait", "600");
     let (key, mut client) = (nodes.key_of(2), nodes.node(0).connect());
     assert_eq!(client.ask(&format!("set {key} 0 0 1\r\nx")), "STORED");

@@ -37,7 +37,7 @@ impl WarmNodes {
         let flags = [&own[..], &nodes.flags].concat();
         let mut warm = Self { nodes, flags };
         (0..warm.count()).for_each(|at| warm.start(at));
-        warm.nodes.await_that("the cluster has format 3", |status| status["format"] == 3);
+        warm.nodes.await_that("the cluster has format 4", |status| status["format"] == 4);
         warm.await_settled();
         warm
     }

@@ -217,7 +217,7 @@ fn a_topology_of_a_newer_format_is_refused_and_kept() {
         is_witness: false,
     };
     let first = first_topology(ClusterId(1), &[founder], Settings::default());
-    let write = Some((0, Arc::new(Topology { format: 4, ..first })));
+    let write = Some((0, Arc::new(Topology { format: 5, ..first })));
     let stored = || etcd.post("kv/range", &json!({ "key": "cmluZ2NhY2hlL3Rlc3Q=" }))["kvs"].take();
     await_that("etcd has the topology", || {
         // A second attempt fails, because it reads what the first one has written.
@@ -225,7 +225,7 @@ fn a_topology_of_a_newer_format_is_refused_and_kept() {
         stored().is_array()
     });
     let (before, log) = (stored(), refusal_of_node(&etcd));
-    let expected = "cluster format 4, but this node reads only formats 2 to 3: upgrade this node";
+    let expected = "cluster format 5, but this node reads only formats 2 to 4: upgrade this node";
     assert!(log.contains(expected), "{log}");
     assert_eq!(stored(), before);
 }

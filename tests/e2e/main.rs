@@ -88,6 +88,7 @@ mod peers;
 /// Manual moves of slots, and automatic balancing by load.
 mod placement;
 /// The files and names of earlier releases.
+mod reads;
 mod released;
 /// `ringctl` from another machine.
 mod remote_operators;

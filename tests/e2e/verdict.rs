@@ -130,7 +130,7 @@ fn failures_that_heartbeats_miss_are_named() {
     let mut nodes = Cluster::new(2, &["-t", "1"]);
     nodes.proxies = nodes.ports.iter().copied().map(Proxy::start).collect();
     nodes.form();
-    let is_healthy = |it: &Value| it["verdict"]["health"] == "healthy" && it["format"] == 3;
+    let is_healthy = |it: &Value| it["verdict"]["health"] == "healthy" && it["format"] == 4;
     nodes.await_that("all is well", is_healthy);
     let (key, link) = (nodes.key_of(1), format!("{} -> {}", nodes.address(0), nodes.address(1)));
     nodes.proxies[1].set_refusing(true);

@@ -25,10 +25,10 @@ fn pair(flags: [&str; 2]) -> Cluster {
         nodes.flags = all.split(' ').map(str::to_owned).collect();
         nodes.start(at);
     }
-    nodes.await_that("both have a group in format 3", |status| {
+    nodes.await_that("both have a group in format 4", |status| {
         status["groups"][1].is_object()
             && status["slots_without_group"] == 0
-            && status["format"] == 3
+            && status["format"] == 4
     });
     nodes.json(&format!("move 0-16383 {}", nodes.address(0)));
     nodes

@@ -44,7 +44,7 @@ fn command(nodes: &Cluster, words: &[&str]) -> Result<Value, String> {
 }
 
 fn warm_from(nodes: &Cluster, list: &str) -> Value {
-    nodes.await_that("the format has risen", |status| status["format"] == 3);
+    nodes.await_that("the format has risen", |status| status["format"] == 4);
     command(nodes, &["set", "warm-from", list]).expect("the list is valid")["warming"].take()
 }
 

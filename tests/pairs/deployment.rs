@@ -31,6 +31,7 @@ const WITH_FULL_LOG: &str =
 /// The nodes of one setup.
 pub struct Deployment {
     pub nodes: Cluster,
+    proxy: Option<Server>,
     disk: Option<Disk>,
     setup: Setup,
     /// The primary or peer that clients use, or any running node of a cluster.
@@ -66,9 +67,17 @@ impl Deployment {
             nodes.proxies = nodes.ports.iter().copied().map(Proxy::start).collect();
         }
         let authority = (transport == Transport::Tls).then(Authority::create);
-        let mut new = Self { nodes, disk, setup, serving: 0, authority, _etcd: etcd };
+        let mut new = Self { nodes, proxy: None, disk, setup, serving: 0, authority, _etcd: etcd };
         (0..count).for_each(|at| new.start_node(at));
         new.settle();
+        if shape == Shape::Proxied {
+            new.nodes.await_that("it has its format", |status| status["format"] == 4);
+            new.nodes.set("read-lag", "100ms");
+            let flags = Vec::from_iter(new.authority.iter().flat_map(Authority::link_flags));
+            let io = if transport == Transport::Epoll { "epoll" } else { "uring" };
+            let flags = flags.iter().map(String::as_str).chain(["-t", "2", "--io", io]);
+            new.proxy = Some(new.nodes.start_proxy(&Vec::from_iter(flags)));
+        }
         Some(new)
     }
 
@@ -94,7 +103,7 @@ impl Deployment {
         let own = format!("--replication-port {} --node-file {{node}}.name", self.nodes.ports[at]);
         let other = || self.nodes.address(1 - at);
         let role = match shape {
-            Shape::Voters | Shape::Etcd => "--replicas 1".to_owned(),
+            Shape::Voters | Shape::Etcd | Shape::Proxied => "--replicas 1".to_owned(),
             Shape::Peers => format!("{own} --node-number {} --peer {}", at + 1, other()),
             Shape::Replica if at != self.serving => format!("{own} --replica-of {}", other()),
             Shape::Replica | Shape::Single => own,
@@ -126,12 +135,12 @@ impl Deployment {
 
     /// A node at which clients can read every key.
     pub fn serving(&self) -> &Server {
-        self.nodes.node(self.serving)
+        self.proxy.as_ref().unwrap_or(self.nodes.node(self.serving))
     }
 
     /// The addresses at which clients write.
     pub fn targets(&self) -> Vec<ServerAddress> {
-        if self.setup.is_cluster() {
+        if self.setup.is_cluster() && self.proxy.is_none() {
             self.nodes.targets()
         } else {
             vec![self.serving().address().clone()]
@@ -148,7 +157,7 @@ impl Deployment {
         let count = match self.setup.0 {
             Shape::Single => 0,
             Shape::Replica => WORKERS,
-            Shape::Peers | Shape::Voters | Shape::Etcd => 2 * WORKERS,
+            Shape::Peers | Shape::Voters | Shape::Etcd | Shape::Proxied => 2 * WORKERS,
         };
         let links = || {
             let all = self.nodes.running().map(|node| or_panic(node.admin.replication()));
@@ -214,7 +223,7 @@ impl Deployment {
         for name in ["ca.pem", "chain.pem", "key.pem"] {
             std::fs::copy(new.path(name), old.path(name)).expect("writable");
         }
-        for node in self.nodes.running() {
+        for node in self.nodes.running().chain(&self.proxy) {
             await_value(|| node.stderr(), |log| log.contains("changed: certificates for other"));
         }
     }
@@ -230,7 +239,7 @@ impl Deployment {
             }
             Shape::Replica => drop(self.serving().control(&["promote"])),
             Shape::Peers => {}
-            Shape::Voters | Shape::Etcd => {
+            Shape::Voters | Shape::Etcd | Shape::Proxied => {
                 self.nodes.await_groups("the keys have another primary", Some(victim), false);
                 self.nodes.await_that("it serves", |it| it["verdict"]["failing_slots"] == 0);
             }

@@ -203,6 +203,7 @@ short_round! {
     a_full_cluster_without_evictions_fails_over: Voters Refusing Expiring Uring Kill;
     a_paused_disk_loses_no_record: Voters Flash Medium Uring Pause;
     a_primary_stops_while_no_log_is_read: Voters Roomy Small Epoll StalledLog;
+    a_proxy_follows_a_failover: Proxied Roomy Medium Tls Kill;
 }
 
 /// `RINGCACHE_PAIRS_SEED` chooses the setups and the operations. With `RINGCACHE_PAIRS`, all

@@ -18,8 +18,9 @@ macro_rules! axis {
 }
 
 axis! {
-    /// The nodes. A cluster has two groups of a primary and a replica.
-    Shape: Single, Replica, Peers, Voters, Etcd
+    /// The nodes. A cluster has two groups of a primary and a replica. `Proxied` is `Voters`
+    /// with a `read-lag`, whose clients use a `--proxy`.
+    Shape: Single, Replica, Peers, Voters, Etcd, Proxied
 }
 axis! {
     /// All but `Roomy` have less `-m` than the keys need. `Refusing` is `-M`.
@@ -46,7 +47,7 @@ pub struct Setup(pub Shape, pub Memory, pub Values, pub Transport, pub Event);
 
 impl Setup {
     pub fn is_cluster(self) -> bool {
-        matches!(self.0, Shape::Voters | Shape::Etcd)
+        matches!(self.0, Shape::Voters | Shape::Etcd | Shape::Proxied)
     }
 
     fn is_possible(self) -> bool {

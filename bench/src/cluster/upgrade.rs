@@ -249,7 +249,7 @@ fn format_of(status: &Value) -> u64 {
 }
 
 /// The format to which a cluster of this version rises.
-const NEWEST_FORMAT: u64 = 3;
+const NEWEST_FORMAT: u64 = 4;
 /// The format of the first release with clusters, whose status does not name it.
 const FORMAT_WITHOUT_STATUS: u64 = 2;
 /// How long clients use each mix of versions.

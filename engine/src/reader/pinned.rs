@@ -19,7 +19,7 @@ enum PinnedMemory {
     /// The copy of a record on flash. No record is at the offset zero.
     Copy(Box<FlashBuffer>),
     /// A value from flash or from another node, which counts as pinned.
-    Value(Box<(Arc<Shared>, Box<[u8]>)>),
+    Value(Arc<Shared>, Arc<[u8]>),
 }
 
 impl PinnedValue {
@@ -31,9 +31,9 @@ impl PinnedValue {
         Self(PinnedMemory::Extent { shared: Arc::clone(shared), location: view.location() })
     }
 
-    pub(super) fn of_value(shared: &Arc<Shared>, value: &[u8]) -> Self {
+    pub(super) fn of_value(shared: &Arc<Shared>, value: Arc<[u8]>) -> Self {
         shared.pinned.fetch_add(value.len() as u64, Ordering::Relaxed);
-        Self(PinnedMemory::Value(Box::new((Arc::clone(shared), value.into()))))
+        Self(PinnedMemory::Value(Arc::clone(shared), value))
     }
 
     /// Copies a record; `None` if the kernel has no memory.
@@ -46,7 +46,7 @@ impl PinnedValue {
     /// The value.
     pub fn bytes(&self) -> &[u8] {
         match &self.0 {
-            PinnedMemory::Value(copy) => &copy.1,
+            PinnedMemory::Value(_, value) => value,
             _ => self.view().value(),
         }
     }
@@ -56,7 +56,7 @@ impl PinnedValue {
         match &self.0 {
             PinnedMemory::Extent { shared, location } => RecordView::at(&shared.arena, *location),
             PinnedMemory::Copy(buffer) => buffer.record(RECORD_ALIGN),
-            PinnedMemory::Value(_) => unreachable!("only replies have no record"),
+            PinnedMemory::Value(..) => unreachable!("only replies have no record"),
         }
     }
 }
@@ -66,8 +66,8 @@ impl Drop for PinnedValue {
         let (shared, location) = match &self.0 {
             PinnedMemory::Extent { shared, location } => (shared, location),
             PinnedMemory::Copy(_) => return,
-            PinnedMemory::Value(copy) => {
-                copy.0.pinned.fetch_sub(copy.1.len() as u64, Ordering::Relaxed);
+            PinnedMemory::Value(shared, value) => {
+                shared.pinned.fetch_sub(value.len() as u64, Ordering::Relaxed);
                 return;
             }
         };

@@ -54,6 +54,7 @@ impl Shard {
     /// [`position`](Self::position) does not guarantee that.
     pub fn new_position(&mut self) -> Version {
         self.owner.clock.next(0);
+        self.owner.publish_latest(&self.shared);
         self.position()
     }
 

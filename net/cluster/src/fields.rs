@@ -23,8 +23,10 @@
 //! | 46 | members, heartbeats, introductions | `-m` at the start, in bytes |
 //! | 47 | settings | `crash-wait`, in seconds |
 //! | 48 | the topology | the last epoch in which slots lost their records |
+//! | 49, 50 | settings | see `fields/reads.rs` |
 
 mod locks;
+mod reads;
 mod restarts;
 mod warming;
 

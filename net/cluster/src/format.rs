@@ -6,6 +6,7 @@
 //! |---|---|
 //! | 2 | counts and group ids of 8 bits; a topology has at most 64 KiB |
 //! | 3 | counts and group ids of 16 bits; at most 1 MiB; [`OptionalFields`] |
+//! | 4 | the bytes of format 3; all nodes know checks of copies, replica reads and proxies |
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,6 +16,8 @@ use std::sync::Arc;
 pub(crate) const FIRST: u16 = 2;
 /// The first format with counts of 16 bits and with [`OptionalFields`].
 pub(crate) const WIDE: u16 = 3;
+/// The first format whose nodes answer checks and proxies.
+pub const READS: u16 = 4;
 
 /// Consecutive formats, including both ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,9 +31,9 @@ pub struct FormatRange {
 impl FormatRange {
     /// The formats that `ringcached` reads and writes. A format belongs here once its bytes are
     /// final, because from then on other versions rely on them.
-    pub const RELEASED: Self = Self { oldest: FIRST, newest: WIDE };
+    pub const RELEASED: Self = Self { oldest: FIRST, newest: READS };
     /// All formats that this crate can encode.
-    pub const KNOWN: Self = Self { oldest: FIRST, newest: WIDE };
+    pub const KNOWN: Self = Self { oldest: FIRST, newest: READS };
 
     /// Errors: `format` is outside of this range.
     pub fn check(self, format: u16) -> Result<u16, FormatMismatch> {

@@ -12,6 +12,7 @@
 //! - [`ClusterNode`] uses all of them and decides which slots its node serves.
 //! - [`duties`] keeps the replicas of a primary in sync, and moves slots.
 //! - [`locks`] decides when a lock may be granted, and with which token.
+//! - [`reads`] decides when a copy or a replica may answer a read.
 //! - [`verdict`] judges the health of the cluster.
 //! - [`status`], [`settings`] and [`move_plan`] present all this to operators.
 //!
@@ -23,6 +24,7 @@
 //! fields location                 the fields of format 3; which nodes fail together
 //! topology                        the record: nodes, groups, slots, hand-overs, settings
 //! locks                           fencing tokens, and the slots that may grant a lock
+//! reads                           reads from copies and replicas, and the topology of a proxy
 //! heartbeat difference            the reports that nodes send to the voters
 //! register store                  where the topology is stored: Paxos, or an external store
 //! lease ownership observations    one node's lease, its slots, and its view of the other nodes
@@ -58,6 +60,7 @@ mod observations;
 mod ownership;
 mod plan;
 mod random;
+pub mod reads;
 mod register;
 mod restart;
 pub mod settings;
@@ -77,7 +80,7 @@ pub use encoding::{
     VOTER_FILE_BYTES_MAX, VoterFile, VoterFileWrite, move_message_bytes,
 };
 pub use fields::{NodeProfile, check_zone};
-pub use format::{FormatMismatch, FormatRange, OptionalFields};
+pub use format::{FormatMismatch, FormatRange, OptionalFields, READS as READS_FORMAT};
 pub use heartbeat::{
     CopyProgress, Heartbeat, HeartbeatAnswer, InSyncRequest, Intent, NodeActivity, NodeLoad,
     NodeReport, RequestRate, SettingsRequest, Silence,

@@ -2,17 +2,20 @@
 //! status.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::ids::Address;
 use crate::locks::{FLOOR_MAX, floor_at};
+use crate::timing::READ_WAIT_MAX;
 use crate::topology::limits::{ADDRESS_BYTES_MAX, NODES_MAX};
 use crate::topology::{Balancing, Settings, WithoutMajority};
 
 /// The settings that operators can change.
-pub const NAMES: [&str; 13] = [
+pub const NAMES: [&str; 15] = [
     "replicas",
     "replication-mode",
     "min-replicas",
@@ -26,6 +29,8 @@ pub const NAMES: [&str; 13] = [
     "verify-moves",
     "lock-floor",
     "crash-wait",
+    "read-lag",
+    "read-wait",
 ];
 /// The settings that also have a flag, with which a cluster is formed.
 pub const FLAG_NAMES: &[&str] = NAMES.split_at(9).0;
@@ -33,6 +38,10 @@ pub const FLAG_NAMES: &[&str] = NAMES.split_at(9).0;
 const MOVE_RATE_MAX: u64 = 100_000;
 /// Longest `restart-wait` and `crash-wait`, in seconds.
 const RESTART_WAIT_MAX: u64 = 86_400;
+/// The values of `read-lag`.
+const READ_LAGS: RangeInclusive<Duration> = Duration::ZERO..=Duration::from_secs(60);
+/// The values of `read-wait`. A healthy node can be silent for some milliseconds.
+const READ_WAITS: RangeInclusive<Duration> = Duration::from_millis(10)..=READ_WAIT_MAX;
 /// Most servers of `warm-from`. Each miss is a request to every one of them.
 pub const WARM_SERVERS_MAX: usize = 32;
 /// Most prefixes of `lock-prefix`. Each write compares its key with all of them.
@@ -82,6 +91,8 @@ pub fn set(settings: &mut Settings, name: &str, value: &str) -> Result<(), Strin
         }
         ("restart-wait", _) => settings.fields.set_restart_wait(parse_wait(name, value)?),
         ("crash-wait", _) => settings.fields.set_crash_wait(parse_wait(name, value)?),
+        ("read-lag", _) => settings.fields.set_read_lag(parse_time(name, value, READ_LAGS)?),
+        ("read-wait", _) => settings.fields.set_read_wait(parse_time(name, value, READ_WAITS)?),
         ("lock-prefix", "off") => settings.fields.set_lock_prefixes(&[]),
         ("lock-prefix", _) => settings.fields.set_lock_prefixes(&parse_lock_prefixes(value)?),
         ("lock-ttl-max", _) => settings.fields.set_lock_ttl_max(parse_lock_ttl_max(value)?),
@@ -99,6 +110,23 @@ fn parse_wait(name: &str, value: &str) -> Result<u64, String> {
     seconds
         .filter(|seconds| *seconds <= RESTART_WAIT_MAX)
         .ok_or_else(|| format!("{name} takes 0 to {RESTART_WAIT_MAX} seconds, not {value}"))
+}
+
+fn parse_time(
+    name: &str,
+    value: &str,
+    allowed: RangeInclusive<Duration>,
+) -> Result<Duration, String> {
+    let time = match (value.strip_suffix("ms"), value.strip_suffix('s')) {
+        (Some(millis), _) => millis.parse().ok().map(Duration::from_millis),
+        (None, Some(seconds)) => seconds.parse().ok().map(Duration::from_secs),
+        // Other settings count seconds, so a number alone could mean either.
+        (None, None) => (value == "0").then_some(Duration::ZERO),
+    };
+    time.filter(|time| allowed.contains(time)).ok_or_else(|| {
+        let [least, most] = [allowed.start(), allowed.end()].map(Duration::as_millis);
+        format!("{name} takes {least}ms to {most}ms, as a whole number with ms or s, not {value}")
+    })
 }
 
 fn parse_lock_prefixes(list: &str) -> Result<Vec<&str>, String> {
@@ -228,6 +256,8 @@ pub fn describe(settings: &Settings) -> SettingValues {
         ("lock-prefix", list(settings.fields.lock_prefixes().join(","))),
         ("lock-ttl-max", settings.fields.lock_ttl_max().into()),
         ("lock-floor", settings.fields.lock_floor().into()),
+        ("read-lag", format!("{}ms", settings.fields.read_lag().as_millis()).into()),
+        ("read-wait", format!("{}ms", settings.fields.read_wait().as_millis()).into()),
     ];
     SettingValues(values.into_iter().map(|(name, value)| (name.to_owned(), value)).collect())
 }
@@ -255,6 +285,8 @@ mod tests {
             "off",
             "12345",
             "20",
+            "2s",
+            "100ms",
         ]) {
             set(&mut settings, name, value).expect("a valid value");
         }
@@ -264,7 +296,7 @@ mod tests {
             let value = shown.get(name).expect("every setting is shown");
             set(&mut copy, name, &value).expect("a value that was shown");
         }
-        assert_eq!(copy, settings);
+        assert_eq!((&copy, settings.format_needed()), (&settings, 4));
         assert_eq!(check(&settings), Ok(()));
         set(&mut settings, "replicas", "0").expect("a valid value");
         assert!(check(&settings).is_err(), "a write would need more replicas than there are");
@@ -288,6 +320,10 @@ mod tests {
             ("lock-ttl-max", "3601"),
             ("lock-floor", "9007199254740992"),
             ("x", "1"),
+            ("read-lag", "100"),
+            ("read-lag", "61s"),
+            ("read-wait", "0"),
+            ("read-wait", "2s"),
             ("verify-moves", "no"),
         ] {
             assert!(set(&mut settings, name, value).is_err(), "{name} {value}");

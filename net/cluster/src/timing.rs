@@ -72,6 +72,12 @@ pub const LOAD_SETTLING: Duration = Duration::from_secs(3 * LOAD_WINDOW.as_secs(
 pub const HOT_SLOT_STAY: Duration = Duration::from_secs(300);
 /// The default of `lock-ttl-max`.
 pub const LOCK_TTL_MAX_SECONDS: u32 = 30;
+/// The default and the limit of `read-wait`: every forwarded command waits this long.
+pub const READ_WAIT_MAX: Duration = Duration::from_millis(1500);
+/// A proxy asks one of the nodes for the topology this often.
+pub const PROXY_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// A proxy that no node has answered for this time has lost its cluster.
+pub const PROXY_SILENCE_MAX: Duration = Duration::from_secs(3);
 
 /// The length of a quiet period: the longest lock with a margin for clock drift, and a second for
 /// the lease with which a former primary may still grant one.

@@ -111,7 +111,8 @@ pub struct Settings {
 impl Settings {
     /// The oldest format that can hold these settings.
     pub fn format_needed(&self) -> u16 {
-        self.fields.format_needed()
+        let fields = &self.fields;
+        if fields.has_read_settings() { crate::format::READS } else { fields.format_needed() }
     }
 }
 

@@ -56,6 +56,16 @@ const describeNode = (node) => [
   node.facts && ` · up for ${seconds(node.facts.uptime_seconds)} · version ${node.facts.version}`,
 ];
 
+/**
+ * The shares of the reads that did not come from a primary in the reader's zone.
+ * @param {Record<string, number>} totals
+ */
+function readOrigins(totals) {
+  const origins = { copies: totals.copy_reads, replicas: totals.replica_reads, "other zones": totals.other_zone_reads };
+  const used = Object.entries(origins).filter(([, reads]) => reads > 0 && totals.reads > 0);
+  return Object.fromEntries(used.map(([name, reads]) => [`Reads from ${name}`, percent(Math.min(1, reads / totals.reads))]));
+}
+
 /** A single node has no table of nodes, so all of its figures are here. */
 function mainFigures(overview) {
   const { cluster, nodes, totals } = overview;
@@ -65,6 +75,7 @@ function mainFigures(overview) {
     "Latency, p99": micros(totals.p99_us),
     [cluster?.replicas > 0 ? "Memory, all copies" : "Memory"]: memory(totals),
     ...(flash(nodes) && { "Flash": flash(nodes) }),
+    ...readOrigins(totals),
     ...(!cluster && {
       "Records": count(overview.records),
       "Clients": count(nodes[0].facts?.connections),

@@ -30,7 +30,8 @@ pub use results::{
 };
 pub use status::{
     CertificateStatus, ConnectionStatus, FlashStatus, LagPercentiles, LinkStatus, NodeStatus,
-    ReceivingStatus, ReplicaLinkStatus, ReplicationStatus, SendingStatus, SourceStatus, WatchEnd,
+    ProxyStatus, ReceivingStatus, ReplicaLinkStatus, ReplicationStatus, SendingStatus,
+    SourceStatus, WatchEnd,
 };
 pub use stop::{SaveOutcome, SaveProgress, StopSummary, StoppedNode};
 

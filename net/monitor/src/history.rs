@@ -45,6 +45,12 @@ pub(crate) struct Sample {
     pub time: u32,
     pub hits: f32,
     pub misses: f32,
+    #[serde(skip_serializing_if = "is_zero")]
+    pub copy_reads: f32,
+    #[serde(skip_serializing_if = "is_zero")]
+    pub replica_reads: f32,
+    #[serde(skip_serializing_if = "is_zero")]
+    pub other_zone_reads: f32,
     pub writes: f32,
     pub evictions: f32,
     pub errors: f32,
@@ -56,11 +62,18 @@ pub(crate) struct Sample {
     pub latency: [f32; BUCKETS],
 }
 
+fn is_zero(rate: &f32) -> bool {
+    *rate == 0.0
+}
+
 impl Sample {
     /// Adds a multiple of another sample.
     pub fn add(&mut self, other: &Sample, factor: f32) {
         self.hits += other.hits * factor;
         self.misses += other.misses * factor;
+        self.copy_reads += other.copy_reads * factor;
+        self.replica_reads += other.replica_reads * factor;
+        self.other_zone_reads += other.other_zone_reads * factor;
         self.writes += other.writes * factor;
         self.evictions += other.evictions * factor;
         self.errors += other.errors * factor;

@@ -73,6 +73,7 @@ pub enum ShownRole {
     Replica,
     Spare,
     Witness,
+    Proxy,
     /// A role of a newer version.
     #[serde(other)]
     Unknown,

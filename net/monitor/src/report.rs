@@ -20,6 +20,9 @@ pub(crate) const EVENTS_MAX: usize = 50;
 pub struct NodeReading {
     pub hits: u64,
     pub misses: u64,
+    pub copy_reads: u64,
+    pub replica_reads: u64,
+    pub other_zone_reads: u64,
     pub writes: u64,
     pub evictions: u64,
     pub flushes: u64,
@@ -103,6 +106,45 @@ pub struct HotSpots {
     pub prefixes: Vec<(String, u64)>,
     /// The numbers of slots.
     pub slots: Vec<(String, u64)>,
+}
+
+/// The reads of the last second, including those that proxies have reported.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ReadOrigins {
+    /// Hits and misses.
+    pub all: u64,
+    /// Those that a copy has answered.
+    pub copies: u64,
+    /// Those that a replica has answered.
+    pub replicas: u64,
+    /// Reads and checks that a node of another zone has answered.
+    pub other_zones: u64,
+}
+
+impl ReadOrigins {
+    /// The sum of two nodes.
+    pub fn plus(self, other: Self) -> Self {
+        Self {
+            all: self.all + other.all,
+            copies: self.copies + other.copies,
+            replicas: self.replicas + other.replicas,
+            other_zones: self.other_zones + other.other_zones,
+        }
+    }
+
+    /// A sentence with the shares; `None` without reads.
+    pub fn describe(self) -> Option<String> {
+        let [copies, replicas, other_zones] = [self.copies, self.replicas, self.other_zones]
+            .map(|part| crate::units::percent((part as f64 / self.all as f64).min(1.0)));
+        (self.all > 0).then(|| {
+            format!(
+                "Of {} reads a second, {copies} came from copies, {replicas} from replicas and \
+                 {other_zones} from other zones.",
+                self.all
+            )
+        })
+    }
 }
 
 /// One node's state, history and events. Missing and unknown fields are accepted, because the nodes
@@ -275,6 +317,9 @@ impl NodeRecorder {
             time: 0,
             hits: rate(&|node| node.hits),
             misses: rate(&|node| node.misses),
+            copy_reads: rate(&|node| node.copy_reads),
+            replica_reads: rate(&|node| node.replica_reads),
+            other_zone_reads: rate(&|node| node.other_zone_reads),
             writes: rate(&|node| node.writes),
             evictions: rate(&|node| node.evictions),
             errors: rate(&|node| {
@@ -289,6 +334,16 @@ impl NodeRecorder {
             lag_millis: reading.lag_millis as f32,
             latency: std::array::from_fn(|at| rate(&|node| node.latency.buckets[at])),
         }
+    }
+
+    /// Where the reads of the last sample came from.
+    pub fn read_origins(&self) -> ReadOrigins {
+        self.recorded.history.latest().map_or_else(ReadOrigins::default, |sample| ReadOrigins {
+            all: (sample.hits + sample.misses) as u64,
+            copies: sample.copy_reads as u64,
+            replicas: sample.replica_reads as u64,
+            other_zones: sample.other_zone_reads as u64,
+        })
     }
 
     /// Records what has changed since the last topology.

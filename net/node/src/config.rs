@@ -39,6 +39,7 @@ use crate::limits::{
     WORKERS_DEFAULT,
 };
 use crate::machine;
+use crate::proxy::ProxyOptions;
 use amounts::{Unit, without_remark};
 pub use error::ConfigError;
 use error::{failure, usage};
@@ -92,6 +93,10 @@ pub struct Config {
     pub replication: ReplicationConfig,
     /// `--cluster` and related flags.
     pub cluster: Option<ClusterOptions>,
+    /// `--proxy`. Its `--cluster` is here, and `cluster` is `None`.
+    pub proxy: Option<ProxyOptions>,
+    /// `--copy-memory`, in bytes.
+    pub copy_bytes: u64,
     /// `--warm-from` and `--warm-timeout-ms`.
     pub upstream: UpstreamOptions,
     /// Other `-o` settings, for `stats settings`.
@@ -126,6 +131,8 @@ impl Default for Config {
             http: None,
             replication: ReplicationConfig::default(),
             cluster: None,
+            proxy: None,
+            copy_bytes: 0,
             upstream: UpstreamOptions::default(),
             tuning: Tuning::default(),
             auth_file: None,
@@ -155,28 +162,33 @@ impl Config {
             udp_port: self.sockets.udp_port,
             tls_send_bytes: self.tls.send_bytes,
             upstream_timeout: self.upstream.timeout,
+            copy_bytes: (self.copy_bytes / u64::from(self.workers)) as usize,
         }
     }
 
-
-/// Returns the options of the engine.
-pub fn engine_options(&self) -> EngineOptions {
-    let links = &self.replication.links;
-    EngineOptions {
-        memory_bytes: self.memory.bytes,
-        shards: self.workers,
-        // Without CAS, memcached's items are smaller by the size of a CAS unique; the engine always
-        // counts it.
-        item_bytes_max: self.sessions.item_bytes_max
-            + if self.sessions.cas { 0 } else { ITEM_CAS_BYTES as u32 },
-        evictions: self.memory.evictions,
-        huge_pages: self.memory.huge_pages,
-        slab_bytes: None,
-        // Only peers need a number, and a version with one does not fit into a double.
-        node: if links.peers.is_empty() { 0 } else { links.node_number },
-        log_changes: self.logs_changes(),
+    /// Whether the node is a member or a proxy of a cluster.
+    pub fn forwards(&self) -> bool {
+        self.cluster.is_some() || self.proxy.is_some()
     }
-}
+
+    /// Returns the options of the engine.
+    pub fn engine_options(&self) -> EngineOptions {
+        let links = &self.replication.links;
+        EngineOptions {
+            memory_bytes: self.memory.bytes,
+            shards: self.workers,
+            // Without CAS, memcached's items are smaller by the size of a CAS unique; the engine always
+            // counts it.
+            item_bytes_max: self.sessions.item_bytes_max
+                + if self.sessions.cas { 0 } else { ITEM_CAS_BYTES as u32 },
+            evictions: self.memory.evictions,
+            huge_pages: self.memory.huge_pages,
+            slab_bytes: None,
+            // Only peers need a number, and a version with one does not fit into a double.
+            node: if links.peers.is_empty() { 0 } else { links.node_number },
+            log_changes: self.logs_changes(),
+        }
+    }
 
     /// Parses a command line, program name first, and reads the environment through `env`.
     ///

@@ -14,6 +14,7 @@ use ringcache_worker::shared::WorkerShared;
 
 use crate::cluster::Cluster;
 use crate::limits::LINK_DIAL_TIME;
+use crate::proxy::ClusterProxy;
 
 /// `/healthz` fails if a worker or the cluster thread has had no turn for this long.
 pub const BLOCKED_AFTER: Duration = Duration::from_secs(10);
@@ -41,6 +42,8 @@ pub enum Unready {
     NotInSync,
     #[error("the node cannot reach any other node")]
     CutOff,
+    #[error("the proxy has no contact with its cluster")]
+    NoContact,
     #[error("commands for the keys of {0} of {SLOTS} slots fail at this node")]
     KeysFail(u16),
 }
@@ -58,13 +61,18 @@ pub enum ReadinessScope {
 pub struct NodeHealth {
     shared: Arc<WorkerShared>,
     cluster: Option<Arc<Cluster>>,
+    proxy: Option<Arc<ClusterProxy>>,
     has_blocked_worker: AtomicBool,
 }
 
 impl NodeHealth {
     /// Creates the checks of a node without a blocked worker.
-    pub fn new(shared: Arc<WorkerShared>, cluster: Option<Arc<Cluster>>) -> Self {
-        Self { shared, cluster, has_blocked_worker: AtomicBool::new(false) }
+    pub fn new(
+        shared: Arc<WorkerShared>,
+        cluster: Option<Arc<Cluster>>,
+        proxy: Option<Arc<ClusterProxy>>,
+    ) -> Self {
+        Self { shared, cluster, proxy, has_blocked_worker: AtomicBool::new(false) }
     }
 
     /// Records whether the watchdog currently sees a blocked worker.
@@ -88,7 +96,7 @@ impl NodeHealth {
             (None, Some(replication)) => {
                 require(has_caught_up(replication, self.shared.began.elapsed()), Unready::NotInSync)
             }
-            (None, None) => Ok(()),
+            (None, None) => self.proxy.as_ref().map_or(Ok(()), |proxy| check_proxy(proxy, scope)),
         }
     }
 }
@@ -106,6 +114,12 @@ fn has_caught_up(replication: &Replication, uptime: Duration) -> bool {
                 && (has(SourceConnection::Up) || uptime > LINK_DIAL_TIME)
         }
     }
+}
+
+fn check_proxy(proxy: &ClusterProxy, scope: ReadinessScope) -> Result<(), Unready> {
+    require(proxy.is_in_contact(), Unready::NoContact)?;
+    let failing = proxy.routing.routes().lost_slots();
+    require(failing == 0 || scope == ReadinessScope::Node, Unready::KeysFail(failing))
 }
 
 fn check_member(cluster: &Cluster, scope: ReadinessScope) -> Result<(), Unready> {

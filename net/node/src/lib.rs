@@ -9,7 +9,7 @@
 //! auth certificates peer                who may connect
 //! upstream                              connects to a server of `--warm-from`
 //! backup                                backup files of a running node
-//! cluster                               the threads of a member of a cluster
+//! cluster proxy                         the threads of a member of a cluster, and of a proxy
 //! config                                the command line, as the options of the other modules
 //! stats health readings                 reports about a running node
 //! admin                                 the commands of operators
@@ -36,6 +36,7 @@ pub mod machine;
 pub mod node;
 mod node_control;
 pub mod peer;
+pub mod proxy;
 mod readings;
 pub mod retry;
 pub mod server;

@@ -22,6 +22,7 @@ use crate::cluster::Cluster;
 use crate::config::Config;
 use crate::health::NodeHealth;
 use crate::machine;
+use crate::proxy::ClusterProxy;
 use crate::stats::NodeStats;
 use reload::Reload;
 
@@ -43,6 +44,8 @@ pub struct Node {
     pub tls: Arc<Tls>,
     /// The cluster of this node, with `--cluster`.
     pub cluster: Option<Arc<Cluster>>,
+    /// With `--proxy`.
+    pub proxy: Option<Arc<ClusterProxy>>,
     /// Files that are reloaded when they change, and at SIGHUP.
     pub reload: Arc<Reload>,
     /// The replies of `stats`.
@@ -59,6 +62,7 @@ pub(crate) struct NodeParts {
     pub reload: Arc<Reload>,
     pub replication: Option<Arc<Replication>>,
     pub cluster: Option<Arc<Cluster>>,
+    pub proxy: Option<Arc<ClusterProxy>>,
 }
 
 impl NodeParts {
@@ -71,6 +75,7 @@ impl NodeParts {
             reload: Arc::default(),
             replication: None,
             cluster: None,
+            proxy: None,
         }
     }
 }
@@ -88,6 +93,8 @@ impl Node {
         started: Seconds,
     ) -> Self {
         let workers = config.workers;
+        let of_proxy = parts.proxy.as_ref().map(|proxy| &proxy.routing);
+        let routing = parts.cluster.as_ref().map(|cluster| &cluster.routing).or(of_proxy).cloned();
         let shared = Arc::new(WorkerShared {
             options: config.worker_options(),
             engine,
@@ -110,7 +117,7 @@ impl Node {
                 Some(cluster) => Some(Arc::clone(&cluster.routing.upstream)),
                 None => (!config.upstream.servers.is_empty()).then(Arc::default),
             },
-            routing: parts.cluster.as_ref().map(|cluster| Arc::clone(&cluster.routing)),
+            routing,
             flash: (!config.flash.files.is_empty()).then(|| WorkerFlashOptions {
                 paths: config.flash.files.iter().map(|(path, _)| path.clone()).collect(),
                 demotes_everything: config.flash.demotes_everything,
@@ -123,10 +130,15 @@ impl Node {
                 Arc::clone(&shared),
                 Arc::clone(&parts.tls),
             )),
-            health: Arc::new(NodeHealth::new(Arc::clone(&shared), parts.cluster.clone())),
+            health: Arc::new(NodeHealth::new(
+                Arc::clone(&shared),
+                parts.cluster.clone(),
+                parts.proxy.clone(),
+            )),
             auth: parts.auth,
             tls: parts.tls,
             cluster: parts.cluster,
+            proxy: parts.proxy,
             reload: parts.reload,
             shared,
             config,

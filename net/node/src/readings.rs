@@ -41,7 +41,10 @@ pub fn read_node(shared: &WorkerShared) -> NodeReading {
     let flash = shared.engine.flash_stats();
     NodeReading {
         // `gat` and `mg` with a new time to live count only as touches.
-        hits: commands.get_hits + commands.touch_hits,
+        hits: commands.get_hits + commands.touch_hits + counters.proxy_copy_reads,
+        copy_reads: commands.copy_reads + counters.proxy_copy_reads,
+        replica_reads: commands.replica_reads,
+        other_zone_reads: counters.other_zone_reads + counters.proxy_other_zone_reads,
         misses: commands.get_misses + commands.touch_misses,
         writes: commands.cmd_set + deletes + arithmetic,
         evictions: records.evictions,
@@ -85,6 +88,7 @@ pub fn read_node(shared: &WorkerShared) -> NodeReading {
 /// role in the topology.
 pub fn role(shared: &WorkerShared) -> ShownRole {
     match &shared.replication {
+        None if shared.routing.is_some() => ShownRole::Proxy,
         _ if shared.routing.is_some() => ShownRole::Spare,
         None => ShownRole::Standalone,
         Some(replication) => shown_role(replication.role()),

@@ -22,6 +22,7 @@ pub mod fetching;
 pub mod flash;
 pub mod forwarding;
 pub mod locking;
+pub mod nearby;
 pub mod pending_replies;
 pub mod read_batch;
 pub mod stream;

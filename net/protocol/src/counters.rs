@@ -60,6 +60,8 @@ command_counters! {
     auth_errors,
     conn_yields,
     writes_refused,
+    copy_reads,
+    replica_reads,
 }
 
 /// Counting rules that all protocols share.

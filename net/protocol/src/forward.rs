@@ -3,7 +3,9 @@
 //! A session forwards a command as the client sent it, and queues a pending reply. The other node
 //! executes it with a [`RelayedCommand`](crate::session::relayed::RelayedCommand).
 
-use ringcache_engine::{Slot, SlotSet};
+use std::sync::Arc;
+
+use ringcache_engine::{KeyHash, Seconds, Slot, SlotSet};
 
 use crate::node_control::SessionId;
 
@@ -31,6 +33,51 @@ pub trait Forwarder {
     /// Forwards a command. `Session::store_forwarded` is called exactly once for it, with an error
     /// if no reply arrives in time.
     fn forward(&mut self, command: &ForwardedCommand<'_>);
+
+    /// The data of this node that is recent enough for a read that may lag.
+    fn nearby(&mut self, _: KeyHash, _key: &[u8]) -> Option<Nearby<'_>> {
+        None
+    }
+
+    /// Whether a read of this key may be forwarded although an earlier command of its session is
+    /// pending. The forwarder then keeps the two in order.
+    fn may_follow(&mut self, _: KeyHash, _key: &[u8], _earlier: (SessionId, u32)) -> bool {
+        false
+    }
+}
+
+/// Data that can answer a read without another node.
+pub enum Nearby<'c> {
+    /// A copy of the key's record.
+    Copy(&'c RecordCopy),
+    /// The records of this node, which is a replica of the key's primary.
+    Replica,
+}
+
+/// The copy of another node's record.
+#[derive(Clone, Debug)]
+pub struct RecordCopy {
+    /// The flags of the client.
+    pub flags: u32,
+    /// The CAS unique, as that node shows it.
+    pub cas: u64,
+    /// The seconds until it expires, counted from `checked_at`. `None`: never.
+    pub ttl: Option<u32>,
+    /// When that node last confirmed the copy.
+    pub checked_at: Seconds,
+    /// Its value.
+    pub value: Arc<[u8]>,
+}
+
+/// A read whose reply needs only what a [`RecordCopy`] has.
+#[derive(Clone, Copy)]
+pub struct SharedRead<'c> {
+    /// Its key.
+    pub key: &'c [u8],
+    /// False if the client asks for the CAS unique, and so for the newest value.
+    pub may_lag: bool,
+    /// The number of a pending command that [`Forwarder::may_follow`] has accepted.
+    pub follows: Option<u32>,
 }
 
 /// A command on its way to another node.
@@ -41,8 +88,14 @@ pub struct ForwardedCommand<'c> {
     pub number: u32,
     /// Which nodes execute it.
     pub target: Target,
+    /// The hash of its key, if it has one.
+    pub hash: KeyHash,
     /// Whether it changes nothing, so that it may be executed twice.
     pub is_read: bool,
+    /// Whether it is a read whose client takes a failure for a miss.
+    pub may_miss: bool,
+    /// Set if a copy or a replica may answer it.
+    pub shared: Option<SharedRead<'c>>,
     /// If its reply can contain a value: how many such replies the session awaits before it.
     pub earlier_values: Option<u16>,
     /// The parts whose concatenation is the command.

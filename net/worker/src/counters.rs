@@ -143,6 +143,18 @@ counters! {
         forward_errors: Total, Cluster => "ringcache_forward_errors_total";
         /// Commands executed for other nodes.
         relayed: Total, Cluster => "ringcache_relayed_total";
+        /// Checks of copies that this node has answered as their primary.
+        copy_checks: Total, Cluster => "ringcache_copy_checks_total";
+        /// Memory for copies of other nodes' hot keys, which is limited by --copy-memory.
+        copy_bytes: Bytes, Cluster => "ringcache_copy_bytes";
+        /// Reads and checks that a node of another zone has answered.
+        other_zone_reads: Total, Cluster => "ringcache_other_zone_reads_total";
+        /// The length of these answers.
+        other_zone_bytes: TotalBytes, Cluster => "ringcache_other_zone_bytes_total";
+        /// Reads from copies that proxies have reported to this node.
+        proxy_copy_reads: Total, Cluster;
+        /// Reads from other zones that proxies have reported to this node.
+        proxy_other_zone_reads: Total, Cluster;
         /// Locks that this node has granted.
         lock_grants: Total, Cluster;
         /// Locks that it has renewed.

@@ -13,7 +13,8 @@
 //! counters clients traffic           data for `stats` and for monitoring
 //! tls                                encryption of byte buffers
 //! upstream                           reads from the servers of `--warm-from`
-//! routes routing forwarding          commands for other nodes of a cluster
+//! write_times routes routing         the view that workers have of their cluster
+//! forwarding                         commands for other nodes of a cluster
 //! shared                             the state that all workers share
 //! worker                             the event loop
 //! ```
@@ -39,3 +40,9 @@ pub mod tls;
 pub mod traffic;
 pub mod upstream;
 pub mod worker;
+pub mod write_times;
+
+/// The types that `tests/mesh_model.rs` replaces with those of loom.
+mod sync {
+    pub use std::sync::atomic::{AtomicU64, Ordering};
+}

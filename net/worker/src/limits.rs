@@ -172,6 +172,8 @@ pub const FORWARD_REPLY_BYTES_SMALL: usize = 4 * 1024;
 pub const FORWARD_REPLY_BYTES_UNKNOWN: usize = 16 * 1024;
 /// Large replies from other nodes that may wait for one client.
 pub const FORWARD_CLIENT_BYTES_MAX: usize = 8 << 20;
+/// A reply up to this length is never dropped for lack of memory.
+pub const REPLY_BYTES_KEPT: usize = 1024;
 /// How many of the reads that wait for memory are checked at a time.
 pub const FORWARD_STARVED_CHECKS: usize = 1024;
 /// Pause before a command is sent again to a node that did not serve its slot.
@@ -200,6 +202,27 @@ pub const FORWARD_OUTPUT_BYTES_MAX: usize = 4 << 20;
 pub const FORWARD_INPUT_BYTES_MAX: usize = 1 << 20;
 /// Buffers for relayed commands that a worker keeps.
 pub const FORWARD_SPARE_RELAYS_MAX: usize = 64;
+
+// Reads from copies and replicas.
+
+/// The default of `--copy-memory` is `-m` divided by this.
+pub const COPY_SHARE: u64 = 64;
+/// Lower bound of that default for each worker: a value of 1 MiB must fit.
+pub const COPY_WORKER_BYTES_MIN: u64 = 2 << 20;
+/// A key whose value has this length gets a copy at its second read.
+pub const COPY_LARGE_BYTES: usize = 1024;
+/// Any key gets one at this number of reads within [`COPY_HOT_TIME`]: 100 in a second.
+pub const COPY_HOT_READS: u16 = 25;
+/// See [`COPY_HOT_READS`].
+pub const COPY_HOT_TIME: Duration = Duration::from_millis(250);
+/// A copy that only the number of its reads justifies is not used after such a pause.
+pub const COPY_IDLE_TIME: Duration = Duration::from_secs(1);
+/// Checks of one small copy in flight. Each check of a large one could bring the whole value.
+pub const COPY_CHECKS_MAX: usize = 4;
+/// A read goes to the primary if its replica is silent for this time, or for `read-wait`.
+pub const REPLICA_WAIT_MAX: Duration = Duration::from_millis(100);
+/// Keys share this number of times of their last write.
+pub const WRITE_TIMES: usize = 1 << 18;
 
 // The upstream of `--warm-from`.
 

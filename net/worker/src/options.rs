@@ -18,6 +18,8 @@ pub struct WorkerOptions {
     pub tls_send_bytes: usize,
     /// `--warm-timeout-ms`: how long a miss may wait for the upstream.
     pub upstream_timeout: Duration,
+    /// `--copy-memory`: each worker's part, in bytes.
+    pub copy_bytes: usize,
 }
 
 /// How workers accept connections and wait for their requests.

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use ringcache_cluster::locks::LockView;
-use ringcache_cluster::{Address, ClusterId, Group, NodeId, Topology, WithoutMajority};
+use ringcache_cluster::reads::ReadRules;
+use ringcache_cluster::{Address, ClusterId, Group, Member, NodeId, Topology, WithoutMajority};
 use ringcache_engine::limits::SLOTS;
 use ringcache_engine::{Slot, SlotSet};
 
@@ -34,7 +35,15 @@ pub struct Routes {
     /// Whether reads of [`Destination::Lost`] are misses, as they are when one memcached of a fleet
     /// fails. They are errors in `stop` mode, and while the records are expected to return.
     pub hides_losses: bool,
-    /// Other nodes that serve slots.
+    /// The rules for reads. `None`: other nodes may know no checks.
+    pub reads: Option<ReadRules>,
+    /// The slots of which this node may answer reads as a replica.
+    pub readable: SlotSet,
+    /// The primary of these slots.
+    pub followed: Option<SlotOwner>,
+    /// The topology, for proxies.
+    pub topology: Option<Arc<Topology>>,
+    /// Other nodes that serve slots, and the replicas from which this node reads.
     pub owners: Vec<SlotOwner>,
     /// All nodes that are up.
     pub live: Vec<NodeId>,
@@ -42,17 +51,34 @@ pub struct Routes {
     pub group_slots: Vec<Slot>,
     /// By slot: index of its owner, or one of the marks.
     destinations: Box<[u8]>,
+    /// By slot: index of the owner that answers reads that may lag. Empty without a lag.
+    near: Box<[u8]>,
     /// The reply to `config get cluster`.
     pub node_list: Vec<u8>,
 }
 
-/// Another node that serves slots.
+/// Another node that serves slots, or answers reads as their replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SlotOwner {
     /// The node's ID.
     pub node: NodeId,
     /// Its replication port.
     pub address: Address,
+    /// Whether it is the primary of its slots.
+    pub is_primary: bool,
+    /// Whether it is in another zone.
+    pub is_far: bool,
+}
+
+impl SlotOwner {
+    fn of(member: &Member, group: &Group, zone: Option<&str>) -> Self {
+        Self {
+            node: member.id,
+            address: member.address.clone(),
+            is_primary: member.id == group.primary,
+            is_far: member.fields.zone().zip(zone).is_some_and(|(other, own)| other != own),
+        }
+    }
 }
 
 /// Where a command for a slot must be executed.
@@ -81,10 +107,15 @@ impl Default for Routes {
             locks: None,
             is_whole: true,
             hides_losses: false,
+            reads: None,
+            readable: SlotSet::default(),
+            followed: None,
+            topology: None,
             owners: Vec::new(),
             live: Vec::new(),
             group_slots: Vec::new(),
             destinations,
+            near: Box::default(),
             node_list: Vec::new(),
         }
     }
@@ -94,6 +125,16 @@ impl Routes {
     /// Computes the routes of the node `me`. `serves` returns whether the node currently serves a
     /// slot that the topology assigns to it.
     pub fn of(topology: &Topology, me: NodeId, serves: impl Fn(u16) -> bool) -> Self {
+        let zone = topology.node(me).and_then(|member| member.fields.zone());
+        Self::in_zone(topology, (me, zone), serves)
+    }
+
+    /// Like [`Routes::of`], for a node that need not be a member.
+    pub fn in_zone(
+        topology: &Topology,
+        (me, zone): (NodeId, Option<&str>),
+        serves: impl Fn(u16) -> bool,
+    ) -> Self {
         let mut routes =
             Self { cluster: Some(topology.cluster), epoch: topology.epoch, ..Self::default() };
         routes.live.extend(topology.nodes.iter().filter(|node| node.is_up).map(|node| node.id));
@@ -113,11 +154,9 @@ impl Routes {
             let primary = group.and_then(|group| topology.node(group.primary));
             let can_recover =
                 group.is_none_or(|group| group.in_sync.iter().any(|node| topology.is_up(*node)));
-            let destination = match primary {
-                Some(node) if node.id == me => HERE,
-                Some(node) if node.is_up => {
-                    routes.add(SlotOwner { node: node.id, address: node.address.clone() })
-                }
+            let destination = match primary.zip(group) {
+                Some((node, _)) if node.id == me => HERE,
+                Some((node, group)) if node.is_up => routes.add(SlotOwner::of(node, group, zone)),
                 _ if can_recover => UNKNOWN,
                 _ => LOST,
             };
@@ -131,7 +170,49 @@ impl Routes {
                 }
             }
         }
+        routes.reads = ReadRules::of(topology);
+        if let Some(rules) = routes.reads.filter(|rules| !rules.lag.is_zero()) {
+            routes.choose_replicas(topology, &rules, (me, zone));
+        }
         routes
+    }
+
+    /// Spreads the reads of each group over its members in this zone. Each node chooses another one
+    /// for a slot, so that a hot key reaches all of them.
+    fn choose_replicas(
+        &mut self,
+        topology: &Topology,
+        rules: &ReadRules,
+        (me, zone): (NodeId, Option<&str>),
+    ) {
+        self.near = self.destinations.clone();
+        for (range, group) in topology.slots.ranges() {
+            let Destination::Node(primary) = self.destination(Slot(range.first)) else { continue };
+            let Some(group) = group.and_then(|group| topology.group(group)) else { continue };
+            let members = rules.readable_in(topology, group, zone);
+            if members.iter().any(|member| member.id == me) {
+                self.followed = Some(primary.clone());
+                range.slots().for_each(|slot| self.readable.insert(Slot(slot)));
+                continue;
+            }
+            let owners = members.iter().map(|member| SlotOwner::of(member, group, zone));
+            let indexes: Vec<u8> = owners.map(|owner| self.add(owner)).collect();
+            for slot in range.slots().map(usize::from).filter(|_| !indexes.is_empty()) {
+                self.near[slot] = indexes[(slot + (me.0 >> 8) as u16 as usize) % indexes.len()];
+            }
+        }
+    }
+
+    /// The index in `owners` of the replica that answers the reads of a slot that may lag.
+    #[inline]
+    pub fn replica_index(&self, slot: Slot) -> Option<usize> {
+        let near = self.near.get(usize::from(slot.0)).map(|near| usize::from(*near));
+        near.filter(|near| *near != self.owner_index(slot))
+    }
+
+    /// The number of slots whose commands fail at once.
+    pub fn lost_slots(&self) -> u16 {
+        self.destinations.iter().filter(|destination| **destination == LOST).count() as u16
     }
 
     /// The index in `owners` of the node that serves a slot. Without one, it is beyond their end.
@@ -159,6 +240,7 @@ impl Routes {
     }
 
     /// Where a command for this slot must be executed.
+    #[inline]
     pub fn destination(&self, slot: Slot) -> Destination<'_> {
         match self.destinations[usize::from(slot.0)] {
             HERE => Destination::Here,

@@ -8,8 +8,10 @@ use ringcache_cluster::limits::NODES_MAX;
 use ringcache_cluster::{NodeId, Time};
 use ringcache_uring::sys;
 
+use crate::limits::WRITE_TIMES;
 use crate::routes::{Routes, SlotOwner};
 use crate::upstream::UpstreamState;
+use crate::write_times::WriteTimes;
 
 /// The newest routes and the lease of this node. The cluster thread sets them, and each worker
 /// checks them once per turn. At first no slot is served.
@@ -26,6 +28,10 @@ pub struct Routing {
     /// The newest generation of which a worker has few tokens left.
     scarce_generation: AtomicU64,
     dial: OnceLock<DialForwarding>,
+    /// The newest epoch in a reply of another node.
+    heard_epoch: Mutex<u64>,
+    epoch_heard: Condvar,
+    write_times: OnceLock<Arc<WriteTimes>>,
     /// What the workers report about the warming.
     pub upstream: Arc<UpstreamState>,
     /// What they report about forwarded commands.
@@ -48,7 +54,7 @@ impl FailedOwners {
     /// Records that a command to this owner has failed.
     pub fn note(&self, routes: &Routes, node: NodeId) {
         let mut places = routes.owners.iter().zip(&self.0);
-        if let Some((_, place)) = places.find(|(owner, _)| owner.node == node) {
+        if let Some((_, place)) = places.find(|(owner, _)| owner.node == node && owner.is_primary) {
             place.store(node.0, Ordering::Relaxed);
         }
     }
@@ -134,6 +140,25 @@ impl Routing {
     /// The newest generation that was reported, or 0.
     pub fn scarce_generation(&self) -> u64 {
         self.scarce_generation.load(Ordering::Relaxed)
+    }
+
+    /// Reports that another node has a newer topology than these routes. Takes a lock.
+    pub fn report_epoch(&self, epoch: u64) {
+        *self.heard_epoch.lock().unwrap_or_else(PoisonError::into_inner) = epoch;
+        self.epoch_heard.notify_all();
+    }
+
+    /// Waits until an epoch other than `known` is reported, or until the timeout has passed.
+    /// Returns the last reported one.
+    pub fn await_epoch(&self, known: u64, timeout: Duration) -> u64 {
+        let heard = self.heard_epoch.lock().unwrap_or_else(PoisonError::into_inner);
+        let waited = self.epoch_heard.wait_timeout_while(heard, timeout, |heard| *heard == known);
+        *waited.unwrap_or_else(PoisonError::into_inner).0
+    }
+
+    /// The times of this node's writes. The first call allocates them.
+    pub fn write_times(&self) -> Arc<WriteTimes> {
+        Arc::clone(self.write_times.get_or_init(|| Arc::new(WriteTimes::new(WRITE_TIMES))))
     }
 
     /// Sets the function that [`Routing::dial`] calls. Panics if it is already set.

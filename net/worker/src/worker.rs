@@ -126,7 +126,7 @@ impl Worker {
                 .shared
                 .routing
                 .clone()
-                .map(|routing| Box::new(Forwarding::new(routing))),
+                .map(|routing| Box::new(Forwarding::new(routing, local.shared.options.copy_bytes))),
             periodic_second: local.now.seconds.0,
             shutdown: None,
             local,
@@ -150,7 +150,7 @@ impl Worker {
         // Afterwards, so that no lock counts from before its command or its copy was sent.
         self.local.now = self.local.shared.clock.now();
         self.local.counters().turns.add(1);
-        if self.links.is_some() || self.upstream.is_some() {
+        if self.links.is_some() || self.upstream.is_some() || self.forwarding.is_some() {
             self.local.at = self.local.shared.began.elapsed();
         }
         self.forward(Forwarding::begin_turn);

@@ -59,7 +59,7 @@ class SpymemcachedClient {
 
     static void node(MemcachedClient client) throws Exception {
         expect(client.getVersions().values().iterator().next().startsWith("1.6."), "version");
-        String records = client.getStats().values().iterator().next().get("curr_items");
+        String records = client.getStats().values().iterator().next().get("curr_connections");
         expect(Integer.parseInt(records) > 0, "statistics");
         expect(client.flush().get() && client.get("new") == null, "flush");
     }

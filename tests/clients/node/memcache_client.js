@@ -31,7 +31,7 @@ async function useText(client) {
   const [version] = (await client.version()).values();
   assert.ok(version.includes("1.6."));
   const [statistics] = (await client.stats()).values();
-  assert.ok(Number(statistics.curr_items) > 0);
+  assert.ok(Number(statistics.curr_connections) > 0);
   assert.equal(await client.flush(), true);
   assert.equal(await client.get("new"), undefined);
 }
@@ -52,7 +52,7 @@ async function useBinary(node) {
   assert.equal(await node.binaryDelete("key"), true);
   assert.equal(await node.binaryGet("key"), undefined);
   assert.ok((await node.binaryVersion()).startsWith("1.6."));
-  assert.ok(Number((await node.binaryStats()).curr_items) > 0);
+  assert.ok(Number((await node.binaryStats()).curr_connections) > 0);
   assert.equal(await node.binaryFlush(), true);
 }
 

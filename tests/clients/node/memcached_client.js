@@ -48,7 +48,7 @@ async function administration() {
   const [version] = await call("version");
   assert.ok(version.version.startsWith("1.6."));
   const [statistics] = await call("stats");
-  assert.ok(Number(statistics.curr_items) > 0);
+  assert.ok(Number(statistics.curr_connections) > 0);
   const [settings] = await call("settings");
   assert.ok(settings.maxbytes > 0);
   assert.ok((await call("slabs")).length && (await call("items")).length);

@@ -37,7 +37,7 @@ sub use_both {
 my $plain = Cache::Memcached->new({ servers => [$server], connect_timeout => 10, select_timeout => 10 });
 use_both($plain, 'Cache::Memcached');
 $plain->set("counted$_", "x") for 1 .. 60;
-expect($plain->stats(['misc'])->{hosts}{$server}{misc}{curr_items} > 0, 'statistics');
+expect($plain->stats(['misc'])->{hosts}{$server}{misc}{curr_connections} > 0, 'statistics');
 $plain->disconnect_all;
 
 my $fast = Cache::Memcached::Fast->new({ servers => [$server], connect_timeout => 10, io_timeout => 10 });

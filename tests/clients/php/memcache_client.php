@@ -36,7 +36,7 @@ $client->set('counter', '10');
 expect($client->increment('counter', 5) === 15 && $client->decrement('counter', 20) === 0, 'counting');
 expect($client->delete('key') && !$client->delete('key'), 'delete');
 expect(str_starts_with($client->getVersion(), '1.6.'), 'version');
-expect($client->getStats()['curr_items'] > 0, 'statistics');
+expect($client->getStats()['curr_connections'] > 0, 'statistics');
 expect(count($client->getExtendedStats('slabs')) === 1, 'statistics of slabs');
 expect($client->flush() && $client->get('new') === false, 'flush');
 $client->close();

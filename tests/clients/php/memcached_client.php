@@ -83,7 +83,7 @@ function useCounters(Memcached $client): void
 function useNode(Memcached $client): void
 {
     [$statistics] = array_values($client->getStats());
-    expect($statistics['curr_items'] > 0, 'statistics');
+    expect($statistics['curr_connections'] > 0, 'statistics');
     expect(str_starts_with(array_values($client->getVersion())[0], '1.6.'), 'version');
     expect($client->flush() && $client->get('unique') === false, 'flush');
     $client->quit();

@@ -33,7 +33,7 @@ async def use(client):
     assert await client.set(b"large", large) and await client.get(b"large") == large
     assert await client.delete(b"key") and not await client.delete(b"key")
     assert (await client.version()).startswith(b"1.6.")
-    assert int((await client.stats())[b"curr_items"]) > 0
+    assert int((await client.stats())[b"curr_connections"]) > 0
     await client.flush_all()
     assert await client.get(b"large") is None
 

@@ -75,7 +75,7 @@ def counting(client):
 
 def node(client):
     (statistics,) = client.stats().values()
-    assert int(statistics["curr_items"]) > 0, statistics
+    assert int(statistics["curr_connections"]) > 0, statistics
     (settings,) = client.stats("settings").values()
     assert settings["auth_enabled_sasl"] == (b"yes" if user else b"no"), settings
     assert client.flush_all() is True

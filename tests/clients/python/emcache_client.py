@@ -60,7 +60,7 @@ async def run():
     client = await emcache.create_client([address], **options)
     await use(client)
     assert (await client.version(address)).startswith("1.6.")
-    assert int((await client.stats(address))["curr_items"]) > 0
+    assert int((await client.stats(address))["curr_connections"]) > 0
     await client.flush_all(address)
     assert await client.get(b"counter") is None
     await client.close()

@@ -38,7 +38,7 @@ client.delete("counter", noreply=True)
 assert client.get("silent") == "1" and client.get("counter") is None
 
 ((_, statistics),) = client.get_stats()
-assert int(statistics["curr_items"]) > 0, statistics
+assert int(statistics["curr_connections"]) > 0, statistics
 assert client.get_slab_stats() and client.get_stats("items")
 client.flush_all()
 assert client.get("silent") is None

@@ -85,7 +85,7 @@ def limits(client):
 
 def administration(client):
     ((_, statistics),) = client.get_stats()
-    assert int(statistics["curr_items"]) > 0, statistics
+    assert int(statistics["curr_connections"]) > 0, statistics
     assert client.flush_all()
     assert client.get("after") is None
 

@@ -68,7 +68,7 @@ end
 
 def node(client)
   expect client.version.values.first.start_with?("1.6."), "version"
-  expect client.stats.values.first["curr_items"].to_i.positive?, "statistics"
+  expect client.stats.values.first["curr_connections"].to_i.positive?, "statistics"
   expect client.stats(:settings).values.first.key?("maxbytes"), "settings"
   client.flush_all
   expect client.get("unique").nil?, "flush"

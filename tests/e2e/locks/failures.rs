@@ -121,7 +121,7 @@ fn a_running_cluster_gets_locks_when_no_node_holds_its_format_back() {
     (0..3).for_each(|at| nodes.kill(at));
     (0..3).for_each(|at| nodes.start(at));
     nodes.await_that("the format has risen", |it| {
-        it["format"] == 3 && it["slots_without_group"] == 0
+        it["format"] == 4 && it["slots_without_group"] == 0
     });
     let mut client = nodes.node(0).connect();
     await_that("a value is stored", || client.ask("set lock:job 0 0 1\r\nx") == "STORED");

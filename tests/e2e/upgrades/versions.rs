@@ -93,12 +93,12 @@ fn a_node_refuses_messages_of_a_newer_format_and_names_its_own() {
     let credentials = Credentials::read(None, None).expect("it reads no file");
     let dialled = PeerStream::dial(&nodes.address(0), cluster_hello(), &credentials);
     let (mut stream, mut refusal) = (dialled.expect("it listens").0, [0; REFUSAL_BYTES]);
-    let message = Envelope::new(4, "127.0.0.1:1".into(), ClusterMessage::Activities(vec![]));
+    let message = Envelope::new(5, "127.0.0.1:1".into(), ClusterMessage::Activities(vec![]));
     stream.write_all(&message.encode()).expect("it is connected");
     stream.read_exact(&mut refusal).expect("the node answers");
     assert_eq!(FormatRange::decode_refusal(&refusal), Ok(FormatRange::RELEASED));
     let expected =
-        "writes cluster format 4, but this node reads only formats 2 to 3: upgrade this node";
+        "writes cluster format 5, but this node reads only formats 2 to 4: upgrade this node";
     await_that("the node logs both formats", || nodes.node(0).stderr().contains(expected));
     nodes.await_that("the node has heard itself", |status| {
         status["format"] == 2 && status["node_formats"][nodes.address(0)] == 2

@@ -148,6 +148,14 @@ impl Cluster {
         self.try_start(count, &self.list(count))
     }
 
+    /// Starts a `ringcached --proxy` for all nodes, and waits until it has their routes.
+    pub fn start_proxy(&self, flags: &[&str]) -> Server {
+        let list = Vec::from_iter((0..self.nodes.len()).map(|at| self.address(at))).join(",");
+        let proxy = Server::ringcached(&[&["-v", "--proxy", "--cluster", &list], flags].concat());
+        crate::wait::await_value(|| proxy.status(), |it| it["proxy"]["cluster"].is_string());
+        proxy
+    }
+
     /// Kills a node with SIGKILL.
     pub fn kill(&mut self, at: usize) {
         self.nodes[at].kill();

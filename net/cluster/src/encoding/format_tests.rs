@@ -37,8 +37,8 @@ fn file_with(states: &[VoterState]) -> Vec<u8> {
 #[test]
 fn a_message_of_another_format_is_refused_whatever_its_length() {
     for (format, text) in [
-        (9, "format 9, but this node reads only formats 2 to 3: upgrade this node"),
-        (1, "format 1, but this node reads only formats 2 to 3: first upgrade all nodes"),
+        (9, "format 9, but this node reads only formats 2 to 4: upgrade this node"),
+        (1, "format 1, but this node reads only formats 2 to 4: first upgrade all nodes"),
     ] {
         let head = [0xff, 0xff, 0xff, 0x7f, 0, 0, 0, 0, format, 0];
         let error = Envelope::frame_bytes(&head, NEW).expect_err("it is unknown");

@@ -276,7 +276,7 @@ fn longest_messages_are_accepted() {
     let introduction = Introduction { founder, listed, fields: source.fields() };
     let envelope = Envelope::new(2, address, ClusterMessage::Inquiry(introduction));
     assert_eq!(Envelope::decode(&envelope.encode(), FORMATS), Ok(envelope));
-    for format in [2, 3] {
+    for format in [2, 3, 4] {
         let mut too_long = Writer { bytes: vec![], format };
         too_long.u64(message_bytes_max(format) as u64 + 1).u16(format);
         let head = too_long.bytes.first_chunk().expect("it is a head");

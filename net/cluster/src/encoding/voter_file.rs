@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! version 1, for topologies of format 2:  | half, 132 KiB | half |
-//! version 2, for topologies of format 3:  | label, 4 KiB | half, 2,052 KiB | half |
+//! version 2, for formats 3 and 4:         | label, 4 KiB | half, 2,052 KiB | half |
 //! ```
 //!
 //! The label is a small frame with only the version, and is never rewritten. It is where an older
@@ -21,7 +21,7 @@ const SECTOR_BYTES: usize = 4096;
 /// Length of a new voter file. Fill it with zeros, so that later writes need no free space.
 pub const VOTER_FILE_BYTES: usize = Layout::FIRST.file_bytes();
 /// Length of the largest voter file that [`VoterFile::read`] accepts.
-pub const VOTER_FILE_BYTES_MAX: usize = Layout(FormatRange::KNOWN.newest).file_bytes();
+pub const VOTER_FILE_BYTES_MAX: usize = Layout::holding(FormatRange::KNOWN.newest).file_bytes();
 
 /// The layout of a file for topologies up to this format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,11 +30,16 @@ struct Layout(u16);
 impl Layout {
     const FIRST: Self = Self(format::FIRST);
 
+    /// Format 4 has the bytes of format 3, and so its layout.
+    const fn holding(format: u16) -> Self {
+        Self(if format < format::WIDE { format } else { format::WIDE })
+    }
+
     /// The oldest layout that can hold a state.
     fn of(state: &VoterState) -> Self {
         let accepted = state.accepted.iter().map(|accepted| &accepted.topology);
         let formats = accepted.chain(&state.committed).map(|topology| topology.format);
-        Self(formats.fold(format::FIRST, u16::max))
+        Self::holding(formats.fold(format::FIRST, u16::max))
     }
 
     /// The version in the file.
@@ -173,8 +178,10 @@ impl VoterFile {
 
 /// Errors: a program that reads `formats` does not know this version of the file.
 fn layout_of(version: u16, formats: FormatRange) -> Result<Layout, DecodeError> {
-    let readable =
-        FormatRange { oldest: Layout::FIRST.version(), newest: Layout(formats.newest).version() };
+    let readable = FormatRange {
+        oldest: Layout::FIRST.version(),
+        newest: Layout::holding(formats.newest).version(),
+    };
     readable.check(version).map(|version| Layout(version + 1)).map_err(DecodeError::VoterFile)
 }
 

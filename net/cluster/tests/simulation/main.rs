@@ -8,6 +8,7 @@
 //! - `races`: faults at moments that random runs rarely hit.
 //! - `validation`: moves whose copies lose a record.
 //! - `warming`: fetches from old servers, while keys are deleted, slots move and nodes fail.
+//! - `reads`: the age of reads from copies and replicas, at nodes and at proxies.
 //! - `locks`: owners and tokens of locks, under single faults and under random ones.
 //! - `store`: clusters with an external store instead of the register.
 //! - `formats`: upgrades and rollbacks, with the `programs` of different versions.
@@ -54,6 +55,7 @@ mod programs;
 mod races;
 #[path = "../../../../tests/support/src/random.rs"]
 mod random;
+mod reads;
 mod records;
 mod register;
 mod restart_faults;

@@ -68,6 +68,11 @@ impl Oracle {
         self.committed.values().next_back()
     }
 
+    /// The newest version of a key that a client may rely on.
+    pub fn replicated(&self, key: usize) -> u64 {
+        self.keys[key].replicated
+    }
+
     /// Checks that each epoch has only one topology, and that it is valid.
     fn note_topology(&mut self, topology: &Arc<Topology>, now: u64) {
         if let Some(known) = self.committed.get(&topology.epoch) {

@@ -206,6 +206,13 @@ impl Records {
         position(self.log.len())
     }
 
+    /// The position of this node's link to a primary. `None` without one, or if the logs differ.
+    pub fn position_behind(&self, primary: &Self) -> Option<LogPosition> {
+        let same = self.log.len().checked_sub(1).and_then(|at| primary.log.get(at));
+        let is_prefix = same.map_or(0, |(entry, _)| entry.id) == self.last();
+        (self.primary == Some(primary.me) && is_prefix).then(|| self.position())
+    }
+
     /// A position that no follower has reached yet.
     pub fn new_position(&mut self, now: Time) -> LogPosition {
         if self.is_primary() {

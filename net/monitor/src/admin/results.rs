@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use crate::key_text::escape;
+use crate::report::ReadOrigins;
 
 /// A live record without its value.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -202,17 +203,23 @@ pub struct HotReport {
     pub prefixes: HotRanking,
     /// Keys by their slot.
     pub slots: HotRanking,
+    /// In a cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reads: Option<ReadOrigins>,
 }
 
 /// The result of `cluster hot`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ClusterHotReport {
-    /// The busiest slots of all primaries.
+    /// The busiest slots of all nodes.
     pub slots: Vec<ClusterHotEntry>,
     /// Their busiest keys.
     pub keys: Vec<ClusterHotEntry>,
-    /// The primaries that have not answered, with the reasons.
+    /// Where their reads come from; `None` from older nodes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reads: Option<ReadOrigins>,
+    /// The nodes that have not answered, with the reasons.
     pub errors: Vec<String>,
 }
 
@@ -226,7 +233,7 @@ pub struct ClusterHotEntry {
     /// The key as [`escape`] returns it, in the list of keys.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key: Option<String>,
-    /// Its primary.
+    /// The node that answers these requests.
     pub node: String,
     /// Its reads and writes.
     pub requests_per_second: u64,

@@ -50,10 +50,33 @@ pub struct NodeStatus {
     pub logs_changes: bool,
     /// Whether the node is stopping.
     pub stopping: bool,
-    /// `replicating` if there is a `replication`, or else `standalone`.
+    /// `replicating` if there is a `replication`, `proxy`, or else `standalone`.
     pub role: String,
+    /// With `--proxy`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub proxy: Option<ProxyStatus>,
     /// `None` if the node does not replicate.
     pub replication: Option<ReplicationStatus>,
+}
+
+/// What a proxy knows about its cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ProxyStatus {
+    /// The cluster's ID, once a node has answered.
+    pub cluster: Option<String>,
+    /// The epoch of the routes.
+    pub epoch: u64,
+    /// `--zone`.
+    pub zone: Option<String>,
+    /// The setting `read-lag`.
+    pub read_lag_ms: u64,
+    /// Slots whose primary has failed and has no replica in sync.
+    pub lost_slots: u16,
+    /// Why no node has confirmed the routes recently.
+    pub trouble: Option<String>,
+    /// The memory of the copies.
+    pub copy_bytes: u64,
 }
 
 /// The state of a flash tier.

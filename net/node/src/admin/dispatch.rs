@@ -4,7 +4,9 @@ use std::sync::atomic::Ordering;
 use std::thread;
 use std::time::Duration;
 
-use ringcache_monitor::admin::{AdminReply, AdminRequest, FailureCode, NodeStatus, WatchEnd};
+use ringcache_monitor::admin::{
+    AdminReply, AdminRequest, FailureCode, HotReport, NodeStatus, WatchEnd,
+};
 use ringcache_replication::role::Role;
 use ringcache_uring::sys;
 use serde::Serialize;
@@ -24,12 +26,23 @@ use crate::limits::ADMIN_PROGRESS_MILLIS;
 
 /// Returns the reason for refusing a request from `origin`, or `None` if it is allowed.
 fn refusal(request: &AdminRequest, origin: Origin, context: &AdminContext) -> Option<&'static str> {
-    use AdminRequest::{Backup, Demote, Promote, Replicate, Restore};
+    use AdminRequest::*;
     let is_in_cluster = context.cluster.is_some();
     let role = context.shared.replication.as_ref().map(|replication| replication.role());
     Some(match request {
         _ if origin == Origin::Member && !request.is_read_only() => {
             "other nodes may only send requests that change nothing"
+        }
+        Backup { .. }
+        | BackupLayout {}
+        | BackupPart { .. }
+        | Restore { .. }
+        | Keys { .. }
+        | ExplainMiss { .. }
+        | Memory { .. }
+            if context.proxy.is_some() =>
+        {
+            "a proxy has no records: run this command on a node of its cluster"
         }
         Restore { .. } if is_in_cluster => {
             "a node of a cluster cannot restore a backup: it would also store records that belong \
@@ -89,7 +102,7 @@ pub(super) fn execute(
             encode(backup::restore(&context.tasks, sink, &paths, salvage)?)
         }
         Watch { millis } => encode(watch(context, sink, millis)?),
-        Hot { limit } => encode(hot::report(&shared.traffic, &context.tasks, limit)?),
+        Hot { limit } => encode(context.hot(limit)?),
         Report { seconds, hot } => context.monitor.report(seconds, hot).encode().into(),
         Overview { charts } => context.monitor.overview(&charts).to_json(),
         Keys { prefix, limit } => {
@@ -114,7 +127,9 @@ pub(super) fn execute(
         }
         ClusterUnpin { slots } => encode(cluster::unpin(member()?, sink, &slots)?),
         ClusterCancel {} => encode(cluster::cancel(member()?, sink)?),
-        ClusterHot {} => encode(cluster::hot(member()?.cluster, context.keys(), &shared.traffic)?),
+        ClusterHot {} => {
+            encode(cluster::hot(member()?.cluster, &context.members, &|limit| context.hot(limit))?)
+        }
         ClusterRecover {} => encode(cluster::recover(member()?, sink)?),
         ClusterRepair {} => encode(cluster::repair(member()?, sink)?),
         ClusterStop { force } => encode(cluster::stop(member()?, sink, force)?),
@@ -135,7 +150,10 @@ impl AdminContext {
 
     fn cluster(&self) -> Result<ClusterContext<'_>, AdminError> {
         let (Some(cluster), Some(replication)) = (&self.cluster, &self.shared.replication) else {
-            let reason = "this node belongs to no cluster: it was started without --cluster";
+            let reason = match self.proxy {
+                Some(_) => "a proxy is no member of its cluster: run this command on a node",
+                None => "this node belongs to no cluster: it was started without --cluster",
+            };
             return Err(AdminError::with_code(FailureCode::NoCluster, reason));
         };
         Ok(ClusterContext {
@@ -147,7 +165,13 @@ impl AdminContext {
     }
 
     fn status(&self) -> NodeStatus {
-        status::report(&self.shared, self.replication_commands.as_deref(), self.logs_changes)
+        let commands = self.replication_commands.as_deref();
+        status::report(&self.shared, commands, self.proxy.as_deref(), self.logs_changes)
+    }
+
+    fn hot(&self, limit: usize) -> Result<HotReport, AdminError> {
+        let report = hot::report(&self.shared.traffic, &self.tasks, limit)?;
+        Ok(HotReport { reads: self.monitor.read_origins(), ..report })
     }
 
     fn keys(&self) -> KeyContext<'_> {

@@ -63,6 +63,7 @@ use crate::config::AdminSocket;
 use crate::limits::{
     ADMIN_CLIENTS_MAX, ADMIN_IDLE_SECONDS, ADMIN_LINE_BYTES_MAX, ADMIN_PROGRESS_MILLIS,
 };
+use crate::proxy::ClusterProxy;
 use crate::threads;
 pub use backup::parts::RunningParts;
 use members::MemberDialler;
@@ -119,6 +120,8 @@ pub struct AdminContext {
     pub shared: Arc<WorkerShared>,
     /// The cluster of this node, with `--cluster`.
     pub cluster: Option<Arc<Cluster>>,
+    /// With `--proxy`.
+    pub proxy: Option<Arc<ClusterProxy>>,
     /// `--admin-socket`. If it is off, operators on other machines are refused too.
     pub socket: AdminSocket,
     /// Whether the log keeps all changes that an incremental backup needs.

@@ -24,7 +24,7 @@ use ringcache_monitor::layout::ClusterLayout;
 use ringcache_monitor::overview::{
     ChartQuery, CollectedReports, HOT_ROWS, Overview, REPORTED_PREFIXES,
 };
-use ringcache_monitor::report::{HotSpots, MonitorReport, NodeRecorder};
+use ringcache_monitor::report::{HotSpots, MonitorReport, NodeRecorder, ReadOrigins};
 use ringcache_uring::sys;
 use ringcache_worker::shared::WorkerShared;
 use ringcache_worker::tasks::TaskSender;
@@ -132,6 +132,11 @@ impl Monitor {
     /// Whether the page may name keys and their prefixes.
     pub(super) fn shows_keys(&self) -> bool {
         self.options.shows_keys
+    }
+
+    /// Where the reads of the last second came from. `None` outside a cluster.
+    pub(super) fn read_origins(&self) -> Option<ReadOrigins> {
+        self.shared.routing.as_ref().map(|_| self.lock().recorder.read_origins())
     }
 
     fn millis(&self) -> u64 {

@@ -10,11 +10,13 @@ use ringcache_worker::shared::WorkerShared;
 
 use super::replication::ReplicationCommands;
 use crate::certificates::validity;
+use crate::proxy::ClusterProxy;
 
 /// Returns the status of a node. Cost: a few atomic loads per worker.
 pub fn report(
     shared: &WorkerShared,
     commands: Option<&ReplicationCommands>,
+    proxy: Option<&ClusterProxy>,
     logs_changes: bool,
 ) -> NodeStatus {
     let workers = shared.workers.len() as u16;
@@ -29,6 +31,11 @@ pub fn report(
         limited: stats.limited_shards > 0,
         stalled: Some(stats.stalled > 0),
     });
+    let role = match (&replication, proxy) {
+        (Some(_), _) => "replicating",
+        (None, Some(_)) => "proxy",
+        (None, None) => "standalone",
+    };
     NodeStatus {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         memcached_version: MEMCACHED_VERSION.to_owned(),
@@ -51,7 +58,9 @@ pub fn report(
         last_backup: shared.backups.last(),
         logs_changes,
         stopping: shared.stopping.load(Ordering::Relaxed),
-        role: if replication.is_some() { "replicating" } else { "standalone" }.to_owned(),
+        role: role.to_owned(),
+        proxy: proxy
+            .map(|it| it.status(shared.workers.iter().map(|it| it.copy_bytes.value()).sum())),
         replication,
     }
 }

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use ringcache_cluster::limits::HOT_SLOTS_MAX;
 use ringcache_cluster::{NodeLoad, RequestRate, timing};
+use ringcache_engine::{Slot, SlotSet};
 use ringcache_protocol::sampler::Volume;
 use ringcache_uring::sys;
 
@@ -22,7 +23,9 @@ pub(super) fn report_load(context: &MoveContext) {
     loop {
         let window = began.elapsed();
         if window >= timing::LOAD_WINDOW {
-            meter.end_window(host.slot_volumes(), window);
+            let totals = host.slot_volumes();
+            meter.skip_others(&totals, &cluster.routing.routes().served);
+            meter.end_window(totals, window);
             let used = cpu_time().saturating_sub(cpu_before);
             cpu_percent = (100.0 * used.div_duration_f64(window * tasks.workers().into())) as u8;
             (began, cpu_before) = (began + window, cpu_before + used);
@@ -61,6 +64,16 @@ struct Rates {
 }
 
 impl SlotMeter {
+    /// Leaves out the reads from copies and as a replica: no move of this node's slots changes them.
+    fn skip_others(&mut self, totals: &[Volume], served: &SlotSet) {
+        self.totals.resize(totals.len(), Volume::default());
+        for (slot, (known, total)) in (0..).map(Slot).zip(self.totals.iter_mut().zip(totals)) {
+            if !served.has(slot) {
+                *known = *total;
+            }
+        }
+    }
+
     fn end_window(&mut self, totals: Vec<Volume>, window: Duration) {
         self.totals.resize(totals.len(), Volume::default());
         let newest = Rates::between(&self.totals, &totals, window);

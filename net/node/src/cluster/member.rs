@@ -176,7 +176,9 @@ impl Member {
             routes.warm(settings.fields.warm_from(), |slot| warmable.contains(slot));
         }
         routes.locks = node.lock_view();
-        routes.node_list = node_list::encode(topology, &self.ip_addresses);
+        let zone = topology.node(node.id()).and_then(|member| member.fields.zone());
+        routes.node_list = node_list::encode(topology, zone, &self.ip_addresses);
+        routes.topology = Some(Arc::clone(topology));
         if self.cluster.routing.set_routes(routes) || has_other_replicas {
             // Workers may have replies or commands that wait for this change.
             tasks.wake_all();

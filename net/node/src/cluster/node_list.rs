@@ -4,6 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use ringcache_cluster::reads::ReadRules;
 use ringcache_cluster::{Member, Topology, host};
 
 use super::latest::Latest;
@@ -64,10 +65,17 @@ fn look_up(host: &str) -> Option<IpAddr> {
     })
 }
 
-/// The payload of the reply: a version number, and `host|ip|port` of every primary.
-pub fn encode(topology: &Topology, addresses: &IpAddresses) -> Vec<u8> {
-    let primaries = topology.groups.iter().filter_map(|group| topology.node(group.primary));
-    let nodes: Vec<String> = primaries.filter_map(|node| describe(node, addresses)).collect();
+/// The payload of the reply: a version number, and `host|ip|port` of every primary. With a
+/// `read-lag`, the nodes of this `zone` that answer reads replace them, if it has any.
+pub fn encode(topology: &Topology, zone: Option<&str>, addresses: &IpAddresses) -> Vec<u8> {
+    let rules = ReadRules::of(topology).filter(|rules| !rules.lag.is_zero() && zone.is_some());
+    let of_group = |group| rules.map(|rules| rules.readable_in(topology, group, zone));
+    let near = topology.groups.iter().filter_map(of_group).flatten();
+    let mut nodes: Vec<String> = near.filter_map(|node| describe(node, addresses)).collect();
+    if nodes.is_empty() {
+        let primaries = topology.groups.iter().filter_map(|group| topology.node(group.primary));
+        nodes.extend(primaries.filter_map(|node| describe(node, addresses)));
+    }
     format!("{}\n{}\n", topology.epoch, nodes.join(" ")).into_bytes()
 }
 
@@ -139,7 +147,7 @@ mod tests {
     fn list(topology: &Topology, name: &str, outer: Option<[u8; 4]>) -> Vec<String> {
         let of_hosts = [(name.to_owned(), [127, 0, 0, 1].into())].into();
         let addresses = IpAddresses { of_hosts, outer: outer.map(Into::into) };
-        let list = String::from_utf8(encode(topology, &addresses)).expect("text");
+        let list = String::from_utf8(encode(topology, None, &addresses)).expect("text");
         let (version, nodes) = list.split_once('\n').expect("two lines");
         assert_eq!(version, "1");
         let mut nodes: Vec<String> = nodes.trim_end().split(' ').map(str::to_owned).collect();

@@ -1,6 +1,7 @@
 //! Flags for a cluster, and the combinations that a cluster refuses.
 
 mod location;
+mod proxy;
 mod shared_name;
 
 use std::path::PathBuf;
@@ -25,7 +26,7 @@ const ETCD_SCHEME: &str = "etcd://";
 const ETCD_NAME_BYTES_MAX: usize = 255;
 
 /// Flags that only nodes of a cluster have.
-const CLUSTER_FLAGS: [&str; 13] = [
+const CLUSTER_FLAGS: [&str; 15] = [
     "replicas",
     "balance",
     "move-rate",
@@ -39,6 +40,8 @@ const CLUSTER_FLAGS: [&str; 13] = [
     "machine",
     "lock-prefix",
     "lock-ttl-max",
+    "witness",
+    "copy-memory",
 ];
 
 /// Flags that contradict `--cluster`, each with the reason.
@@ -61,16 +64,17 @@ impl Config {
         env: &dyn Fn(&str) -> Option<String>,
     ) -> Result<(), ConfigError> {
         let Some(text) = flags.text("cluster") else {
-            let is_given = |flag: &&&str| flags.text(flag).is_some();
-            let flag = CLUSTER_FLAGS.iter().find(is_given).copied();
-            return match flag.or(flags.given("witness").then_some("witness")) {
+            return match CLUSTER_FLAGS.iter().chain(&["proxy"]).find(|flag| flags.has(flag)) {
                 Some(flag) => Err(usage(format!("--{flag} needs --cluster"))),
                 None => Ok(()),
             };
         };
-        let is_given = |flag: &str| flags.texts(flag).next().is_some();
-        if let Some((flag, reason)) = REFUSED_FLAGS.iter().find(|(flag, _)| is_given(flag)) {
+        if let Some((flag, reason)) = REFUSED_FLAGS.iter().find(|(flag, _)| flags.has(flag)) {
             return Err(usage(format!("--{flag} cannot be combined with --cluster: {reason}")));
+        }
+        self.read_copy_memory(flags)?;
+        if flags.has("proxy") {
+            return self.read_proxy(text, flags);
         }
         // The topology determines which records are current, so a replica always copies its
         // primary.
@@ -127,15 +131,14 @@ impl Config {
     ///
     /// Errors: a combination that a cluster does not support, with advice.
     pub(super) fn check_cluster(&mut self) -> Result<(), ConfigError> {
+        if let Some(proxy) = &self.proxy {
+            return self.check_proxy().and_then(|()| self.check_forwarding(&proxy.listed, false));
+        }
         let Some(cluster) = &mut self.cluster else { return Ok(()) };
         cluster.bound = own_address(&self.sockets.listen, self.replication.port);
         if cluster.etcd.is_some() && cluster.advertise.is_none() {
             cluster.advertise = cluster.bound.clone();
         }
-        let listens_locally =
-            |listen: &Listen| listen.host.as_deref().is_some_and(is_loopback_host);
-        let is_reachable = (self.sockets.port.is_some() || cluster.etcd.is_some())
-            && (self.sockets.listen.is_empty() || !self.sockets.listen.iter().all(listens_locally));
         if self.replication.port == Some(0) {
             Err(usage(
                 "--cluster needs a fixed --replication-port, because other nodes must find it",
@@ -150,7 +153,19 @@ impl Config {
             Err(usage(
                 "--lock-prefix and --lock-ttl-max need a newer format: remove --cluster-format",
             ))
-        } else if self.sockets.udp_port.is_some() {
+        } else {
+            let (listed, has_etcd) = (cluster.listed.clone(), cluster.etcd.is_some());
+            self.check_forwarding(&listed, has_etcd)
+        }
+    }
+
+    /// The checks that members and proxies have in common.
+    fn check_forwarding(&self, listed: &[Address], has_etcd: bool) -> Result<(), ConfigError> {
+        let listens_locally =
+            |listen: &Listen| listen.host.as_deref().is_some_and(is_loopback_host);
+        let is_reachable = (self.sockets.port.is_some() || has_etcd)
+            && (self.sockets.listen.is_empty() || !self.sockets.listen.iter().all(listens_locally));
+        if self.sockets.udp_port.is_some() {
             Err(usage(
                 "-U cannot be combined with --cluster: a request may have to travel to another \
                  node",
@@ -161,7 +176,7 @@ impl Config {
                  cluster. Start without it, then run `ringcache-bridge restore BACKUP --to \
                  HOST:PORT`",
             ))
-        } else if !cluster.listed.iter().all(|address| is_loopback_host(host(address)))
+        } else if !listed.iter().all(|address| is_loopback_host(host(address)))
             && self.replication.secret_file.is_none()
         {
             Err(usage(
@@ -321,7 +336,7 @@ mod tests {
         let line = "-l 127.0.0.1 --cluster 127.0.0.1:1 --cluster-format";
         let cluster = read(&format!("{line} 2")).unwrap().cluster.expect("it was given");
         assert_eq!(cluster.formats, FormatRange { newest: 2, ..FormatRange::RELEASED });
-        for value in ["1", "4", "two", "65538"] {
+        for value in ["1", "5", "two", "65538"] {
             let refused = read(&format!("{line} {value}")).expect_err(value);
             let expected = format!("only {}, not {value}", FormatRange::RELEASED);
             assert!(refused.text.contains(&expected), "{refused:?}");

@@ -14,7 +14,9 @@ use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 use ringcache_protocol::MEMCACHED_VERSION;
 
 use super::{ConfigError, EXIT_FAILURE, EXIT_USAGE, options};
-use distribution::{cluster_flags, link_flags, location_flags, lock_flags, replication_flags};
+use distribution::{
+    cluster_flags, link_flags, location_flags, lock_flags, read_flags, replication_flags,
+};
 
 const NUMBERS_HELP: &str = "\
 The numbers of memcached's flags and of -o may have a suffix, in any letter case. Sizes take b, k,
@@ -38,6 +40,11 @@ impl Flags {
     /// Whether a flag without a value was given.
     pub(super) fn given(&self, name: &str) -> bool {
         self.0.get_flag(name)
+    }
+
+    /// Whether a flag of any kind was given.
+    pub(super) fn has(&self, name: &str) -> bool {
+        self.0.value_source(name) == Some(clap::parser::ValueSource::CommandLine)
     }
 
     /// Returns how often a flag was given.
@@ -120,6 +127,7 @@ pub fn command() -> Command {
         .next_help_heading("Cluster")
         .args(cluster_flags())
         .args(location_flags())
+        .args(read_flags())
         .args(lock_flags())
         .arg(Arg::new("rest").num_args(0..).hide(true))
 }
@@ -216,7 +224,8 @@ fn memory_flags() -> [Arg; 9] {
              least 256 KiB per worker (default: 64)",
         ),
         switch("disable-evictions", 'M', "return an error when memory is full instead of evicting"),
-        with_value("conn-limit", 'c', "num", "maximum number of connections (default: 1024)"),
+        with_value("conn-limit", 'c', "num", "maximum number of connections (default: 1024)")
+            .alias("co"),
         with_value(
             "threads",
             't',
@@ -270,7 +279,8 @@ fn protocol_flags() -> [Arg; 12] {
             'B',
             "name",
             "ascii, binary, or auto: by a connection's first byte (default: auto)",
-        ),
+        )
+        .aliases(["pr", "pro"]),
         switch(
             "enable-sasl",
             'S',

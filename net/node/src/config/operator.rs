@@ -69,10 +69,11 @@ impl Config {
         }
         if let Some(text) = flags.text("downtime-max") {
             let message = "--downtime-max takes a time, or 0 for no limit";
-            self.memory.downtime_max = match Unit::Seconds.read("--downtime-max", text, 0, message)? {
-                0 => Duration::MAX,
-                seconds => Duration::from_secs(seconds.into()),
-            };
+            self.memory.downtime_max =
+                match Unit::Seconds.read("--downtime-max", text, 0, message)? {
+                    0 => Duration::MAX,
+                    seconds => Duration::from_secs(seconds.into()),
+                };
         }
         if let Some(text) = flags.text("hash-seed") {
             let seed = u128::from_str_radix(text, 16);

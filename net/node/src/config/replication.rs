@@ -105,7 +105,7 @@ impl Config {
             options.node_number = number("--node-number", text, 0, NODE_NUMBER_MAX, &message)?;
         }
         check_peers(config, flags.text("node-number").is_some())?;
-        check_port(config)
+        if self.proxy.is_some() { Ok(()) } else { check_port(config) }
     }
 }
 

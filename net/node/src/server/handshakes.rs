@@ -319,7 +319,6 @@ mod tests {
     use crate::config::Config;
     use crate::limits::HANDSHAKE_SECONDS_MAX;
     use crate::node::Node;
-    use crate::server::engine_options;
 
     fn without_certificate() -> Arc<ServerConfig> {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
@@ -333,7 +332,7 @@ mod tests {
     #[test]
     fn a_handshake_has_a_time_limit() {
         let config = Config { workers: 1, ..Config::default() };
-        let (engine, _shards) = Engine::open(&engine_options(&config), 1).unwrap();
+        let (engine, _shards) = Engine::open(&config.engine_options(), 1).unwrap();
         let node = Node::new(config, engine, Seconds(1));
         let (_ends, wakers) = mesh::mesh::<()>(1).unwrap();
         let (mut handshakes, _submitted, _accepted) =

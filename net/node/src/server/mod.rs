@@ -75,6 +75,7 @@ use handshakes::Handshakes;
 use memory_file::{InitialState, LockedMemoryFile};
 use open_files::{DescriptorNeeds, DescriptorShares};
 use records::{RecordSources, Records, SavingFiles};
+use replication::OpenedProxy;
 use restart::trace::AddressTrace;
 use restoring::VerifiedBackups;
 use signals::{StopRequest, stop_step};
@@ -108,11 +109,15 @@ pub fn serve(mut config: Config) -> Result<(), ServeError> {
     let (sockets, admin_listener) = open_sockets(&config)?;
     // Request the seed before the replication port is open: two nodes that start at the same time
     // must not wait for each other.
-    let sources_seed = || match &config.cluster {
-        Some(_) => Some(hash_seed::of_cluster(&credentials)),
-        None => hash_seed::of_sources(&config.replication.links, config.workers, &credentials),
+    let sources_seed = || match config.forwards() {
+        true => Some(hash_seed::of_cluster(&credentials)),
+        false => hash_seed::of_sources(&config.replication.links, config.workers, &credentials),
     };
     config.replication.hash_seed = config.replication.hash_seed.or_else(sources_seed);
+    let for_clients = sockets.client_addresses();
+    let open_proxy = |it| OpenedProxy::new(it, config.workers, credentials.clone(), &for_clients);
+    let proxy = config.proxy.as_ref().map(open_proxy);
+    parts.proxy = proxy.as_ref().map(|opened| Arc::clone(&opened.proxy));
     let mut opened = replication::open(
         &config.replication,
         config.cluster.as_ref(),
@@ -120,7 +125,7 @@ pub fn serve(mut config: Config) -> Result<(), ServeError> {
         config.workers,
         credentials,
         descriptors.links,
-        &sockets.client_addresses(),
+        &for_clients,
     )?;
     parts.auth.load(ReloadCause::Requested)?;
     permissions::warn(&config.secret_files(), config.process.user.as_deref());
@@ -150,16 +155,16 @@ pub fn serve(mut config: Config) -> Result<(), ServeError> {
     let started = parts.clock.now().seconds;
     let node = Arc::new(Node::from_parts(parts, config, engine, started));
     watch_files(&node)?;
-    run(&node, shards, worker_parts, start_report, opened, admin_listener, end)
+    run(&node, shards, worker_parts, start_report, (opened, proxy), admin_listener, end)
 }
 
-fn read_link_credentials(config: &Config) -> Result<Credentials, ServeError> {
+fn read_link_credentials(config: &Config) -> Result<Arc<Credentials>, ServeError> {
     let links = &config.replication;
     let credentials = Credentials::read(links.secret_file.as_deref(), links.tls.as_ref())?;
     if let Some(warning) = credentials.secret.as_deref().and_then(secret_warning) {
         tracing::warn!("--replication-secret: {warning}");
     }
-    Ok(credentials)
+    Ok(Arc::new(credentials))
 }
 
 /// Performs the steps that can fail, while the process is still in the foreground and can report
@@ -176,7 +181,7 @@ fn prepare_records<'a>(
     let is_known = config.sockets.port.is_some_and(|port| port != 0);
     let ports = if is_known { sockets.client_addresses() } else { Vec::new() };
     let socket = sockets.file.as_ref().map(SocketFile::path);
-    let trace = AddressTrace::of(&ports, socket, state, config.cluster.is_some());
+    let trace = AddressTrace::of(&ports, socket, state, config.forwards());
     let flash = FlashFiles::lock(config)?;
     let downtime_max = config.memory.downtime_max;
     let sources = RecordSources { options, seed, backups, clock, flash, trace, downtime_max };
@@ -257,7 +262,7 @@ fn run(
     shards: Vec<Shard>,
     mut worker_parts: WorkerParts,
     start_report: StartReport,
-    opened: Option<replication::OpenedReplication>,
+    (opened, proxy): (Option<replication::OpenedReplication>, Option<OpenedProxy>),
     admin_listener: Option<AdminListener>,
     (stop, mut files): (Arc<StopRequest>, SavingFiles),
 ) -> Result<(), ServeError> {
@@ -280,6 +285,7 @@ fn run(
         let memory_file = files.memory.as_ref().map(|file| file.path.as_path());
         opened.start(&admin, &node.reload, requests.clone(), memory_file)?;
     }
+    proxy.map(|proxy| proxy.start(&admin, &node.reload, requests.clone())).transpose()?;
     upstream::start(&config.upstream.servers, shared, requests)?;
     scrubbing::start(Arc::clone(shared), config.memory.scrub_seconds, tasks, dial_sources)?;
     watchdog::start(node, Arc::clone(&wakers))?;
@@ -343,6 +349,7 @@ fn admin_context(
     AdminContext {
         shared: Arc::clone(&node.shared),
         cluster: node.cluster.clone(),
+        proxy: node.proxy.clone(),
         socket: config.admin_socket.clone(),
         logs_changes: config.logs_changes(),
         io: config.process.io_interface(),
@@ -471,7 +478,7 @@ fn descriptor_needs(config: &Config) -> DescriptorNeeds<'_> {
         workers: config.workers,
         sources: config.replication.links.sources().len(),
         has_replication_port: config.replication.port.is_some(),
-        is_in_cluster: config.cluster.is_some(),
+        is_in_cluster: config.forwards(),
         has_http: config.http.is_some(),
         flash_files: config.flash.files.len(),
     }

@@ -18,6 +18,8 @@ use crate::limits::{
 /// Descriptors of `--http`: its connections, one connection to each other node of a cluster, and 8
 /// for listeners and events.
 const HTTP_DESCRIPTORS: u64 = (ringcache_http::limits::CONNECTIONS_MAX + NODES_MAX + 8) as u64;
+/// Connections from proxies, each of which has one for each of its workers, and one more.
+const PROXY_DESCRIPTORS: u64 = 1 << 16;
 
 /// The options that determine how many file descriptors a node needs.
 pub(super) struct DescriptorNeeds<'a> {
@@ -120,10 +122,12 @@ impl DescriptorNeeds<'_> {
     }
 
     /// The most connections that the workers of a cluster open: to other primaries, and to the
-    /// servers of `warm-from`. Most clusters need few of them, so a low limit costs no clients.
+    /// servers of `warm-from`; and those from proxies. Most clusters need few of them, so a low
+    /// limit costs no clients.
     fn outgoing(&self) -> u64 {
         let per_worker = if self.is_in_cluster { NODES_MAX + WARM_SERVERS_MAX } else { 0 };
-        u64::from(self.workers) * per_worker as u64
+        let has_proxies = self.is_in_cluster && self.has_replication_port;
+        u64::from(self.workers) * per_worker as u64 + u64::from(has_proxies) * PROXY_DESCRIPTORS
     }
 
     fn links_min(&self) -> u64 {

@@ -14,6 +14,7 @@ mod dialling;
 mod forwarding;
 mod moving;
 mod node_file;
+mod proxying;
 mod refusal_log;
 
 use ringcache_cluster::{NodeId, host};
@@ -24,7 +25,6 @@ use ringcache_replication::role::SourceId;
 use ringcache_replication::state::Replication;
 use ringcache_replication::wire::greeting::{Hello, Purpose};
 use ringcache_uring::sys;
-use ringcache_worker::routes::SlotOwner;
 use ringcache_worker::shared::WorkerShared;
 use ringcache_worker::tasks::TaskSender;
 use ringcache_worker::worker::message::{LinkPermit, NewLink, RequestSender, WorkerRequest};
@@ -44,7 +44,9 @@ use crate::peer::credentials::Credentials;
 use accepting::PortAcceptor;
 use coordinating::NewConnection;
 use dialling::Dialler;
+use forwarding::ForwardConnector;
 use node_file::{random_u128, update_node_file};
+pub(super) use proxying::OpenedProxy;
 use refusal_log::RefusalLog;
 
 /// Nice value of these threads, so that workers run first.
@@ -99,7 +101,7 @@ pub(super) fn open(
     cluster: Option<&ClusterOptions>,
     sockets: &SocketOptions,
     workers: u16,
-    credentials: Credentials,
+    credentials: Arc<Credentials>,
     descriptors_max: usize,
     for_clients: &[std::net::SocketAddr],
 ) -> Result<Option<OpenedReplication>, ServeError> {
@@ -136,7 +138,6 @@ pub(super) fn open(
         cluster::OpenedCluster::open(cluster, NodeId(node as u64), &listening, for_clients)
     });
     let opened_cluster = cluster.transpose()?;
-    let credentials = Arc::new(credentials);
     let acceptor = Arc::new(PortAcceptor {
         dialler: Dialler { replication: Arc::clone(&replication), credentials, workers },
         cluster: opened_cluster.as_ref().map(|opened| Arc::clone(&opened.cluster)),
@@ -259,24 +260,26 @@ impl OpenedReplication {
             members: Arc::default(),
             dialled: Arc::default(),
         };
-        if let Some(certificates) = context.dialler.credentials.tls.clone() {
-            let files = Arc::clone(&certificates.watched);
-            super::reload::watch(reload, files, move |cause| certificates.reload(cause))?;
-        }
+        watch_certificates(&context.dialler, reload)?;
         let (events, received) = mpsc::channel();
         context.replication.roles.connect(events);
         self.acceptor.services.get_or_init(|| context.clone());
         self.start_accepting()?;
         if let Some(joined) = self.joined_cluster {
-            let (moves, workers) = (context.move_context(joined.cluster()), context.clone());
-            let dial = move |worker, owner: &SlotOwner| workers.dial_forwarding(worker, owner);
-            joined.start(Box::new(dial), moves, self.loaded)?;
+            let moves = context.move_context(joined.cluster());
+            joined.start(context.connector().into_dial(), moves, self.loaded)?;
         }
         start_thread("replication", move || {
             lower_priority(context.cluster.is_some());
             context.coordinate(&received);
         })
     }
+}
+
+fn watch_certificates(dialler: &Dialler, reload: &Reload) -> Result<(), ServeError> {
+    let Some(certificates) = dialler.credentials.tls.clone() else { return Ok(()) };
+    let files = Arc::clone(&certificates.watched);
+    super::reload::watch(reload, files, move |cause| certificates.reload(cause))
 }
 
 /// Lowers the priority of this thread and of those that it starts, except in a cluster. There they
@@ -288,6 +291,10 @@ fn lower_priority(is_in_cluster: bool) {
 }
 
 impl ThreadContext {
+    fn connector(&self) -> ForwardConnector {
+        ForwardConnector { dialler: self.dialler.clone(), requests: self.requests.clone() }
+    }
+
     fn close_links(&self, to_replicas: bool, to_sources: bool) {
         for worker in 0..self.tasks.workers() {
             self.request(worker, WorkerRequest::CloseLinks { to_replicas, to_sources });

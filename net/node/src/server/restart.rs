@@ -52,9 +52,7 @@ pub(super) struct RestartFacts {
 pub(super) enum Discard {
     #[error("another process has served this address since they were saved")]
     Served,
-    #[error(
-        "they are older than --downtime-max, so another program may have served this address"
-    )]
+    #[error("they are older than --downtime-max, so another program may have served this address")]
     Expired,
     #[error("a process has used the flash file without them since they were saved")]
     FlashUsed,

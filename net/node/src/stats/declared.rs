@@ -61,6 +61,12 @@ statistics! {
     /// How long the last evicted record had not been read.
     evicted_idle_seconds: Seconds, Node, |node| node.records.evicted_idle_seconds;
 
+    /// Reads that this node has answered from its copies of other nodes' hot keys.
+    copy_reads: Total, Cluster, |node| node.counters.commands.copy_reads
+        => "ringcache_copy_reads_total";
+    /// Reads that this node has answered as a replica.
+    replica_reads: Total, Cluster, |node| node.counters.commands.replica_reads
+        => "ringcache_replica_reads_total";
     /// Locks on this node, including a replica's copies.
     locks: Number, Cluster, |node| node.locks.count => "ringcache_locks";
     /// Memory of this node's locks, which may take 1 % of -m.
@@ -127,7 +133,7 @@ pub(super) fn write(snapshot: &Snapshot, lines: &mut Lines) {
 fn has(snapshot: &Snapshot, scope: StatScope) -> bool {
     match scope {
         Node => true,
-        Cluster => snapshot.config.cluster.is_some(),
+        Cluster => snapshot.config.forwards(),
         Warming => snapshot.warm_open.is_some(),
         Flash => snapshot.flash.is_some(),
         Certificate => snapshot.certificate.is_some(),

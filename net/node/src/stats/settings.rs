@@ -6,6 +6,7 @@
 
 use std::path::PathBuf;
 
+use ringcache_cluster::locks::LockRules;
 use ringcache_protocol::options::Binding;
 
 use super::{Lines, Snapshot, yes_no};
@@ -30,7 +31,9 @@ pub(super) fn write(snapshot: &Snapshot, lines: &mut Lines) {
 /// Clients read these to learn which keys are locks, so they are missing while that is unknown.
 fn write_locks(snapshot: &Snapshot, lines: &mut Lines) {
     let Some(routes) = snapshot.routes.as_ref().filter(|it| it.cluster.is_some()) else { return };
-    let rules = routes.locks.as_ref().map(|view| &view.rules);
+    let of_proxy = routes.topology.as_ref().filter(|_| snapshot.config.proxy.is_some());
+    let of_proxy = of_proxy.and_then(|topology| LockRules::of(&topology.settings));
+    let rules = routes.locks.as_ref().map(|view| &view.rules).or(of_proxy.as_ref());
     lines.line("lock_prefix", rules.map_or("off".to_owned(), |rules| rules.prefixes.join(",")));
     lines.line("lock_ttl_max", rules.map_or(0, |rules| rules.ttl_max));
 }

@@ -4,9 +4,11 @@ use ringcache_engine::limits::KEY_BYTES_MAX;
 use ringcache_engine::{Expiry, KeyHash};
 
 use super::command::CommandContext;
+use super::nearby;
 use super::read_batch::ReadReply;
 use crate::context::Flow;
-use crate::forward::{DISCARD, ForwardedCommand, NODE_LIST_KEY, Target};
+use crate::forward::{DISCARD, ForwardedCommand, NODE_LIST_KEY, Nearby, SharedRead, Target};
+use crate::limits::PINNED_VALUE_BYTES_MIN;
 use crate::reply::{KeyPlace, ReplyTemplate, Verb};
 use crate::wire::exptime::RELATIVE_SECONDS_MAX;
 use crate::wire::frame::{Opcode, RequestTag, Response, TAG_BYTES};
@@ -41,10 +43,21 @@ impl CommandContext<'_, '_, '_> {
         template: ReplyTemplate,
         stored: &[u8],
     ) -> bool {
-        let (shard, has_memory) = (self.shard_of(hash), self.output.reserved == 0);
         self.finish_reads()
-            && self.pending_replies.may_forward((shard, hash), template.verb, has_memory)
-            && self.send_to_forwarder(Target::Slot(hash.slot()), hash, parts, template, stored)
+            && self.pending_replies.last_in_slot(self.shard_of(hash), hash).is_none()
+            && self.forward_in_order((hash, None), parts, template, stored)
+    }
+
+    /// Like [`CommandContext::forward`], when earlier commands need not finish first.
+    fn forward_in_order(
+        &mut self,
+        key: (KeyHash, Option<SharedRead<'_>>),
+        parts: &[&[u8]],
+        template: ReplyTemplate,
+        stored: &[u8],
+    ) -> bool {
+        self.pending_replies.may_forward(template.verb, self.output.reserved == 0)
+            && self.send_to_forwarder(Target::Slot(key.0.slot()), key, parts, template, stored)
     }
 
     /// Forwards a command to the primaries of all groups. Later commands wait for the reply.
@@ -55,7 +68,13 @@ impl CommandContext<'_, '_, '_> {
         template: ReplyTemplate,
         stored: &[u8],
     ) -> Flow {
-        if !self.send_to_forwarder(Target::AllNodes, KeyHash(0), &[command], template, stored) {
+        if !self.send_to_forwarder(
+            Target::AllNodes,
+            (KeyHash(0), None),
+            &[command],
+            template,
+            stored,
+        ) {
             return Flow::Wait;
         }
         self.pending_replies.hold_input();
@@ -65,7 +84,7 @@ impl CommandContext<'_, '_, '_> {
     fn send_to_forwarder(
         &mut self,
         target: Target,
-        hash: KeyHash,
+        (hash, shared): (KeyHash, Option<SharedRead<'_>>),
         parts: &[&[u8]],
         template: ReplyTemplate,
         stored: &[u8],
@@ -83,29 +102,61 @@ impl CommandContext<'_, '_, '_> {
         let number = self.pending_replies.forward(shard, hash, shards, template, stored);
         self.pending_replies.allow_later_replies(self.output.reserved == 0);
         let is_read = matches!(template.verb, Verb::Forwarded { is_read: true, .. });
-        let session_id = self.session.session_id;
-        let command =
-            ForwardedCommand { session_id, number, target, is_read, earlier_values, parts };
-        cluster.forwarder.forward(&command);
+        let is_alone = matches!(template.verb, Verb::Forwarded { place: KeyPlace::Alone, .. });
+        cluster.forwarder.forward(&ForwardedCommand {
+            session_id: self.session.session_id,
+            number,
+            target,
+            hash,
+            is_read,
+            may_miss: is_read && (template.silent || !is_alone),
+            shared,
+            earlier_values,
+            parts,
+        });
         true
     }
 
-    /// Forwards a read that would otherwise join the batch.
-    #[cold]
+    /// Forwards a read that would otherwise join the batch, unless this node has recent data.
+    #[inline(never)]
     pub(super) fn forward_read(&mut self, hash: KeyHash, key: &[u8], reply: ReadReply<'_>) -> bool {
+        match reply {
+            ReadReply::Value { last, .. } if key == NODE_LIST_KEY => {
+                return self.push_node_list(last);
+            }
+            ReadReply::Binary(tag) if key == NODE_LIST_KEY => {
+                return self.push_binary_node_list(tag, key);
+            }
+            _ if !self.finish_reads() => return false,
+            _ => {}
+        }
+        let may_lag = nearby::may_lag(&reply).filter(|_| !self.session.is_lock(key));
+        let follows = match self.pending_replies.last_in_slot(self.shard_of(hash), hash) {
+            None => None,
+            Some(Some(earlier)) if may_lag.is_some() && self.may_follow(hash, key, earlier) => {
+                Some(earlier)
+            }
+            Some(_) => return false,
+        };
+        if may_lag == Some(true)
+            && follows.is_none()
+            && let Some(is_answered) = self.answer_nearby(hash, key, reply)
+        {
+            return is_answered;
+        }
+        let read = (hash, may_lag.map(|may_lag| SharedRead { key, may_lag, follows }));
         let template = |place, silent| ReplyTemplate {
             verb: Verb::Forwarded { is_read: true, has_value: true, place },
             silent,
         };
         match reply {
-            ReadReply::Value { last, .. } if key == NODE_LIST_KEY => self.push_node_list(last),
-            ReadReply::Binary(tag) if key == NODE_LIST_KEY => self.push_binary_node_list(tag, key),
             ReadReply::Value { cas, last } => {
                 let verb: &[u8] = if cas { b"gets " } else { b"get " };
-                self.forward(hash, &[verb, key, b"\r\n"], template(self.place(last), false), &[])
+                let template = template(self.place(last), false);
+                self.forward_in_order(read, &[verb, key, b"\r\n"], template, &[])
             }
-            ReadReply::Meta(plain) => self.forward(
-                hash,
+            ReadReply::Meta(plain) => self.forward_in_order(
+                read,
                 &[b"mg ", key, b" ", plain.text(), b"\r\n"],
                 template(KeyPlace::Alone, plain.quiet),
                 &[],
@@ -117,9 +168,37 @@ impl CommandContext<'_, '_, '_> {
                 stored[TAG_BYTES..][..key.len()].copy_from_slice(key);
                 let template = template(self.place(true), tag.quiet);
                 let stored = &stored[..TAG_BYTES + key.len()];
-                self.forward(hash, &[&tag.request(key.len()), key], template, stored)
+                self.forward_in_order(read, &[&tag.request(key.len()), key], template, stored)
             }
         }
+    }
+
+    fn may_follow(&mut self, hash: KeyHash, key: &[u8], earlier: u32) -> bool {
+        let earlier = (self.session.session_id, earlier);
+        self.session.cluster.as_mut().is_some_and(|it| it.forwarder.may_follow(hash, key, earlier))
+    }
+
+    /// Answers a read from a copy or from this node's records. Returns false if it has to wait, and
+    /// `None` if it must be forwarded.
+    #[inline]
+    fn answer_nearby(&mut self, hash: KeyHash, key: &[u8], reply: ReadReply<'_>) -> Option<bool> {
+        let found = self.session.cluster.as_mut()?.forwarder.nearby(hash, key)?;
+        let output = self.pending_replies.sink(self.output);
+        if output.is_full() {
+            return Some(false);
+        }
+        let Nearby::Copy(copy) = found else {
+            let record = self.session.replicated_record(hash, key)?;
+            nearby::encode_replicated(record, (hash, key, reply), &self.read_context, output);
+            return Some(true);
+        };
+        let pinned = match copy.value.len() >= PINNED_VALUE_BYTES_MIN {
+            true => Some(self.read_context.reader.pin_shared(&copy.value)?),
+            false => None,
+        };
+        nearby::count_copy_read(copy, key, &self.read_context);
+        nearby::encode_copy((copy, pinned), (key, &reply), &self.read_context, output);
+        Some(true)
     }
 
     /// The place of the current key. `last` is set if no key follows in its command.

@@ -259,7 +259,7 @@ fn answer_miss<'i, 'r>(
 }
 
 #[inline(always)]
-fn encode_read(
+pub(super) fn encode_read(
     read: &BatchedRead<'_>,
     found: Lookup<'_>,
     read_context: &ReadContext<'_>,

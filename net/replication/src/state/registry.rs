@@ -93,6 +93,18 @@ impl LinkRegistry {
         totals
     }
 
+    /// The counters of the links on which this node receives from `source`, each with its shard.
+    pub fn receivers(&self, source: u128) -> Vec<(u16, Arc<ReceiverCounters>)> {
+        let open = Arc::clone(&self.lock());
+        let of_source = open.iter().filter_map(|(_, link)| match link {
+            LinkInfo::Receiver { node, shard, counters, .. } if *node == source => {
+                Some((*shard, Arc::clone(counters)))
+            }
+            _ => None,
+        });
+        of_source.collect()
+    }
+
     /// Returns a copy of the list of open links.
     pub fn all(&self) -> Vec<LinkInfo> {
         let open = Arc::clone(&self.lock());

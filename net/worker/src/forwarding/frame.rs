@@ -11,6 +11,7 @@
 
 use ringcache_engine::checksum::crc32c;
 use ringcache_engine::limits::{ITEM_BYTES_MAX, SLOTS};
+use ringcache_engine::send_buffer::SendBuffer;
 use ringcache_engine::{Slot, Version};
 
 /// Length of a header.
@@ -32,6 +33,15 @@ pub enum ForwardKind {
     NotServed,
     /// A flush, for the primary that serves this slot: see [`parse_flush`].
     Flush(Slot),
+    /// The check of a copy of a key in this slot, or its answer. This kind and the later ones need
+    /// cluster format 4, and `payloads.rs` has their payloads.
+    Check(Slot),
+    /// A read for a replica of this slot, or its reply. An empty reply means: ask the primary.
+    ReplicaRead(Slot),
+    /// A replica asks for the positions of its primary's log, or gets them.
+    Positions,
+    /// A proxy asks for the topology, or gets it.
+    Routes,
 }
 
 /// Returns the version up to which all nodes delete their records, and the client's command.
@@ -60,6 +70,11 @@ pub struct ForwardHeader {
 pub struct InvalidFrame;
 
 impl ForwardHeader {
+    /// The header of a frame without a payload.
+    pub fn new(kind: ForwardKind, number: u64, epoch: u64) -> Self {
+        Self { kind, number, epoch, payload_bytes: 0 }
+    }
+
     /// Encodes the header.
     pub fn to_bytes(self) -> [u8; HEADER_BYTES] {
         let (kind, slot) = match self.kind {
@@ -67,6 +82,10 @@ impl ForwardHeader {
             ForwardKind::Reply => (1, 0),
             ForwardKind::NotServed => (2, 0),
             ForwardKind::Flush(slot) => (3, slot.0),
+            ForwardKind::Check(slot) => (4, slot.0),
+            ForwardKind::ReplicaRead(slot) => (5, slot.0),
+            ForwardKind::Positions => (6, 0),
+            ForwardKind::Routes => (7, 0),
         };
         let mut bytes = [0; HEADER_BYTES];
         bytes[..4].copy_from_slice(&self.payload_bytes.to_le_bytes());
@@ -79,6 +98,14 @@ impl ForwardHeader {
         bytes
     }
 
+    /// Appends a frame with this payload, whatever `payload_bytes` says.
+    #[inline]
+    pub fn push(self, payload: &[&[u8]], output: &mut SendBuffer) {
+        let payload_bytes = payload.iter().map(|part| part.len() as u32).sum();
+        output.push(&Self { payload_bytes, ..self }.to_bytes());
+        payload.iter().for_each(|part| output.push(part));
+    }
+
     fn read(bytes: &[u8; HEADER_BYTES]) -> Result<Self, InvalidFrame> {
         let [b0, b1, b2, b3, n0, n1, n2, n3, n4, n5, n6, n7, rest @ ..] = *bytes;
         let [e0, e1, e2, e3, e4, e5, e6, e7, s0, s1, k0, k1, checksum @ ..] = rest;
@@ -88,6 +115,10 @@ impl ForwardHeader {
             1 => ForwardKind::Reply,
             2 => ForwardKind::NotServed,
             3 if usize::from(slot) < SLOTS => ForwardKind::Flush(Slot(slot)),
+            4 if usize::from(slot) < SLOTS => ForwardKind::Check(Slot(slot)),
+            5 if usize::from(slot) < SLOTS => ForwardKind::ReplicaRead(Slot(slot)),
+            6 => ForwardKind::Positions,
+            7 => ForwardKind::Routes,
             _ => return Err(InvalidFrame),
         };
         let payload_bytes = u32::from_le_bytes([b0, b1, b2, b3]);
@@ -172,9 +203,13 @@ mod tests {
             ForwardKind::Reply,
             ForwardKind::NotServed,
             ForwardKind::Flush(Slot(1)),
+            ForwardKind::Check(Slot(2)),
+            ForwardKind::ReplicaRead(Slot(3)),
+            ForwardKind::Positions,
+            ForwardKind::Routes,
         ];
         let header = |number: u32| ForwardHeader {
-            kind: kinds[number as usize % 4],
+            kind: kinds[number as usize % kinds.len()],
             number: u64::MAX - u64::from(number),
             epoch: u64::MAX - u64::from(number),
             payload_bytes: number % 7,

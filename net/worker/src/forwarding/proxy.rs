@@ -6,9 +6,11 @@
 //! A command that only waits for a full link, or for memory for its reply, has no such timeout.
 
 mod broadcast;
+mod commands;
 mod deadlines;
 mod lanes;
 mod outages;
+mod patience;
 mod requests;
 
 use std::collections::VecDeque;
@@ -19,20 +21,23 @@ use ringcache_cluster::NodeId;
 use ringcache_engine::{Slot, Version};
 use ringcache_protocol::forward::{ForwardError, ForwardedCommand, Forwarder, Target};
 use ringcache_protocol::lock;
-use ringcache_protocol::node_control::SessionId;
 use ringcache_protocol::session::relayed::miss_of;
 
 use super::room::{AwaitedReply, ReplyRoom};
 use crate::limits::{
-    FORWARD_PROBE_PAUSE, FORWARD_REPLY_BYTES_SMALL, FORWARD_RETRY_PAUSE, FORWARD_SLOW_TIME_MAX,
-    FORWARD_STARVED_CHECKS, FORWARD_TIME_MAX,
+    FORWARD_PROBE_PAUSE, FORWARD_REPLY_BYTES_SMALL, FORWARD_RETRY_PAUSE, FORWARD_STARVED_CHECKS,
+    FORWARD_TIME_MAX,
 };
 use crate::routes::{Destination, Routes};
 use broadcast::Broadcast;
+pub(super) use commands::FailedCommand;
+pub use commands::{CompleteCommand, Errand, SendableCommand};
 use deadlines::Deadlines;
 use lanes::{Lanes, NO_NODE};
 use outages::{Outages, Passage};
-use requests::{Request, RequestState, Requests};
+use patience::Patience;
+pub(super) use requests::RequestState;
+use requests::{Request, Requests};
 
 const SEND_NOW: RequestState = RequestState::Unsent { not_before: Duration::ZERO };
 
@@ -42,8 +47,8 @@ const SEND_NOW: RequestState = RequestState::Unsent { not_before: Duration::ZERO
 /// turn with [`Proxy::expire`], [`Proxy::wake`], [`Proxy::dispatch`] and [`Proxy::dispatch_large`].
 pub struct Proxy {
     routes: Arc<Routes>,
-    requests: Requests,
-    lanes: Lanes,
+    pub(super) requests: Requests,
+    pub(super) lanes: Lanes,
     /// Requests that must be sent, some of them again.
     unsent: VecDeque<u64>,
     /// Whether any lane may have a queue.
@@ -52,44 +57,17 @@ pub struct Proxy {
     starved: VecDeque<u64>,
     wakes_at: Duration,
     deadlines: Deadlines,
+    patience: Patience,
     /// Commands to all nodes.
     broadcasts: Vec<Broadcast>,
     /// The time of the turn.
     at: Duration,
-    failed: Vec<FailedCommand>,
+    pub(super) failed: Vec<FailedCommand>,
     /// The nodes for which a command has become overdue. Clients may have given up by then.
     pub late: Vec<NodeId>,
     outages: Outages,
-}
-
-/// A command that can be sent now.
-pub struct SendableCommand<'c> {
-    /// Identifies the command and its reply.
-    pub number: u64,
-    /// The slot of its key.
-    pub slot: Slot,
-    /// For a flush, the version up to which all nodes delete their records.
-    pub flush: Option<Version>,
-    /// The command of the client.
-    pub command: &'c [u8],
-}
-
-/// A command whose reply must be passed to its session.
-#[derive(Debug, PartialEq, Eq)]
-pub struct CompleteCommand {
-    /// The session.
-    pub session_id: SessionId,
-    /// Number of the command within the session.
-    pub number: u32,
-    /// The combined reply of a command to all nodes, or the miss of a key whose node has failed.
-    /// `None`: use the reply that has just arrived.
-    pub reply: Option<Result<Vec<u8>, ForwardError>>,
-}
-
-/// A command that has failed, and whose session has not been notified yet.
-struct FailedCommand {
-    number: u64,
-    error: ForwardError,
+    /// The replies to reads that have come from other zones, and their length.
+    pub far_replies: (u64, u64),
 }
 
 impl Forwarder for Proxy {
@@ -103,7 +81,7 @@ impl Forwarder for Proxy {
 
     fn forward(&mut self, command: &ForwardedCommand<'_>) {
         match command.target {
-            Target::Slot(slot) => self.add(command, slot, false),
+            Target::Slot(slot) => _ = self.add(command, slot, Errand::Command),
             Target::AllNodes => {
                 self.broadcasts.push(Broadcast::new(command, self.at));
                 self.add_parts(command);
@@ -124,11 +102,13 @@ impl Proxy {
             starved: VecDeque::new(),
             wakes_at: Duration::ZERO,
             deadlines: Deadlines::default(),
+            patience: Patience::default(),
             broadcasts: Vec::new(),
             at: Duration::ZERO,
             failed: Vec::new(),
             late: Vec::new(),
             outages: Outages::default(),
+            far_replies: (0, 0),
         }
     }
 
@@ -145,14 +125,55 @@ impl Proxy {
             if let RequestState::Unsent { not_before } = &mut request.state {
                 *not_before = Duration::ZERO;
             }
+            if !matches!(request.state, RequestState::Sent { .. }) {
+                request.leave_replica();
+            }
         }
     }
 
-    fn add(&mut self, command: &ForwardedCommand<'_>, slot: Slot, is_part: bool) {
-        let lane = self.lanes.of_slot(&self.routes, slot);
-        let number = self.requests.add(command, (slot, is_part), (lane, &mut self.lanes), self.at);
-        self.deadlines.add(number, self.at);
-        self.unsent.push_back(number);
+    /// Adds a request, and returns its number unless it is a miss at once. An [`Errand::Held`] is
+    /// sent only after [`Proxy::send_now`].
+    #[inline]
+    pub(super) fn add(
+        &mut self,
+        command: &ForwardedCommand<'_>,
+        slot: Slot,
+        errand: Errand,
+    ) -> Option<u64> {
+        let Self { routes, requests, lanes, outages, at, .. } = self;
+        let (number, request) = requests.add(command, (slot, errand), (routes, lanes), *at);
+        self.deadlines.add(number, *at);
+        if !self.patience.admit((number, request), (routes, lanes), outages, *at) {
+            self.failed.push(FailedCommand {
+                number,
+                error: ForwardError::NoReply,
+                is_early: true,
+            });
+            return None;
+        }
+        match errand {
+            Errand::Held { .. } => request.state = RequestState::Held,
+            _ => self.unsent.push_back(number),
+        }
+        Some(number)
+    }
+
+    /// Sends a request that has waited for something else, or that its replica has not answered.
+    pub(super) fn send_now(&mut self, number: u64) {
+        let Some(request) = self.requests.find(number) else { return };
+        request.leave_replica();
+        if !matches!(request.state, RequestState::Unsent { .. } | RequestState::Queued) {
+            request.set_state(SEND_NOW, &mut self.lanes);
+            (request.added_at, request.served_at) = (self.at, self.at);
+            self.unsent.push_back(number);
+        }
+    }
+
+    /// Lets a read wait until there is memory for its reply.
+    pub(super) fn starve(&mut self, number: u64) {
+        let Some(request) = self.requests.find(number) else { return };
+        request.starve(&mut self.lanes);
+        self.starved.push_back(number);
     }
 
     /// Passes each command that may be sent now to `send`, which returns false if there is no
@@ -168,12 +189,15 @@ impl Proxy {
         mut send: impl FnMut(Destination<'_>, SendableCommand<'_>) -> bool,
     ) {
         self.outages.probe(&self.routes, self.at, &mut send);
-        for _ in 0..self.unsent.len() {
-            let Some(number) = self.unsent.pop_front() else { return };
+        let mut left = self.unsent.len();
+        while left > 0
+            && let Some(number) = self.unsent.pop_front()
+        {
+            left -= 1;
             // It may have expired.
             let Some(request) = self.requests.find(number) else { continue };
             let RequestState::Unsent { not_before } = request.state else { continue };
-            let destination = self.routes.destination(request.slot());
+            let destination = request.destination(&self.routes);
             let node = match destination {
                 Destination::Here if serves => Some(NodeId::default()),
                 Destination::Node(owner) => Some(owner.node),
@@ -184,7 +208,7 @@ impl Proxy {
                 _ => self.outages.admit(node, request.refused_by == node, self.at),
             };
             if passage == Passage::Fail {
-                self.failed.push(FailedCommand { number, error: ForwardError::NotServed });
+                self.failed.push(FailedCommand::of(number, ForwardError::NotServed));
                 continue;
             }
             let is_given_up = request.refused_by == node
@@ -192,7 +216,7 @@ impl Proxy {
                 && self.at >= request.served_at + FORWARD_TIME_MAX;
             let is_due = not_before <= self.at && passage == Passage::Send && !is_given_up;
             let slot = request.slot();
-            request.move_to(self.lanes.of_slot(&self.routes, slot), &mut self.lanes);
+            request.move_to(request.next_lane(&self.routes, &self.lanes), &mut self.lanes);
             if let Some(earlier) =
                 request.earlier_values.filter(|_| is_due && request.lane != NO_NODE)
                 && self.lanes.expected_bytes(slot) > FORWARD_REPLY_BYTES_SMALL
@@ -202,11 +226,14 @@ impl Proxy {
                 self.lanes[request.lane].push(number, earlier);
                 continue;
             }
-            let flush =
-                request.is_part.then(|| Broadcast::agree_on(&mut self.broadcasts, request, newest));
-            let sendable = SendableCommand { number, slot, flush, command: &request.command };
-            match node.filter(|_| is_due && send(destination, sendable)) {
+            let flush = (request.errand == Errand::Part)
+                .then(|| Broadcast::agree_on(&mut self.broadcasts, request, newest));
+            match node.filter(|_| is_due && send(destination, request.sendable(number, flush))) {
                 Some(node) => request.state = RequestState::Sent { node, at: self.at },
+                None if request.leave_replica() => {
+                    self.unsent.push_front(number);
+                    left += 1;
+                }
                 None => self.unsent.push_back(number),
             }
         }
@@ -237,13 +264,16 @@ impl Proxy {
     fn send_large(
         &mut self,
         number: u64,
-        room: impl FnOnce(AwaitedReply) -> ReplyRoom,
-        send: impl FnOnce(Destination<'_>, SendableCommand<'_>) -> bool,
+        room: &mut impl FnMut(AwaitedReply) -> ReplyRoom,
+        send: &mut impl FnMut(Destination<'_>, SendableCommand<'_>) -> bool,
     ) -> bool {
         let Some(request) = self.requests.find(number) else { return true };
         let (slot, lane) = (request.slot(), &self.lanes[request.lane]);
         let (node, bytes) = (lane.node, self.lanes.expected_bytes(slot));
-        if self.lanes.of_slot(&self.routes, slot) != request.lane
+        if self.outages.is_late(node, self.at) {
+            request.leave_replica();
+        }
+        if request.next_lane(&self.routes, &self.lanes) != request.lane
             || self.outages.admit(Some(node), false, self.at) != Passage::Send
         {
             request.state = SEND_NOW;
@@ -253,17 +283,13 @@ impl Proxy {
         if !lane.has_window_for(bytes) {
             return false;
         }
-        match room(AwaitedReply::of(request.id(), bytes, lane.requested_bytes)) {
+        let reply = AwaitedReply::of(request.id(), bytes, lane.requested_bytes);
+        match if request.check_time().is_some() { ReplyRoom::Free } else { room(reply) } {
             ReplyRoom::Gone if request.is_read => self.requests.release(number, &mut self.lanes),
-            ReplyRoom::Later => {
-                request.starve(&mut self.lanes);
-                self.starved.push_back(number);
-            }
+            ReplyRoom::Later => self.starve(number),
             ReplyRoom::Free | ReplyRoom::Gone => {
-                let sendable =
-                    SendableCommand { number, slot, flush: None, command: &request.command };
-                if !send(self.routes.destination(slot), sendable) {
-                    return false;
+                if !send(request.destination(&self.routes), request.sendable(number, None)) {
+                    return request.leave_replica() && self.send_large(number, room, send);
                 }
                 request.state = RequestState::Sent { node, at: self.at };
                 request.request_bytes(bytes, &mut self.lanes);
@@ -286,9 +312,10 @@ impl Proxy {
             let requested = self.lanes[lane].requested_bytes;
             if room(AwaitedReply::of(request.id(), bytes, requested)) == ReplyRoom::Later {
                 self.starved.push_back(number);
+            } else if matches!(request.errand, Errand::Held { .. }) {
+                self.requests.woken.push_back(number);
             } else {
-                (request.state, request.added_at, request.served_at) = (SEND_NOW, self.at, self.at);
-                self.unsent.push_back(number);
+                self.send_now(number);
             }
         }
         self.starved.len()
@@ -311,8 +338,7 @@ impl Proxy {
             return false;
         }
         self.lanes.note_reply(request.slot(), bytes);
-        request.starve(&mut self.lanes);
-        self.starved.push_back(number);
+        self.starve(number);
         true
     }
 
@@ -324,10 +350,14 @@ impl Proxy {
         reply: Result<&[u8], ForwardError>,
     ) -> Option<CompleteCommand> {
         let request = self.requests.find(number)?;
-        let (id, is_part) = (request.id(), request.is_part);
+        let (id, is_part) = (request.id(), request.errand == Errand::Part);
         if let (RequestState::Sent { at, .. }, Ok(reply)) = (request.state, reply) {
             let lane = &mut self.lanes[request.lane];
             lane.answered_up_to = lane.answered_up_to.max(at);
+            if lane.is_far && request.is_read {
+                self.far_replies =
+                    (self.far_replies.0 + 1, self.far_replies.1 + reply.len() as u64);
+            }
             if request.earlier_values.is_some() {
                 self.lanes.note_reply(request.slot(), reply.len());
             }
@@ -349,7 +379,7 @@ impl Proxy {
         request.refused_by = Some(node).filter(|_| latest == Version::ZERO);
         request.set_state(RequestState::Unsent { not_before }, &mut self.lanes);
         self.unsent.push_back(number);
-        if request.is_part {
+        if request.errand == Errand::Part {
             let command = request.id();
             self.restart_broadcast(command, latest);
         }
@@ -377,12 +407,14 @@ impl Proxy {
     pub fn handle_lost(&mut self, node: NodeId) {
         self.outages.note_lost(node);
         for (number, request) in self.requests.iter_mut().filter(|it| it.1.is_sent_to(node)) {
-            if request.is_read && !std::mem::replace(&mut request.is_repeated, true) {
+            if request.leave_replica()
+                || request.is_read && !std::mem::replace(&mut request.is_repeated, true)
+            {
                 request.set_state(SEND_NOW, &mut self.lanes);
                 self.unsent.push_back(number);
                 continue;
             }
-            self.failed.push(FailedCommand { number, error: request.lost_error() });
+            self.failed.push(FailedCommand::of(number, request.lost_error()));
         }
     }
 
@@ -394,50 +426,40 @@ impl Proxy {
     /// Fails the commands whose deadline has passed. `unanswered` is called with the node of each
     /// command that was sent, and the time of sending.
     pub fn expire(&mut self, mut unanswered: impl FnMut(NodeId, Duration)) {
-        self.outages.expire(self.at, &mut unanswered);
-        let at = self.at;
-        while let Some((number, is_first)) = self.deadlines.pop_due(&mut self.requests, at) {
-            let request = self.requests.find(number).expect("only pending requests are due");
-            let lane = match request.state {
-                RequestState::Starved => {
-                    self.deadlines.add(number, at);
-                    continue;
-                }
-                RequestState::Sent { .. } => &self.lanes[request.lane],
-                _ => &self.lanes[self.lanes.of_slot(&self.routes, request.slot())],
-            };
-            let is_advancing = request.is_advancing(lane, at);
-            let is_unsent = !matches!(request.state, RequestState::Sent { .. });
-            let has_time = is_advancing || is_unsent && at < request.served_at + FORWARD_TIME_MAX;
-            if !has_time || at >= request.added_at + FORWARD_SLOW_TIME_MAX {
-                let mut error = ForwardError::NotServed;
-                if let RequestState::Sent { node, at } = request.state {
-                    unanswered(node, at);
-                    error = request.lost_error();
-                }
-                if !has_time {
-                    self.outages.note_timeout(request, &self.routes, at);
-                }
-                self.failed.push(FailedCommand { number, error });
-                continue;
+        let Self { routes, requests, lanes, outages, at, late, .. } = self;
+        outages.expire(*at, |node, sent_at| {
+            late.push(node);
+            unanswered(node, sent_at);
+        });
+        while let Some((number, has_time)) =
+            self.deadlines.pop(requests, (routes, lanes), late, *at)
+        {
+            let request = requests.find(number).expect("only pending requests are due");
+            let mut error = ForwardError::NotServed;
+            if let RequestState::Sent { node, at } = request.state {
+                unanswered(node, at);
+                error = request.lost_error();
             }
-            if is_advancing && request.refused_by != Some(lane.node) {
-                request.served_at = at;
+            if !has_time {
+                outages.note_timeout(request, routes, *at);
             }
-            if is_first
-                && at >= request.added_at + FORWARD_TIME_MAX
-                && !lock::is_wait(&request.command)
-            {
-                self.late.push(lane.node);
-            }
-            self.deadlines.extend(number, at);
+            self.failed.push(FailedCommand::of(number, error));
+        }
+        while let Some((number, may_fall_back)) = self.patience.pop(
+            &mut self.requests,
+            (&self.routes, &self.lanes),
+            &mut self.outages,
+            self.at,
+        ) {
+            let failed = FailedCommand { number, error: ForwardError::NoReply, is_early: true };
+            if may_fall_back { self.send_now(number) } else { self.failed.push(failed) }
         }
     }
 
     /// The present owner of the key of the command that [`Proxy::take_failed`] returns next, unless
     /// the command was sent to a former one.
     pub fn owner_of_failed(&mut self) -> Option<NodeId> {
-        let request = self.requests.find(self.failed.last()?.number)?;
+        let request = self.requests.find(self.failed.last().filter(|it| !it.is_early)?.number)?;
         let Destination::Node(owner) = self.routes.destination(request.slot()) else { return None };
         match request.state {
             RequestState::Sent { node, .. } if node != owner.node => None,
@@ -448,7 +470,7 @@ impl Proxy {
     /// Removes one failed command. Returns its error, and the client's command unless other parts
     /// of it are still pending.
     pub fn take_failed(&mut self) -> Option<(ForwardError, Option<CompleteCommand>)> {
-        let FailedCommand { number, error } = self.failed.pop()?;
+        let FailedCommand { number, error, .. } = self.failed.pop()?;
         let is_lost = |it: &&mut Request| {
             it.is_read && self.routes.destination(it.slot()) == Destination::Lost
         };
@@ -464,12 +486,10 @@ impl Proxy {
         if !self.unsent.is_empty() || !self.failed.is_empty() || !self.starved.is_empty() {
             return Some(FORWARD_RETRY_PAUSE);
         }
-        if self.outages.has_silent_nodes() {
-            return Some(FORWARD_PROBE_PAUSE);
-        }
-        let next = self.deadlines.next().map(|deadline| deadline.saturating_sub(at));
+        let next = self.deadlines.next().into_iter().chain(self.patience.next());
         // A link that could not be opened or was full causes no event.
-        next.into_iter().chain(self.has_queued.then_some(FORWARD_PROBE_PAUSE)).min()
+        let polls = self.has_queued || self.outages.has_silent_nodes();
+        next.map(|it| it.saturating_sub(at)).chain(polls.then_some(FORWARD_PROBE_PAUSE)).min()
     }
 }
 

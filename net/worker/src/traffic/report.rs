@@ -70,6 +70,7 @@ pub(super) fn rank_all(windows: &[Window], delimiter: u8, limit: usize) -> HotRe
         keys: rank(keys, limit),
         prefixes: rank(prefixes, limit),
         slots: rank(slots, limit),
+        reads: None,
     }
 }
 

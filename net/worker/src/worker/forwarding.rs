@@ -1,11 +1,12 @@
 //! Forwards the commands of a worker's clients to the nodes that serve their keys, and executes the
 //! commands that other nodes forward. All commands of a turn leave in one send per node.
-//!
-//! Replies go straight to the [`ClientServer`]: returning them as values would cost a copy.
 
 mod links;
 mod local_cluster;
+mod positions;
+mod queries;
 mod relays;
+mod replies;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,8 +14,6 @@ use std::time::Duration;
 use ringcache_cluster::NodeId;
 use ringcache_engine::{KeyHash, Reader, SlotSpan, Version};
 use ringcache_protocol::context::SessionContext;
-use ringcache_protocol::forward::ForwardError;
-use ringcache_protocol::session::Session;
 use ringcache_protocol::session::relayed::{RelayStage, RelayedCommand};
 use ringcache_protocol::wire::peek;
 use ringcache_uring::connection::ConnectionId;
@@ -23,20 +22,21 @@ use ringcache_uring::driver::{Driver, Outgoing, Received};
 use super::serving::ClientServer;
 use super::{Host, Local};
 use crate::endpoint::Endpoint;
-use crate::forwarding::frame::{ForwardKind, InvalidFrame, parse_flush};
-use crate::forwarding::proxy::{CompleteCommand, SendableCommand};
+use crate::forwarding::frame::{ForwardHeader, ForwardKind, InvalidFrame, parse_flush};
+use crate::forwarding::proxy::{Errand, SendableCommand};
 use crate::limits::{FLUSH_AHEAD_MILLIS, FORWARD_REDIAL_PAUSE};
 use crate::routes::Destination;
 use crate::routing::Routing;
 use crate::worker::message::{ForwardEnd, NewForwardLink};
 use links::{ForwardLink, ForwardLinks};
 pub use local_cluster::LocalCluster;
+use positions::Positions;
+use queries::Query;
 use relays::{Origin, Relays};
+use replies::Replies;
 
 /// Number of forwarded commands whose records are prefetched together.
 const PREFETCH_FRAMES: usize = Reader::PREFETCH_KEYS_MAX;
-/// A reply up to this length is never dropped for lack of memory.
-const REPLY_BYTES_KEPT: usize = 1024;
 
 /// A worker's part in a cluster. In each turn, call [`Forwarding::begin_turn`], then
 /// [`Forwarding::serve`], and [`Forwarding::end_turn`] last.
@@ -44,9 +44,10 @@ pub(super) struct Forwarding {
     pub cluster: LocalCluster,
     links: ForwardLinks,
     relays: Relays,
-    /// The client whose replies are stored but whose session has not resumed yet. Replies to a
-    /// pipeline arrive together, so the session resumes once for all of them.
-    answered: Option<ConnectionId>,
+    replies: Replies,
+    positions: Positions,
+    /// The newest epoch in the frames of owners.
+    heard_epoch: u64,
     /// There is more work than fits into one turn.
     has_more: bool,
 }
@@ -59,25 +60,27 @@ pub(super) struct ForwardHost<'w> {
 }
 
 impl Forwarding {
-    pub fn new(routing: Arc<Routing>) -> Self {
-        let cluster = LocalCluster::new(routing);
+    pub fn new(routing: Arc<Routing>, copy_bytes: usize) -> Self {
         Self {
-            cluster,
+            cluster: LocalCluster::new(routing, copy_bytes),
             links: ForwardLinks::default(),
             relays: Relays::default(),
-            answered: None,
+            replies: Replies::default(),
+            positions: Positions::default(),
+            heard_epoch: 0,
             has_more: false,
         }
     }
 
     /// Whether there is work that does not wait for an event.
     pub fn has_work(&self) -> bool {
-        self.has_more
+        self.has_more || self.cluster.router.has_work()
     }
 
-    /// The time until a forwarded command must be retried or times out.
+    /// The time until a forwarded command must be retried or times out, or a check is due.
     pub fn next_timeout(&self, at: Duration) -> Option<Duration> {
-        self.cluster.proxy.next_timeout(at)
+        let of_commands = self.cluster.router.proxy.next_timeout(at);
+        of_commands.into_iter().chain(Positions::next_timeout(&self.cluster)).min()
     }
 
     /// Whether a pending reply to another node needs a record in these slots.
@@ -106,7 +109,7 @@ impl Forwarding {
         more: bool,
         ForwardHost { local, driver, .. }: &mut ForwardHost<'_>,
     ) {
-        let proxy = &mut self.cluster.proxy;
+        let proxy = &mut self.cluster.router.proxy;
         self.links.handle_received(connection_id, (received, more), proxy, local, driver);
     }
 
@@ -139,14 +142,15 @@ impl Forwarding {
             self.drop_late_replies(host);
         }
         host.local.locks.iter_mut().for_each(|locks| locks.update_routes());
+        self.positions.note_reached(&mut self.cluster, host.local);
     }
 
     /// Executes the commands that other nodes have forwarded, and passes the replies of other nodes
     /// to the waiting sessions.
     pub fn serve(&mut self, host: &mut ForwardHost<'_>) {
         self.has_more = false;
-        for index in self.links.table.indexes() {
-            self.take_frames(index, host);
+        for at in 0..self.links.active.len() {
+            self.take_frames(self.links.active[at], host);
         }
         if self.relays.has_starving() {
             self.resume_starving(host);
@@ -155,22 +159,27 @@ impl Forwarding {
 
     /// Sends commands and replies to other nodes.
     pub fn end_turn(&mut self, host: &mut ForwardHost<'_>) {
-        self.cluster.proxy.expire(|node, sent_at| self.links.close_if_silent(node, sent_at));
-        let LocalCluster { routing, routes, proxy, .. } = &mut self.cluster;
-        proxy.late.drain(..).for_each(|node| routing.failures.note(routes, node));
-        self.fail_commands(host);
-        let starved = self.cluster.proxy.wake(|reply| host.clients.room_for(reply, host.local));
+        let LocalCluster { routing, routes, router, .. } = &mut self.cluster;
+        router.proxy.expire(|node, sent_at| self.links.close_if_silent(node, sent_at));
+        router.proxy.late.drain(..).for_each(|node| routing.failures.note(routes, node));
+        // A session that resumes may execute writes that the replication links must send.
+        self.has_more |= self.replies.fail_commands(&mut self.cluster, host);
+        let proxy = &mut self.cluster.router.proxy;
+        let starved = proxy.wake(|reply| host.clients.room_for(reply, host.local));
         host.clients.note_starved_replies(starved, host.local);
+        self.has_more |= self.replies.settle_copies(&mut self.cluster, host);
         self.send_commands(host);
-        self.fail_commands(host);
+        Positions::ask(&mut self.cluster, &mut self.links, host.local);
+        self.has_more |= self.replies.fail_commands(&mut self.cluster, host);
         // The lease must be checked before any reply to another node reaches the kernel.
         if self.cluster.has_lost_lease() {
             self.drop_late_replies(host);
         }
-        for index in self.links.table.indexes() {
-            self.has_more |=
-                self.links.poll(index, &mut self.cluster, host.local.number, host.driver);
-        }
+        self.has_more |= self.links.poll_all(&mut self.cluster, host.local.number, host.driver);
+        let (router, counters) = (&self.cluster.router, host.local.counters());
+        counters.copy_bytes.set(router.copy_bytes() as u64);
+        counters.other_zone_reads.set(router.proxy.far_replies.0);
+        counters.other_zone_bytes.set(router.proxy.far_replies.1);
     }
 
     /// Handles the frames that a connection has received.
@@ -196,7 +205,7 @@ impl Forwarding {
             !link.connection.is_closing() && !link.is_blocked() && link.reader.has_frame();
         link.report_progress(host.local.at, self.cluster.routes.epoch);
         *self.links.table.value(index) = Some(link);
-        self.resume_answered(host);
+        self.replies.resume_answered(&mut self.cluster, host);
     }
 
     /// Handles one frame. Returns false if there is none, or if the other node has to wait.
@@ -210,32 +219,29 @@ impl Forwarding {
             return Ok(false);
         }
         let Some((header, payload)) = link.reader.next_frame()? else { return Ok(false) };
-        let (slot, admitted, command) = match (link.end, header.kind) {
-            (ForwardEnd::Owner(_), ForwardKind::Reply) => {
-                self.complete(header.number, payload, host);
-                return Ok(true);
-            }
-            (ForwardEnd::Owner(_), ForwardKind::NotServed) => {
-                let latest = parse_flush(payload).map_or(Version::ZERO, |(latest, _)| latest);
-                self.cluster.proxy.retry(header.number, latest);
-                host.local.counters().forward_retries.add(1);
-                return Ok(true);
-            }
-            (ForwardEnd::Proxy, ForwardKind::Command(slot)) => {
+        if link.end != ForwardEnd::Proxy {
+            return self.take_answer(header, payload, host).map(|()| true);
+        }
+        let query = Query { header, payload, from: connection_id, output: &mut link.output.output };
+        let (slot, admitted, command) = match header.kind {
+            ForwardKind::Command(slot) | ForwardKind::Check(slot) => {
                 let is_served = self.cluster.lend().served.has(slot)
                     && !self.relays.would_overtake(connection_id, Some(slot));
+                if is_served && header.kind == ForwardKind::Check(slot) {
+                    return query.check(&self.cluster, host.local).map(|()| true);
+                }
                 (slot, if is_served { Ok(()) } else { Err(Version::ZERO) }, payload)
             }
-            (ForwardEnd::Proxy, ForwardKind::Flush(slot)) => {
+            ForwardKind::Flush(slot) => {
                 let (version, command) = parse_flush(payload)?;
                 let admitted = if self.relays.would_overtake(connection_id, None) {
                     Err(Version::ZERO)
                 } else {
-                    self.admit_flush(version, Some(header.epoch), host.local)
+                    self.cluster.admit_flush(version, Some(header.epoch), host.local)
                 };
                 (slot, admitted, command)
             }
-            _ => return Err(InvalidFrame),
+            _ => return query.answer(&mut self.cluster, host.local).map(|()| true),
         };
         let (number, epoch, output) =
             (header.number, self.cluster.routes.epoch, &mut link.output.output);
@@ -253,82 +259,38 @@ impl Forwarding {
         Ok(true)
     }
 
-    /// Prepares to execute a flush that deletes all records up to `version`. `epoch` is the
-    /// sender's topology epoch if the flush comes from another node.
-    ///
-    /// Errors: a version to try next if this node has newer records. Zero if it has a different
-    /// epoch or does not serve all of its slots, because a record in a moving slot could then miss
-    /// the flush.
-    fn admit_flush(
-        &self,
-        version: Version,
-        epoch: Option<u64>,
-        local: &mut Local,
-    ) -> Result<(), Version> {
-        let cluster = &self.cluster;
-        let is_same = epoch.is_none_or(|epoch| epoch == cluster.routes.epoch);
-        if !is_same || !cluster.routes.is_whole || !cluster.has_lease {
-            return Err(Version::ZERO);
-        }
-        // Clients write on until the next attempt arrives. The margin is counted from the clock, so
-        // that a series of flushes does not drive the versions ahead of it.
-        let soon = local.now.unix_millis + FLUSH_AHEAD_MILLIS;
-        let next_try = |latest: Version| Version::last_of(soon.max(latest.unix_millis()));
-        local.shard.agree_on_flush(version).map_err(next_try)
-    }
-
-    /// Passes the reply to a forwarded command to the proxy.
-    fn complete(&mut self, number: u64, reply: &[u8], host: &mut ForwardHost<'_>) {
-        let room = |reply| host.clients.room_for(reply, host.local);
-        if reply.len() > REPLY_BYTES_KEPT && self.cluster.proxy.postpone(number, reply.len(), room)
-        {
-            return;
-        }
-        if let Some(command) = self.cluster.proxy.complete(number, Ok(reply)) {
-            self.answer(&command, Ok(reply), host);
-        }
-    }
-
-    /// Passes a reply to the session that waits for it. Call [`Forwarding::resume_answered`] after
-    /// the last one.
-    fn answer(
+    /// Handles a frame from a node to which this one forwards.
+    fn take_answer(
         &mut self,
-        command: &CompleteCommand,
-        reply: Result<&[u8], ForwardError>,
+        header: ForwardHeader,
+        payload: &[u8],
         host: &mut ForwardHost<'_>,
-    ) {
-        let client = ConnectionId::from_bits(command.session_id.0);
-        if self.answered != Some(client) {
-            self.resume_answered(host);
+    ) -> Result<(), InvalidFrame> {
+        let (ForwardHeader { number, epoch, .. }, cluster) = (header, &mut self.cluster);
+        if epoch > cluster.routes.epoch && std::mem::replace(&mut self.heard_epoch, epoch) != epoch
+        {
+            cluster.routing.report_epoch(epoch);
         }
-        let Some(session) = host.clients.session(client) else { return };
-        let combined = command.reply.as_ref();
-        let reply = combined.map_or(reply, |combined| combined.as_deref().map_err(|error| *error));
-        session.store_forwarded(command.number, reply, &host.local.reader);
-        self.answered = Some(client);
-    }
-
-    fn resume_answered(&mut self, ForwardHost { local, driver, clients }: &mut ForwardHost<'_>) {
-        if let Some(client) = self.answered.take() {
-            let host = &mut Host { local, driver, cluster: Some(&mut self.cluster) };
-            clients.resume(client, host, Session::handle_forwarded);
-        }
-    }
-
-    /// Reports failed commands to their sessions.
-    fn fail_commands(&mut self, host: &mut ForwardHost<'_>) {
-        loop {
-            let LocalCluster { routing, routes, proxy, .. } = &mut self.cluster;
-            proxy.owner_of_failed().into_iter().for_each(|it| routing.failures.note(routes, it));
-            let Some((error, command)) = proxy.take_failed() else { return };
-            host.local.counters().forward_errors.add(1);
-            if let Some(command) = command {
-                self.answer(&command, Err(error), host);
-                self.resume_answered(host);
-                // The session may have executed writes that the replication links must send.
-                self.has_more = true;
+        match header.kind {
+            ForwardKind::ReplicaRead(_) if !cluster.router.admit_replica_reply(number, payload) => {
             }
+            ForwardKind::Reply | ForwardKind::ReplicaRead(_) => {
+                self.replies.complete((number, payload), cluster, host);
+            }
+            ForwardKind::NotServed => {
+                let latest = parse_flush(payload).map_or(Version::ZERO, |(latest, _)| latest);
+                cluster.router.proxy.retry(number, latest);
+                host.local.counters().forward_retries.add(1);
+            }
+            ForwardKind::Check(_) => {
+                cluster.router.handle_checked((number, epoch), payload, host.local.now.seconds)?;
+            }
+            ForwardKind::Positions => {
+                self.positions.handle_answer((header, payload), cluster, host.local)?;
+            }
+            _ => return Err(InvalidFrame),
         }
+        Ok(())
     }
 
     /// Sends the commands that can be sent now. Commands for slots that have moved to this node in
@@ -337,34 +299,33 @@ impl Forwarding {
         let (worker, at, counters) = (host.local.number, host.local.at, host.local.counters());
         let soon = Version::last_of(host.local.now.unix_millis + FLUSH_AHEAD_MILLIS);
         let newest = soon.max(host.local.shard.latest());
-        let LocalCluster { routing, routes, proxy, has_lease, .. } = &mut self.cluster;
-        let mut local_commands: Vec<(Origin, Option<Version>, Vec<u8>)> = Vec::new();
+        let LocalCluster { routing, routes, router, has_lease, .. } = &mut self.cluster;
+        let (proxy, mut local_commands) = (&mut router.proxy, Vec::new());
         let mut send = |destination: Destination<'_>, sendable: SendableCommand<'_>| {
             let Destination::Node(owner) = destination else {
-                let SendableCommand { number, slot, flush, command } = sendable;
+                let SendableCommand { number, slot, errand, flush, command } = sendable;
                 let origin = Origin { connection_id: None, number, slot };
-                local_commands.push((origin, flush, command.to_vec()));
+                local_commands.push((origin, errand, flush, command.to_vec()));
                 return true;
             };
-            if let Some(link) = self.links.find_owner(owner.node) {
-                let is_sent = link.send(&sendable, routes.epoch);
-                counters.forwarded.add(u64::from(is_sent && !sendable.command.is_empty()));
-                return is_sent;
-            }
-            if self.links.begin_dial(owner.node, at) {
-                routing.dial(worker, owner);
-            }
-            false
+            let link = self.links.reach(owner, routing, (worker, at));
+            let is_sent = link.is_some_and(|link| link.send(&sendable, routes.epoch));
+            counters.forwarded.add(u64::from(is_sent && !sendable.command.is_empty()));
+            is_sent
         };
         proxy.dispatch(*has_lease, newest, &mut send);
         proxy.dispatch_large(|reply| host.clients.room_for(reply, host.local), send);
-        for (origin, flush, command) in local_commands {
+        for (origin, errand, flush, command) in local_commands {
             // The command may be a write that the replication links must send.
             self.has_more = true;
-            if let Some(Err(latest)) =
-                flush.map(|version| self.admit_flush(version, None, host.local))
+            if let Errand::Check(_) = errand {
+                let seconds = host.local.now.seconds;
+                // An empty answer is valid. The reads that have waited for it follow.
+                _ = self.cluster.router.handle_checked((origin.number, 0), &[], seconds);
+            } else if let Some(Err(latest)) =
+                flush.map(|version| self.cluster.admit_flush(version, None, host.local))
             {
-                self.cluster.proxy.retry(origin.number, latest);
+                self.cluster.router.proxy.retry(origin.number, latest);
             } else if let Some(reply) = self.relays.begin(origin, &command, host.local) {
                 self.finish_relay(origin, reply, host);
             }
@@ -390,13 +351,13 @@ impl Forwarding {
     fn refuse_if_outdated(&mut self, origin: Origin) -> bool {
         let is_awaited = match origin.connection_id {
             Some(id) => self.links.find(id).is_some_and(|link| !link.connection.is_closing()),
-            None => self.cluster.proxy.is_pending(origin.number),
+            None => self.cluster.router.proxy.is_pending(origin.number),
         };
         if is_awaited && self.cluster.lend().served.has(origin.slot) {
             return false;
         }
         match origin.connection_id.map(|connection_id| self.links.find(connection_id)) {
-            None => self.cluster.proxy.retry(origin.number, Version::ZERO),
+            None => self.cluster.router.proxy.retry(origin.number, Version::ZERO),
             Some(None) => {}
             Some(Some(link)) => {
                 link.relayed -= 1;
@@ -417,8 +378,8 @@ impl Forwarding {
         match origin.connection_id.map(|connection_id| self.links.find(connection_id)) {
             None => {
                 let reply = relayed.reply.pieces().collect::<Vec<_>>().concat();
-                self.complete(origin.number, &reply, host);
-                self.resume_answered(host);
+                self.replies.complete((origin.number, &reply), &mut self.cluster, host);
+                self.replies.resume_answered(&mut self.cluster, host);
             }
             // The connection has closed in the meantime.
             Some(None) => {}

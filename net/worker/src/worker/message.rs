@@ -121,6 +121,9 @@ pub struct ForwardPeer {
 }
 
 impl ForwardPeer {
+    /// The worker that a proxy names on a connection that only asks for the topology.
+    pub const FOLLOWER: u16 = u16::MAX;
+
     /// Which of this node's `workers` executes the peer's commands. It is the same one for each new
     /// connection, so that the commands stay in order.
     pub fn executor(self, workers: u16) -> u16 {

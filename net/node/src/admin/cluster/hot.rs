@@ -1,4 +1,4 @@
-//! `ringctl cluster hot`: the busiest slots and keys of all primaries.
+//! `ringctl cluster hot`: the busiest slots and keys of all nodes, and where reads come from.
 
 use std::cmp::Reverse;
 use std::thread;
@@ -8,29 +8,30 @@ use ringcache_cluster::{RequestRate, status};
 use ringcache_monitor::admin::{
     ClusterHotEntry, ClusterHotReport, HotEntry, HotQuery, HotRanking, HotReport,
 };
-use ringcache_worker::traffic::Traffic;
+use ringcache_monitor::report::ReadOrigins;
 
 use super::snapshot;
-use crate::admin::{AdminError, KeyContext, hot};
+use crate::admin::AdminError;
+use crate::admin::members::MemberDialler;
 use crate::cluster::Cluster;
 
 /// Length of each list.
 const LIMIT: usize = 10;
 const REPLY_TIME_MAX: Duration = Duration::from_secs(3);
 
-/// Asks all primaries at the same time. Those that do not answer are named in the result.
+/// Asks all primaries, and all other nodes that are up, at the same time. Those that do not answer are named in the result.
 pub(in crate::admin) fn hot(
     cluster: &Cluster,
-    context: KeyContext<'_>,
-    traffic: &Traffic,
+    members: &MemberDialler,
+    own_report: &(dyn Fn(usize) -> Result<HotReport, AdminError> + Sync),
 ) -> Result<ClusterHotReport, AdminError> {
     let (topology, _) = snapshot(cluster)?;
     let own = status::address(&topology, cluster.call(|node, _| node.id())?);
-    let nodes =
-        topology.groups.iter().filter_map(|group| status::address(&topology, group.primary));
+    let asked = topology.nodes.iter().filter(|it| it.is_up || topology.led_by(it.id).is_some());
+    let nodes = asked.filter_map(|member| status::address(&topology, member.id));
     let report_of = move |node| match Some(node) == own {
-        true => Ok(hot::report(traffic, context.tasks, LIMIT)?),
-        false => context.members.ask(node, &HotQuery(LIMIT), REPLY_TIME_MAX),
+        true => own_report(LIMIT),
+        false => members.ask(node, &HotQuery(LIMIT), REPLY_TIME_MAX),
     };
     let (mut reports, mut errors) = (Vec::new(), Vec::new());
     thread::scope(|scope| {
@@ -44,9 +45,11 @@ pub(in crate::admin) fn hot(
             }
         }
     });
+    let groups = topology.groups.len();
     Ok(ClusterHotReport {
-        slots: ranking(&reports, |report| &report.slots, |entry| &mut entry.slot),
-        keys: ranking(&reports, |report| &report.keys, |entry| &mut entry.key),
+        reads: reports.iter().filter_map(|(_, report)| report.reads).reduce(ReadOrigins::plus),
+        slots: ranking(&reports, groups, |report| &report.slots, |entry| &mut entry.slot),
+        keys: ranking(&reports, groups, |report| &report.keys, |entry| &mut entry.key),
         errors,
     })
 }
@@ -58,6 +61,7 @@ fn rate(requests: f64, bytes: f64) -> RequestRate {
 /// The entries with the highest cost. `name` selects the field for their names.
 fn ranking(
     reports: &[(&str, HotReport)],
+    groups: usize,
     list: fn(&HotReport) -> &HotRanking,
     name: fn(&mut ClusterHotEntry) -> &mut Option<String>,
 ) -> Vec<ClusterHotEntry> {
@@ -77,8 +81,7 @@ fn ranking(
     entries.sort_by_key(|(.., rate)| Reverse(rate.cost()));
     let describe = |(node, entry, rate): (&str, &HotEntry, RequestRate)| {
         let share = rate.cost() as f64 / total;
-        let is_too_hot =
-            rate.cost() >= RequestRate::BUSY_COST && share * reports.len() as f64 > 1.0;
+        let is_too_hot = rate.cost() >= RequestRate::BUSY_COST && share * groups as f64 > 1.0;
         let mut described = ClusterHotEntry {
             node: node.to_owned(),
             requests_per_second: rate.requests,

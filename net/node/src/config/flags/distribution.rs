@@ -172,3 +172,19 @@ pub(super) fn location_flags() -> [Arg; 4] {
         ),
     ]
 }
+
+/// The flags for reads of other nodes' keys.
+pub(super) fn read_flags() -> [Arg; 2] {
+    [
+        Arg::new("proxy")
+            .long("proxy")
+            .help("forward everything to --cluster, and be no member; without -l, only for this machine")
+            .action(ArgAction::SetTrue),
+        long_only(
+            "copy-memory",
+            "MiB",
+            "memory for copies of other nodes' hot keys; 0: none (default: -m / 64, at least 2 for \
+             each worker; 3/4 of -m with --proxy)",
+        ),
+    ]
+}

@@ -44,6 +44,7 @@ pub(super) fn describe(status: &NodeStatus, background: &Background) -> Answer {
 fn all_is_well(status: &NodeStatus, replicas: &[Follower<'_>], background: &Background) -> String {
     match status.replication.as_ref().map(|replication| replication.role) {
         _ if background.cluster.is_some() => "The cluster serves all keys.".to_owned(),
+        _ if status.proxy.is_some() => "This proxy is in contact with its cluster.".to_owned(),
         Some(ShownRole::Primary) => {
             format!("This primary has {}.", counted(replicas.len() as u64, "replica"))
         }
@@ -53,7 +54,13 @@ fn all_is_well(status: &NodeStatus, replicas: &[Follower<'_>], background: &Back
     }
 }
 
-fn add_figures(status: &NodeStatus, answer: &mut Answer) {
+fn add_memory(status: &NodeStatus, answer: &mut Answer) {
+    if let Some(proxy) = &status.proxy {
+        let lag = units::duration(proxy.read_lag_ms as f64 / 1000.0);
+        let age =
+            if proxy.read_lag_ms == 0 { "never old".into() } else { format!("up to {lag} old") };
+        return answer.row("copies", format!("{}, {age}", bytes(proxy.copy_bytes)));
+    }
     let (used, limit) = (status.memory_used_bytes, status.memory_limit_bytes);
     let share = units::percent(used as f64 / limit.max(1) as f64);
     answer.row("memory", format!("{} of {} ({share})", bytes(used), bytes(limit)));
@@ -64,6 +71,10 @@ fn add_figures(status: &NodeStatus, answer: &mut Answer) {
     let [count, evicted] = [status.records, status.evictions].map(|it| units::count(it as f64));
     let size = bytes(status.record_bytes);
     answer.row("records", format!("{count} with {size}; {evicted} evicted since the start"));
+}
+
+fn add_figures(status: &NodeStatus, answer: &mut Answer) {
+    add_memory(status, answer);
     answer.row("clients", counted(status.connections, "connection"));
     let process = format!(
         "Ringcache {}, pid {}, {}, up for {}",
@@ -100,7 +111,15 @@ fn add_role(status: &NodeStatus, cluster: Option<&ClusterStatus>, answer: &mut A
             format!("{role}, {mode}; {} in a cluster of {size}", node.address)
         }
         _ if cluster.is_some() => "not a member of its cluster".to_owned(),
-        (None, None) => "single node without replication".to_owned(),
+        (None, None) => status.proxy.as_ref().map_or_else(
+            || "single node without replication".to_owned(),
+            |proxy| {
+                let mut role = "proxy".to_owned();
+                role.extend(proxy.cluster.as_ref().map(|id| format!(" of cluster {id}")));
+                role.extend(proxy.zone.as_ref().map(|zone| format!(" in zone {zone}")));
+                role
+            },
+        ),
         (None, Some(replication)) => {
             let mut role = replication.role.name();
             role.extend((replication.role == ShownRole::Primary).then(|| format!(", {mode}")));

@@ -12,6 +12,7 @@ use ringcache_cluster::verdict::{ClusterHealth, VerdictStatus};
 use ringcache_monitor::admin::{ClusterHotEntry, ClusterHotReport};
 use ringcache_monitor::key_text::printable;
 use ringcache_monitor::layout::MoveProgress;
+use ringcache_monitor::report::ReadOrigins;
 
 use crate::keys;
 use crate::result::TypedResult;
@@ -233,10 +234,11 @@ fn hot(hot: &ClusterHotReport) -> Vec<String> {
     paragraphs.extend(hot.keys.iter().filter(|key| key.is_too_hot).map(|key| {
         format!(
             "No move can help with {}: this key alone has more than one node's share of the load. \
-             Cache it in the clients, or store copies under several keys.",
+             Read it through proxies (`ringcached --proxy`), with `ringctl cluster set read-lag`.",
             name(key)
         )
     }));
+    paragraphs.extend(hot.reads.and_then(ReadOrigins::describe));
     paragraphs.extend(hot.errors.iter().map(|error| format!("Not included: {}.", text(error))));
     paragraphs
 }

@@ -175,7 +175,7 @@ impl PortServices for ThreadContext {
     }
 
     fn serve_proxy(&self, peer: AcceptedPeer) {
-        self.accept_forwarding(peer.stream, &peer.hello, peer.began);
+        self.connector().accept_forwarding(peer.stream, &peer.hello, peer.began);
     }
 
     fn serve_importer(&self, peer: AcceptedPeer) {

@@ -5,14 +5,34 @@ use std::time::Instant;
 use ringcache_cluster::NodeId;
 use ringcache_replication::wire::greeting::Hello;
 use ringcache_worker::routes::SlotOwner;
-use ringcache_worker::worker::message::{ForwardEnd, ForwardPeer, NewForwardLink, WorkerRequest};
+use ringcache_worker::routing::DialForwarding;
+use ringcache_worker::worker::message::{
+    ForwardEnd, ForwardPeer, NewForwardLink, RequestSender, WorkerRequest,
+};
 
-use super::{ThreadContext, start_thread};
+use super::{Dialler, start_thread};
 use crate::peer::PeerStream;
 
-impl ThreadContext {
+/// Hands such connections to the workers.
+#[derive(Clone)]
+pub(super) struct ForwardConnector {
+    pub dialler: Dialler,
+    pub requests: RequestSender,
+}
+
+impl ForwardConnector {
+    /// The function with which workers ask for a connection.
+    pub(super) fn into_dial(self) -> DialForwarding {
+        Box::new(move |worker, owner| self.dial_forwarding(worker, owner))
+    }
+
+    fn request(&self, worker: u16, request: WorkerRequest) {
+        // A worker that has ended needs no connection.
+        let _ = self.requests.send(worker, request);
+    }
+
     /// Connects a worker to a node that serves slots. Does not wait for the connection.
-    pub(super) fn dial_forwarding(&self, worker: u16, owner: &SlotOwner) {
+    fn dial_forwarding(&self, worker: u16, owner: &SlotOwner) {
         let (context, owner, node) = (self.clone(), owner.clone(), owner.node);
         let run = move || match context.dialler.dial_owner(worker, &owner) {
             Ok((stream, peer)) => context.open_forwarding(
@@ -35,7 +55,7 @@ impl ThreadContext {
 
     /// Passes a connection from another node's worker to a worker of this node.
     pub(super) fn accept_forwarding(&self, stream: PeerStream, peer: &Hello, began: Instant) {
-        let worker = forward_peer(peer).executor(self.tasks.workers());
+        let worker = forward_peer(peer).executor(self.requests.workers());
         self.open_forwarding(worker, stream, ForwardEnd::Proxy, peer, began);
     }
 

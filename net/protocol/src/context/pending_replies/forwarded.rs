@@ -36,22 +36,30 @@ impl ForwardedValues {
 }
 
 impl PendingReplies {
-    /// Whether one more command may be forwarded: none is pending for its key, and the replies
-    /// would fit. They are not counted as output before they arrive, so their length is estimated.
-    /// Reads get more room while the node `has_memory`, because their replies can be dropped.
-    pub fn may_forward(&self, key: (ShardId, KeyHash), verb: Verb, has_memory: bool) -> bool {
-        let Some(backlog) = &self.backlog else { return true };
-        let (state, keys) = (&backlog.shards[usize::from(key.0.0)], Keys::One(key.1));
+    /// The newest pending command that may concern this key, with its number if it has one.
+    #[inline]
+    pub fn last_in_slot(&self, shard: ShardId, hash: KeyHash) -> Option<Option<u32>> {
+        let backlog = self.backlog.as_ref()?;
+        let (state, keys) = (&backlog.shards[usize::from(shard.0)], Keys::One(hash));
+        if !state.written.may_contain(keys) && !state.read.may_contain(keys) {
+            return None;
+        }
         // With a hundred keys, the filters alone would often be wrong.
-        let is_busy = (state.written.may_contain(keys) || state.read.may_contain(keys))
-            && backlog.queue.iter().any(|it| it.slot.is_none_or(|slot| slot == key.1.slot()));
+        let last = backlog.queue.iter().rfind(|it| it.slot.is_none_or(|slot| slot == hash.slot()));
+        last.map(|pending| pending.request_number)
+    }
+
+    /// Whether the replies would fit if one more command were forwarded. They are not counted as
+    /// output before they arrive, so their length is estimated. Reads get more room while the node
+    /// `has_memory`, because their replies can be dropped.
+    pub fn may_forward(&self, verb: Verb, has_memory: bool) -> bool {
+        let Some(backlog) = &self.backlog else { return true };
         let is_read = matches!(verb, Verb::Forwarded { is_read: true, .. });
         let bytes_max = if is_read && has_memory { FORWARDED_BYTES_MAX } else { OUTPUT_BYTES_HIGH };
         let values = backlog.forwarded.count;
         let fits = values < FORWARDED_READS_MAX
             && (values + 1) * self.forwarded_bytes as usize <= bytes_max;
-        !is_busy
-            && backlog.queue.len() < SESSION_WRITES_WAITING_MAX
+        backlog.queue.len() < SESSION_WRITES_WAITING_MAX
             && backlog.in_flight_bytes < SESSION_WRITE_BYTES_WAITING_MAX
             && (!verb.returns_value() || values == 0 || fits)
     }

@@ -6,13 +6,13 @@
 
 use std::time::Duration;
 
-use ringcache_engine::{Slot, Version};
+use ringcache_engine::{KeyHash, Slot, Version};
 use ringcache_protocol::forward::{ForwardError, ForwardedCommand, Target};
 use ringcache_protocol::node_control::SessionId;
 use ringcache_protocol::reply::is_success;
 
 use super::requests::{Request, RequestState};
-use super::{CompleteCommand, Proxy};
+use super::{CompleteCommand, Errand, Proxy};
 use crate::limits::{FORWARD_RETRY_PAUSE, FORWARD_TIME_MAX};
 
 /// Identifies a command: its session, and its number there.
@@ -61,7 +61,7 @@ impl Proxy {
         let id = (command.session_id, command.number);
         let broadcast = self.broadcasts.iter_mut().find(|one| one.command == id);
         broadcast.expect("it was added before").missing = slots.len();
-        slots.into_iter().for_each(|slot| self.add(command, slot, true));
+        slots.into_iter().for_each(|slot| _ = self.add(command, slot, Errand::Part));
     }
 
     /// Accepts the reply of one group. Returns the command if it was the last one.
@@ -108,7 +108,8 @@ impl Proxy {
         }
         (broadcast.reply, broadcast.version) = (None, latest);
         let (mut command, mut parts) = (Vec::new(), Vec::new());
-        for (number, part) in self.requests.iter_mut().filter(|it| it.1.is_part && it.1.id() == id)
+        for (number, part) in
+            self.requests.iter_mut().filter(|it| it.1.errand == Errand::Part && it.1.id() == id)
         {
             command.clone_from(&part.command);
             parts.push(number);
@@ -120,7 +121,10 @@ impl Proxy {
             session_id,
             number,
             target: Target::AllNodes,
+            hash: KeyHash(0),
             is_read: false,
+            may_miss: false,
+            shared: None,
             earlier_values: None,
             parts: &[&command],
         });

@@ -25,8 +25,10 @@ pub(super) const STARVED: LaneId = 1;
 
 /// The commands for one node.
 #[derive(Default)]
-pub(super) struct Lane {
+pub struct Lane {
     pub node: NodeId,
+    /// Whether it is in another zone.
+    pub is_far: bool,
     /// Its unanswered commands, and their length.
     pub commands: usize,
     pub command_bytes: usize,
@@ -62,7 +64,7 @@ impl Lane {
     }
 }
 
-pub(super) struct Lanes {
+pub struct Lanes {
     all: Vec<Lane>,
     /// By the index in [`Routes::owners`].
     of_owners: Vec<LaneId>,
@@ -95,13 +97,19 @@ impl Lanes {
                 self.all[at] = Lane { node: owner.node, ..Lane::default() };
                 at
             });
+            self.all[at].is_far = owner.is_far;
             self.of_owners.push(at as LaneId);
         }
     }
 
     #[inline]
     pub fn of_slot(&self, routes: &Routes, slot: Slot) -> LaneId {
-        self.of_owners.get(routes.owner_index(slot)).copied().unwrap_or(NO_NODE)
+        self.of_owner(routes.owner_index(slot))
+    }
+
+    #[inline]
+    pub fn of_owner(&self, index: usize) -> LaneId {
+        self.of_owners.get(index).copied().unwrap_or(NO_NODE)
     }
 
     pub fn ids(&self) -> impl Iterator<Item = LaneId> + use<> {
@@ -118,6 +126,12 @@ impl Lanes {
             0 => FORWARD_REPLY_BYTES_UNKNOWN,
             kib => usize::from(kib) << 10,
         }
+    }
+
+    /// A lower bound of the length of the last reply from this slot.
+    #[inline]
+    pub fn known_bytes(&self, slot: Slot) -> usize {
+        usize::from(self.reply_kib[usize::from(slot.0)].saturating_sub(1)) << 10
     }
 
     #[inline]

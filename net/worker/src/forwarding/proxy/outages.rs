@@ -8,15 +8,20 @@ use std::time::Duration;
 use ringcache_cluster::NodeId;
 use ringcache_engine::Slot;
 
-use super::SendableCommand;
 use super::requests::{Request, RequestState};
+use super::{Errand, SendableCommand};
 use crate::forwarding::frame::PROBE_NUMBER;
 use crate::limits::{FORWARD_OUTAGE_GRACE, FORWARD_OUTAGE_MEMORY, FORWARD_TIME_MAX};
 use crate::routes::{Destination, Routes};
 
 /// An empty command, which every node answers.
-const PROBE: SendableCommand<'static> =
-    SendableCommand { number: PROBE_NUMBER, slot: Slot(0), flush: None, command: &[] };
+const PROBE: SendableCommand<'static> = SendableCommand {
+    number: PROBE_NUMBER,
+    slot: Slot(0),
+    errand: Errand::Command,
+    flush: None,
+    command: &[],
+};
 
 /// The destinations at which commands of a worker have recently timed out.
 #[derive(Default)]
@@ -33,8 +38,9 @@ pub(super) struct Outages {
 
 struct SilentNode {
     node: NodeId,
-    /// Commands wait until this time, and fail afterwards.
-    fails_from: Duration,
+    /// Commands wait until this time, and fail afterwards. `None`: the node is only late, and gets
+    /// the commands that may wait.
+    fails_from: Option<Duration>,
     /// When the probe in flight was sent.
     probed_at: Option<Duration>,
 }
@@ -63,10 +69,29 @@ impl Outages {
         let is_refused = request.refused_by == owner;
         if is_refused && !self.refusing.contains(&node) {
             self.refusing.push(node);
-        } else if !is_refused && !self.silent.iter().any(|silent| silent.node == node) {
-            let fails_from = at + FORWARD_OUTAGE_GRACE;
-            self.silent.push(SilentNode { node, fails_from, probed_at: None });
+        } else if !is_refused {
+            self.note_late(node, at);
+            let silent = self.silent.iter_mut().filter(|silent| silent.node == node);
+            silent.for_each(|it| _ = it.fails_from.get_or_insert(at + FORWARD_OUTAGE_GRACE));
         }
+    }
+
+    /// Records that a node has been silent for longer than some reads wait.
+    pub fn note_late(&mut self, node: NodeId, at: Duration) {
+        if node != NodeId::default() && !self.is_late(node, at) {
+            self.silent.push(SilentNode { node, fails_from: None, probed_at: None });
+            self.failed_at = at;
+        }
+    }
+
+    /// Whether a read that waits less than others should not be sent to this node.
+    #[inline]
+    pub fn is_late(&mut self, node: NodeId, at: Duration) -> bool {
+        let is_late = self.silent.iter().any(|silent| silent.node == node);
+        if is_late {
+            self.failed_at = at;
+        }
+        is_late
     }
 
     /// Decides on a command. `node` is `None` if it has no destination. `is_refused` is true if
@@ -74,10 +99,10 @@ impl Outages {
     #[inline]
     pub fn admit(&mut self, node: Option<NodeId>, is_refused: bool, at: Duration) -> Passage {
         let silent = self.silent.iter().find(|silent| Some(silent.node) == node);
-        let passage = match (node, silent) {
+        let passage = match (node, silent.and_then(|silent| silent.fails_from)) {
             (None, _) if self.has_unrouted => Passage::Fail,
             (None, _) => Passage::Wait,
-            (_, Some(silent)) if at < silent.fails_from => Passage::Wait,
+            (_, Some(fails_from)) if at < fails_from => Passage::Wait,
             (_, Some(_)) => Passage::Fail,
             (Some(node), None) if is_refused && self.refusing.contains(&node) => Passage::Fail,
             _ => Passage::Send,

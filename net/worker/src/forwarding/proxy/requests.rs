@@ -1,32 +1,40 @@
 //! The forwarded commands of a worker that have no reply yet. Each one is counted in a lane.
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use ringcache_cluster::NodeId;
-use ringcache_engine::Slot;
+use ringcache_engine::{KeyHash, Slot, Version};
 use ringcache_protocol::forward::{ForwardError, ForwardedCommand};
 use ringcache_protocol::node_control::SessionId;
 
 use super::lanes::{Lane, LaneId, Lanes, STARVED};
+use super::{Errand, SendableCommand};
 use crate::limits::{FORWARD_BYTES_MAX, FORWARD_REQUESTS_MAX, FORWARD_TIME_MAX};
+use crate::routes::{Destination, Routes};
 
 /// Buffer capacity that the entry of a finished command keeps for the next one.
 const KEPT_COMMAND_BYTES: usize = 4096;
 
 #[derive(Default)]
-pub(super) struct Request {
+pub struct Request {
     /// Distinguishes the command from earlier ones at the same index.
     generation: u32,
     pub state: RequestState,
     pub session_id: u64,
     pub session_number: u32,
     pub slot: u16,
+    /// The hash of its key.
+    pub hash: u64,
     pub is_read: bool,
+    pub may_miss: bool,
     /// See [`ForwardedCommand::earlier_values`].
     pub earlier_values: Option<u16>,
     pub is_repeated: bool,
-    /// Whether it is a part of a command to all nodes.
-    pub is_part: bool,
+    pub errand: Errand,
+    /// The pending reads of its key and session directly before and after it.
+    pub earlier: Option<u64>,
+    later: Option<u64>,
     /// The node that has last answered that it does not serve the slot.
     pub refused_by: Option<NodeId>,
     /// When it was added, or last waited for memory.
@@ -40,7 +48,7 @@ pub(super) struct Request {
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub(super) enum RequestState {
+pub enum RequestState {
     #[default]
     Free,
     Unsent {
@@ -50,6 +58,10 @@ pub(super) enum RequestState {
     Queued,
     /// It waits until there is memory for its reply.
     Starved,
+    /// It waits for the check of a copy.
+    Held,
+    /// It waits for [`Request::earlier`].
+    Behind,
     Sent {
         node: NodeId,
         at: Duration,
@@ -64,6 +76,44 @@ impl Request {
 
     pub fn slot(&self) -> Slot {
         Slot(self.slot)
+    }
+
+    /// The key and the time of a check.
+    pub fn check_time(&self) -> Option<(KeyHash, Duration)> {
+        if let Errand::Check(at) = self.errand { Some((KeyHash(self.hash), at)) } else { None }
+    }
+
+    #[inline]
+    fn replica_index(&self, routes: &Routes) -> Option<usize> {
+        (self.errand == Errand::ReplicaRead).then(|| routes.replica_index(self.slot()))?
+    }
+
+    /// Where it would be sent now.
+    #[inline]
+    pub fn destination<'r>(&self, routes: &'r Routes) -> Destination<'r> {
+        let replica = self.replica_index(routes).map(|at| Destination::Node(&routes.owners[at]));
+        replica.unwrap_or_else(|| routes.destination(self.slot()))
+    }
+
+    /// The lane of [`Request::destination`].
+    #[inline]
+    pub fn next_lane(&self, routes: &Routes, lanes: &Lanes) -> LaneId {
+        lanes.of_owner(self.replica_index(routes).unwrap_or(routes.owner_index(self.slot())))
+    }
+
+    /// Makes a read for a replica one for the primary. Returns false for other requests.
+    pub fn leave_replica(&mut self) -> bool {
+        let is_for_replica = self.errand == Errand::ReplicaRead;
+        if is_for_replica {
+            self.errand = Errand::Command;
+        }
+        is_for_replica
+    }
+
+    #[inline]
+    pub fn sendable(&self, number: u64, flush: Option<Version>) -> SendableCommand<'_> {
+        let (slot, errand) = (self.slot(), self.errand);
+        SendableCommand { number, slot, errand, flush, command: &self.command }
     }
 
     pub fn is_sent_to(&self, node: NodeId) -> bool {
@@ -118,6 +168,7 @@ impl Request {
     pub fn starve(&mut self, lanes: &mut Lanes) {
         self.move_to(STARVED, lanes);
         self.state = RequestState::Starved;
+        self.leave_replica();
     }
 
     /// Takes a part of the lane's window, until the state changes.
@@ -137,11 +188,13 @@ impl Request {
 /// A request is identified by a number, also to other nodes: its index and a generation, which is
 /// long enough that a late reply never belongs to a newer request.
 #[derive(Default)]
-pub(super) struct Requests {
+pub struct Requests {
     all: Vec<Request>,
     free: Vec<u32>,
     /// Total length of the commands.
     bytes: usize,
+    /// The held reads that have waited for memory or for an earlier one, and can go on.
+    pub woken: VecDeque<u64>,
 }
 
 impl Requests {
@@ -158,15 +211,15 @@ impl Requests {
         self.all.len() - self.free.len()
     }
 
-    /// Adds an unsent request, and returns its number.
+    /// Adds an unsent request, and returns it with its number.
     #[inline]
     pub fn add(
         &mut self,
         command: &ForwardedCommand<'_>,
-        (slot, is_part): (Slot, bool),
-        (lane, lanes): (LaneId, &mut Lanes),
+        (slot, errand): (Slot, Errand),
+        (routes, lanes): (&Routes, &mut Lanes),
         at: Duration,
-    ) -> u64 {
+    ) -> (u64, &mut Request) {
         let index = self.free.pop().unwrap_or_else(|| {
             self.all.push(Request::default());
             (self.all.len() - 1) as u32
@@ -175,14 +228,27 @@ impl Requests {
         request.generation = request.generation.wrapping_add(1);
         request.state = RequestState::Unsent { not_before: Duration::ZERO };
         (request.session_id, request.session_number) = (command.session_id.0, command.number);
-        (request.slot, request.is_read, request.is_part) = (slot.0, command.is_read, is_part);
+        (request.slot, request.hash, request.errand) = (slot.0, command.hash.0, errand);
+        (request.is_read, request.may_miss) = (command.is_read, command.may_miss);
         (request.is_repeated, request.refused_by) = (false, None);
         (request.earlier_values, request.added_at, request.served_at) =
             (command.earlier_values, at, at);
         command.parts.iter().for_each(|part| request.command.extend_from_slice(part));
-        request.enter_lane(lane, lanes);
+        request.enter_lane(request.next_lane(routes, lanes), lanes);
         self.bytes += request.command.len();
-        number(index, request.generation)
+        (number(index, request.generation), request)
+    }
+
+    /// Makes `later` the read that follows `earlier`.
+    pub fn link(&mut self, earlier: Option<u64>, later: Option<u64>) {
+        if let Some(request) = earlier.and_then(|number| self.find(number)) {
+            request.later = later;
+        }
+        if let Some(request) = later.and_then(|number| self.find(number)) {
+            request.earlier = earlier;
+            let is_free = earlier.is_none() && request.state == RequestState::Behind;
+            self.woken.extend(later.filter(|_| is_free));
+        }
     }
 
     /// Frees the entry of a request that [`Requests::find`] has found.
@@ -195,6 +261,10 @@ impl Requests {
         request.command.clear();
         request.command.shrink_to(KEPT_COMMAND_BYTES);
         self.free.push(number as u32);
+        if request.earlier.or(request.later).is_some() {
+            let (earlier, later) = (request.earlier.take(), request.later.take());
+            self.link(earlier, later);
+        }
     }
 
     /// Returns the request with this number, unless it is complete.

@@ -4,8 +4,23 @@
 use std::collections::HashMap;
 
 use ringcache_cluster::{ClusterId, Founder, Settings, VoterId, first_topology};
+use ringcache_engine::KeyHash;
+use ringcache_protocol::node_control::SessionId;
 
 use super::*;
+use crate::limits::FORWARD_SLOW_TIME_MAX;
+
+const NO_COMMAND: ForwardedCommand<'static> = ForwardedCommand {
+    session_id: SessionId(0),
+    number: 0,
+    target: Target::AllNodes,
+    hash: KeyHash(0),
+    is_read: false,
+    may_miss: false,
+    shared: None,
+    earlier_values: None,
+    parts: &[],
+};
 
 /// Three nodes with equal parts of the slots. This one is the first.
 fn routes() -> Routes {
@@ -42,6 +57,7 @@ fn forward(
         is_read,
         earlier_values: None,
         parts: &[b"a ", b"command"],
+        ..NO_COMMAND
     });
 }
 
@@ -70,7 +86,15 @@ const LARGE: usize = 900_000;
 fn get(proxy: &mut Proxy, number: u32, slot: u16, earlier: u16) {
     let (session_id, number, target, is_read) = command(number, slot, true);
     let (earlier_values, parts): (_, &[&[u8]]) = (Some(earlier), &[b"a command"]);
-    proxy.forward(&ForwardedCommand { session_id, number, target, is_read, earlier_values, parts });
+    proxy.forward(&ForwardedCommand {
+        session_id,
+        number,
+        target,
+        is_read,
+        earlier_values,
+        parts,
+        ..NO_COMMAND
+    });
 }
 
 fn assert_empty(proxy: &Proxy) {
@@ -324,6 +348,7 @@ fn a_wait_for_a_lock_that_was_sent_late_gets_one_more_deadline() {
         is_read,
         earlier_values: None,
         parts,
+        ..NO_COMMAND
     });
     proxy.begin_turn(Duration::from_secs(1));
     proxy.dispatch(true, Version(5), |_, _| true);
@@ -397,7 +422,15 @@ fn a_silent_node_leaves_room_for_the_others() {
     let (mut proxy, value) = (Proxy::new(Arc::new(routes())), vec![0; LARGE]);
     let (session_id, number, target, is_read) = command(1, 16000, false);
     let (earlier_values, parts) = (None, &[&value[..]]);
-    let set = ForwardedCommand { session_id, number, target, is_read, earlier_values, parts };
+    let set = ForwardedCommand {
+        session_id,
+        number,
+        target,
+        is_read,
+        earlier_values,
+        parts,
+        ..NO_COMMAND
+    };
     while proxy.has_room(target) {
         proxy.forward(&set);
     }

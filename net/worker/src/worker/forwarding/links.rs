@@ -22,11 +22,12 @@ use ringcache_uring::driver::{Driver, Outgoing, Received};
 use super::LocalCluster;
 use crate::endpoint::Endpoint;
 use crate::forwarding::frame::{ForwardHeader, ForwardKind, ForwardReader, PROBE_NUMBER};
-use crate::forwarding::proxy::{Proxy, SendableCommand};
+use crate::forwarding::proxy::{Errand, Proxy, SendableCommand};
 use crate::limits::{
     FORWARD_INPUT_BYTES_MAX, FORWARD_NOTICE_PAUSE, FORWARD_OUTPUT_BYTES_MAX, FORWARD_RELAYS_MAX,
     FORWARD_UNORDERED_SILENCE_MAX,
 };
+use crate::routes::SlotOwner;
 use crate::routing::Routing;
 use crate::worker::Local;
 use crate::worker::message::{ForwardEnd, ForwardPeer, NewForwardLink};
@@ -39,6 +40,11 @@ const ABANDONED: &str = "the other node has abandoned the connection";
 #[derive(Default)]
 pub struct ForwardLinks {
     pub table: Table<Box<ForwardLink>>,
+    /// The indexes of the connections to owners, and of others that may have work. A node can have
+    /// thousands of idle ones from proxies.
+    pub active: Vec<u32>,
+    /// The connections to owners.
+    owners: Vec<(NodeId, u32)>,
     /// For each node that was dialed: the earliest time for another attempt, or `None` while an
     /// attempt is in progress.
     dials: Vec<(NodeId, Option<Duration>)>,
@@ -63,14 +69,18 @@ pub struct ForwardLink {
     /// Number of the other node's commands that are being executed.
     pub relayed: usize,
     is_lost: bool,
+    is_active: bool,
 }
 
 impl ForwardLink {
     /// Whether the other node's commands must wait for earlier ones, or until replies are sent.
     pub fn is_blocked(&self) -> bool {
-        let is_busy = self.relayed >= FORWARD_RELAYS_MAX
-            || self.output.unsent_bytes() >= FORWARD_OUTPUT_BYTES_MAX;
+        let is_busy = self.relayed >= FORWARD_RELAYS_MAX || !self.has_room();
         is_busy && self.end == ForwardEnd::Proxy
+    }
+
+    fn brings_commands(&self) -> bool {
+        self.end == ForwardEnd::Proxy && self.peer.worker != Some(ForwardPeer::FOLLOWER)
     }
 
     /// Whether the other node must wait before it sends more commands. One command may be longer
@@ -88,50 +98,76 @@ impl ForwardLink {
             && self.received_at >= self.reported_at + FORWARD_NOTICE_PAUSE
         {
             self.reported_at = at;
-            let (kind, number) = (ForwardKind::Reply, PROBE_NUMBER);
-            let header = ForwardHeader { kind, number, epoch, payload_bytes: 0 };
-            self.output.output.push(&header.to_bytes());
+            let header = ForwardHeader::new(ForwardKind::Reply, PROBE_NUMBER, epoch);
+            header.push(&[], &mut self.output.output);
         }
+    }
+
+    /// Whether more may be appended to the output.
+    pub fn has_room(&self) -> bool {
+        self.output.unsent_bytes() < FORWARD_OUTPUT_BYTES_MAX
     }
 
     /// Appends a command. Returns false if the output is full.
     pub fn send(&mut self, sendable: &SendableCommand<'_>, epoch: u64) -> bool {
-        if self.output.unsent_bytes() >= FORWARD_OUTPUT_BYTES_MAX {
+        if !self.has_room() {
             return false;
         }
-        let SendableCommand { number, slot, flush, command } = *sendable;
-        let (kind, version) = match flush {
-            Some(version) => (ForwardKind::Flush(slot), &version.0.to_le_bytes()[..]),
-            None => (ForwardKind::Command(slot), &[][..]),
+        let SendableCommand { number, slot, errand, flush, command } = *sendable;
+        let (kind, version) = match (flush, errand) {
+            (Some(version), _) => (ForwardKind::Flush(slot), &version.0.to_le_bytes()[..]),
+            (None, Errand::Check(_)) => (ForwardKind::Check(slot), &[][..]),
+            (None, Errand::ReplicaRead) => (ForwardKind::ReplicaRead(slot), &[][..]),
+            (None, _) => (ForwardKind::Command(slot), &[][..]),
         };
-        let payload_bytes = (version.len() + command.len()) as u32;
-        let header = ForwardHeader { kind, number, epoch, payload_bytes };
-        [&header.to_bytes()[..], version, command]
-            .iter()
-            .for_each(|part| self.output.output.push(part));
+        ForwardHeader::new(kind, number, epoch).push(&[version, command], &mut self.output.output);
         true
     }
 }
 
 impl ForwardLinks {
-    /// The connection with this ID, unless it was closed.
+    /// The connection with this ID, unless it was closed. It becomes active.
     pub fn find(&mut self, connection_id: ConnectionId) -> Option<&mut ForwardLink> {
         let Endpoint::Forward(index) = Endpoint::of(connection_id) else { return None };
-        self.table.find(index, connection_id.generation).map(Box::as_mut)
+        let link = self.table.find(index, connection_id.generation)?;
+        self.active.extend((!std::mem::replace(&mut link.is_active, true)).then_some(index));
+        Some(link)
     }
 
+    /// All connections. They become active.
     fn links(&mut self) -> impl Iterator<Item = &mut ForwardLink> {
+        for index in self.table.indexes() {
+            self.find(Endpoint::Forward(index).id(self.table.generation(index)));
+        }
         self.table.values_mut().map(Box::as_mut)
     }
 
     /// The open connection to a node that serves slots.
     pub fn find_owner(&mut self, node: NodeId) -> Option<&mut ForwardLink> {
-        self.links().find(|link| link.end.owner() == Some(node) && !link.connection.is_closing())
+        let mut indexes = self.owners.iter().filter(|it| it.0 == node).map(|(_, index)| *index);
+        let index = indexes.find(|index| {
+            self.table.value(*index).as_ref().is_some_and(|link| !link.connection.is_closing())
+        })?;
+        self.table.value(index).as_deref_mut()
+    }
+
+    /// Like [`ForwardLinks::find_owner`], but starts to open a missing connection.
+    #[inline]
+    pub fn reach(
+        &mut self,
+        owner: &SlotOwner,
+        routing: &Routing,
+        (worker, at): (u16, Duration),
+    ) -> Option<&mut ForwardLink> {
+        if self.find_owner(owner.node).is_none() && self.begin_dial(owner.node, at) {
+            routing.dial(worker, owner);
+        }
+        self.find_owner(owner.node)
     }
 
     /// Records the start of an attempt to connect to `node`. Returns false if another one is in
     /// progress or has just failed.
-    pub fn begin_dial(&mut self, node: NodeId, at: Duration) -> bool {
+    fn begin_dial(&mut self, node: NodeId, at: Duration) -> bool {
         match self.dials.iter_mut().find(|(id, _)| *id == node) {
             Some((_, Some(not_before))) if *not_before > at => false,
             Some((_, None)) => false,
@@ -179,11 +215,14 @@ impl ForwardLinks {
             output: Box::default(),
             relayed: 0,
             is_lost: false,
+            is_active: true,
         });
-        if end == ForwardEnd::Proxy {
-            routing.proxy_links.fetch_add(1, Ordering::Relaxed);
-            self.close_abandoned(&mut link);
+        routing.proxy_links.fetch_add(link.brings_commands().into(), Ordering::Relaxed);
+        match end.owner() {
+            Some(node) => self.owners.push((node, index)),
+            None => self.close_abandoned(&mut link),
         }
+        self.active.push(index);
         *self.table.value(index) = Some(link);
     }
 
@@ -221,9 +260,31 @@ impl ForwardLinks {
         });
     }
 
+    /// Polls the active connections. Returns whether the proxy has just lost one.
+    pub fn poll_all(
+        &mut self,
+        cluster: &mut LocalCluster,
+        worker: u16,
+        driver: &mut Driver,
+    ) -> bool {
+        let (mut active, mut has_lost) = (std::mem::take(&mut self.active), false);
+        active.retain(|index| {
+            has_lost |= self.poll(*index, cluster, worker, driver);
+            // Everything else that a connection waits for is a completion, which finds it.
+            self.table.value(*index).as_mut().is_some_and(|link| {
+                link.is_active = link.end != ForwardEnd::Proxy
+                    || link.connection.is_closing()
+                    || link.reader.has_frame();
+                link.is_active
+            })
+        });
+        self.active = active;
+        has_lost
+    }
+
     /// Sends the output of one connection, and closes it if it has failed or is no longer needed.
     /// Returns whether the proxy has just lost it.
-    pub fn poll(
+    fn poll(
         &mut self,
         index: u32,
         cluster: &mut LocalCluster,
@@ -235,7 +296,7 @@ impl ForwardLinks {
         if let Some(node) = link.end.owner()
             && !cluster.routes.owners.iter().any(|owner| owner.node == node)
             // A live node that has handed its slots over still answers the pending commands.
-            && !(cluster.routes.live.contains(&node) && cluster.proxy.is_waiting_for(node))
+            && !(cluster.routes.live.contains(&node) && cluster.router.proxy.is_waiting_for(node))
         {
             link.connection.start_closing("the node serves no slots any more".to_owned());
         }
@@ -247,16 +308,16 @@ impl ForwardLinks {
         let end = link.end;
         let lost = end.owner().filter(|_| !std::mem::replace(&mut link.is_lost, true));
         if let Some(node) = lost {
-            cluster.proxy.handle_lost(node);
+            cluster.router.proxy.handle_lost(node);
         }
         if link.connection.cancel_requests(connection_id, driver) {
             let link = self.table.release(index).expect("checked above");
             if end.owner().is_some() {
                 // Clients were told that these commands have failed.
                 link.connection.discard_unsent();
-            } else {
-                cluster.routing.proxy_links.fetch_sub(1, Ordering::Relaxed);
+                self.owners.retain(|(_, other)| *other != index);
             }
+            cluster.routing.proxy_links.fetch_sub(link.brings_commands().into(), Ordering::Relaxed);
             let reason = link.connection.close(driver);
             tracing::debug!(worker, ?end, "connection for forwarded commands closed: {reason}");
         }

@@ -154,10 +154,7 @@ pub(super) fn push_reply(
 /// Appends the message that a command was not executed. `latest` is the version of records that are
 /// newer than a flush, or zero.
 pub(super) fn push_not_served(number: u64, epoch: u64, latest: Version, output: &mut SendBuffer) {
-    let kind = ForwardKind::NotServed;
     let version = latest.0.to_le_bytes();
     let payload = if latest == Version::ZERO { &[][..] } else { &version };
-    let payload_bytes = payload.len() as u32;
-    output.push(&ForwardHeader { kind, number, epoch, payload_bytes }.to_bytes());
-    output.push(payload);
+    ForwardHeader::new(ForwardKind::NotServed, number, epoch).push(&[payload], output);
 }

@@ -3,8 +3,8 @@
 use ringcache_cluster::status::ClusterStatus;
 use ringcache_cluster::verdict::ClusterHealth::{self, Degraded, Exposed, Failing, Healthy};
 use ringcache_monitor::admin::{
-    CertificateStatus, ConnectionStatus, FlashStatus, LinkStatus, NodeStatus, ReplicationStatus,
-    SourceStatus,
+    CertificateStatus, ConnectionStatus, FlashStatus, LinkStatus, NodeStatus, ProxyStatus,
+    ReplicationStatus, SourceStatus,
 };
 use ringcache_monitor::layout::ShownRole;
 use ringcache_monitor::units::{self, counted};
@@ -45,7 +45,7 @@ pub(super) fn all(
             let sources = replication.follows.iter();
             findings.extend(sources.filter_map(|it| of_source(replication, it, background)));
         }
-        (None, None) => {}
+        (None, None) => findings.extend(status.proxy.as_ref().and_then(of_proxy)),
     }
     findings.extend(of_readiness(status, background));
     findings.extend(status.memory_usable_bytes.map(|bytes| {
@@ -71,6 +71,15 @@ fn of_cluster(status: &ClusterStatus, background: &Background) -> Option<Finding
     let step =
         format!("{} shows each problem and what helps", background.command("cluster status"));
     (health != Healthy).then(|| finding(health, text, step))
+}
+
+fn of_proxy(proxy: &ProxyStatus) -> Option<Finding> {
+    if let Some(reason) = &proxy.trouble {
+        let text = sentence(&format!("This proxy has no contact with its cluster: {reason}"));
+        return Some(finding(Failing, text, "check these nodes, --cluster and the secret"));
+    }
+    let text = format!("The keys of {} have no node.", units::slots(proxy.lost_slots.into()));
+    (proxy.lost_slots > 0).then(|| finding(Failing, text, "run `ringctl cluster status` on a node"))
 }
 
 /// Tools renew a certificate when a third of its time is left, so less than a fifth is a fault.

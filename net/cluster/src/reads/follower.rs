@@ -1,0 +1,70 @@
+//! The topology of a proxy, and the nodes that it asks for a newer one.
+
+use std::sync::Arc;
+
+use crate::ids::{Address, NodeId, Time};
+use crate::timing::PROXY_SILENCE_MAX;
+use crate::topology::Topology;
+use crate::topology::limits::VOTERS_MAX;
+
+/// The view that a proxy has of its cluster.
+#[derive(Debug)]
+pub struct RouteFollower {
+    listed: Vec<Address>,
+    topology: Option<Arc<Topology>>,
+    /// When a node last had this topology.
+    heard_at: Time,
+}
+
+impl RouteFollower {
+    /// Creates the state of a proxy with this `--cluster`.
+    pub fn new(listed: Vec<Address>) -> Self {
+        Self { listed, topology: None, heard_at: Time::ZERO }
+    }
+
+    /// The newest topology that a node has sent.
+    pub fn topology(&self) -> Option<&Arc<Topology>> {
+        self.topology.as_ref()
+    }
+
+    /// Whether a node has recently confirmed that topology.
+    pub fn is_in_contact(&self, now: Time) -> bool {
+        self.topology.is_some() && now < self.heard_at + PROXY_SILENCE_MAX
+    }
+
+    /// The nodes to ask in turn. One of them may be a deposed primary that does not know it yet,
+    /// but most voters know every change. The listed nodes help when all addresses have changed.
+    pub fn sources(&self) -> Vec<Address> {
+        let mut sources = Vec::new();
+        if let Some(known) = &self.topology {
+            let voters = known.voters.iter().map(|voter| &voter.address);
+            let members = known.nodes.iter().filter(|node| node.is_up).map(|node| &node.address);
+            extend_unique(&mut sources, voters.chain(members));
+            sources.truncate(VOTERS_MAX);
+        }
+        extend_unique(&mut sources, self.listed.iter());
+        sources
+    }
+
+    /// Accepts the topology of a node. Returns whether it replaces the known one.
+    pub fn receive(&mut self, from: NodeId, topology: Arc<Topology>, now: Time) -> bool {
+        let is_news = self.topology.as_ref().is_none_or(|known| {
+            // The cluster was formed again, or its files were restored.
+            let is_successor = known.node(from).is_none() && !self.is_in_contact(now);
+            known.cluster == topology.cluster && known.epoch < topology.epoch
+                || is_successor && **known != *topology
+        });
+        if is_news || self.topology.as_ref() == Some(&topology) {
+            (self.topology, self.heard_at) = (Some(topology), now);
+        }
+        is_news
+    }
+}
+
+fn extend_unique<'a>(all: &mut Vec<Address>, more: impl Iterator<Item = &'a Address>) {
+    for address in more {
+        if !all.contains(address) {
+            all.push(address.clone());
+        }
+    }
+}

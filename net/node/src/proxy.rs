@@ -1,0 +1,125 @@
+//! This node as a proxy (`--proxy`): it forwards all commands to a cluster of which it is no member.
+//!
+//! The workers treat it as a node that serves no slots. `following` keeps its routes up to date.
+
+mod following;
+
+use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use ringcache_cluster::reads::RouteFollower;
+use ringcache_cluster::{Address, NodeId, Time, Topology, host};
+use ringcache_monitor::admin::ProxyStatus;
+use ringcache_uring::sys;
+use ringcache_worker::routes::Routes;
+use ringcache_worker::routing::Routing;
+
+pub use following::{DialSource, Following};
+
+/// `--proxy` and the flags that describe its place.
+#[derive(Clone, Debug, PartialEq)]
+pub struct ProxyOptions {
+    /// `--cluster`: the replication ports of some nodes.
+    pub listed: Vec<Address>,
+    /// Whether all of `listed` has one name that may cover several machines.
+    pub has_shared_name: bool,
+    /// `--zone`.
+    pub zone: Option<String>,
+    /// `--advertise-client`.
+    pub client_address: Option<Address>,
+}
+
+/// What a proxy knows about its cluster.
+pub struct ClusterProxy {
+    /// The routes of the workers.
+    pub routing: Arc<Routing>,
+    id: NodeId,
+    zone: Option<String>,
+    /// The reply to `config get cluster`.
+    node_list: Vec<u8>,
+    contact: Mutex<Contact>,
+}
+
+struct Contact {
+    follower: RouteFollower,
+    /// Why the last request to a node has failed.
+    failures: BTreeMap<Address, String>,
+}
+
+impl ClusterProxy {
+    /// Creates a proxy whose clients connect to `listening`.
+    pub fn new(options: &ProxyOptions, id: NodeId, listening: &[SocketAddr]) -> Self {
+        let node_list = node_list(options.client_address.as_deref(), listening);
+        let (routing, mut routes) = (Arc::<Routing>::default(), Routes::default());
+        routes.node_list.clone_from(&node_list);
+        routing.set_routes(routes);
+        routing.set_serves_until(None);
+        let follower = RouteFollower::new(options.listed.clone());
+        let contact = Mutex::new(Contact { follower, failures: BTreeMap::new() });
+        Self { routing, id, zone: options.zone.clone(), node_list, contact }
+    }
+
+    fn contact(&self) -> MutexGuard<'_, Contact> {
+        self.contact.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Accepts the topology of the node at `address`. Returns whether the routes have changed.
+    fn receive(&self, (address, node): (&Address, NodeId), topology: Arc<Topology>) -> bool {
+        let mut contact = self.contact();
+        contact.failures.remove(address);
+        if !contact.follower.receive(node, Arc::clone(&topology), sys::boot_time()) {
+            return false;
+        }
+        let cluster = format!("{:016x}", topology.cluster.0);
+        tracing::info!(epoch = topology.epoch, cluster, "the topology has changed");
+        let mut routes = Routes::in_zone(&topology, (self.id, self.zone.as_deref()), |_| false);
+        (routes.node_list, routes.topology) = (self.node_list.clone(), Some(topology));
+        self.routing.set_routes(routes)
+    }
+
+    /// Whether a node has recently confirmed the routes.
+    pub fn is_in_contact(&self) -> bool {
+        self.contact().follower.is_in_contact(sys::boot_time())
+    }
+
+    /// The state for `ringctl status`.
+    pub fn status(&self, copy_bytes: u64) -> ProxyStatus {
+        let (contact, routes) = (self.contact(), self.routing.routes());
+        ProxyStatus {
+            cluster: routes.cluster.map(|cluster| format!("{:016x}", cluster.0)),
+            epoch: routes.epoch,
+            zone: self.zone.clone(),
+            read_lag_ms: routes.reads.map_or(0, |rules| rules.lag.as_millis() as u64),
+            lost_slots: routes.lost_slots(),
+            trouble: contact.trouble(sys::boot_time()),
+            copy_bytes,
+        }
+    }
+}
+
+impl Contact {
+    /// Why the proxy has no contact with its cluster.
+    fn trouble(&self, now: Time) -> Option<String> {
+        let mut by_reason = BTreeMap::<&str, Vec<&str>>::new();
+        for (address, reason) in &self.failures {
+            by_reason.entry(reason).or_default().push(address);
+        }
+        let all = by_reason.iter().map(|(reason, nodes)| format!("{}: {reason}", nodes.join(", ")));
+        let text = all.reduce(|all, next| all + "; " + &next);
+        (!self.follower.is_in_contact(now)).then(|| text.unwrap_or("no node has answered".into()))
+    }
+}
+
+/// A list of nodes with only this proxy.
+fn node_list(advertised: Option<&str>, listening: &[SocketAddr]) -> Vec<u8> {
+    let own = listening.iter().min_by_key(|address| address.is_ipv6()).map(|address| {
+        let ip = Some(address.ip()).filter(|ip| !ip.is_unspecified());
+        SocketAddr::new(ip.unwrap_or(Ipv4Addr::LOCALHOST.into()), address.port()).to_string()
+    });
+    let node = advertised.or(own.as_deref()).map(|address| {
+        let (name, port) = (host(address).trim_matches(['[', ']']), address.rsplit(':').next());
+        format!("{name}|{name}|{}", port.unwrap_or_default())
+    });
+    format!("1\n{}\n", node.unwrap_or_default()).into_bytes()
+}

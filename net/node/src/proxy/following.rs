@@ -1,0 +1,207 @@
+//! The threads with which a proxy asks for the topology: one for each node that it asks, so that a
+//! silent one delays no other. They take turns.
+
+use std::io::{self, ErrorKind, Read, Write};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use ringcache_cluster::timing::PROXY_POLL_INTERVAL;
+use ringcache_cluster::{Address, ClusterId, FormatRange, NodeId, READS_FORMAT, Topology};
+use ringcache_engine::send_buffer::SendBuffer;
+use ringcache_replication::wire::greeting::Hello;
+use ringcache_uring::sys;
+use ringcache_worker::forwarding::frame::{ForwardHeader, ForwardKind, ForwardReader};
+use ringcache_worker::forwarding::payloads::RoutesQuery;
+use ringcache_worker::shared::WorkerShared;
+use ringcache_worker::tasks::TaskSender;
+
+use super::ClusterProxy;
+use crate::peer::PeerStream;
+use crate::threads;
+
+/// Longest silence of a node that has been asked.
+const ANSWER_TIME: Duration = Duration::from_secs(1);
+/// Shortest pause after a request that has failed.
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+/// How often a proxy without a cluster logs the reason.
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Opens a connection on which a node answers requests for the topology.
+pub type DialSource = Box<dyn Fn(&str) -> io::Result<(PeerStream, Hello)> + Send + Sync>;
+
+/// The state that the threads share.
+pub struct Following {
+    proxy: Arc<ClusterProxy>,
+    dial: DialSource,
+    shared: Arc<WorkerShared>,
+    tasks: TaskSender,
+    progress: Mutex<Progress>,
+}
+
+#[derive(Default)]
+struct Progress {
+    /// The nodes that have a thread.
+    followed: Vec<Address>,
+    /// The reads from copies and from other zones that nodes were told about.
+    reported: [u64; 2],
+    warned_at: Option<Instant>,
+}
+
+struct Source {
+    stream: PeerStream,
+    node: NodeId,
+    reader: ForwardReader,
+}
+
+impl Following {
+    /// Starts the threads. They run until the process ends.
+    pub fn start(
+        proxy: Arc<ClusterProxy>,
+        dial: DialSource,
+        shared: Arc<WorkerShared>,
+        tasks: TaskSender,
+    ) -> io::Result<()> {
+        Arc::new(Self { proxy, dial, shared, tasks, progress: Mutex::default() }).add_threads()
+    }
+
+    fn progress(&self) -> MutexGuard<'_, Progress> {
+        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn add_threads(self: &Arc<Self>) -> io::Result<()> {
+        let mut progress = self.progress();
+        let sources = self.proxy.contact().follower.sources();
+        for address in sources {
+            if !progress.followed.contains(&address) {
+                let (following, source) = (Arc::clone(self), address.clone());
+                threads::spawn("routes", move || following.follow(&source))?;
+                progress.followed.push(address);
+            }
+        }
+        Ok(())
+    }
+
+    /// The time until the next request to a node. `None`: it is no longer asked, and its thread
+    /// must end.
+    fn pause(&self, address: &Address) -> Option<Duration> {
+        let (mut progress, mut contact) = (self.progress(), self.proxy.contact());
+        let sources = contact.follower.sources();
+        let Some(place) = sources.iter().position(|source| source == address) else {
+            progress.followed.retain(|followed| followed != address);
+            contact.failures.remove(address);
+            return None;
+        };
+        let step = PROXY_POLL_INTERVAL.as_micros() as usize;
+        let round = step * sources.len();
+        let elapsed = self.shared.began.elapsed().as_micros() as usize + round - place * step;
+        Some(Duration::from_micros((round - elapsed % round) as u64))
+    }
+
+    fn follow(self: Arc<Self>, address: &Address) {
+        let (mut source, mut heard_epoch) = (None, 0);
+        loop {
+            let outcome = self.ask(address, &mut source);
+            let Some(pause) = self.pause(address) else { return };
+            match outcome {
+                Ok(()) => heard_epoch = self.proxy.routing.await_epoch(heard_epoch, pause),
+                Err(error) => {
+                    self.note_failure(address, &error);
+                    std::thread::sleep(pause.max(RETRY_PAUSE));
+                }
+            }
+        }
+    }
+
+    /// Asks a node once. A connection that still works is left in `kept`.
+    fn ask(self: &Arc<Self>, address: &Address, kept: &mut Option<Source>) -> io::Result<()> {
+        let mut source = kept.take().map_or_else(|| self.connect(address), Ok)?;
+        let (node, known) = (source.node, self.proxy.contact().follower.topology().cloned());
+        let (epoch, payload) = source.exchange(&self.request(known.as_deref()))?;
+        *kept = Some(source);
+        let topology = match payload.is_empty() {
+            true => known.filter(|known| known.epoch == epoch),
+            false => Some(Topology::decode(&payload, FormatRange::RELEASED))
+                .transpose()
+                .map_err(io::Error::other)?
+                .map(Arc::new),
+        };
+        let topology = topology.ok_or_else(|| io::Error::other("its cluster is not formed yet"))?;
+        if topology.format < READS_FORMAT {
+            return Err(io::Error::other(format!(
+                "its cluster has format {}, and a proxy needs format {READS_FORMAT}: upgrade all \
+                 nodes, and start them without --cluster-format",
+                topology.format
+            )));
+        }
+        if self.proxy.receive((address, node), topology) {
+            self.tasks.wake_all();
+        }
+        if self.progress().warned_at.take_if(|_| self.proxy.is_in_contact()).is_some() {
+            tracing::warn!("this proxy has reached its cluster");
+        }
+        self.add_threads()
+    }
+
+    fn connect(&self, address: &str) -> io::Result<Source> {
+        let (stream, hello) = (self.dial)(address)?;
+        stream.set_timeout(Some(ANSWER_TIME))?;
+        Ok(Source { stream, node: NodeId(hello.node as u64), reader: ForwardReader::default() })
+    }
+
+    fn request(&self, known: Option<&Topology>) -> Vec<u8> {
+        let mut progress = self.progress();
+        let totals = self.shared.workers.iter().fold([0; 2], |[copied, far], worker| {
+            [copied + worker.commands.copy_reads.value(), far + worker.other_zone_reads.value()]
+        });
+        let before = std::mem::replace(&mut progress.reported, totals);
+        let query = RoutesQuery {
+            format: FormatRange::RELEASED.newest,
+            cluster: known.map_or(ClusterId(0), |known| known.cluster),
+            copy_reads: totals[0] - before[0],
+            other_zone_reads: totals[1] - before[1],
+        };
+        let (mut frame, epoch) = (SendBuffer::default(), known.map_or(0, |known| known.epoch));
+        ForwardHeader::new(ForwardKind::Routes, 0, epoch).push(&[&query.to_bytes()], &mut frame);
+        frame.bytes
+    }
+
+    /// Records why a node has not answered, and warns if all have failed.
+    fn note_failure(&self, address: &Address, error: &io::Error) {
+        let (mut progress, mut contact) = (self.progress(), self.proxy.contact());
+        contact.failures.insert(address.clone(), error.to_string());
+        if progress.followed.iter().all(|source| contact.failures.contains_key(source))
+            && progress.warned_at.is_none_or(|at| at.elapsed() >= REPORT_INTERVAL)
+            && let Some(reason) = contact.trouble(sys::boot_time())
+        {
+            progress.warned_at = Some(Instant::now());
+            tracing::warn!("this proxy has no contact with its cluster: {reason}");
+        }
+    }
+}
+
+impl Source {
+    /// Sends a request, and returns the epoch and the payload of its answer.
+    fn exchange(&mut self, request: &[u8]) -> io::Result<(u64, Vec<u8>)> {
+        self.stream.write_all(request)?;
+        let mut buffer = [0; 4096];
+        loop {
+            match self.reader.next_frame().map_err(io::Error::other)? {
+                Some((header, payload)) if header.kind == ForwardKind::Routes => {
+                    return Ok((header.epoch, payload.to_vec()));
+                }
+                Some(_) => continue,
+                None => {}
+            }
+            match self.stream.read(&mut buffer) {
+                Ok(count @ 1..) => self.reader.push(&buffer[..count]),
+                Err(error) if error.kind() != ErrorKind::ConnectionReset => return Err(error),
+                _ => {
+                    return Err(io::Error::other(
+                        "it has closed the connection: it is stopping, has no --cluster, or is of \
+                         a version that knows no proxies",
+                    ));
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,61 @@
+//! Connects a proxy to its cluster. It has no replication port, and only dials.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use ringcache_cluster::{NodeId, host};
+use ringcache_replication::state::{Replication, ReplicationOptions};
+use ringcache_replication::wire::greeting::Purpose;
+use ringcache_worker::worker::message::{ForwardPeer, RequestSender};
+
+use super::{Dialler, ForwardConnector, ServeError, random_u128, watch_certificates};
+use crate::admin::AdminContext;
+use crate::node::reload::Reload;
+use crate::peer::PeerStream;
+use crate::peer::credentials::Credentials;
+use crate::proxy::{ClusterProxy, Following, ProxyOptions};
+
+/// A proxy before its threads run.
+pub(in crate::server) struct OpenedProxy {
+    pub proxy: Arc<ClusterProxy>,
+    dialler: Dialler,
+}
+
+impl OpenedProxy {
+    /// Gives the proxy a new identity. Its clients connect to `for_clients`.
+    pub fn new(
+        options: &ProxyOptions,
+        workers: u16,
+        credentials: Arc<Credentials>,
+        for_clients: &[SocketAddr],
+    ) -> Self {
+        if let Some(certificates) = credentials.tls.as_ref().filter(|_| options.has_shared_name) {
+            certificates.accept_shared_name(host(&options.listed[0]));
+        }
+        let id = random_u128() as u64;
+        // Only the identity in greetings comes from this.
+        let replication = Replication::new(ReplicationOptions::default(), workers, id.into(), 1, 0);
+        Self {
+            proxy: Arc::new(ClusterProxy::new(options, NodeId(id), for_clients)),
+            dialler: Dialler { replication: Arc::new(replication), credentials, workers },
+        }
+    }
+
+    /// Starts to follow the cluster.
+    pub fn start(
+        self,
+        admin: &AdminContext,
+        reload: &Reload,
+        requests: RequestSender,
+    ) -> Result<(), ServeError> {
+        let Self { proxy, dialler } = self;
+        watch_certificates(&dialler, reload)?;
+        proxy.routing.set_dial(ForwardConnector { dialler: dialler.clone(), requests }.into_dial());
+        let dial = Box::new(move |address: &str| {
+            let hello = dialler.hello(0, Purpose::Forwarding).with_worker(ForwardPeer::FOLLOWER);
+            PeerStream::dial(address, hello, &dialler.credentials)
+        });
+        Following::start(proxy, dial, Arc::clone(&admin.shared), admin.tasks.clone())
+            .map_err(|source| ServeError::System { what: "cannot start a thread", source })
+    }
+}

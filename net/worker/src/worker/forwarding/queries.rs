@@ -1,0 +1,110 @@
+//! Answers the checks of copies, the reads at a replica, and the requests for positions and for the
+//! topology. None of them waits, and none leaves any state.
+
+use ringcache_cluster::reads::RecordId;
+use ringcache_engine::send_buffer::SendBuffer;
+use ringcache_engine::{KeyHash, ShardId};
+use ringcache_protocol::context::nearby;
+use ringcache_protocol::reply::push_data;
+use ringcache_uring::connection::ConnectionId;
+
+use super::LocalCluster;
+use crate::forwarding::frame::{ForwardHeader, ForwardKind, HEADER_BYTES, InvalidFrame};
+use crate::forwarding::payloads::{CheckedRecord, RoutesQuery, parse_id};
+use crate::worker::Local;
+
+/// A frame from another node.
+pub(super) struct Query<'q> {
+    pub header: ForwardHeader,
+    pub payload: &'q [u8],
+    pub from: ConnectionId,
+    /// The output of that connection.
+    pub output: &'q mut SendBuffer,
+}
+
+impl Query<'_> {
+    /// The header of the answer.
+    fn answer_header(&self, cluster: &LocalCluster) -> ForwardHeader {
+        ForwardHeader::new(self.header.kind, self.header.number, cluster.routes.epoch)
+    }
+
+    /// Answers the check of a key that this node serves.
+    pub fn check(self, cluster: &LocalCluster, local: &mut Local) -> Result<(), InvalidFrame> {
+        let ((held, key), header) = (parse_id(self.payload)?, self.answer_header(cluster));
+        local.counters().copy_checks.add(1);
+        let context = local.context(self.from, None);
+        let Some((record, lasts)) = context.plain_record(KeyHash::of(key), key) else {
+            header.push(&[], self.output);
+            return Ok(());
+        };
+        let ((version, checksum), now) = (record.identity(), context.now);
+        let id = RecordId { version: version.0, checksum };
+        let value = (id != held).then(|| record.value());
+        let (flags, cas) = (record.flags(), context.read_context().visible_cas(record.cas()));
+        let checked =
+            CheckedRecord { id, flags, cas, ttl: record.expiry().left(now), lasts, value };
+        let payload_bytes = checked.bytes() as u32;
+        self.output.push(&ForwardHeader { payload_bytes, ..header }.to_bytes());
+        checked.push_head(&mut self.output.bytes);
+        value.into_iter().for_each(|value| push_data(&record, value, self.output));
+        record.mark_access(now.seconds);
+        context.sampler.count(key, value.map_or(0, <[u8]>::len), false);
+        Ok(())
+    }
+
+    /// Answers any other frame that this node need not serve a slot for.
+    pub fn answer(self, cluster: &mut LocalCluster, local: &mut Local) -> Result<(), InvalidFrame> {
+        match self.header.kind {
+            ForwardKind::ReplicaRead(_) => self.read(cluster, local)?,
+            ForwardKind::Positions => self.positions(cluster, local),
+            ForwardKind::Routes => self.routes(cluster, local)?,
+            _ => return Err(InvalidFrame),
+        }
+        Ok(())
+    }
+
+    /// Answers a read as a replica, if that is a hit and this node is recent enough.
+    fn read(self, cluster: &mut LocalCluster, local: &mut Local) -> Result<(), InvalidFrame> {
+        let header = self.answer_header(cluster);
+        let context = local.context(self.from, None);
+        let read_context = context.read_context();
+        let (key, reply) = nearby::parse_read(self.payload, read_context).ok_or(InvalidFrame)?;
+        let (hash, start, before) = (KeyHash::of(key), self.output.bytes.len(), self.output.len());
+        header.push(&[], self.output);
+        // In another epoch, the reader may count on another lag.
+        if cluster.router.admit_read_of_other(hash.slot())
+            && self.header.epoch == header.epoch
+            && let Some(record) = context.replicated_record(hash, key)
+        {
+            nearby::encode_replicated(record, (hash, key, reply), &read_context, self.output);
+            let payload_bytes = (self.output.len() - before - HEADER_BYTES) as u32;
+            let header = ForwardHeader { payload_bytes, ..header }.to_bytes();
+            self.output.bytes[start..][..HEADER_BYTES].copy_from_slice(&header);
+        }
+        Ok(())
+    }
+
+    /// Tells a replica how far it must be to have every write so far. The answer is empty unless
+    /// this node serves all keys of the replica.
+    fn positions(self, cluster: &LocalCluster, local: &Local) {
+        let engine = &local.shared.engine;
+        let latest = (0..engine.shards()).map(|shard| engine.latest(ShardId(shard)));
+        let all = std::iter::once(engine.flushed()).chain(latest);
+        let known = all.filter(|_| cluster.serves_all(self.header.epoch));
+        let payload: Vec<u8> = known.flat_map(|version| version.0.to_le_bytes()).collect();
+        self.answer_header(cluster).push(&[&payload], self.output);
+    }
+
+    /// Sends a proxy the topology, unless it has this one.
+    fn routes(self, cluster: &LocalCluster, local: &Local) -> Result<(), InvalidFrame> {
+        let query = RoutesQuery::parse(self.payload)?;
+        local.counters().proxy_copy_reads.add(query.copy_reads);
+        local.counters().proxy_other_zone_reads.add(query.other_zone_reads);
+        let known = (query.cluster, self.header.epoch);
+        let topology =
+            cluster.routes.topology.as_ref().filter(|it| (it.cluster, it.epoch) != known);
+        let payload = topology.map(|topology| topology.encode()).unwrap_or_default();
+        self.answer_header(cluster).push(&[&payload], self.output);
+        Ok(())
+    }
+}

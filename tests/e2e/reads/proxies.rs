@@ -1,0 +1,107 @@
+//! `--proxy`: what it forwards, and what it says when it cannot.
+
+use ringcache_test_support::cluster::Cluster;
+use ringcache_test_support::error::or_panic;
+use ringcache_test_support::process::Signal;
+use ringcache_test_support::text;
+use ringcache_test_support::writers::{WriterPlan, Writers};
+
+use super::with_lag;
+use crate::server::{Server, ringcached_path, run};
+use crate::wait::{await_that, await_value};
+
+#[test]
+fn a_proxy_is_no_member_and_has_no_records() {
+    let nodes = with_lag(Cluster::new(2, &["--lock-prefix", "lock:"]), "1s");
+    let (proxy, keys) = (nodes.start_proxy(&[]), [0, 1].map(|at| nodes.key_of(at)));
+    let mut client = proxy.connect();
+    for (at, key) in keys.iter().enumerate() {
+        client.set(key, "x");
+        assert_eq!(nodes.node(at).stat_number("curr_items"), 1);
+    }
+    assert_eq!(or_panic(nodes.topology())["nodes"].as_array().map(Vec::len), Some(2));
+    assert_eq!(client.stat("stats settings", "lock_prefix").as_deref(), Some("lock:"));
+    client.send("config get cluster\r\n");
+    let list = text(&client.receive_until(b"END\r\n"));
+    assert!(list.contains(&format!("\n1\n127.0.0.1|127.0.0.1|{}\n\r\n", proxy.port())), "{list}");
+    assert_eq!(
+        (proxy.status()["role"].as_str(), proxy.stat_number("curr_items")),
+        (Some("proxy"), 0)
+    );
+    let file = nodes.directory().path().join("backup").display().to_string();
+    for command in [&["backup", &file][..], &["keys"], &["memory"], &["cluster", "status"]] {
+        let output = proxy.ringctl(command);
+        assert!(
+            !output.status.success() && text(&output.stderr).contains("a proxy "),
+            "{output:?}"
+        );
+    }
+}
+
+#[test]
+fn planned_restarts_cause_no_error_at_a_proxy() {
+    let mut nodes = with_lag(Cluster::new(3, &["--replicas", "2"]), "100ms");
+    let proxy = nodes.start_proxy(&[]);
+    let writers = Writers::start(WriterPlan::default(), vec![proxy.address().clone()]);
+    for _ in 0..2 {
+        writers.await_changes(200);
+        let primary = nodes.primary();
+        or_panic(nodes.nodes[primary].stop_with(Signal::TERM));
+        nodes.start(primary);
+        or_panic(nodes.await_healthy());
+    }
+    assert_eq!(writers.assert_intact(&proxy).1.failed(), 0);
+}
+
+/// Starts a proxy, and waits until its status and its log name the reason why it has no cluster.
+fn refused(list: &str, flags: &[&str], reason: &str) -> Server {
+    let proxy = Server::ringcached(&[&["--proxy", "--cluster", list], flags].concat());
+    let trouble = || proxy.status()["proxy"]["trouble"].as_str().map(str::to_owned);
+    await_value(trouble, |trouble| trouble.as_ref().is_some_and(|it| it.contains(reason)));
+    await_value(|| proxy.stderr(), |log| log.contains("no contact with its cluster"));
+    proxy
+}
+
+#[test]
+fn a_proxy_says_why_it_has_no_cluster_and_finds_it_later() {
+    let mut nodes = Cluster::new(1, &["--cluster-format", "3"]);
+    let list = nodes.list(1);
+    let proxy = refused(&list, &[], "refused");
+    assert!(proxy.ask("get a").starts_with("SERVER_ERROR no node"));
+    let single = Server::primary(&[]);
+    refused(&format!("127.0.0.1:{}", single.replication_port()), &[], "has no --cluster");
+    nodes.form();
+    refused(&list, &[], "a proxy needs format 4");
+    let error = nodes.command("set read-lag 1s").expect_err("older nodes would ignore it");
+    assert!(error.contains("format 4"), "{error}");
+    let secret = nodes.directory().write("other", "the secret of another cluster");
+    refused(&list, &["--replication-secret", &secret.display().to_string()], "secret");
+    nodes.flags.clear();
+    nodes.start(0);
+    await_that("it forwards", || proxy.ask("set a 0 0 1\r\nx") == "STORED");
+    // Another cluster at the same address.
+    nodes.kill(0);
+    std::fs::remove_dir_all(nodes.voter_directory(0)).expect("it exists");
+    nodes.start(0);
+    await_that("it follows", || proxy.ask("get a") == "END");
+}
+
+#[test]
+fn flags_that_contradict_a_proxy_are_refused() {
+    for (flags, reason) in [
+        ("--proxy", "--proxy needs --cluster"),
+        ("--copy-memory 1", "--copy-memory needs --cluster"),
+        ("--proxy --cluster etcd://localhost:1/a", "does not use etcd"),
+        ("--proxy --cluster other:1", "add --replication-secret"),
+        ("--proxy --cluster localhost:1 -l 0.0.0.0", "needs --replication-secret"),
+        ("--proxy --cluster localhost:1 --witness", "--witness cannot"),
+        ("--proxy --cluster localhost:1 --replication-port 1", "--replication-port cannot"),
+        ("--proxy --cluster localhost:1 --node-file a", "--node-file cannot"),
+        ("--proxy --cluster localhost:1 -e a", "-e cannot"),
+        ("--proxy --cluster localhost:1 -U 1", "-U cannot"),
+        ("--proxy --cluster localhost:1 --copy-memory 65", "0 to 64 megabytes"),
+    ] {
+        let output = run(std::process::Command::new(ringcached_path()).args(flags.split(' ')));
+        assert!(!output.status.success() && text(&output.stderr).contains(reason), "{output:?}");
+    }
+}
