@@ -177,8 +177,8 @@ impl Config {
         EngineOptions {
             memory_bytes: self.memory.bytes,
             shards: self.workers,
-            // Without CAS, memcached's items are smaller by the size of a CAS unique; the engine always
-            // counts it.
+            // Without CAS, memcached's items are smaller by the size of a CAS unique; the engine
+            // always counts it.
             item_bytes_max: self.sessions.item_bytes_max
                 + if self.sessions.cas { 0 } else { ITEM_CAS_BYTES as u32 },
             evictions: self.memory.evictions,

@@ -1,4 +1,4 @@
-//! This node as a proxy (`--proxy`): it forwards all commands to a cluster of which it is no member.
+//! This node as a proxy (`--proxy`): it forwards all commands to a cluster without joining it.
 //!
 //! The workers treat it as a node that serves no slots. `following` keeps its routes up to date.
 

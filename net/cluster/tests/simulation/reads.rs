@@ -1,8 +1,8 @@
 //! Reads from copies and replicas, at members and at proxies, with the shipped rules.
 //!
-//! Goal: a hit has every write that was acknowledged more than `read-lag` before the read, and every
-//! acknowledged write of its reader. Method: `reader` does what a worker does around the rules, and
-//! each hit is compared with the history of its key.
+//! Goal: a hit has every write that was acknowledged more than `read-lag` before the read, and
+//! every acknowledged write of its reader. Method: `reader` does what a worker does around the
+//! rules, and each hit is compared with the history of its key.
 
 mod reader;
 

@@ -127,9 +127,7 @@ pub(super) fn execute(
         }
         ClusterUnpin { slots } => encode(cluster::unpin(member()?, sink, &slots)?),
         ClusterCancel {} => encode(cluster::cancel(member()?, sink)?),
-        ClusterHot {} => {
-            encode(cluster::hot(member()?.cluster, &context.members, &|limit| context.hot(limit))?)
-        }
+        ClusterHot {} => encode(cluster::hot(member()?, &|limit| context.hot(limit))?),
         ClusterRecover {} => encode(cluster::recover(member()?, sink)?),
         ClusterRepair {} => encode(cluster::repair(member()?, sink)?),
         ClusterStop { force } => encode(cluster::stop(member()?, sink, force)?),

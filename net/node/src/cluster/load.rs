@@ -64,7 +64,7 @@ struct Rates {
 }
 
 impl SlotMeter {
-    /// Leaves out the reads from copies and as a replica: no move of this node's slots changes them.
+    /// Leaves out the reads from copies and as a replica, which no move of a slot changes.
     fn skip_others(&mut self, totals: &[Volume], served: &SlotSet) {
         self.totals.resize(totals.len(), Volume::default());
         for (slot, (known, total)) in (0..).map(Slot).zip(self.totals.iter_mut().zip(totals)) {

@@ -42,7 +42,7 @@ use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use ringcache_engine::{Shard, ShardId};
+use ringcache_engine::{HashSeed, Shard, ShardId};
 use ringcache_monitor::admin::SaveOutcome;
 use ringcache_replication::credential_text::secret_warning;
 use ringcache_uring::queued_stderr;
@@ -109,11 +109,7 @@ pub fn serve(mut config: Config) -> Result<(), ServeError> {
     let (sockets, admin_listener) = open_sockets(&config)?;
     // Request the seed before the replication port is open: two nodes that start at the same time
     // must not wait for each other.
-    let sources_seed = || match config.forwards() {
-        true => Some(hash_seed::of_cluster(&credentials)),
-        false => hash_seed::of_sources(&config.replication.links, config.workers, &credentials),
-    };
-    config.replication.hash_seed = config.replication.hash_seed.or_else(sources_seed);
+    config.replication.hash_seed = choose_seed(&config, &credentials);
     let for_clients = sockets.client_addresses();
     let open_proxy = |it| OpenedProxy::new(it, config.workers, credentials.clone(), &for_clients);
     let proxy = config.proxy.as_ref().map(open_proxy);
@@ -156,6 +152,13 @@ pub fn serve(mut config: Config) -> Result<(), ServeError> {
     let node = Arc::new(Node::from_parts(parts, config, engine, started));
     watch_files(&node)?;
     run(&node, shards, worker_parts, start_report, (opened, proxy), admin_listener, end)
+}
+
+fn choose_seed(config: &Config, credentials: &Credentials) -> Option<HashSeed> {
+    config.replication.hash_seed.or_else(|| match config.forwards() {
+        true => Some(hash_seed::of_cluster(credentials)),
+        false => hash_seed::of_sources(&config.replication.links, config.workers, credentials),
+    })
 }
 
 fn read_link_credentials(config: &Config) -> Result<Arc<Credentials>, ServeError> {

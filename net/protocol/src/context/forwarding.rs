@@ -189,7 +189,8 @@ impl CommandContext<'_, '_, '_> {
         }
         let Nearby::Copy(copy) = found else {
             let record = self.session.replicated_record(hash, key)?;
-            nearby::encode_replicated(record, (hash, key, reply), &self.read_context, output);
+            self.read_context.counters.replica_reads.add(1);
+            nearby::encode_plain(record, (hash, key, reply), &self.read_context, output);
             return Some(true);
         };
         let pinned = match copy.value.len() >= PINNED_VALUE_BYTES_MIN {

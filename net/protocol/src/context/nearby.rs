@@ -37,7 +37,8 @@ pub fn may_lag(reply: &ReadReply<'_>) -> Option<bool> {
     }
 }
 
-/// The key and the form of the reply of a read that a session has forwarded.
+/// The key and the form of the reply of a forwarded read that [`may_lag`] accepts.
+#[inline]
 pub fn parse_read<'c>(
     command: &'c [u8],
     read_context: ReadContext<'_>,
@@ -50,7 +51,9 @@ pub fn parse_read<'c>(
     let mut tokens = Tokens::of(command.strip_suffix(b"\r\n")?);
     let (verb, key) = (tokens.next()?, tokens.next()?);
     let reply = match verb {
-        b"get" | b"gets" => ReadReply::Value { cas: verb == b"gets", last: true },
+        b"get" | b"gets" if tokens.rest().is_empty() => {
+            ReadReply::Value { cas: verb == b"gets", last: true }
+        }
         b"mg" => {
             let mut key_buffer = [0; KEY_BYTES_MAX];
             let (_, flags) = Flags::parse(key, tokens.rest(), 2, &mut key_buffer).ok()?;
@@ -58,7 +61,7 @@ pub fn parse_read<'c>(
         }
         _ => return None,
     };
-    Some((key, reply))
+    may_lag(&reply).map(|_| (key, reply))
 }
 
 impl<'a> SessionContext<'a> {
@@ -86,15 +89,14 @@ impl<'a> SessionContext<'a> {
     }
 }
 
-/// Counts and encodes a hit on a record of [`SessionContext::replicated_record`].
+/// Counts and encodes a hit on a record of [`SessionContext::plain_record`].
 #[inline]
-pub fn encode_replicated(
+pub fn encode_plain(
     record: RecordRef<'_>,
     (hash, key, reply): (KeyHash, &[u8], ReadReply<'_>),
     read_context: &ReadContext<'_>,
     output: &mut SendBuffer,
 ) {
-    read_context.counters.replica_reads.add(1);
     let read = BatchedRead { hash, key, input_at: 0, reply };
     encode_read(&read, Lookup::Hit(record), read_context, output);
 }

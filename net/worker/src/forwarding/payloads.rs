@@ -76,7 +76,7 @@ impl<'v> CheckedRecord<'v> {
     }
 
     /// Reads a payload. `None`: there is nothing to copy, or the value is damaged. Later checks
-    /// would confirm such a value for ever.
+    /// would keep confirming such a value.
     pub fn parse(payload: &'v [u8]) -> Result<Option<Self>, InvalidFrame> {
         if payload.is_empty() {
             return Ok(None);

@@ -116,7 +116,7 @@ impl Router {
         }
     }
 
-    /// `at` is the time for [`Proxy::begin_turn`], and `now` is of a clock that runs during suspend.
+    /// `at` is the time for [`Proxy::begin_turn`], and `now` includes suspends.
     pub fn begin_turn(&mut self, at: Duration, now: Time) {
         self.proxy.begin_turn(at);
         (self.at, self.now) = (at, now.max(self.now + Duration::from_nanos(1)));

@@ -222,13 +222,17 @@ impl Forwarding {
         if link.end != ForwardEnd::Proxy {
             return self.take_answer(header, payload, host).map(|()| true);
         }
-        let query = Query { header, payload, from: connection_id, output: &mut link.output.output };
+        let mut query =
+            Query { header, payload, from: connection_id, output: &mut link.output.output };
         let (slot, admitted, command) = match header.kind {
             ForwardKind::Command(slot) | ForwardKind::Check(slot) => {
                 let is_served = self.cluster.lend().served.has(slot)
                     && !self.relays.would_overtake(connection_id, Some(slot));
                 if is_served && header.kind == ForwardKind::Check(slot) {
                     return query.check(&self.cluster, host.local).map(|()| true);
+                }
+                if is_served && query.try_plain_read(&self.cluster, host.local) {
+                    return Ok(true);
                 }
                 (slot, if is_served { Ok(()) } else { Err(Version::ZERO) }, payload)
             }

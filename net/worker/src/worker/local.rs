@@ -42,8 +42,8 @@ pub struct Local {
     pub locks: Option<Box<WorkerLocks>>,
     /// Whether the worker has begun to shut down.
     pub is_stopping: bool,
-    /// Time from the start of the node to the start of the turn. Only updated if there are links, an
-    /// upstream or a cluster.
+    /// Time from the start of the node to the start of the turn. Only updated if there are links,
+    /// an upstream or a cluster.
     pub at: Duration,
     /// When a client last sent data, on the same clock as `at`.
     received_at: Duration,

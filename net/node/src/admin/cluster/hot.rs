@@ -10,19 +10,17 @@ use ringcache_monitor::admin::{
 };
 use ringcache_monitor::report::ReadOrigins;
 
-use super::snapshot;
+use super::{ClusterContext, snapshot};
 use crate::admin::AdminError;
-use crate::admin::members::MemberDialler;
-use crate::cluster::Cluster;
 
 /// Length of each list.
 const LIMIT: usize = 10;
 const REPLY_TIME_MAX: Duration = Duration::from_secs(3);
 
-/// Asks all primaries, and all other nodes that are up, at the same time. Those that do not answer are named in the result.
+/// Asks all primaries, and all other nodes that are up, at the same time. Those that do not answer
+/// are named in the result.
 pub(in crate::admin) fn hot(
-    cluster: &Cluster,
-    members: &MemberDialler,
+    ClusterContext { cluster, members, .. }: ClusterContext<'_>,
     own_report: &(dyn Fn(usize) -> Result<HotReport, AdminError> + Sync),
 ) -> Result<ClusterHotReport, AdminError> {
     let (topology, _) = snapshot(cluster)?;

@@ -178,7 +178,7 @@ pub(super) fn read_flags() -> [Arg; 2] {
     [
         Arg::new("proxy")
             .long("proxy")
-            .help("forward everything to --cluster, and be no member; without -l, only for this machine")
+            .help("forward all commands to --cluster without joining it; -l defaults to localhost")
             .action(ArgAction::SetTrue),
         long_only(
             "copy-memory",

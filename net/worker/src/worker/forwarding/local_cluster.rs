@@ -36,7 +36,7 @@ impl LocalCluster {
     }
 
     /// Begins a turn: uses the newest routes and checks the lease. Returns whether the lease has
-    /// expired since the last turn. Cost: two loads and a reading of the clock, or two in `stop` mode.
+    /// expired since the last turn. Cost: two loads, and one or two readings of the clock.
     pub fn begin_turn(&mut self, at: Duration) -> bool {
         self.router.begin_turn(at, sys::boot_time());
         let had_lease = std::mem::replace(&mut self.has_lease, self.routing.has_lease());
@@ -111,7 +111,7 @@ mod tests {
 
     use super::*;
 
-    /// Goal: a copy is older after a suspend, during which the time of turns stands still.
+    /// Goal: a copy is older after a suspend, which the time of turns leaves out.
     #[test]
     fn the_age_of_copies_is_on_the_clock_since_the_boot() {
         let (mut cluster, before) = (LocalCluster::new(Arc::default(), 0), sys::boot_time());

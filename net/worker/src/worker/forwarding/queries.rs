@@ -1,5 +1,5 @@
-//! Answers the checks of copies, the reads at a replica, and the requests for positions and for the
-//! topology. None of them waits, and none leaves any state.
+//! Answers plain reads, the checks of copies, and the requests for positions and for the topology.
+//! None of them waits, and none leaves any state.
 
 use ringcache_cluster::reads::RecordId;
 use ringcache_engine::send_buffer::SendBuffer;
@@ -63,24 +63,42 @@ impl Query<'_> {
         Ok(())
     }
 
+    /// Answers a command for a key that this node serves, if it is a plain read and a hit. That
+    /// saves the session which other commands need.
+    #[inline]
+    pub fn try_plain_read(&mut self, cluster: &LocalCluster, local: &mut Local) -> bool {
+        let (context, _, counters) = local.context_and_shared(self.from, None);
+        let read_context = context.read_context();
+        let Some((key, reply)) = nearby::parse_read(self.payload, read_context) else {
+            return false;
+        };
+        let hash = KeyHash::of(key);
+        let Some((record, _)) = context.plain_record(hash, key) else { return false };
+        counters.relayed.add(1);
+        let header = ForwardHeader { kind: ForwardKind::Reply, ..self.answer_header(cluster) };
+        push_framed(header, self.output, |output| {
+            nearby::encode_plain(record, (hash, key, reply), &read_context, output);
+        });
+        true
+    }
+
     /// Answers a read as a replica, if that is a hit and this node is recent enough.
     fn read(self, cluster: &mut LocalCluster, local: &mut Local) -> Result<(), InvalidFrame> {
         let header = self.answer_header(cluster);
         let context = local.context(self.from, None);
         let read_context = context.read_context();
         let (key, reply) = nearby::parse_read(self.payload, read_context).ok_or(InvalidFrame)?;
-        let (hash, start, before) = (KeyHash::of(key), self.output.bytes.len(), self.output.len());
-        header.push(&[], self.output);
-        // In another epoch, the reader may count on another lag.
-        if cluster.router.admit_read_of_other(hash.slot())
-            && self.header.epoch == header.epoch
-            && let Some(record) = context.replicated_record(hash, key)
-        {
-            nearby::encode_replicated(record, (hash, key, reply), &read_context, self.output);
-            let payload_bytes = (self.output.len() - before - HEADER_BYTES) as u32;
-            let header = ForwardHeader { payload_bytes, ..header }.to_bytes();
-            self.output.bytes[start..][..HEADER_BYTES].copy_from_slice(&header);
-        }
+        let hash = KeyHash::of(key);
+        push_framed(header, self.output, |output| {
+            // In another epoch, the reader may count on another lag.
+            if cluster.router.admit_read_of_other(hash.slot())
+                && self.header.epoch == header.epoch
+                && let Some(record) = context.replicated_record(hash, key)
+            {
+                context.counters.replica_reads.add(1);
+                nearby::encode_plain(record, (hash, key, reply), &read_context, output);
+            }
+        });
         Ok(())
     }
 
@@ -107,4 +125,15 @@ impl Query<'_> {
         self.answer_header(cluster).push(&[&payload], self.output);
         Ok(())
     }
+}
+
+/// Appends a frame with the payload that `push` appends.
+#[inline]
+fn push_framed(header: ForwardHeader, output: &mut SendBuffer, push: impl FnOnce(&mut SendBuffer)) {
+    let start = output.bytes.len();
+    output.push(&[0; HEADER_BYTES]);
+    let before = output.len();
+    push(output);
+    let header = ForwardHeader { payload_bytes: (output.len() - before) as u32, ..header };
+    output.bytes[start..][..HEADER_BYTES].copy_from_slice(&header.to_bytes());
 }
