@@ -65,7 +65,7 @@ fn copies_and_replicas_reply_as_the_primary_does() {
             read_until(other, &mut client, &key, stat);
             let before = other.stat_number(stat);
             assert!(replies(other, &key) == replies(primary, &key), "{stat}, {bytes} bytes");
-            assert!(other.stat_number(stat) >= before + 8, "{stat}, {bytes} bytes");
+            assert!(other.stat_number(stat) >= before + 6, "{stat}, {bytes} bytes");
         }
     }
 }

@@ -139,8 +139,8 @@ impl ReadOrigins {
             .map(|part| crate::units::percent((part as f64 / self.all as f64).min(1.0)));
         (self.all > 0).then(|| {
             format!(
-                "Of {} reads a second, {copies} came from copies, {replicas} from replicas and \
-                 {other_zones} from other zones.",
+                "Of {} reads a second, {copies} came from copies and {replicas} from replicas. \
+                 {other_zones} asked a node of another zone.",
                 self.all
             )
         })

@@ -233,6 +233,8 @@ impl Config {
             text_login: self.auth_file.is_some(),
             binary_login: self.sasl_file.is_some(),
             debug_clock: self.debug_clock.is_some(),
+            // An empty dump would pass for that of an empty cache.
+            dump_enabled: self.sessions.dump_enabled && self.proxy.is_none(),
             has_upstream: !self.upstream.servers.is_empty() || self.cluster.is_some(),
             ..self.sessions.clone()
         }

@@ -44,6 +44,8 @@ pub enum Unready {
     CutOff,
     #[error("the proxy has no contact with its cluster")]
     NoContact,
+    #[error("commands have just failed at this proxy")]
+    CommandsFail,
     #[error("commands for the keys of {0} of {SLOTS} slots fail at this node")]
     KeysFail(u16),
 }
@@ -118,8 +120,12 @@ fn has_caught_up(replication: &Replication, uptime: Duration) -> bool {
 
 fn check_proxy(proxy: &ClusterProxy, scope: ReadinessScope) -> Result<(), Unready> {
     require(proxy.is_in_contact(), Unready::NoContact)?;
+    if scope == ReadinessScope::Node {
+        return Ok(());
+    }
     let failing = proxy.routing.routes().lost_slots();
-    require(failing == 0 || scope == ReadinessScope::Node, Unready::KeysFail(failing))
+    require(failing == 0, Unready::KeysFail(failing))?;
+    require(!proxy.has_failed_commands(), Unready::CommandsFail)
 }
 
 fn check_member(cluster: &Cluster, scope: ReadinessScope) -> Result<(), Unready> {

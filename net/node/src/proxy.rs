@@ -4,9 +4,10 @@
 
 mod following;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use ringcache_cluster::reads::RouteFollower;
 use ringcache_cluster::{Address, NodeId, Time, Topology, host};
@@ -16,6 +17,9 @@ use ringcache_worker::routes::Routes;
 use ringcache_worker::routing::Routing;
 
 pub use following::{DialSource, Following};
+
+/// A proxy counts as failing for this time after a command has failed.
+const ERROR_MEMORY: Duration = Duration::from_secs(3);
 
 /// `--proxy` and the flags that describe its place.
 #[derive(Clone, Debug, PartialEq)]
@@ -45,6 +49,10 @@ struct Contact {
     follower: RouteFollower,
     /// Why the last request to a node has failed.
     failures: BTreeMap<Address, String>,
+    /// The nodes that have answered with the topology of another cluster.
+    foreign: BTreeSet<Address>,
+    /// The number of failed commands, and when it was last seen to grow.
+    errors: (u64, Option<Time>),
 }
 
 impl ClusterProxy {
@@ -56,7 +64,8 @@ impl ClusterProxy {
         routing.set_routes(routes);
         routing.set_serves_until(None);
         let follower = RouteFollower::new(options.listed.clone());
-        let contact = Mutex::new(Contact { follower, failures: BTreeMap::new() });
+        let (failures, foreign, errors) = Default::default();
+        let contact = Mutex::new(Contact { follower, failures, foreign, errors });
         Self { routing, id, zone: options.zone.clone(), node_list, contact }
     }
 
@@ -68,10 +77,17 @@ impl ClusterProxy {
     fn receive(&self, (address, node): (&Address, NodeId), topology: Arc<Topology>) -> bool {
         let mut contact = self.contact();
         contact.failures.remove(address);
-        if !contact.follower.receive(node, Arc::clone(&topology), sys::boot_time()) {
+        let is_other = contact.follower.topology().is_some_and(|it| it.cluster != topology.cluster);
+        let is_news = contact.follower.receive(node, Arc::clone(&topology), sys::boot_time());
+        contact.foreign.retain(|other| other != address && !(is_other && is_news));
+        contact.foreign.extend((is_other && !is_news).then(|| address.clone()));
+        if !is_news {
             return false;
         }
         let cluster = format!("{:016x}", topology.cluster.0);
+        if is_other {
+            tracing::warn!(cluster, "the former cluster is gone: this proxy now uses another one");
+        }
         tracing::info!(epoch = topology.epoch, cluster, "the topology has changed");
         let mut routes = Routes::in_zone(&topology, (self.id, self.zone.as_deref()), |_| false);
         (routes.node_list, routes.topology) = (self.node_list.clone(), Some(topology));
@@ -81,6 +97,11 @@ impl ClusterProxy {
     /// Whether a node has recently confirmed the routes.
     pub fn is_in_contact(&self) -> bool {
         self.contact().follower.is_in_contact(sys::boot_time())
+    }
+
+    /// Whether a command has recently failed.
+    pub fn has_failed_commands(&self) -> bool {
+        self.contact().has_failed_commands(sys::boot_time())
     }
 
     /// The state for `ringctl status`.
@@ -99,15 +120,27 @@ impl ClusterProxy {
 }
 
 impl Contact {
-    /// Why the proxy has no contact with its cluster.
+    fn has_failed_commands(&self, now: Time) -> bool {
+        self.errors.1.is_some_and(|at| now < at + ERROR_MEMORY)
+    }
+
+    /// The worst problem of the proxy.
     fn trouble(&self, now: Time) -> Option<String> {
         let mut by_reason = BTreeMap::<&str, Vec<&str>>::new();
         for (address, reason) in &self.failures {
             by_reason.entry(reason).or_default().push(address);
         }
         let all = by_reason.iter().map(|(reason, nodes)| format!("{}: {reason}", nodes.join(", ")));
-        let text = all.reduce(|all, next| all + "; " + &next);
-        (!self.follower.is_in_contact(now)).then(|| text.unwrap_or("no node has answered".into()))
+        let reasons = all.reduce(|all, next| all + "; " + &next);
+        let problem = match self.foreign.first() {
+            Some(other) => format!("--cluster leads to two clusters: {other} is in the other one"),
+            _ if !self.follower.is_in_contact(now) => {
+                "this proxy has no contact with its cluster".into()
+            }
+            _ if self.has_failed_commands(now) => "commands fail at this proxy".into(),
+            _ => return None,
+        };
+        Some(reasons.into_iter().fold(problem, |problem, reasons| format!("{problem} ({reasons})")))
     }
 }
 

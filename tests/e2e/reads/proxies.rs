@@ -28,6 +28,7 @@ fn a_proxy_is_no_member_and_has_no_records() {
         (proxy.status()["role"].as_str(), proxy.stat_number("curr_items")),
         (Some("proxy"), 0)
     );
+    assert!(client.ask("lru_crawler metadump all").starts_with("ERROR"));
     let file = nodes.directory().path().join("backup").display().to_string();
     for command in [&["backup", &file][..], &["keys"], &["memory"], &["cluster", "status"]] {
         let output = proxy.ringctl(command);
@@ -84,6 +85,35 @@ fn a_proxy_says_why_it_has_no_cluster_and_finds_it_later() {
     std::fs::remove_dir_all(nodes.voter_directory(0)).expect("it exists");
     nodes.start(0);
     await_that("it follows", || proxy.ask("get a") == "END");
+}
+
+#[test]
+fn a_proxy_reports_failing_commands_and_a_second_cluster() {
+    let mut nodes = with_lag(Cluster::new(3, &["--without-majority", "stop"]), "0");
+    let other = Cluster::formed(1, &[]);
+    let list = format!("{},{}", nodes.address(0), other.address(0));
+    let torn = Server::ringcached(&["--proxy", "--cluster", &list]);
+    await_value(|| torn.stderr(), |log| log.contains("--cluster leads to two clusters"));
+    let proxy = nodes.start_proxy(&[]);
+    (1..3).for_each(|at| nodes.kill(at));
+    let trouble = || (proxy.ask("get a"), proxy.status()["proxy"]["trouble"].to_string()).1;
+    await_value(trouble, |trouble| trouble.contains("commands fail at this proxy"));
+}
+
+/// Goal: the command returns only when the new lag holds, also for a proxy that has missed it.
+#[test]
+fn a_lower_lag_holds_at_a_proxy_that_was_paused() {
+    let nodes = with_lag(Cluster::new(1, &[]), "2s");
+    let proxy = nodes.start_proxy(&["-t", "1"]);
+    let (mut client, mut writer) = (proxy.connect(), nodes.node(0).connect());
+    writer.set("a", "old");
+    super::read_until(&proxy, &mut client, "a", super::COPY_READS);
+    proxy.signal("STOP");
+    nodes.set("read-lag", "0");
+    writer.set("a", "new");
+    client.send("mg a v\r\n");
+    proxy.signal("CONT");
+    assert_eq!([client.receive_line(), client.receive_line()], ["VA 3", "new"]);
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::ids::{Address, NodeId, Time};
+use crate::ids::{Address, ClusterId, NodeId, Time};
 use crate::timing::PROXY_SILENCE_MAX;
 use crate::topology::Topology;
 use crate::topology::limits::VOTERS_MAX;
@@ -14,12 +14,15 @@ pub struct RouteFollower {
     topology: Option<Arc<Topology>>,
     /// When a node last had this topology.
     heard_at: Time,
+    /// The other cluster that a node has named last, and whether this one has answered since. If
+    /// so, both exist, and the other one is no successor.
+    other: Option<(ClusterId, bool)>,
 }
 
 impl RouteFollower {
     /// Creates the state of a proxy with this `--cluster`.
     pub fn new(listed: Vec<Address>) -> Self {
-        Self { listed, topology: None, heard_at: Time::ZERO }
+        Self { listed, topology: None, heard_at: Time::ZERO, other: None }
     }
 
     /// The newest topology that a node has sent.
@@ -50,12 +53,18 @@ impl RouteFollower {
     pub fn receive(&mut self, from: NodeId, topology: Arc<Topology>, now: Time) -> bool {
         let is_news = self.topology.as_ref().is_none_or(|known| {
             // The cluster was formed again, or its files were restored.
-            let is_successor = known.node(from).is_none() && !self.is_in_contact(now);
+            let is_successor = known.node(from).is_none()
+                && !self.is_in_contact(now)
+                && self.other != Some((topology.cluster, true));
             known.cluster == topology.cluster && known.epoch < topology.epoch
                 || is_successor && **known != *topology
         });
         if is_news || self.topology.as_ref() == Some(&topology) {
+            self.other = self.other.filter(|it| it.0 != topology.cluster).map(|it| (it.0, true));
             (self.topology, self.heard_at) = (Some(topology), now);
+        } else if self.topology.as_ref().is_some_and(|known| known.cluster != topology.cluster) {
+            let is_rival = self.other == Some((topology.cluster, true));
+            self.other = Some((topology.cluster, is_rival));
         }
         is_news
     }

@@ -80,6 +80,8 @@ fn a_replica_needs_every_link_and_no_new_write() {
         checks.note_reached(|at| reached[at]);
         assert_eq!(checks.admit(read), counts, "{reached:?}");
     }
+    checks.set_epoch(1);
+    assert!(!checks.admit(read), "its group may have other slots");
     assert!(!checks.next_check(ms(7000), &rules) && checks.due_at().is_none());
 }
 
@@ -94,5 +96,6 @@ fn a_proxy_follows_another_cluster_only_when_its_own_is_gone() {
     let mut receive = |id, at| follower.receive(NodeId(id), cluster(id), ms(at));
     let answers = [(1, 0), (1, 2000), (2, 4000), (2, 5000), (1, 5001)];
     assert_eq!(answers.map(|(id, at)| receive(id, at)), [true, false, false, true, false]);
+    assert!(!receive(2, 5002) && !receive(1, 60_000), "both exist, and one is only paused");
     assert_eq!(follower.sources().len(), 2);
 }

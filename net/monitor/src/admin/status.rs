@@ -73,7 +73,7 @@ pub struct ProxyStatus {
     pub read_lag_ms: u64,
     /// Slots whose primary has failed and has no replica in sync.
     pub lost_slots: u16,
-    /// Why no node has confirmed the routes recently.
+    /// Set while it has no contact with its cluster, finds two clusters, or commands fail.
     pub trouble: Option<String>,
     /// The memory of the copies.
     pub copy_bytes: u64,

@@ -21,9 +21,13 @@ use crate::threads;
 
 /// Longest silence of a node that has been asked.
 const ANSWER_TIME: Duration = Duration::from_secs(1);
+/// A proxy that has forwarded nothing for this time asks [`IDLE_FACTOR`] times less often. The
+/// reply to its next command tells it of a newer topology.
+const IDLE_TIME: Duration = Duration::from_secs(2);
+const IDLE_FACTOR: usize = 5;
 /// Shortest pause after a request that has failed.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
-/// How often a proxy without a cluster logs the reason.
+/// How often a proxy logs a trouble that lasts.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Opens a connection on which a node answers requests for the topology.
@@ -44,6 +48,8 @@ struct Progress {
     followed: Vec<Address>,
     /// The reads from copies and from other zones that nodes were told about.
     reported: [u64; 2],
+    /// The number of forwarded commands, and when it was last seen to grow.
+    forwarded: (u64, Duration),
     warned_at: Option<Instant>,
 }
 
@@ -89,11 +95,18 @@ impl Following {
         let Some(place) = sources.iter().position(|source| source == address) else {
             progress.followed.retain(|followed| followed != address);
             contact.failures.remove(address);
+            contact.foreign.remove(address);
             return None;
         };
-        let step = PROXY_POLL_INTERVAL.as_micros() as usize;
+        let forwarded = self.shared.workers.iter().map(|worker| worker.forwarded.value()).sum();
+        let now = self.shared.began.elapsed();
+        if forwarded != progress.forwarded.0 {
+            progress.forwarded = (forwarded, now);
+        }
+        let is_idle = now > progress.forwarded.1 + IDLE_TIME && contact.failures.is_empty();
+        let step = PROXY_POLL_INTERVAL.as_micros() as usize * if is_idle { IDLE_FACTOR } else { 1 };
         let round = step * sources.len();
-        let elapsed = self.shared.began.elapsed().as_micros() as usize + round - place * step;
+        let elapsed = now.as_micros() as usize + round - place * step;
         Some(Duration::from_micros((round - elapsed % round) as u64))
     }
 
@@ -101,19 +114,21 @@ impl Following {
         let (mut source, mut heard_epoch) = (None, 0);
         loop {
             let outcome = self.ask(address, &mut source);
+            if let Err(error) = &outcome {
+                self.proxy.contact().failures.insert(address.clone(), error.to_string());
+            }
+            self.review();
             let Some(pause) = self.pause(address) else { return };
             match outcome {
                 Ok(()) => heard_epoch = self.proxy.routing.await_epoch(heard_epoch, pause),
-                Err(error) => {
-                    self.note_failure(address, &error);
-                    std::thread::sleep(pause.max(RETRY_PAUSE));
-                }
+                Err(_) => std::thread::sleep(pause.max(RETRY_PAUSE)),
             }
         }
     }
 
     /// Asks a node once. A connection that still works is left in `kept`.
     fn ask(self: &Arc<Self>, address: &Address, kept: &mut Option<Source>) -> io::Result<()> {
+        self.proxy.contact().foreign.retain(|other| other != address || kept.is_some());
         let mut source = kept.take().map_or_else(|| self.connect(address), Ok)?;
         let (node, known) = (source.node, self.proxy.contact().follower.topology().cloned());
         let (epoch, payload) = source.exchange(&self.request(known.as_deref()))?;
@@ -135,9 +150,6 @@ impl Following {
         }
         if self.proxy.receive((address, node), topology) {
             self.tasks.wake_all();
-        }
-        if self.progress().warned_at.take_if(|_| self.proxy.is_in_contact()).is_some() {
-            tracing::warn!("this proxy has reached its cluster");
         }
         self.add_threads()
     }
@@ -165,16 +177,25 @@ impl Following {
         frame.bytes
     }
 
-    /// Records why a node has not answered, and warns if all have failed.
-    fn note_failure(&self, address: &Address, error: &io::Error) {
+    /// Notes failed commands, and logs the trouble of the proxy.
+    fn review(&self) {
         let (mut progress, mut contact) = (self.progress(), self.proxy.contact());
-        contact.failures.insert(address.clone(), error.to_string());
-        if progress.followed.iter().all(|source| contact.failures.contains_key(source))
-            && progress.warned_at.is_none_or(|at| at.elapsed() >= REPORT_INTERVAL)
-            && let Some(reason) = contact.trouble(sys::boot_time())
-        {
-            progress.warned_at = Some(Instant::now());
-            tracing::warn!("this proxy has no contact with its cluster: {reason}");
+        let errors = self.shared.workers.iter().map(|worker| worker.forward_errors.value()).sum();
+        let now = sys::boot_time();
+        if errors != contact.errors.0 {
+            contact.errors = (errors, Some(now));
+        }
+        // At the start, other nodes may be about to answer.
+        let is_settled = contact.follower.topology().is_some()
+            || progress.followed.iter().all(|source| contact.failures.contains_key(source));
+        let is_due = progress.warned_at.is_none_or(|at| at.elapsed() >= REPORT_INTERVAL);
+        match contact.trouble(now) {
+            Some(trouble) if is_settled && is_due => {
+                progress.warned_at = Some(Instant::now());
+                tracing::warn!("{trouble}");
+            }
+            None if progress.warned_at.take().is_some() => tracing::warn!("this proxy works again"),
+            _ => {}
         }
     }
 }

@@ -433,10 +433,14 @@ impl Backlog {
 
     /// Records the outcome in the oldest unfinished reply that matches `matches`.
     fn finish(&mut self, matches: impl Fn(&PendingReply) -> bool, outcome: &Outcome) {
-        let mut unfinished = self.queue.iter_mut().filter(|pending| pending.outcome.is_none());
-        let pending = unfinished
-            .find(|pending| matches(pending))
-            .expect("each write and fetch has one outcome");
+        let at =
+            self.queue.iter().position(|pending| pending.outcome.is_none() && matches(pending));
+        self.finish_at(at.expect("each write and fetch has one outcome"), outcome);
+    }
+
+    #[inline]
+    fn finish_at(&mut self, at: usize, outcome: &Outcome) {
+        let pending = &mut self.queue[at];
         pending.outcome = Some(*outcome);
         self.in_flight_bytes -= pending.bytes;
         let state = &mut self.shards[usize::from(pending.shard.0)];

@@ -239,8 +239,7 @@ impl Proxy {
         }
     }
 
-    /// Like [`Proxy::dispatch`], for the commands that wait for a window. `room` says whether the
-    /// session could take the reply.
+    /// Like [`Proxy::dispatch`], for the commands that wait for a window, and for `room`.
     pub fn dispatch_large(
         &mut self,
         mut room: impl FnMut(AwaitedReply) -> ReplyRoom,
@@ -298,20 +297,21 @@ impl Proxy {
         true
     }
 
-    /// Checks some of the commands that wait for memory. Returns how many there are.
+    /// Checks some of the commands that wait for memory. Returns how many there are. The newest
+    /// goes first, so that a new client does not wait until all that hang are closed.
     pub fn wake(&mut self, mut room: impl FnMut(AwaitedReply) -> ReplyRoom) -> usize {
         if self.starved.is_empty() || self.at < self.wakes_at {
             return self.starved.len();
         }
         self.wakes_at = self.at + FORWARD_RETRY_PAUSE;
         for _ in 0..self.starved.len().min(FORWARD_STARVED_CHECKS) {
-            let Some(number) = self.starved.pop_front() else { break };
+            let Some(number) = self.starved.pop_back() else { break };
             let Some(request) = self.requests.find(number) else { continue };
             let bytes = self.lanes.expected_bytes(request.slot());
             let lane = self.lanes.of_slot(&self.routes, request.slot());
             let requested = self.lanes[lane].requested_bytes;
             if room(AwaitedReply::of(request.id(), bytes, requested)) == ReplyRoom::Later {
-                self.starved.push_back(number);
+                self.starved.push_front(number);
             } else if matches!(request.errand, Errand::Held { .. }) {
                 self.requests.woken.push_back(number);
             } else {

@@ -1,5 +1,6 @@
 //! Connects a proxy to its cluster. It has no replication port, and only dials.
 
+use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -53,9 +54,23 @@ impl OpenedProxy {
         proxy.routing.set_dial(ForwardConnector { dialler: dialler.clone(), requests }.into_dial());
         let dial = Box::new(move |address: &str| {
             let hello = dialler.hello(0, Purpose::Forwarding).with_worker(ForwardPeer::FOLLOWER);
-            PeerStream::dial(address, hello, &dialler.credentials)
+            let dialled = PeerStream::dial(address, hello, &dialler.credentials);
+            dialled.map_err(|error| explain(error, &dialler.credentials))
         });
         Following::start(proxy, dial, Arc::clone(&admin.shared), admin.tasks.clone())
             .map_err(|source| ServeError::System { what: "cannot start a thread", source })
     }
+}
+
+/// Adds the mistake in the flags that usually causes an error.
+fn explain(error: io::Error, credentials: &Credentials) -> io::Error {
+    let text = error.to_string();
+    let hint = if text.contains("secret") && credentials.secret.is_none() {
+        "this proxy has no --replication-secret"
+    } else if text.contains("greeting timed out") {
+        "it is stuck, or this is not its replication port"
+    } else {
+        return error;
+    };
+    io::Error::new(error.kind(), format!("{text}: {hint}"))
 }

@@ -127,9 +127,13 @@ impl PendingReplies {
         reader: &Reader,
     ) {
         let backlog = self.backlog.as_mut().expect("a reply belongs to a pending command");
-        let pending =
-            backlog.queue.iter_mut().find(|pending| pending.request_number == Some(number));
-        let pending = pending.expect("each forwarded command has one reply");
+        // Numbers are consecutive, so this skips only earlier commands.
+        let first = backlog.queue.front().and_then(|pending| pending.request_number);
+        let skipped = first.map_or(0, |first| number.wrapping_sub(first) as usize);
+        let mut later = backlog.queue.iter().skip(skipped);
+        let at = later.position(|pending| pending.request_number == Some(number));
+        let at = skipped + at.expect("each forwarded command has one reply");
+        let pending = &mut backlog.queue[at];
         let Verb::Forwarded { place, .. } = pending.template.verb else {
             unreachable!("the number belongs to a forwarded command");
         };
@@ -160,10 +164,7 @@ impl PendingReplies {
             }
         }
         pending.text = text_at..backlog.text.len();
-        backlog.finish(
-            |pending| pending.request_number == Some(number),
-            &Outcome::bare(Status::Stored),
-        );
+        backlog.finish_at(at, &Outcome::bare(Status::Stored));
         if let (true, Ok(reply)) = (returns_value, reply) {
             self.update_estimate(reply.len());
         }

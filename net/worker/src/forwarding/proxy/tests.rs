@@ -447,3 +447,14 @@ fn clients_that_hang_leave_room_for_the_others() {
         proxy.dispatch_large(|_| ReplyRoom::Later, |_, _| true);
     }
 }
+
+#[test]
+fn the_newest_read_gets_memory_first() {
+    let mut proxy = Proxy::new(Arc::new(routes()));
+    (1..=3).for_each(|number| get(&mut proxy, number, 16000, 0));
+    proxy.dispatch(true, Version(5), |_, _| true);
+    proxy.dispatch_large(|_| ReplyRoom::Later, |_, _| true);
+    proxy.wake(|_| ReplyRoom::Free);
+    let (first, _) = sent(&mut proxy)[0];
+    assert_eq!(proxy.complete(first, Ok(b"")).map(|it| it.number), Some(3));
+}

@@ -299,3 +299,13 @@ fn copies_stay_within_their_memory() {
     }
     assert!(bench.router.copy_bytes() > COPY_BYTES / 2);
 }
+
+/// Goal: after a failover in `async` mode, a version can belong to another value.
+#[test]
+fn a_version_with_another_checksum_confirms_nothing() {
+    let mut bench = Bench::new(0, &[]).with_copy(b"a");
+    let (_, check) = (bench.read(), bench.one_sent());
+    let id = RecordId { version: 1, checksum: 1 };
+    bench.answer(&check, Some(CheckedRecord { id, ..record(1, None) }));
+    assert!(matches!(bench.one_sent().errand, Errand::Check(_)));
+}

@@ -6,6 +6,7 @@ use ringcache_engine::send_buffer::SendBuffer;
 use ringcache_engine::{KeyHash, ShardId};
 use ringcache_protocol::context::nearby;
 use ringcache_protocol::reply::push_data;
+use ringcache_protocol::wire::frame::REQUEST;
 use ringcache_uring::connection::ConnectionId;
 
 use super::LocalCluster;
@@ -67,6 +68,9 @@ impl Query<'_> {
     /// saves the session which other commands need.
     #[inline]
     pub fn try_plain_read(&mut self, cluster: &LocalCluster, local: &mut Local) -> bool {
+        if !matches!(self.payload, [b'g', ..] | [b'm', b'g', ..] | [REQUEST, ..]) {
+            return false;
+        }
         let (context, _, counters) = local.context_and_shared(self.from, None);
         let read_context = context.read_context();
         let Some((key, reply)) = nearby::parse_read(self.payload, read_context) else {

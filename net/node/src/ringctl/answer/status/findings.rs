@@ -74,9 +74,9 @@ fn of_cluster(status: &ClusterStatus, background: &Background) -> Option<Finding
 }
 
 fn of_proxy(proxy: &ProxyStatus) -> Option<Finding> {
-    if let Some(reason) = &proxy.trouble {
-        let text = sentence(&format!("This proxy has no contact with its cluster: {reason}"));
-        return Some(finding(Failing, text, "check these nodes, --cluster and the secret"));
+    if let Some(trouble) = &proxy.trouble {
+        let step = "check --cluster and the network, and run `ringctl cluster status` on a node";
+        return Some(finding(Failing, sentence(trouble), step));
     }
     let text = format!("The keys of {} have no node.", units::slots(proxy.lost_slots.into()));
     (proxy.lost_slots > 0).then(|| finding(Failing, text, "run `ringctl cluster status` on a node"))
