@@ -12,6 +12,7 @@ mod lanes;
 mod outages;
 mod patience;
 mod requests;
+mod starved;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -25,8 +26,7 @@ use ringcache_protocol::session::relayed::miss_of;
 
 use super::room::{AwaitedReply, ReplyRoom};
 use crate::limits::{
-    FORWARD_PROBE_PAUSE, FORWARD_REPLY_BYTES_SMALL, FORWARD_RETRY_PAUSE, FORWARD_STARVED_CHECKS,
-    FORWARD_TIME_MAX,
+    FORWARD_PROBE_PAUSE, FORWARD_REPLY_BYTES_SMALL, FORWARD_RETRY_PAUSE, FORWARD_TIME_MAX,
 };
 use crate::routes::{Destination, Routes};
 use broadcast::Broadcast;
@@ -38,6 +38,7 @@ use outages::{Outages, Passage};
 use patience::Patience;
 pub(super) use requests::RequestState;
 use requests::{Request, Requests};
+use starved::Starved;
 
 const SEND_NOW: RequestState = RequestState::Unsent { not_before: Duration::ZERO };
 
@@ -53,9 +54,7 @@ pub struct Proxy {
     unsent: VecDeque<u64>,
     /// Whether any lane may have a queue.
     has_queued: bool,
-    /// Requests that wait for memory, and when they are checked next.
-    starved: VecDeque<u64>,
-    wakes_at: Duration,
+    starved: Starved,
     deadlines: Deadlines,
     patience: Patience,
     /// Commands to all nodes.
@@ -99,8 +98,7 @@ impl Proxy {
             requests: Requests::default(),
             unsent: VecDeque::new(),
             has_queued: false,
-            starved: VecDeque::new(),
-            wakes_at: Duration::ZERO,
+            starved: Starved::default(),
             deadlines: Deadlines::default(),
             patience: Patience::default(),
             broadcasts: Vec::new(),
@@ -173,7 +171,7 @@ impl Proxy {
     pub(super) fn starve(&mut self, number: u64) {
         let Some(request) = self.requests.find(number) else { return };
         request.starve(&mut self.lanes);
-        self.starved.push_back(number);
+        self.starved.queue.push_back((request.arrived_at, number));
     }
 
     /// Passes each command that may be sent now to `send`, which returns false if there is no
@@ -297,28 +295,30 @@ impl Proxy {
         true
     }
 
-    /// Checks some of the commands that wait for memory. Returns how many there are. The newest
-    /// goes first, so that a new client does not wait until all that hang are closed.
+    /// Checks some of the commands that wait for memory. Returns how many there are.
     pub fn wake(&mut self, mut room: impl FnMut(AwaitedReply) -> ReplyRoom) -> usize {
-        if self.starved.is_empty() || self.at < self.wakes_at {
-            return self.starved.len();
+        if self.starved.queue.is_empty() {
+            return 0;
         }
-        self.wakes_at = self.at + FORWARD_RETRY_PAUSE;
-        for _ in 0..self.starved.len().min(FORWARD_STARVED_CHECKS) {
-            let Some(number) = self.starved.pop_back() else { break };
-            let Some(request) = self.requests.find(number) else { continue };
+        let (mut starved, mut woken_bytes) = (std::mem::take(&mut self.starved), 0);
+        starved.review(self.at, |number| {
+            let Some(request) = self.requests.find(number) else { return true };
             let bytes = self.lanes.expected_bytes(request.slot());
             let lane = self.lanes.of_slot(&self.routes, request.slot());
-            let requested = self.lanes[lane].requested_bytes;
-            if room(AwaitedReply::of(request.id(), bytes, requested)) == ReplyRoom::Later {
-                self.starved.push_front(number);
-            } else if matches!(request.errand, Errand::Held { .. }) {
-                self.requests.woken.push_back(number);
-            } else {
-                self.send_now(number);
+            let ahead = self.lanes[lane].requested_bytes + woken_bytes;
+            match room(AwaitedReply::of(request.id(), bytes, ahead)) {
+                ReplyRoom::Later => return false,
+                ReplyRoom::Free => woken_bytes += bytes,
+                ReplyRoom::Gone => {}
             }
-        }
-        self.starved.len()
+            match request.errand {
+                Errand::Held { .. } => self.requests.woken.push_back(number),
+                _ => self.send_now(number),
+            }
+            true
+        });
+        self.starved = starved;
+        self.starved.queue.len()
     }
 
     /// Drops the reply to a read if there is no `room` for it, and returns whether it has. The read
@@ -483,7 +483,7 @@ impl Proxy {
 
     /// The time until [`Proxy::expire`] and [`Proxy::dispatch`] must be called again.
     pub fn next_timeout(&self, at: Duration) -> Option<Duration> {
-        if !self.unsent.is_empty() || !self.failed.is_empty() || !self.starved.is_empty() {
+        if !self.unsent.is_empty() || !self.failed.is_empty() || !self.starved.queue.is_empty() {
             return Some(FORWARD_RETRY_PAUSE);
         }
         let next = self.deadlines.next().into_iter().chain(self.patience.next());

@@ -37,6 +37,8 @@ pub struct Request {
     later: Option<u64>,
     /// The node that has last answered that it does not serve the slot.
     pub refused_by: Option<NodeId>,
+    /// When it was added.
+    pub arrived_at: Duration,
     /// When it was added, or last waited for memory.
     pub added_at: Duration,
     /// When it was added, or was last seen to wait only for a link.
@@ -230,7 +232,7 @@ impl Requests {
         (request.session_id, request.session_number) = (command.session_id.0, command.number);
         (request.slot, request.hash, request.errand) = (slot.0, command.hash.0, errand);
         (request.is_read, request.may_miss) = (command.is_read, command.may_miss);
-        (request.is_repeated, request.refused_by) = (false, None);
+        (request.is_repeated, request.refused_by, request.arrived_at) = (false, None, at);
         (request.earlier_values, request.added_at, request.served_at) =
             (command.earlier_values, at, at);
         command.parts.iter().for_each(|part| request.command.extend_from_slice(part));

@@ -78,7 +78,7 @@ fn of_proxy(proxy: &ProxyStatus) -> Option<Finding> {
         let step = "check --cluster and the network, and run `ringctl cluster status` on a node";
         return Some(finding(Failing, sentence(trouble), step));
     }
-    let text = format!("The keys of {} have no node.", units::slots(proxy.lost_slots.into()));
+    let text = format!("The keys of {} have no node.", units::slots(proxy.lost_slots));
     (proxy.lost_slots > 0).then(|| finding(Failing, text, "run `ringctl cluster status` on a node"))
 }
 
