@@ -249,7 +249,8 @@ fn run_client(name: &str, command: impl Fn() -> Command, runs: &[(&str, Login)])
             assert!(is_ok, "{name}, {protocol}, {login:?}:\n{text}");
         };
         alone_and_in_cluster(start, test);
-        if matches!(login, Nothing) {
+        // Two scripts for Node.js list the records of their server, and a proxy has none.
+        if matches!(login, Nothing) && !name.starts_with("node/") {
             through_proxy(start, test);
         }
     }

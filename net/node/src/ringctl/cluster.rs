@@ -40,8 +40,8 @@ pub enum ClusterCommand {
     /// Change a setting of the whole cluster
     Set {
         /// replicas, replication-mode, min-replicas, without-majority, balance, move-rate,
-        /// warm-from, restart-wait, crash-wait, verify-moves, lock-prefix, lock-ttl-max or
-        /// lock-floor
+        /// warm-from, restart-wait, crash-wait, verify-moves, read-lag, read-wait, lock-prefix,
+        /// lock-ttl-max or lock-floor
         name: String,
         /// The new value, as for the server's flag of the same name
         value: String,
