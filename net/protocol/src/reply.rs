@@ -72,7 +72,7 @@ fn push_large(record: &RecordRef<'_>, value: &[u8], output: &mut SendBuffer) {
 
 /// Appends a text that is nearly always short. For up to 16 bytes, inline copies are faster than a
 /// call.
-#[inline]
+#[inline(always)]
 pub fn push_short(bytes: &mut Vec<u8>, text: &[u8]) {
     let (Some(first), Some(last)) = (text.first_chunk::<8>(), text.last_chunk::<8>()) else {
         return bytes.extend_from_slice(text);
