@@ -12,10 +12,10 @@ use super::read_batch::{BatchedRead, ReadReply, encode_read};
 use crate::forward::RecordCopy;
 use crate::limits::PINNED_VALUE_BYTES_MIN;
 use crate::observe::events::FetchResult;
-use crate::reply::meta::{PlainGet, push_number, push_token, push_ttl};
+use crate::reply::meta::{PlainGet, push_key, push_number, push_token, push_ttl};
 use crate::reply::text::END;
 use crate::reply::{ReadContext, push_short};
-use crate::wire::flags::Flags;
+use crate::wire::flags::{Flags, Key};
 use crate::wire::frame::{BinaryHeader, HEADER_BYTES, Opcode, REQUEST, Response};
 use crate::wire::line::Tokens;
 use crate::wire::number::push_u64;
@@ -169,10 +169,7 @@ fn push_meta_line(
             b'c' => push_number(b'c', copy.cas, output),
             b'f' => push_number(b'f', copy.flags.into(), output),
             b'O' => push_token(token, output),
-            b'k' => {
-                output.push(b" k");
-                output.push(key);
-            }
+            b'k' => push_key(&Key { bytes: key, is_binary: false }, output),
             _ => {}
         }
     }

@@ -60,7 +60,7 @@ pub struct Proxy {
     /// Commands to all nodes.
     broadcasts: Vec<Broadcast>,
     /// The time of the turn.
-    at: Duration,
+    pub(super) at: Duration,
     pub(super) failed: Vec<FailedCommand>,
     /// The nodes for which a command has become overdue. Clients may have given up by then.
     pub late: Vec<NodeId>,

@@ -44,8 +44,6 @@ pub struct Router {
     void_until: Time,
     /// The time of the turn. It includes suspends, and differs from that of every other turn.
     pub now: Time,
-    /// The same time on the clock of the proxy.
-    at: Duration,
 }
 
 /// A read that a copy answers.
@@ -112,14 +110,13 @@ impl Router {
             writes: None,
             void_until: Time::ZERO,
             now: Time::ZERO,
-            at: Duration::ZERO,
         }
     }
 
     /// `at` is the time for [`Proxy::begin_turn`], and `now` includes suspends.
     pub fn begin_turn(&mut self, at: Duration, now: Time) {
         self.proxy.begin_turn(at);
-        (self.at, self.now) = (at, now.max(self.now + Duration::from_nanos(1)));
+        self.now = now.max(self.now + Duration::from_nanos(1));
     }
 
     /// Uses routes that this worker has read before `now`.
@@ -254,7 +251,7 @@ impl Router {
             };
             let lanes = &mut self.proxy.lanes;
             request.move_to(request.next_lane(&self.routes, lanes), lanes);
-            (request.state, request.added_at) = (RequestState::Held, self.at);
+            (request.state, request.added_at) = (RequestState::Held, self.proxy.at);
             self.wait(hash, number, may_lag, &rules);
         }
     }

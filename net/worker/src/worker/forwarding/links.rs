@@ -142,16 +142,15 @@ impl ForwardLinks {
         self.table.values_mut().map(Box::as_mut)
     }
 
-    /// The open connection to a node that serves slots.
-    pub fn find_owner(&mut self, node: NodeId) -> Option<&mut ForwardLink> {
+    /// The index of the open connection to a node that serves slots.
+    fn owner_index(&mut self, node: NodeId) -> Option<u32> {
         let mut indexes = self.owners.iter().filter(|it| it.0 == node).map(|(_, index)| *index);
-        let index = indexes.find(|index| {
+        indexes.find(|index| {
             self.table.value(*index).as_ref().is_some_and(|link| !link.connection.is_closing())
-        })?;
-        self.table.value(index).as_deref_mut()
+        })
     }
 
-    /// Like [`ForwardLinks::find_owner`], but starts to open a missing connection.
+    /// The open connection to an owner. If there is none, this starts to open one.
     #[inline]
     pub fn reach(
         &mut self,
@@ -159,10 +158,11 @@ impl ForwardLinks {
         routing: &Routing,
         (worker, at): (u16, Duration),
     ) -> Option<&mut ForwardLink> {
-        if self.find_owner(owner.node).is_none() && self.begin_dial(owner.node, at) {
+        let index = self.owner_index(owner.node);
+        if index.is_none() && self.begin_dial(owner.node, at) {
             routing.dial(worker, owner);
         }
-        self.find_owner(owner.node)
+        self.table.value(index?).as_deref_mut()
     }
 
     /// Records the start of an attempt to connect to `node`. Returns false if another one is in
@@ -345,9 +345,8 @@ impl ForwardLinks {
     /// Closes the connection to `node` after a command has timed out, if nothing has arrived since
     /// `sent_at`. A node that does not order commands across connections gets more time.
     pub fn close_if_silent(&mut self, node: NodeId, sent_at: Duration) {
-        let Some(link) = self.find_owner(node).filter(|link| link.received_at <= sent_at) else {
-            return;
-        };
+        let link = self.owner_index(node).and_then(|index| self.table.value(index).as_mut());
+        let Some(link) = link.filter(|link| link.received_at <= sent_at) else { return };
         let silence = sent_at.saturating_sub(*link.unanswered_since.get_or_insert(sent_at));
         if link.peer.worker.is_some() || silence >= FORWARD_UNORDERED_SILENCE_MAX {
             link.connection.start_closing("the other node does not reply".to_owned());
