@@ -215,7 +215,7 @@ pub const COPY_LARGE_BYTES: usize = 1024;
 pub const COPY_HOT_READS: u16 = 25;
 /// See [`COPY_HOT_READS`].
 pub const COPY_HOT_TIME: Duration = Duration::from_millis(250);
-/// A copy that only the number of its reads justifies is not used after such a pause.
+/// After this time without a read, a copy lapses if it is small or a near replica has its key.
 pub const COPY_IDLE_TIME: Duration = Duration::from_secs(1);
 /// Checks of one small copy in flight. Each check of a large one could bring the whole value.
 pub const COPY_CHECKS_MAX: usize = 4;

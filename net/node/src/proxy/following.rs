@@ -27,7 +27,7 @@ const IDLE_TIME: Duration = Duration::from_secs(2);
 const IDLE_FACTOR: usize = 5;
 /// Shortest pause after a request that has failed.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
-/// How often a proxy logs a trouble that lasts.
+/// How often a proxy logs a lasting problem.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Opens a connection on which a node answers requests for the topology.

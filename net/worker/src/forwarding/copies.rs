@@ -64,7 +64,7 @@ impl Copies {
         Self { entries: FxHashMap::default(), round, unsettled, bytes: 0, bytes_max }
     }
 
-    /// The entry for a read or a check that has kept it from being evicted.
+    /// The entry with this hash, whatever its key.
     #[inline]
     pub fn of_hash(&mut self, hash: KeyHash) -> Option<&mut CopyEntry> {
         self.entries.get_mut(&hash.0).map(Box::as_mut)

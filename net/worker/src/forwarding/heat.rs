@@ -9,7 +9,7 @@ use crate::limits::{COPY_HOT_READS, COPY_HOT_TIME, COPY_LARGE_BYTES};
 const COPY_BYTES_PER_PLACE: usize = 4096;
 const PLACES: [usize; 2] = [1 << 12, 1 << 18];
 
-/// A key takes its place from another one when that has no more reads than the others together.
+/// Each place counts one key. A read of another key lowers that count, and takes the place at zero.
 pub(super) struct Heat {
     places: Box<[Place]>,
     /// The length of all large replies so far, in KiB. It wraps around.

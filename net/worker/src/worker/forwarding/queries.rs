@@ -53,7 +53,7 @@ impl Query<'_> {
         Ok(())
     }
 
-    /// Answers any other frame that this node need not serve a slot for.
+    /// Answers a frame for which this node need not serve a slot.
     pub fn answer(self, cluster: &mut LocalCluster, local: &mut Local) -> Result<(), InvalidFrame> {
         match self.header.kind {
             ForwardKind::ReplicaRead(_) => self.read(cluster, local)?,
