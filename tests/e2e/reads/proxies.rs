@@ -109,10 +109,16 @@ fn a_lower_lag_holds_at_a_proxy_that_was_paused() {
     writer.set("a", "old");
     super::read_until(&proxy, &mut client, "a", super::COPY_READS);
     proxy.signal("STOP");
-    nodes.set("read-lag", "0");
-    writer.set("a", "new");
-    client.send("mg a v\r\n");
-    proxy.signal("CONT");
+    std::thread::scope(|scope| {
+        // Only the second command is awaited, as if the first one had been interrupted.
+        let epoch = or_panic(nodes.topology())["epoch"].clone();
+        scope.spawn(|| nodes.set("read-lag", "0"));
+        await_that("it is committed", || or_panic(nodes.topology())["epoch"] != epoch);
+        nodes.set("read-lag", "0");
+        writer.set("a", "new");
+        client.send("mg a v\r\n");
+        proxy.signal("CONT");
+    });
     assert_eq!([client.receive_line(), client.receive_line()], ["VA 3", "new"]);
 }
 

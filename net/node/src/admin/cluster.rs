@@ -7,11 +7,9 @@ mod repair;
 mod stop;
 mod warming;
 
-use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use ringcache_cluster::reads::ReadRules;
 use ringcache_cluster::status::{ClusterStatus, KeyOwner, SettingsChange};
 use ringcache_cluster::verdict::ClusterVerdict;
 use ringcache_cluster::{
@@ -97,18 +95,12 @@ pub(super) fn set(
         return warming::set_warm_from(context, sink, value);
     }
     let unix_seconds = sys::unix_millis() / 1000;
-    let lag_of = |it: &Topology| ReadRules::of(it).map_or(Duration::ZERO, |rules| rules.lag);
-    let longest_lag = Cell::new(Duration::ZERO);
     let topology = change(context, sink, |wanted, _| {
-        longest_lag.set(longest_lag.get().max(lag_of(wanted)));
         settings::set(&mut wanted.settings, name, value).map_err(AdminError::new)?;
         settings::seed_lock_floor(&mut wanted.settings, unix_seconds);
         settings::check(&wanted.settings).map_err(AdminError::new)
     })?;
-    // A proxy that misses the change uses its copies for the former lag, and so may a node that
-    // learns it with the next heartbeat.
-    let end = Instant::now() + longest_lag.get() + 2 * timing::HEARTBEAT_INTERVAL;
-    while lag_of(&topology) < longest_lag.get() && Instant::now() < end {
+    while name == "read-lag" && context.cluster.former_lag.is_in_use() {
         sink.wait_for("copies that were checked under the former read-lag may still be in use")?;
         std::thread::sleep(POLL_INTERVAL);
     }

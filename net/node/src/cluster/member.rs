@@ -194,6 +194,7 @@ impl Member {
     fn apply(&mut self, topology: &Topology) {
         log_topology(topology);
         self.cluster.holdings.review(topology);
+        self.cluster.former_lag.review(topology);
         // The voter file may have been as old as the records, so that the start found no fault.
         let open_claim = self.node.open_claim();
         if let Some(Err(wrong)) = open_claim.and_then(|it| claim::check(&self.node, it)) {

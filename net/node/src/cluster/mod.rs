@@ -22,6 +22,7 @@
 //! - `group`: executes the steps that keep replicas in sync and hand the role over.
 //! - `moves`: executes the steps that receive slots from other nodes, and hand them over.
 //! - `holding`: tells backups whether the node has kept their slots.
+//! - `former_lag`: tells `cluster set` when a lower `read-lag` holds everywhere.
 //! - `load`: measures how busy the node and its slots are.
 //! - `node_list`: the list of nodes for clients.
 //! - `claim`, `save_report`: the start and the stop of a node that keeps its records (`-e`).
@@ -32,6 +33,7 @@
 mod addressing;
 mod claim;
 mod etcd;
+mod former_lag;
 mod group;
 mod health_log;
 mod holding;
@@ -71,6 +73,7 @@ use crate::peer::PeerStream;
 pub use addressing::DialMember;
 pub use claim::WrongClaim;
 pub use etcd::{Etcd, EtcdCredentials, EtcdError, EtcdOptions, GatewayError};
+pub use former_lag::FormerLag;
 pub use holding::{Holding, Holdings, NotHeld};
 pub use location::NodeLocation;
 use node_list::IpAddresses;
@@ -199,6 +202,8 @@ pub struct Cluster {
     pub routing: Arc<Routing>,
     /// The slots that backups are reading.
     pub holdings: Holdings,
+    /// A `read-lag` that was lowered.
+    pub former_lag: FormerLag,
     /// What has become of the records at the stop.
     pub saves: Arc<SaveReport>,
     /// Counts the iterations of the cluster thread, which has at least one per tick.
@@ -220,6 +225,7 @@ impl Cluster {
             events,
             routing: Arc::default(),
             holdings: Holdings::default(),
+            former_lag: FormerLag::default(),
             saves: Arc::default(),
             turns: AtomicU64::new(0),
             stuck_since: Mutex::default(),
