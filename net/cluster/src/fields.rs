@@ -24,6 +24,7 @@
 //! | 47 | settings | `crash-wait`, in seconds |
 //! | 48 | the topology | the last epoch in which slots lost their records |
 //! | 49, 50 | settings | see `fields/reads.rs` |
+//! | 51 | the topology | the last epoch of a failover that may have lost writes |
 
 mod locks;
 mod reads;
@@ -48,6 +49,7 @@ const FAILED_COMMANDS: u16 = 44;
 const FAILED_CONNECTIONS: u16 = 45;
 const MEMORY: u16 = 46;
 const LAST_LOSS: u16 = 48;
+const LAST_TAKEOVER: u16 = 51;
 
 /// The fields that a member takes from the heartbeats of its node.
 const PROFILE: [u16; 5] = [ZONE, MACHINE, DIRECTORY, CLIENT_ADDRESS, MEMORY];
@@ -147,6 +149,15 @@ impl OptionalFields {
 
     pub(crate) fn set_last_loss(&mut self, epoch: Epoch) {
         self.set_number(LAST_LOSS, Some(epoch));
+    }
+
+    /// The last epoch in which a replica took over that may have lacked acknowledged writes, or 0.
+    pub fn last_takeover(&self) -> Epoch {
+        self.number(LAST_TAKEOVER).unwrap_or(0)
+    }
+
+    pub(crate) fn set_last_takeover(&mut self, epoch: Epoch) {
+        self.set_number(LAST_TAKEOVER, Some(epoch));
     }
 
     fn number(&self, tag: u16) -> Option<u64> {

@@ -83,7 +83,7 @@ impl NodeParts {
 impl Node {
     /// Creates a node without replication, for benchmarks and tests. Starts no threads.
     pub fn new(config: Config, engine: Engine, started: Seconds) -> Self {
-        Self::from_parts(NodeParts::new(&config), config, engine, started)
+        Self::from_parts(NodeParts::new(&config), config, engine, started, 0)
     }
 
     pub(crate) fn from_parts(
@@ -91,6 +91,7 @@ impl Node {
         config: Config,
         engine: Engine,
         started: Seconds,
+        emptied_at: u64,
     ) -> Self {
         let workers = config.workers;
         let of_proxy = parts.proxy.as_ref().map(|proxy| &proxy.routing);
@@ -100,6 +101,7 @@ impl Node {
             engine,
             workers: (0..workers).map(|_| WorkerStats::default()).collect(),
             started,
+            emptied_at,
             began: Instant::now(),
             stopping: AtomicBool::new(false),
             saves_records: AtomicBool::new(false),

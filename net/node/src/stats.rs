@@ -5,6 +5,7 @@
 
 mod classes;
 mod conns;
+mod continuity;
 pub mod declared;
 mod flash;
 mod general;
@@ -39,6 +40,7 @@ pub struct NodeStats {
     shared: Arc<WorkerShared>,
     tls: Arc<Tls>,
     verbosity: AtomicU8,
+    started_unix_millis: u64,
     /// Counter values at the last `stats reset`.
     baseline: Mutex<(Baseline, FlashStats)>,
 }
@@ -47,7 +49,8 @@ impl NodeStats {
     /// Creates the statistics of a node that has just started.
     pub fn new(config: Config, shared: Arc<WorkerShared>, tls: Arc<Tls>) -> Self {
         let verbosity = AtomicU8::new(config.process.verbosity);
-        Self { config, shared, tls, verbosity, baseline: Mutex::default() }
+        let started_unix_millis = sys::unix_millis();
+        Self { config, shared, tls, verbosity, started_unix_millis, baseline: Mutex::default() }
     }
 
     /// Appends the complete reply of `stats <what>` to `out`. `what` is the rest of the command
@@ -119,6 +122,7 @@ struct Snapshot<'n> {
     warm_open: Option<usize>,
     /// The routes of a node in a cluster.
     routes: Option<Arc<Routes>>,
+    losses: continuity::LossMarks,
     unix_seconds: u32,
     uptime_seconds: u32,
     cpu_user: Duration,
@@ -133,6 +137,7 @@ impl<'n> Snapshot<'n> {
             Baseline::take(&stats.shared.workers, &stats.shared.engine).since(&baseline);
         let tuning = stats.shared.sessions.tuning().clone();
         let (cpu_user, cpu_system) = sys::cpu_times();
+        let routes = stats.shared.routing.as_ref().map(|routing| routing.routes());
         Self {
             config: &stats.config,
             counters,
@@ -153,7 +158,12 @@ impl<'n> Snapshot<'n> {
             tls: stats.tls.counts(),
             certificate: validity::first_to_expire(),
             warm_open: stats.shared.sessions.fetchable.as_ref().map(FetchableShards::count),
-            routes: stats.shared.routing.as_ref().map(|routing| routing.routes()),
+            losses: continuity::LossMarks::of(
+                &stats.shared,
+                routes.as_deref(),
+                stats.started_unix_millis,
+            ),
+            routes,
             unix_seconds: now.wall.0,
             uptime_seconds: now.seconds.0.saturating_sub(stats.shared.started.0),
             cpu_user,

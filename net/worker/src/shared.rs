@@ -29,6 +29,8 @@ pub struct WorkerShared {
     pub workers: Box<[WorkerStats]>,
     /// Start time, by the node's steady clock.
     pub started: Seconds,
+    /// Stands in for [`Replication::emptied_at`] on a node without replication.
+    pub emptied_at: u64,
     /// The zero point of the times that replication uses.
     pub began: Instant,
     /// Set by a signal, which the `shutdown` command also sends; every worker then drains and

@@ -51,7 +51,17 @@ pub(super) fn promote(view: &View<'_>, next: &mut Topology) -> bool {
             has_changed = true;
         }
     }
+    if has_changed {
+        note_takeover(next);
+    }
     has_changed
+}
+
+/// Records that a replica has replaced a failed primary, if it may lack acknowledged writes.
+pub(super) fn note_takeover(next: &mut Topology) {
+    if !next.settings.is_semi_sync && next.format >= format::WIDE {
+        next.fields.set_last_takeover(next.epoch);
+    }
 }
 
 /// The old primary has everything, so it stays in sync until its successor removes it. If the

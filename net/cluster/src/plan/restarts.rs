@@ -5,7 +5,7 @@
 //! The successor may take the role that the topology still gives to that process, as if the process
 //! had only been cut off. This removes the former id, so a claim matches only once.
 
-use super::failures::{change_primary, is_lost};
+use super::failures::{change_primary, is_lost, note_takeover};
 use super::{View, members};
 use crate::fields::StopMark;
 use crate::heartbeat::{Heartbeat, Intent};
@@ -111,8 +111,12 @@ pub(super) fn resume(view: &View<'_>, next: &mut Topology) -> bool {
         let Some(group) = next.groups.iter_mut().find(|it| it.contains(former.id)) else {
             continue;
         };
+        let was_replica = group.primary != former.id;
         if is_ready && take_place(view, group, former, heartbeat.node) {
             group.term = next.epoch;
+            if was_replica && group.primary == heartbeat.node {
+                note_takeover(next);
+            }
             replace_member(former, heartbeat, next);
             has_changed = true;
         }

@@ -251,7 +251,7 @@ impl OpenMemoryFile {
         let now = shared.clock.now();
         let node_state = [
             stop_clock,
-            saved_state::to_bytes(saved_state::of(shared.replication.as_deref(), &shards)),
+            saved_state::to_bytes(saved_state::of(shared, &shards)),
             claim.map(saved_claim::to_bytes).unwrap_or_default(),
         ]
         .concat();

@@ -144,12 +144,13 @@ pub fn serve(mut config: Config) -> Result<(), ServeError> {
         records.open(&mut sources, &config.tuning, has_replicas)?;
     let end =
         (stop, SavingFiles { memory: memory_file, flash: sources.flash, trace: sources.trace });
+    let is_empty = (0..config.workers).all(|id| engine.stats(ShardId(id)).items == 0);
+    let emptied_at = replication_state.emptied_at_start(is_empty || lacks_records);
     if let Some(opened) = &mut opened {
-        let is_empty = (0..config.workers).all(|id| engine.stats(ShardId(id)).items == 0);
         opened.begin(replication_state, loaded, is_empty || lacks_records);
     }
     let started = parts.clock.now().seconds;
-    let node = Arc::new(Node::from_parts(parts, config, engine, started));
+    let node = Arc::new(Node::from_parts(parts, config, engine, started, emptied_at));
     watch_files(&node)?;
     run(&node, shards, worker_parts, start_report, (opened, proxy), admin_listener, end)
 }

@@ -225,8 +225,7 @@ impl OpenedReplication {
         lacks_records: bool,
     ) {
         self.replication.begin(saved.positions.clone(), lacks_records);
-        let emptied_at = if lacks_records { sys::unix_millis() } else { saved.emptied_at };
-        self.replication.set_emptied_at(emptied_at);
+        self.replication.set_emptied_at(saved.emptied_at_start(lacks_records));
         self.loaded = loaded.map(|loaded| (saved.positions, loaded.lost == 0));
     }
 

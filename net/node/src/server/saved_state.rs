@@ -21,7 +21,8 @@ use ringcache_engine::{HashSeed, Shard, Version};
 use ringcache_replication::history::{HistoryId, ReplicationState, ShardOffset};
 use ringcache_replication::role::Role;
 use ringcache_replication::roles::Roles;
-use ringcache_replication::state::Replication;
+use ringcache_uring::sys;
+use ringcache_worker::shared::WorkerShared;
 
 /// How long to wait for the replication thread to return its state. That thread may have a low
 /// priority, and without its state the next start needs a full copy.
@@ -37,14 +38,23 @@ const UNSEEDED: HashSeed = HashSeed(u128::from_le_bytes(*b"XXH3 has no seed"));
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct SavedState {
     pub positions: ReplicationState,
-    /// See [`Replication::emptied_at`].
+    /// See `Replication::emptied_at`.
     pub emptied_at: u64,
+}
+
+impl SavedState {
+    /// `Replication::emptied_at` for a node that starts now with this state.
+    pub(super) fn emptied_at_start(&self, lacks_records: bool) -> u64 {
+        if lacks_records { sys::unix_millis() } else { self.emptied_at }
+    }
 }
 
 /// Returns the replication state after the workers have ended, or the default if it is not known
 /// for certain.
-pub(super) fn of(replication: Option<&Replication>, shards: &[Shard]) -> SavedState {
-    let Some(replication) = replication else { return SavedState::default() };
+pub(super) fn of(shared: &WorkerShared, shards: &[Shard]) -> SavedState {
+    let Some(replication) = &shared.replication else {
+        return SavedState { emptied_at: shared.emptied_at, ..SavedState::default() };
+    };
     let positions = match replication.role() {
         Role::Primary => {
             let history = replication.histories().current;

@@ -174,6 +174,7 @@ fn write_extensions(snapshot: &Snapshot, lines: &mut Lines) {
         let cluster = routes.cluster.map_or(0, |cluster| cluster.0);
         lines.line("ringcache_cluster_id", format_args!("{cluster:016x}"));
     }
+    snapshot.losses.write(lines);
     declared::write(snapshot, lines);
 }
 

@@ -72,6 +72,7 @@ fn snapshot(config: &Config) -> Snapshot<'_> {
         certificate: None,
         warm_open: None,
         routes: None,
+        losses: Default::default(),
         unix_seconds: 1_800_000_000,
         uptime_seconds: 7,
         cpu_user: Duration::from_micros(1_000_002),
