@@ -98,6 +98,8 @@ pub struct LogCursor {
     slots: SlotSpan,
     /// Whether locks are returned.
     has_locks: bool,
+    /// Whether each touch is followed by its record.
+    has_touched_records: bool,
     /// Number of the next request to clear slots.
     clears: u64,
     /// The last flush that was returned.
@@ -159,6 +161,7 @@ impl LogCursor {
             origins: u64::MAX,
             slots: SlotSpan::ALL,
             has_locks: true,
+            has_touched_records: false,
             clears: 0,
             flushed: Version::ZERO,
             flush_requested: Version::ZERO,
@@ -187,6 +190,12 @@ impl LogCursor {
     /// Returns no locks. Only a follower that may take over from this node has a use for them.
     pub fn without_locks(self) -> Self {
         Self { has_locks: false, ..self }
+    }
+
+    /// Returns the touched record after each touch, if it still exists. This is for a follower that
+    /// cannot apply a touch alone.
+    pub fn with_touched_records(self) -> Self {
+        Self { has_touched_records: true, ..self }
     }
 
     /// The next slots that a follower must clear before it installs further records from
@@ -253,8 +262,15 @@ impl LogCursor {
         self.emit_flush(shard, out);
         let is_full_copy = self.position == Version::ZERO;
         let (above, origins, slots) = (self.position, self.origins, self.slots);
-        let (has_locks, confirms) = (self.has_locks, self.confirming.is_some());
-        let filter = RecordFilter { above, origins, slots, has_locks, is_full_copy, confirms };
+        let filter = RecordFilter {
+            above,
+            origins,
+            slots,
+            has_locks: self.has_locks,
+            has_touched_records: self.has_touched_records,
+            is_full_copy,
+            confirms: self.confirming.is_some(),
+        };
         let mut reading = ReadStep::new(shard, filter, now, before, bytes, out);
         self.reads_tail_first = !self.reads_tail_first;
         let mut read_past = |reading: &mut ReadStep<'_>| {

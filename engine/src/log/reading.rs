@@ -31,6 +31,7 @@ pub(super) struct RecordFilter {
     /// Only records in these slots.
     pub(super) slots: SlotSpan,
     pub(super) has_locks: bool,
+    pub(super) has_touched_records: bool,
     /// In a full copy, dead records from before its start are skipped, because the follower has no
     /// older copies of them.
     pub(super) is_full_copy: bool,
@@ -280,7 +281,8 @@ impl<'a> ReadStep<'a> {
             return None;
         }
         let soon = self.now.plus(TOUCH_ALONE_SECONDS);
-        Some(if change.before.is_past(soon) { present } else { view })
+        let is_needed = self.filter.has_touched_records || change.before.is_past(soon);
+        Some(if is_needed { present } else { view })
     }
 
     fn view(&self, location: Location) -> RecordView<'a> {

@@ -2,9 +2,10 @@
 
 use crate::record::received::{RecordError, parse};
 use crate::record::{
-    RecordHead, RecordKind, TOKEN_DISCARDED, TOKEN_EVICTED, TOKEN_EXPIRED, TOKEN_STALE,
-    TOKEN_TAKEN, tombstone_cause,
+    ExpiryChange, RecordHead, RecordKind, TOKEN_DISCARDED, TOKEN_EVICTED, TOKEN_EXPIRED,
+    TOKEN_STALE, TOKEN_TAKEN, tombstone_cause,
 };
+use crate::time::Now;
 use crate::version::Version;
 
 /// The change that a record makes to its key.
@@ -57,5 +58,15 @@ impl<'a> RecordContent<'a> {
             }
         };
         Ok((RecordHead::of(&received, bytes), content))
+    }
+
+    /// If `bytes` start with a touch that makes a value expire earlier, returns the version of that
+    /// value. `now` are the clocks of the node that has logged the touch.
+    pub fn shortened_version(bytes: &[u8], now: Now) -> Option<Version> {
+        let draft = parse(bytes).ok()?.draft;
+        let change =
+            ExpiryChange::of(draft.value[0]).filter(|_| draft.kind == RecordKind::Touch)?;
+        let [before, after] = [change.before, change.expiry].map(|expiry| expiry.left(now));
+        after.is_some_and(|after| before.is_none_or(|it| after < it)).then_some(change.version)
     }
 }

@@ -255,7 +255,7 @@ impl LogSender {
         };
         self.phase = phase;
         if self.is_subscriber {
-            cursor = cursor.without_locks();
+            cursor = cursor.without_locks().with_touched_records();
         }
         // Needed before the cursor is cloned: a clone without a start would begin later when it is
         // used to rewind.
