@@ -122,6 +122,9 @@ pub struct ReplicationStatus {
     pub mode: String,
     /// The nodes that it follows.
     pub follows: Vec<SourceStatus>,
+    /// `--link-via`: the tunnel for each of these nodes.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub link_via: BTreeMap<String, String>,
     /// Whether its links are encrypted.
     pub tls: bool,
     /// The history of its own writes.

@@ -182,6 +182,7 @@ impl ReplicationCommands {
             port: self.port,
             mode: replication.control.mode(),
             follows: replication.sources.all().iter().map(describe_source).collect(),
+            link_via: replication.options.tunnels.clone().into_iter().collect(),
             tls: self.encrypts_links,
             history: histories.current.to_string(),
             followed_history: followed,

@@ -105,6 +105,7 @@ impl Config {
             options.node_number = number("--node-number", text, 0, NODE_NUMBER_MAX, &message)?;
         }
         check_peers(config, flags.text("node-number").is_some())?;
+        check_tunnels(config)?;
         if self.proxy.is_some() { Ok(()) } else { check_port(config) }
     }
 }
@@ -163,6 +164,19 @@ fn check_peers(config: &ReplicationConfig, has_number: bool) -> Result<(), Confi
         Err(failure("the same --peer is given twice"))
     } else {
         Ok(())
+    }
+}
+
+/// Refuses routes that all miss the followed nodes. Their records would bypass the encryption.
+fn check_tunnels(config: &ReplicationConfig) -> Result<(), ConfigError> {
+    let links = &config.links;
+    let followed = || links.replica_of.iter().chain(&links.peers);
+    let is_used = followed().any(|node| links.tunnels.contains_key(node));
+    match links.tunnels.keys().min().zip(followed().next()) {
+        Some((named, node)) if !is_used => Err(failure(format!(
+            "--link-via names {named}, but this node follows {node}: write both in the same way"
+        ))),
+        _ => Ok(()),
     }
 }
 
@@ -226,6 +240,15 @@ mod tests {
             StartMode::Serve(config) => Ok(config),
             StartMode::Print(text) => panic!("{text}"),
         }
+    }
+
+    #[test]
+    fn a_route_must_name_a_followed_node() {
+        let with = |node| read(&format!("--replica-of 127.0.0.1:1 --link-via {node}=127.0.0.1:2"));
+        assert!(with("127.0.0.1:1").is_ok());
+        assert!(
+            with("localhost:1").err().unwrap().to_string().contains("--link-via names localhost:1")
+        );
     }
 
     /// Goal: no protocol bypasses the protection of another one.

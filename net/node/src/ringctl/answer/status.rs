@@ -141,6 +141,9 @@ fn add_links(status: &NodeStatus, replicas: &[Follower<'_>], answer: &mut Answer
         let time = units::seconds(source.for_seconds);
         answer.row("follows", format!("{}, {state} for {time}", source.address));
     }
+    for (node, tunnel) in &replication.link_via {
+        answer.row("link-via", format!("{node} through {tunnel}"));
+    }
     let label = if replication.role == ShownRole::Peer { "sends to" } else { "replica" };
     replicas.iter().for_each(|replica| answer.row(label, replica.describe()));
     let subscribers = Follower::all(status, |link| match link {

@@ -48,12 +48,17 @@ impl Dialler {
         purpose: Purpose,
     ) -> io::Result<(PeerStream, Hello)> {
         let hello = self.hello(shard, purpose);
-        // Only links use tunnels: heartbeats and forwarded commands must not depend on another
-        // process.
-        match self.replication.options.tunnels.get(address).filter(|_| purpose == Purpose::Link) {
+        // Heartbeats and forwarded commands must not depend on another process.
+        let is_routed = matches!(purpose, Purpose::Link | Purpose::Comparison);
+        let tunnels = &self.replication.options.tunnels;
+        match tunnels.get(address).filter(|_| is_routed) {
             Some(tunnel) => PeerStream::dial_via(tunnel, address, hello, &self.credentials)
                 .map_err(|error| io::Error::new(error.kind(), format!("via {tunnel}: {error}"))),
-            None => PeerStream::dial(address, hello, &self.credentials),
+            None => PeerStream::dial(address, hello, &self.credentials).inspect(|_| {
+                if purpose == Purpose::Link && shard == 0 && !tunnels.is_empty() {
+                    tracing::warn!("no --link-via names {address}, so its records take TCP");
+                }
+            }),
         }
     }
 
