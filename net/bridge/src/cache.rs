@@ -7,6 +7,7 @@
 //! - `server`, `workload`: what a server supports, and what a pipeline needs of it.
 //! - `locks`: the keys that the bridge must leave alone.
 //! - `journal`, `audit`: find the records of a load that the cache has not kept.
+//! - `continuity`: notices what the cache loses while a pipeline follows changes.
 //! - `saved_record`, `bulk`: store and compare the records of a backup.
 //! - `inventory`: what a cache holds, and what it has room for.
 //! - `route`: how its nodes can be reached.
@@ -19,6 +20,7 @@ mod bulk;
 mod clear;
 mod conditional;
 mod connection;
+mod continuity;
 mod inventory;
 mod journal;
 mod locks;
@@ -46,7 +48,7 @@ pub(crate) use self::saved_record::{Comparison, SavedRecord};
 pub(crate) use self::server::DUMP_PROBE;
 pub(crate) use self::workload::{CacheWorkload, Likelihood};
 use crate::error::{Error, Result};
-use crate::pipeline::{PipelineContext, Target};
+use crate::pipeline::{PipelineContext, Target, TargetWatch};
 use crate::tls::TlsConfig;
 
 const REMEMBER_DELETES_SECONDS: u32 = 600;
@@ -71,6 +73,9 @@ pub(crate) struct CacheConfig {
     pub(crate) workload: CacheWorkload,
     #[serde(skip)]
     pub(crate) route: Route,
+    /// The ID of the cluster, once it is known. Each new connection must lead to this cluster.
+    #[serde(skip)]
+    pub(crate) cluster: Option<String>,
 }
 
 impl CacheConfig {
@@ -95,6 +100,10 @@ impl CacheConfig {
 
     fn marker_seconds(&self) -> u32 {
         self.remember_deletes.unwrap_or(REMEMBER_DELETES_SECONDS)
+    }
+
+    pub(crate) fn watch(&self) -> Box<dyn TargetWatch> {
+        Box::new(continuity::CacheWatch::new(self))
     }
 
     /// Connects, and returns the cache as a target.

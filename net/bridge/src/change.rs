@@ -2,9 +2,11 @@
 //! produces these types, and every target accepts them.
 
 use std::fmt::Display;
+use std::num::NonZeroU32;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use murmur2::{KAFKA_SEED, murmur2};
 use ringcache_engine::Version;
 use serde_json::Value;
 
@@ -12,6 +14,8 @@ use serde_json::Value;
 pub(crate) const BATCH_CHANGES_MAX: usize = 4096;
 /// The size of keys and values at which a batch is full. The last change may exceed it.
 pub(crate) const BATCH_BYTES_MAX: usize = 4 << 20;
+/// The cause of a value that repeats the one with its version, with another expiry.
+pub(crate) const TOUCHED: &str = "touched";
 /// Longer keys are truncated in messages.
 const KEY_BYTES_SHOWN_MAX: usize = 80;
 
@@ -23,6 +27,21 @@ pub(crate) struct Change {
     pub(crate) condition: Condition,
     /// Why a cache made this change, such as `expired` or `evicted`.
     pub(crate) cause: Option<&'static str>,
+    /// Limits a clear to some of the keys with its prefix.
+    pub(crate) share: Option<KeyShare>,
+}
+
+/// The keys that the Java client of Kafka sends to one partition of a topic.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct KeyShare {
+    pub(crate) partition: u32,
+    pub(crate) partitions: NonZeroU32,
+}
+
+impl KeyShare {
+    pub(crate) fn contains(self, key: &[u8]) -> bool {
+        (murmur2(key, KAFKA_SEED) & 0x7fff_ffff) % self.partitions == self.partition
+    }
 }
 
 /// The operation that a change performs on its key.
@@ -56,7 +75,7 @@ pub(crate) enum Condition {
 
 impl Change {
     pub(crate) fn new(key: impl Into<Bytes>, action: Action, condition: Condition) -> Self {
-        Self { key: key.into(), action, condition, cause: None }
+        Self { key: key.into(), action, condition, cause: None, share: None }
     }
 
     /// Returns a delete for a key whose source data has just changed.
@@ -69,6 +88,16 @@ impl Change {
             Condition::Version(version) => Some(version),
             _ => None,
         }
+    }
+
+    /// Whether this clear deletes `key`.
+    pub(crate) fn clears(&self, key: &[u8]) -> bool {
+        key.starts_with(&self.key) && self.share.is_none_or(|share| share.contains(key))
+    }
+
+    /// Whether this change wins against a value with its own version.
+    pub(crate) fn wins_ties(&self) -> bool {
+        self.action == Action::Delete || self.cause == Some(TOUCHED)
     }
 
     /// The size of the key plus the value, in bytes.

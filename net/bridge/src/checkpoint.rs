@@ -21,6 +21,7 @@ pub(crate) struct Checkpoint {
     /// The fingerprint of the configuration that the positions belong to.
     pub(crate) fingerprint: u64,
     pub(crate) source: Option<Value>,
+    /// The position of a file, or the mark of a target's watch.
     pub(crate) target: Option<Value>,
 }
 
@@ -76,17 +77,16 @@ impl CheckpointFile {
         }
     }
 
-    /// Replaces the file atomically. Cost: one disk flush, or two if the target has a position.
-    pub(crate) fn save(&self, checkpoint: &Checkpoint) -> Result<()> {
+    /// Replaces the file atomically. Cost: one disk flush, or two if it `is_binding`: the peers
+    /// rely on it, so that an older checkpoint would not merely repeat changes.
+    pub(crate) fn save(&self, checkpoint: &Checkpoint, is_binding: bool) -> Result<()> {
         let temporary = self.path.with_extension("new");
         let replace = || -> io::Result<()> {
             let mut file = File::create(&temporary)?;
             file.write_all(&serde_json::to_vec(checkpoint)?)?;
             file.sync_data()?;
             fs::rename(&temporary, &self.path)?;
-            // The rename must be durable if the target has a position. A stale source position only
-            // repeats changes, but a stale target position discards some.
-            if checkpoint.target.is_some() {
+            if is_binding {
                 File::open(self.path.with_file_name("."))?.sync_all()?;
             }
             Ok(())

@@ -74,6 +74,9 @@ impl Config {
             config.state = path.with_extension("state");
         }
         for (name, pipeline) in &mut config.pipelines {
+            if let SourceConfig::Kafka(kafka) = &mut pipeline.from {
+                kafka.state = config.state.clone();
+            }
             if let TargetConfig::Cache(cache) = &mut pipeline.to {
                 let journal = config.state.join(format!("{name}.keys"));
                 cache.workload = pipeline.from.workload(cache, journal);
@@ -91,6 +94,10 @@ impl Config {
         })?;
         let mut expanded = written.clone();
         expand_strings(&mut expanded)?;
+        let pipelines = expanded.get_mut("pipeline").and_then(Value::as_table_mut);
+        for (name, pipeline) in pipelines.into_iter().flatten() {
+            ["from", "to"].into_iter().try_for_each(|end| nest_by_type(name, pipeline, end))?;
+        }
         let mut config: Self =
             expanded.try_into().map_err(|error| error.to_string().trim().replace('\n', " "))?;
         if config.pipelines.is_empty() {
@@ -119,6 +126,17 @@ impl PipelineConfig {
     pub(crate) fn retry_for(&self) -> Duration {
         Duration::from_secs(self.retry_for.unwrap_or(RETRY_SECONDS).into())
     }
+}
+
+/// Turns `{ type = "T", ... }` into `{ T = { ... } }`. With a tag inside the table, serde's errors
+/// would not name the setting.
+fn nest_by_type(name: &str, pipeline: &mut Value, end: &str) -> Result<(), String> {
+    let Some(settings) = pipeline.get_mut(end) else { return Ok(()) };
+    let Some(Value::String(kind)) = settings.as_table_mut().and_then(|it| it.remove("type")) else {
+        return Err(format!("`pipeline.{name}.{end}` needs a `type`, such as \"cache\""));
+    };
+    *settings = Value::Table([(kind, settings.clone())].into_iter().collect());
+    Ok(())
 }
 
 fn line_number(file: &[u8], offset: usize) -> usize {
@@ -178,6 +196,12 @@ mod tests {
             let error = Config::parse(&FILE.replace(right, wrong)).err().unwrap();
             assert!(error.contains(wrong.trim_end_matches(']')), "{error}");
         }
+    }
+
+    #[test]
+    fn a_value_of_the_wrong_type_names_its_setting() {
+        let error = Config::parse(&FILE.replace("path", "flags = '1500', path")).err().unwrap();
+        assert!(error.contains("expected u32") && error.contains("from.file.flags"), "{error}");
     }
 
     #[test]

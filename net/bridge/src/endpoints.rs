@@ -8,16 +8,17 @@ use serde_json::Value;
 use crate::cache::{CacheConfig, CacheWorkload, Likelihood};
 use crate::error::Result;
 use crate::files::{ExportConfig, ImportConfig};
-use crate::pipeline::{PipelineContext, Source, Target};
+use crate::gap::{GapKind, OnGap};
+use crate::pipeline::{PipelineContext, Source, Target, TargetWatch};
 use crate::postgres::PostgresSourceConfig;
 use crate::queues::kafka::{KafkaSourceConfig, KafkaTargetConfig};
 use crate::queues::rabbitmq::{RabbitSourceConfig, RabbitTargetConfig};
 use crate::sql::{LoadConfig, TableConfig};
 use crate::subscription::CacheSourceConfig;
 
-/// The `from` table of a pipeline.
+/// The `from` table of a pipeline. `config` turns its `type` into the name of the variant.
 #[derive(Deserialize)]
-#[serde(tag = "type", rename_all = "kebab-case")]
+#[serde(rename_all = "kebab-case")]
 pub(crate) enum SourceConfig {
     Cache(CacheSourceConfig),
     Kafka(KafkaSourceConfig),
@@ -29,7 +30,7 @@ pub(crate) enum SourceConfig {
 
 /// The `to` table of a pipeline.
 #[derive(Deserialize)]
-#[serde(tag = "type", rename_all = "kebab-case")]
+#[serde(rename_all = "kebab-case")]
 pub(crate) enum TargetConfig {
     Cache(CacheConfig),
     Kafka(KafkaTargetConfig),
@@ -44,20 +45,46 @@ impl SourceConfig {
         matches!(self, Self::Sql(_))
     }
 
+    /// Whether the source has an end.
+    pub(crate) fn is_finite(&self) -> bool {
+        match self {
+            Self::Cache(config) => config.is_finite(),
+            Self::File(_) | Self::Sql(_) => true,
+            Self::Kafka(_) | Self::Rabbitmq(_) | Self::PostgresChanges(_) => false,
+        }
+    }
+
+    /// Whether the target is expected to hold the records of this source.
+    pub(crate) fn fills_target(&self) -> bool {
+        match self {
+            Self::Kafka(config) => config.stores_values(),
+            Self::Rabbitmq(config) => config.stores_values(),
+            Self::PostgresChanges(_) => false,
+            Self::Cache(_) | Self::File(_) | Self::Sql(_) => true,
+        }
+    }
+
+    /// The reaction to a gap of this kind.
+    pub(crate) fn on_gap(&self, kind: GapKind) -> OnGap {
+        match self {
+            Self::Cache(config) => config.on_gap(),
+            Self::Kafka(config) => config.on_gap(kind),
+            Self::Rabbitmq(config) => config.on_gap(kind),
+            Self::PostgresChanges(config) => config.on_gap(kind),
+            Self::File(_) | Self::Sql(_) => OnGap::Stop,
+        }
+    }
+
     /// Describes what this source sends to `cache`. Only a source with an end uses `journal`.
     pub(crate) fn workload(&self, cache: &CacheConfig, journal: PathBuf) -> CacheWorkload {
         use Likelihood::{Expected, Never, Possible};
-        let (versions, clears, is_finite) = match self {
-            Self::Cache(config) => (Expected, Expected, config.is_finite()),
-            Self::Kafka(_) | Self::Rabbitmq(_) => (Possible, Possible, false),
-            Self::File(_) => (Possible, Possible, true),
-            Self::Sql(_) => (Expected, Never, true),
-            Self::PostgresChanges(_) if cache.remember_deletes == Some(0) => {
-                (Never, Expected, false)
-            }
-            Self::PostgresChanges(_) => (Expected, Expected, false),
+        let (versions, clears) = match self {
+            Self::Kafka(_) | Self::Rabbitmq(_) | Self::File(_) => (Possible, Possible),
+            Self::Sql(_) => (Expected, Never),
+            Self::PostgresChanges(_) if cache.remember_deletes == Some(0) => (Never, Expected),
+            Self::Cache(_) | Self::PostgresChanges(_) => (Expected, Expected),
         };
-        let journal = is_finite.then_some(journal);
+        let journal = self.is_finite().then_some(journal);
         CacheWorkload { versions, clears, journal, ..CacheWorkload::default() }
     }
 
@@ -70,9 +97,9 @@ impl SourceConfig {
     ) -> Result<Box<dyn Source>> {
         match self {
             Self::Cache(config) => {
-                config.open(position, matches!(target, TargetConfig::Sql(_))).await
+                config.open(cx, position, matches!(target, TargetConfig::Sql(_))).await
             }
-            Self::Kafka(config) => config.open(cx).await,
+            Self::Kafka(config) => config.open(cx, position).await,
             Self::Rabbitmq(config) => config.open(cx, position).await,
             Self::File(config) => config.open(cx, position),
             Self::Sql(config) => config.open(cx, position, target.cache().is_some()).await,
@@ -90,6 +117,15 @@ impl TargetConfig {
 
     pub(crate) fn cache(&self) -> Option<&CacheConfig> {
         if let Self::Cache(config) = self { Some(config) } else { None }
+    }
+
+    /// Returns `None` if the target cannot tell what it has lost.
+    pub(crate) fn watch(&self, cx: &PipelineContext) -> Option<Box<dyn TargetWatch>> {
+        match self {
+            Self::Cache(config) => Some(config.watch()),
+            Self::Kafka(config) => Some(config.watch(cx)),
+            Self::Rabbitmq(_) | Self::File(_) | Self::Sql(_) => None,
+        }
     }
 
     /// Connects and checks the target. `position` is the last saved [`Target::position`].

@@ -7,10 +7,12 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::change::{Action, Change, Condition};
+use crate::change::{Action, Change, Condition, TOUCHED};
 
 /// Causes of a delete that mean that the cache dropped its copy, not that the data was deleted.
 pub(crate) const DROP_CAUSES: [&str; 3] = ["expired", "evicted", "discarded"];
+
+const NON_NUMBER: &str = ": JSON has no NaN or Infinity, so write null or a string";
 
 type Text<'a> = Option<Cow<'a, str>>;
 
@@ -74,9 +76,14 @@ impl<'a> ChangeFields<'a> {
             Some(text) => Condition::Version(parse_version(&text)?),
             None => Condition::Always,
         };
-        let cause = DROP_CAUSES.into_iter().find(|cause| self.cause.as_deref() == Some(cause));
-        Ok(Change { key, action, condition, cause })
+        let cause = self.cause.and_then(|cause| known_cause(cause.as_bytes()));
+        Ok(Change { cause, ..Change::new(key, action, condition) })
     }
+}
+
+/// Returns the cause with this name, if it makes a difference to a target.
+pub(crate) fn known_cause(name: &[u8]) -> Option<&'static str> {
+    DROP_CAUSES.into_iter().chain([TOUCHED]).find(|cause| cause.as_bytes() == name)
 }
 
 /// Appends `change` as one JSON object.
@@ -103,7 +110,16 @@ pub(crate) fn decode(text: &[u8]) -> Result<Change, String> {
 /// Parses JSON. Errors: `text` is not UTF-8, or not a valid `T`.
 pub(crate) fn parse<'a, T: Deserialize<'a>>(text: &'a [u8]) -> Result<T, String> {
     let text = str::from_utf8(text).map_err(|_| "not UTF-8")?;
-    serde_json::from_str(text).map_err(|error| format!("invalid JSON: {:.200}", error.to_string()))
+    serde_json::from_str(text).map_err(|error| {
+        let advice = if is_at_non_number(text, &error) { NON_NUMBER } else { "" };
+        format!("invalid JSON: {:.200}{advice}", error.to_string())
+    })
+}
+
+fn is_at_non_number(text: &str, error: &serde_json::Error) -> bool {
+    let line = text.lines().nth(error.line().saturating_sub(1)).unwrap_or_default();
+    let rest = line.get(error.column().saturating_sub(1)..).unwrap_or_default();
+    error.is_syntax() && (rest.starts_with("NaN") || rest.starts_with("Infinity"))
 }
 
 fn parse_version(text: &str) -> Result<u64, &'static str> {
@@ -141,6 +157,14 @@ mod tests {
                 let changes = [Change::new(bytes, action, Condition::Version(u64::MAX))];
                 assert_eq!(decode(&lines(&changes)).unwrap(), changes[0]);
             }
+        }
+    }
+
+    #[test]
+    fn numbers_that_json_lacks_are_named() {
+        for number in ["NaN", "Infinity", "-Infinity", "Nix"] {
+            let error = parse::<serde_json::Value>(format!("{{\"é\": {number}}}").as_bytes());
+            assert_eq!(error.unwrap_err().ends_with(NON_NUMBER), number != "Nix", "{number}");
         }
     }
 

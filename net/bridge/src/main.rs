@@ -10,11 +10,11 @@
 //! error change json template rows                 changes, and their forms as text and rows
 //! manifest                                        the list of the parts of a backup
 //! tls socket                                      outgoing connections
-//! progress pipeline cancel backoff                the traits and shared parts of all endpoints
+//! progress gap pipeline cancel backoff            the traits and shared parts of all endpoints
 //! prefetch database                               the shared parts of files and databases
 //! cache files postgres sql queues subscription    the sources and targets
 //! endpoints config server_url                     the configuration file, and URLs in arguments
-//! checkpoint runner metrics supervisor            the commands `run` and `check`
+//! checkpoint delivery runner metrics supervisor   the commands `run` and `check`
 //! backup                                          the commands for backups
 //! migrate tunnel                                  the commands `migrate` and `tunnel`
 //! ```
@@ -29,9 +29,11 @@ mod change;
 mod checkpoint;
 mod config;
 mod database;
+mod delivery;
 mod endpoints;
 mod error;
 mod files;
+mod gap;
 mod json;
 mod manifest;
 mod metrics;

@@ -2,6 +2,7 @@
 
 use std::net::TcpListener;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use ringcache_http::{HttpRequest, HttpResponse, HttpServer, Site, StatusCode};
 use ringcache_uring::queued_stderr::dropped_lines;
@@ -10,11 +11,16 @@ use crate::error::{ErrorContext, Result};
 use crate::pipeline::{PipelineContext, spawn_thread};
 use crate::progress::PipelineCounts;
 
+/// A pipeline is down after a stall of this length, or of its `timeout`.
+const STALL_MAX: Duration = Duration::from_secs(10);
+
 type MetricGetter = fn(&PipelineCounts) -> Option<f64>;
 
 /// Name, help text and value. Names that end with `_total` are counters, the others gauges.
-const METRICS: [(&str, &str, MetricGetter); 9] = [
-    ("up", "0 while the pipeline retries, or has failed.", |counts| Some(counts.is_up.into())),
+const METRICS: [(&str, &str, MetricGetter); 10] = [
+    ("up", "0 while the pipeline retries or stalls, or has failed.", |counts| {
+        Some(counts.is_up.into())
+    }),
     ("changes_total", "Changes sent to the target.", |counts| Some(counts.changes as f64)),
     ("bytes_total", "Bytes of keys and values sent.", |counts| Some(counts.bytes as f64)),
     ("superseded_total", "Changes for which the target had the same or a newer state.", |counts| {
@@ -28,7 +34,10 @@ const METRICS: [(&str, &str, MetricGetter); 9] = [
         Some(counts.refused as f64)
     }),
     ("retries_total", "Failed attempts.", |counts| Some(counts.retries as f64)),
-    ("lag_seconds", "Age of the last written batch.", |counts| Some(counts.lag?.as_secs_f64())),
+    ("gaps_total", "Gaps in the source or the target.", |counts| Some(counts.gaps as f64)),
+    ("lag_seconds", "How far the target is behind the source.", |counts| {
+        Some(counts.total_lag(Instant::now())?.as_secs_f64())
+    }),
 ];
 
 /// Serves the metrics of `pipelines` on a new thread until the process ends.
@@ -50,7 +59,7 @@ impl MetricsSite {
             let name = format!("ringcache_bridge_{name}");
             text += &format!("# HELP {name} {help}\n# TYPE {name} {kind}\n");
             for pipeline in &self.0 {
-                if let Some(value) = getter(&pipeline.progress.counts()) {
+                if let Some(value) = getter(&shown_counts(pipeline)) {
                     text += &format!("{name}{{pipeline=\"{}\"}} {value}\n", pipeline.name);
                 }
             }
@@ -62,11 +71,17 @@ impl MetricsSite {
     }
 
     fn health(&self) -> HttpResponse {
-        let Some(down) = self.0.iter().find(|pipeline| !pipeline.progress.counts().is_up) else {
+        let Some(down) = self.0.iter().find(|pipeline| !shown_counts(pipeline).is_up) else {
             return HttpResponse::text(StatusCode::OK, "ok");
         };
         HttpResponse::text(StatusCode::SERVICE_UNAVAILABLE, &format!("{} is down", down.name))
     }
+}
+
+fn shown_counts(pipeline: &PipelineContext) -> PipelineCounts {
+    let counts = pipeline.progress.counts();
+    let has_stalled = counts.stall(Instant::now()) > STALL_MAX.min(pipeline.timeout);
+    PipelineCounts { is_up: counts.is_up && !has_stalled, ..counts }
 }
 
 impl Site for MetricsSite {

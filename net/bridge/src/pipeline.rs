@@ -9,7 +9,8 @@ use bytes::Bytes;
 use serde_json::Value;
 
 use crate::change::{Batch, Change, Rejection};
-use crate::error::{ErrorContext, Result};
+use crate::error::{Error, ErrorContext, Result};
+use crate::gap::{Gap, OnGap, Repair};
 use crate::progress::Progress;
 
 /// The settings and counters of a pipeline, which its source and target share.
@@ -23,6 +24,13 @@ pub(crate) struct PipelineContext {
     pub(crate) progress: Arc<Progress>,
 }
 
+impl PipelineContext {
+    /// See [`Gap::handle`].
+    pub(crate) fn handle_gap(&self, gap: &Gap, on_gap: OnGap) -> Result<Repair> {
+        gap.handle(on_gap, &self.name, &self.progress)
+    }
+}
+
 /// Produces changes. The pipeline reads a batch, writes it, saves its position and commits it
 /// before it reads the next one. After a transient error it drops the source, and opens a new one
 /// at the last saved position.
@@ -32,6 +40,10 @@ pub(crate) trait Source {
     fn initial_position(&self) -> Option<Value> {
         None
     }
+
+    /// Starts to repair a gap in the target. It is called before [`Self::activate`]. The first
+    /// position in a batch must imply that the repair survives a crash.
+    fn repair(&mut self, _repair: Repair) {}
 
     /// Creates what the source needs at its peer. It is called once before the first read, but not
     /// by `check`. The call has no timeout, so the source must log what it waits for.
@@ -49,12 +61,30 @@ pub(crate) trait Source {
         Ok(Batch::default())
     }
 
+    /// Runs during each write, and returns an error if the batch must no longer be written. It is
+    /// polled before and after each step of the write.
+    async fn attend(&mut self) -> Error {
+        std::future::pending().await
+    }
+
+    /// Returns the changes that undo `changes`, which may have been written after
+    /// [`Self::attend`] had failed.
+    fn retract(&self, _changes: &[Change]) -> Vec<Change> {
+        Vec::new()
+    }
+
     /// Tells the source that the target has rejected a change of this key in the last batch.
     fn note_rejection(&mut self, _key: &[u8]) {}
 
     /// Confirms that the target has everything that was read. Not called in a dry run.
     async fn commit(&mut self) -> Result<()> {
         Ok(())
+    }
+
+    /// Whether the last commit was progress. A source that repeats its work after each failure
+    /// says no, until it has passed the point of the failure.
+    fn has_progressed(&self) -> bool {
+        true
     }
 
     /// Whether the source has an end. Stopping a finite source early counts as a failure.
@@ -87,6 +117,13 @@ pub(crate) trait Target {
     async fn finish(&mut self) -> Result<()> {
         Ok(())
     }
+}
+
+/// Notices that a target has lost what it had confirmed. It has a connection of its own.
+#[async_trait(?Send)]
+pub(crate) trait TargetWatch {
+    /// Returns a mark of the target's state, and the gap since the mark `known`, if there is one.
+    async fn look(&mut self, known: Option<&Value>) -> Result<(Value, Option<Gap>)>;
 }
 
 /// The changes of a write that were not applied.

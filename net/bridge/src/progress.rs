@@ -2,7 +2,10 @@
 
 use std::fmt;
 use std::sync::{Mutex, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
+
+/// The ends are watched once per second, so a shorter time is no sign of a stall.
+const STALL_MIN: Duration = Duration::from_millis(2500);
 
 /// The counters of one pipeline, shared between threads. They are updated once per batch.
 #[derive(Default)]
@@ -21,10 +24,17 @@ pub(crate) struct PipelineCounts {
     /// Values that were not cached, because a floor of packed delete markers covers them.
     pub(crate) refused: u64,
     pub(crate) retries: u64,
+    pub(crate) gaps: u64,
     /// The completed and the total number of parts, for a source that reads ranges or files.
     pub(crate) parts: (usize, usize),
     /// The age of the last batch when the target confirmed it, if the source knows it.
     pub(crate) lag: Option<Duration>,
+    /// The start of the write that is in progress, or of a series of failures.
+    pub(crate) blocked_since: Option<Instant>,
+    /// The last time at which the source advanced or had nothing unread, if it can tell.
+    pub(crate) source_moved_at: Option<Instant>,
+    /// The last time at which the target answered its watch, if it has one.
+    pub(crate) target_seen_at: Option<Instant>,
     pub(crate) is_up: bool,
     pub(crate) has_failed: bool,
     /// The source is finite, and has not reached its end yet.
@@ -38,6 +48,21 @@ impl Progress {
 
     pub(crate) fn counts(&self) -> PipelineCounts {
         self.update(|counts| *counts)
+    }
+}
+
+impl PipelineCounts {
+    /// For how long the pipeline has made no progress, although it may have work.
+    pub(crate) fn stall(&self, now: Instant) -> Duration {
+        let times = [self.blocked_since, self.source_moved_at, self.target_seen_at];
+        let stall = times.into_iter().flatten().min().map_or(Duration::ZERO, |since| now - since);
+        if stall < STALL_MIN { Duration::ZERO } else { stall }
+    }
+
+    /// The lag including a stall, or `None` while neither is known.
+    pub(crate) fn total_lag(&self, now: Instant) -> Option<Duration> {
+        let stall = self.stall(now);
+        self.lag.map(|lag| lag + stall).or((!stall.is_zero()).then_some(stall))
     }
 }
 

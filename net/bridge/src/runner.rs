@@ -1,26 +1,23 @@
-//! The loop of one pipeline: read, write, save the position, commit.
+//! The loop of one pipeline: read, write, save the position, commit. Meanwhile it watches the
+//! target for gaps.
 //!
 //! A crash between any two steps repeats changes and never loses one, so the bridge needs no
 //! orderly shutdown.
 
-use std::io::Write;
-use std::time::Instant;
+use std::cell::RefCell;
+use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use serde_json::Value;
 
 use crate::backoff::Backoff;
-use crate::change::{Batch, Change, Rejection};
 use crate::checkpoint::{Checkpoint, CheckpointFile};
-use crate::config::{ErrorPolicy, PipelineConfig};
-use crate::error::{Error, ErrorContext, Result, with_timeout};
-use crate::json;
-use crate::pipeline::{PipelineContext, Source, Target, WriteOutcome};
+use crate::config::PipelineConfig;
+use crate::delivery::Delivery;
+use crate::error::{Result, with_timeout};
+use crate::gap::{Gap, GapKind};
+use crate::pipeline::{PipelineContext, Source, TargetWatch};
 
-/// The maximum number of times that keys with conflicts are read again. Then they stay deleted.
-const REREADS_MAX: usize = 3;
-/// The maximum number of rejections per batch that are logged. The rest are only counted.
-const REJECTIONS_LOGGED_MAX: usize = 10;
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs one pipeline, and reopens its ends after transient errors.
 pub(crate) struct Runner<'a> {
@@ -28,9 +25,16 @@ pub(crate) struct Runner<'a> {
     cx: &'a PipelineContext,
     /// `None` in a dry run.
     file: Option<CheckpointFile>,
-    checkpoint: Checkpoint,
-    /// `None` after a failure.
-    target: Option<Box<dyn Target>>,
+    checkpoint: RefCell<Checkpoint>,
+    /// The mark of the target after a gap. The checkpoint keeps the earlier one until it has the
+    /// repair too, so that a crash finds the gap again.
+    unsaved_mark: RefCell<Option<Value>>,
+}
+
+/// Why a transfer has ended without an error.
+enum TransferEnd {
+    Complete,
+    GapInTarget,
 }
 
 impl<'a> Runner<'a> {
@@ -40,161 +44,167 @@ impl<'a> Runner<'a> {
         file: Option<CheckpointFile>,
         checkpoint: Checkpoint,
     ) -> Self {
-        Self { config, cx, file, checkpoint, target: None }
+        Self { config, cx, file, checkpoint: checkpoint.into(), unsaved_mark: None.into() }
     }
 
     /// Opens the target and the source once, without retries.
     pub(crate) async fn check(&self) -> Result<()> {
-        self.open_target().await?;
+        Delivery::open(self.config, self.cx, None).await?;
         self.open_source().await.map(drop)
     }
 
     /// Runs until the source ends, and then removes the checkpoint.
-    pub(crate) async fn run(mut self) -> Result<()> {
+    pub(crate) async fn run(self) -> Result<()> {
         let mut backoff = Backoff::new(self.config.retry_for());
-        while let Err(error) = self.transfer(&mut backoff).await {
-            backoff.wait(error, self.cx).await?;
-        }
-        if let (Some(file), Some(target)) = (&self.file, &mut self.target) {
-            // Remove the checkpoint first, because a finished output cannot be resumed.
-            file.remove()?;
-            target.finish().await?;
+        loop {
+            match self.transfer(&mut backoff).await {
+                Ok(TransferEnd::Complete) => break,
+                Ok(TransferEnd::GapInTarget) => {}
+                Err(error) => {
+                    self.cx.progress.update(|it| *it.blocked_since.get_or_insert(Instant::now()));
+                    backoff.wait(error, self.cx).await?;
+                }
+            }
         }
         self.cx.progress.update(|counts| counts.is_incomplete = false);
         Ok(())
     }
 
     async fn open_source(&self) -> Result<Box<dyn Source>> {
-        let opening =
-            self.config.from.open(self.cx, self.checkpoint.source.as_ref(), &self.config.to);
+        let position = self.checkpoint.borrow().source.clone();
+        let opening = self.config.from.open(self.cx, position.as_ref(), &self.config.to);
         match self.config.from.may_open_slowly() {
             true => opening.await,
             false => with_timeout(self.cx.timeout, "the source", opening).await,
         }
     }
 
-    async fn open_target(&self) -> Result<Box<dyn Target>> {
-        let opening = self.config.to.open(self.cx, self.checkpoint.target.as_ref());
-        with_timeout(self.cx.timeout, "the target", opening).await
-    }
-
-    /// Opens the source, and transfers its batches until it ends or fails.
-    async fn transfer(&mut self, backoff: &mut Backoff) -> Result<()> {
+    /// Opens both ends, and transfers batches until the source ends, or one of the ends fails.
+    async fn transfer(&self, backoff: &mut Backoff) -> Result<TransferEnd> {
+        let (config, cx, saved) = (self.config, self.cx, self.checkpoint.borrow().target.clone());
         // A target with a position must return to the checkpoint together with the source.
-        self.target = None;
-        self.target = Some(self.open_target().await?);
+        let mut delivery = Delivery::open(config, cx, saved).await?;
+        let is_watched = !cx.dry_run && !config.from.is_finite();
+        let mut watch = if is_watched { config.to.watch(cx) } else { None };
+        self.unsaved_mark.take();
+        let gap = match &mut watch {
+            Some(watch) => self.look(watch.as_mut()).await?,
+            None => None,
+        };
+        let mut repair = None;
+        if let Some((gap, mark)) = gap {
+            repair = Some(cx.handle_gap(&gap, config.from.on_gap(gap.kind))?);
+            self.unsaved_mark.replace(Some(mark));
+        }
         let mut source = self.open_source().await?;
-        self.save(source.initial_position())?;
+        repair.into_iter().for_each(|repair| source.repair(repair));
+        self.save(source.initial_position(), delivery.take_position())?;
         source.activate().await?;
-        tracing::info!("{}: running", self.cx.name);
-        self.cx.progress.update(|counts| {
+        tracing::info!("{}: running", cx.name);
+        cx.progress.update(|counts| {
             counts.is_up = true;
             counts.is_incomplete = source.is_finite();
         });
+        tokio::select! {
+            result = self.move_batches(source.as_mut(), &mut delivery, backoff) => result?,
+            result = self.wait_for_gap(watch) => return result.map(|()| TransferEnd::GapInTarget),
+        }
+        if let Some(file) = &self.file {
+            // Remove the checkpoint first, because a finished output cannot be resumed.
+            file.remove()?;
+            delivery.finish().await?;
+        }
+        Ok(TransferEnd::Complete)
+    }
+
+    /// Returns the target's gap since its last mark, with the new mark. Without a gap, keeps that.
+    async fn look(&self, watch: &mut dyn TargetWatch) -> Result<Option<(Gap, Value)>> {
+        let saved = || self.checkpoint.borrow().target.clone();
+        let known = self.unsaved_mark.borrow().clone().or_else(saved);
+        let (mark, gap) =
+            with_timeout(self.cx.timeout, "the target", watch.look(known.as_ref())).await?;
+        self.cx.progress.update(|counts| counts.target_seen_at = Some(Instant::now()));
+        // A pipeline that only invalidates keys does not miss the records that its target has lost.
+        let matters =
+            |gap: &Gap| gap.kind != GapKind::LostRecords || self.config.from.fills_target();
+        if let Some(gap) = gap.filter(matters) {
+            return Ok(Some((gap, mark)));
+        }
+        match &mut *self.unsaved_mark.borrow_mut() {
+            Some(unsaved) => *unsaved = mark,
+            None => self.save(None, Some(mark))?,
+        }
+        Ok(None)
+    }
+
+    /// Leaves transient errors to the writes, which do not need a new source for them.
+    async fn wait_for_gap(&self, watch: Option<Box<dyn TargetWatch>>) -> Result<()> {
+        let Some(mut watch) = watch else { return std::future::pending().await };
+        let mut is_failing = false;
+        loop {
+            tokio::time::sleep(WATCH_INTERVAL).await;
+            match self.look(watch.as_mut()).await {
+                Ok(Some(_)) => return Ok(()),
+                Ok(None) => is_failing = false,
+                Err(error) if !error.is_transient() => return Err(error),
+                Err(_) if std::mem::replace(&mut is_failing, true) => {}
+                Err(error) => tracing::warn!("{}: cannot watch the target: {error}", self.cx.name),
+            }
+        }
+    }
+
+    async fn move_batches(
+        &self,
+        source: &mut dyn Source,
+        delivery: &mut Delivery<'_>,
+        backoff: &mut Backoff,
+    ) -> Result<()> {
+        let cx = self.cx;
+        let mut note_progress = || {
+            backoff.reset(cx);
+            cx.progress.update(|counts| counts.blocked_since = None);
+        };
+        if source.has_progressed() {
+            cx.progress.update(|counts| counts.blocked_since = None);
+        }
         loop {
             let waiting_since = Instant::now();
             let batch = source.read().await;
-            // A source that stayed connected for two timeouts was healthy: reset the backoff.
-            if waiting_since.elapsed() > self.cx.timeout * 2 {
-                backoff.reset(self.cx);
+            // A source that stayed connected for two timeouts was healthy.
+            if waiting_since.elapsed() > cx.timeout * 2 && source.has_progressed() {
+                note_progress();
             }
             let Some(batch) = batch? else { return Ok(()) };
-            self.process_batch(&batch, source.as_mut()).await?;
+            delivery.deliver(&batch, source).await?;
             // A finite source makes durable progress only when it reports a position. Other sources
-            // may store their position at the peer, so every batch is progress.
-            if batch.position.is_some() || !source.is_finite() {
-                self.save(batch.position)?;
-                backoff.reset(self.cx);
+            // may store their position at the peer.
+            let is_durable = batch.position.is_some() || !source.is_finite();
+            if is_durable {
+                let new_mark = batch.position.as_ref().and_then(|_| self.unsaved_mark.take());
+                let target = delivery.take_position().or(new_mark);
+                self.save(batch.position, target)?;
             }
-            if !self.cx.dry_run {
-                with_timeout(self.cx.timeout, "the source", source.commit()).await?;
+            if !cx.dry_run {
+                with_timeout(cx.timeout, "the source", source.commit()).await?;
             }
-        }
-    }
-
-    /// Delivers a batch, and resolves its conflicts.
-    async fn process_batch(&mut self, batch: &Batch, source: &mut dyn Source) -> Result<()> {
-        let mut conflicts = self.deliver(batch, source).await?;
-        for _ in 0..REREADS_MAX {
-            if !conflicts.is_empty() {
-                let again = with_timeout(self.cx.timeout, "the source", source.reread(&conflicts));
-                conflicts = self.deliver(&again.await?, source).await?;
+            if is_durable && source.has_progressed() {
+                note_progress();
             }
         }
-        Ok(())
     }
 
-    /// Writes a batch. Returns the keys with conflicts.
-    async fn deliver(&mut self, batch: &Batch, source: &mut dyn Source) -> Result<Vec<Bytes>> {
-        self.handle_rejections(&batch.rejected)?;
-        let mut conflicts = Vec::new();
-        for changes in batch.changes.chunks(self.config.to.changes_per_write_max()) {
-            let outcome = self.write_with_retries(changes).await?;
-            let rejected = outcome.rejected.into_iter().filter_map(|rejected| rejected.key);
-            rejected.for_each(|key| source.note_rejection(&key));
-            conflicts.extend(outcome.conflicts);
-        }
-        Ok(conflicts)
-    }
-
-    async fn write_with_retries(&mut self, changes: &[Change]) -> Result<WriteOutcome> {
-        let mut backoff = Backoff::new(self.config.retry_for());
-        let mut unconfirmed = changes;
-        let outcome = loop {
-            match self.write(&mut unconfirmed).await {
-                Ok(outcome) => break outcome,
-                Err(error) => backoff.wait(error, self.cx).await?,
-            }
-        };
-        backoff.reset(self.cx);
-        self.handle_rejections(&outcome.rejected)?;
-        let bytes: usize = changes.iter().map(Change::bytes).sum();
-        self.cx.progress.update(|counts| {
-            counts.changes += changes.len() as u64;
-            counts.bytes += bytes as u64;
-            counts.superseded += outcome.superseded;
-        });
-        Ok(outcome)
-    }
-
-    /// Makes one attempt to write. After an error, `changes` is the part that must be repeated.
-    async fn write(&mut self, changes: &mut &[Change]) -> Result<WriteOutcome> {
-        if self.cx.dry_run {
-            let printed = std::io::stdout().write_all(&json::lines(changes));
-            return printed.map(|()| WriteOutcome::default()).or_stop("cannot print");
-        }
-        let mut target = match self.target.take() {
-            Some(target) => target,
-            None => self.open_target().await?,
-        };
-        let outcome = with_timeout(self.cx.timeout, "the target", target.write(changes)).await;
-        let outcome = outcome.inspect_err(|_| *changes = &changes[target.confirmed()..])?;
-        self.target = Some(target);
-        Ok(outcome)
-    }
-
-    fn handle_rejections(&self, rejected: &[Rejection]) -> Result<()> {
-        for Rejection { origin, reason, .. } in rejected.iter().take(REJECTIONS_LOGGED_MAX) {
-            if self.config.on_error == ErrorPolicy::Stop {
-                let advice = "Correct this and start again, or set on_error = \"skip\"";
-                return Err(Error::fatal(format!("{origin}: {reason}. {advice}")));
-            }
-            tracing::warn!("{}: skipped {origin}: {reason}", self.cx.name);
-        }
-        self.cx.progress.update(|counts| counts.skipped += rejected.len() as u64);
-        Ok(())
-    }
-
-    fn save(&mut self, position: Option<Value>) -> Result<()> {
+    /// `None` keeps the saved state of that end.
+    fn save(&self, source: Option<Value>, target: Option<Value>) -> Result<()> {
+        let mut saved = self.checkpoint.borrow_mut();
         let checkpoint = Checkpoint {
-            fingerprint: self.checkpoint.fingerprint,
-            source: position.or_else(|| self.checkpoint.source.clone()),
-            target: self.target.as_ref().and_then(|target| target.position()),
+            fingerprint: saved.fingerprint,
+            source: source.or_else(|| saved.source.clone()),
+            target: target.or_else(|| saved.target.clone()),
         };
-        if let Some(file) = self.file.as_ref().filter(|_| checkpoint != self.checkpoint) {
-            file.save(&checkpoint)?;
+        if let Some(file) = self.file.as_ref().filter(|_| checkpoint != *saved) {
+            file.save(&checkpoint, checkpoint.target.is_some() || !self.config.from.is_finite())?;
         }
-        self.checkpoint = checkpoint;
+        *saved = checkpoint;
         Ok(())
     }
 }

@@ -10,6 +10,7 @@
 
 mod bookmark;
 mod connection;
+mod lag;
 mod link;
 mod slots;
 mod topology;
@@ -20,7 +21,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use ringcache_replication::wire::message::Welcome;
 use serde::Deserialize;
 use serde_json::Value;
 use tokio::sync::{Semaphore, mpsc, watch};
@@ -29,10 +29,12 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::change::{Action, Batch, Change, Condition};
 use crate::error::{Error, ErrorContext, Result};
-use crate::pipeline::Source;
+use crate::gap::{Gap, OnGap, Repair};
+use crate::pipeline::{PipelineContext, Source};
 use crate::tls::TlsConfig;
 use bookmark::Bookmark;
 pub(crate) use connection::{NodeConnection, NodeDialler};
+use lag::LinkLag;
 use link::{GroupLinks, LinkEvent};
 use slots::SlotSet;
 pub(crate) use topology::TopologyQuery;
@@ -65,21 +67,11 @@ pub(crate) struct CacheSourceConfig {
     /// Whether the source continues after it has caught up.
     #[serde(default = "default_true")]
     follow: bool,
-    #[serde(default)]
-    on_gap: OnGap,
+    on_gap: Option<OnGap>,
 }
 
 fn default_true() -> bool {
     true
-}
-
-/// The `on_gap` setting: the reaction if a node no longer has all changes after the saved position.
-#[derive(Clone, Copy, Debug, Default, Deserialize, PartialEq)]
-#[serde(rename_all = "lowercase")]
-enum OnGap {
-    #[default]
-    Copy,
-    Stop,
 }
 
 /// The bookmark of each group, by group ID.
@@ -103,11 +95,17 @@ struct Subscription {
 }
 
 struct CacheSource {
+    cx: PipelineContext,
     config: Arc<CacheSourceConfig>,
     dialler: Arc<NodeDialler>,
     keeps_flushed: bool,
     /// A gap that stops the source, once the changes that precede it are delivered.
     gap: Option<Error>,
+    /// The clears of a repair, which precede its copy.
+    clears: Vec<Change>,
+    /// Whether the next batch starts a repair.
+    is_repairing: bool,
+    lag: LinkLag,
     /// The bytes that the links may still use for large frames.
     memory: Arc<Semaphore>,
     layout: Layout,
@@ -131,10 +129,19 @@ impl CacheSourceConfig {
         !self.follow
     }
 
+    pub(crate) fn on_gap(&self) -> OnGap {
+        self.on_gap.unwrap_or(OnGap::Copy)
+    }
+
+    fn cleared_prefixes(&self) -> impl Iterator<Item = &str> {
+        self.prefixes.iter().map(String::as_str).chain(self.prefixes.is_empty().then_some(""))
+    }
+
     /// Finds the primaries, and resumes after `position`. `keeps_flushed` says that the target
     /// ignores a clear, so that it needs even the changes that a flush has removed from the cache.
     pub(crate) async fn open(
         &self,
+        cx: &PipelineContext,
         position: Option<&Value>,
         keeps_flushed: bool,
     ) -> Result<Box<dyn Source>> {
@@ -152,10 +159,14 @@ impl CacheSourceConfig {
             watcher.spawn(topology::watch(Arc::clone(&dialler), layout.clone(), sender.clone()));
         }
         let mut source = CacheSource {
+            cx: cx.clone(),
             config: Arc::new(self.clone()),
             dialler,
             keeps_flushed,
             gap: None,
+            clears: Vec::new(),
+            is_repairing: false,
+            lag: LinkLag::default(),
             memory: Arc::new(Semaphore::new(link::FRAME_BYTES_MAX as usize)),
             layout: Layout::default(),
             subscriptions: BTreeMap::new(),
@@ -181,6 +192,12 @@ impl Source for CacheSource {
             if let Some(gap) = self.gap.take() {
                 return Err(gap);
             }
+            if std::mem::take(&mut self.is_repairing) {
+                self.reported = self.bookmarks.clone();
+                let position = Some(serde_json::json!(self.reported));
+                let changes = std::mem::take(&mut self.clears);
+                return Ok(Some(Batch { changes, position, ..batch }));
+            }
             if !self.config.follow && self.is_complete().await? {
                 return Ok(None);
             }
@@ -191,12 +208,27 @@ impl Source for CacheSource {
             };
             while let Some(message) = next {
                 self.handle(message, &mut batch)?;
-                let is_complete = batch.is_full() || self.gap.is_some();
+                let is_complete = batch.is_full() || self.gap.is_some() || self.is_repairing;
                 next = if is_complete { None } else { self.queue.try_recv().ok() };
             }
-            batch.position = self.due_position();
+            self.cx.progress.update(|counts| {
+                counts.source_moved_at = self.lag.failing_since();
+                counts.lag = Some(self.lag.lag(Instant::now().into_std()));
+            });
+            // The rewound position of a repair must not be saved before its clears are written.
+            batch.position = if self.is_repairing { None } else { self.due_position() };
         }
         Ok(Some(batch))
+    }
+
+    fn repair(&mut self, repair: Repair) {
+        // A table ignores clears.
+        if !self.keeps_flushed {
+            self.clears =
+                self.config.cleared_prefixes().filter_map(|it| repair.clear(it)).collect();
+        }
+        self.is_repairing = true;
+        self.copy_again(None);
     }
 
     async fn commit(&mut self) -> Result<()> {
@@ -241,6 +273,7 @@ impl CacheSource {
         }
         self.subscriptions.retain(|group, links| layout.groups.get(group) == Some(&links.primary));
         self.bookmarks.retain(|group, _| layout.groups.contains_key(group));
+        self.lag.retain(|group| layout.groups.contains_key(group));
         for (group, primary) in &layout.groups {
             if !self.subscriptions.contains_key(group) {
                 self.subscribe(*group, primary.clone(), 0);
@@ -271,15 +304,24 @@ impl CacheSource {
         self.subscriptions.insert(group, links);
     }
 
-    /// Copies all groups except `flushed` again. The clear for one group's flush deletes the keys
-    /// of every group in the target, including those written after their own group's flush.
-    fn resync_other_groups(&mut self, flushed: u64) {
+    /// Copies all groups except `spared` again. The clear for one group deletes the keys of every
+    /// group in the target, including those written after their own group's flush.
+    fn copy_again(&mut self, spared: Option<u64>) {
         for (group, primary) in self.layout.groups.clone() {
-            if group != flushed {
+            if Some(group) != spared {
                 self.bookmarks.entry(group).or_default().rewind();
                 self.subscribe(group, primary, 0);
             }
         }
+    }
+
+    /// The link with the gap copies its shard anyway. Only a clear needs a copy of all others.
+    fn handle_gap(&mut self, cause: &str) -> Result<()> {
+        let repair = self.cx.handle_gap(&Gap::in_source(cause), self.config.on_gap())?;
+        if repair.deletes_keys && !self.keeps_flushed {
+            self.repair(repair);
+        }
+        Ok(())
     }
 
     fn handle(&mut self, message: SourceEvent, batch: &mut Batch) -> Result<()> {
@@ -288,6 +330,7 @@ impl CacheSource {
             SourceEvent::Link { group, generation, event } => {
                 let current = self.subscriptions.get(&group).map(|links| links.generation);
                 if current == Some(generation) {
+                    self.lag.note(group, &event, Instant::now().into_std());
                     self.handle_link(group, event, batch)?;
                 }
             }
@@ -304,13 +347,17 @@ impl CacheSource {
         match event {
             LinkEvent::Welcomed { shard, shards, welcome } => {
                 links.caught_up.resize(usize::from(shards), false);
-                self.config.check_gap(bookmark, shard, &welcome, &links.primary)?;
+                let has_gap = welcome.copy != 0 && bookmark.has_position(shard);
+                let node = links.primary.addresses.join(" or ");
                 bookmark.switch_history(&welcome, shards);
+                if has_gap {
+                    self.handle_gap(&format!("{node} no longer has all changes of shard {shard}"))?;
+                }
             }
             // The node does not report whether a flush has dropped any unread change.
             LinkEvent::Records(frame)
                 if self.keeps_flushed
-                    && self.config.on_gap == OnGap::Stop
+                    && self.config.on_gap() == OnGap::Stop
                     && Some(frame.flushed) > bookmark.flushed() =>
             {
                 let node = links.primary.addresses.join(" or ");
@@ -321,8 +368,9 @@ impl CacheSource {
             }
             LinkEvent::Records(frame) => {
                 let is_flush = bookmark.note_flush(frame.flushed);
-                if is_flush {
-                    self.config.push_clears(frame.flushed, batch);
+                for prefix in self.config.cleared_prefixes().filter(|_| is_flush) {
+                    let condition = Condition::Version(frame.flushed);
+                    batch.push(Change::new(prefix.to_owned(), Action::Clear, condition));
                 }
                 // The link of another shard may have delivered a later flush already.
                 let changes = frame.changes.into_iter();
@@ -338,7 +386,7 @@ impl CacheSource {
                     links.errors = 0;
                 }
                 if is_flush {
-                    self.resync_other_groups(group);
+                    self.copy_again(Some(group));
                 }
             }
             LinkEvent::Failed(error) if links.errors >= REDIALS_MAX => return Err(error),
@@ -351,35 +399,5 @@ impl CacheSource {
             }
         }
         Ok(())
-    }
-}
-
-impl CacheSourceConfig {
-    fn check_gap(
-        &self,
-        bookmark: &Bookmark,
-        shard: u16,
-        welcome: &Welcome,
-        primary: &Primary,
-    ) -> Result<()> {
-        if welcome.copy == 0 || !bookmark.has_position(shard) {
-            return Ok(());
-        }
-        let gap = format!(
-            "{} no longer has all changes of shard {shard} after the saved position",
-            primary.addresses.join(" or ")
-        );
-        if self.on_gap == OnGap::Stop {
-            return Err(Error::fatal(format!("{gap}: {CONTINUE_AFTER_GAP}")));
-        }
-        tracing::warn!("{gap}: copying what it has; deletes and evicted values may be missing");
-        Ok(())
-    }
-
-    fn push_clears(&self, version: u64, batch: &mut Batch) {
-        let all = self.prefixes.is_empty().then(String::new);
-        for prefix in self.prefixes.iter().cloned().chain(all) {
-            batch.push(Change::new(prefix, Action::Clear, Condition::Version(version)));
-        }
     }
 }

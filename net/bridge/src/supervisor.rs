@@ -9,7 +9,7 @@ use tokio::task::JoinSet;
 
 use crate::checkpoint::{Checkpoint, CheckpointFile};
 use crate::config::{Config, ErrorPolicy, PipelineConfig};
-use crate::endpoints::SourceConfig;
+use crate::endpoints::{SourceConfig, TargetConfig};
 use crate::error::{Error, ErrorContext, Result};
 use crate::metrics;
 use crate::pipeline::{PipelineContext, block_on};
@@ -58,9 +58,11 @@ pub(crate) async fn check(config: &Config) -> Result<()> {
     let mut result = Ok(());
     for (name, pipeline) in &config.pipelines {
         let cx = pipeline.context(name, true);
-        // Only the checkpoint shows that a missing replication slot has existed.
+        // Only the checkpoint shows that a missing replication slot or offset has existed.
         let saved = match pipeline.from {
-            SourceConfig::PostgresChanges(_) => CheckpointFile::peek(&config.state, name).ok(),
+            SourceConfig::PostgresChanges(_) | SourceConfig::Kafka(_) => {
+                CheckpointFile::peek(&config.state, name).ok()
+            }
             _ => None,
         };
         let source = saved.flatten().and_then(|saved| saved.source);
@@ -111,6 +113,7 @@ fn start(config: Config, contexts: &[PipelineContext], options: RunOptions) -> T
             let result = result.and_then(|()| run_pipeline(&pipeline, &cx, &state, options));
             cx.progress.update(|counts| {
                 (counts.is_up, counts.has_failed) = (result.is_ok(), result.is_err());
+                counts.blocked_since = counts.has_failed.then(Instant::now);
             });
             (pipeline.on_error, result.map_err(|error| error.context(&cx.name)))
         });
@@ -141,10 +144,12 @@ fn run_pipeline(
         Some(file) => file.load()?,
         None => None,
     };
-    // The position of a RabbitMQ source is a copy of a message, which fits any configuration.
-    let is_queue = matches!(pipeline.from, SourceConfig::Rabbitmq(_));
-    let is_bound =
-        |saved: &&Checkpoint| saved.target.is_some() || !is_queue && saved.source.is_some();
+    // The position of a broker names its queue or topic, and a watch notices another target.
+    let is_queue = matches!(pipeline.from, SourceConfig::Rabbitmq(_) | SourceConfig::Kafka(_));
+    let is_file = matches!(pipeline.to, TargetConfig::File(_));
+    let is_bound = |saved: &&Checkpoint| {
+        is_file && saved.target.is_some() || !is_queue && saved.source.is_some()
+    };
     if let Some(saved) = saved.as_ref().filter(is_bound).filter(|_| !options.restart) {
         if saved.fingerprint != pipeline.fingerprint && !options.resume {
             return Err(Error::fatal(
@@ -169,7 +174,7 @@ fn restart(file: &CheckpointFile, pipeline: &PipelineConfig) -> Result<Option<Ch
         return file.remove().map(|()| None);
     }
     let checkpoint = Checkpoint { fingerprint: pipeline.fingerprint, source, target: None };
-    file.save(&checkpoint).map(|()| Some(checkpoint))
+    file.save(&checkpoint, true).map(|()| Some(checkpoint))
 }
 
 async fn join(mut threads: Threads) -> Result<()> {

@@ -96,10 +96,27 @@ async fn handshake(config: ClientConfig, address: &str, tcp: TcpStream) -> Resul
     let name = ServerName::try_from(host_of(address).to_owned()).or_stop(address)?;
     match tokio_rustls::TlsConnector::from(Arc::new(config)).connect(name, tcp).await {
         Err(error) if error.kind() == ErrorKind::InvalidData => {
+            let error = explained(&error);
             Err(Error::fatal(format!("TLS with {address}: {error}: check `tls` and the name")))
         }
         stream => Ok(Box::new(stream.or_retry(format!("TLS with {address}"))?)),
     }
+}
+
+/// The text of an error, in which the usual mistakes with `openssl` are spelled out. rustls has
+/// only the debug form of their errors.
+pub(crate) fn explained(error: &impl ToString) -> String {
+    let mistakes = [
+        (
+            "Other(OtherError(CaUsedAsEndEntity))",
+            "it is the certificate of an authority: create one with basicConstraints=CA:FALSE",
+        ),
+        (
+            "Other(OtherError(UnsupportedCertVersion))",
+            "it has X.509 version 1: create one with a subjectAltName, and copy that when signing",
+        ),
+    ];
+    mistakes.iter().fold(error.to_string(), |text, (name, meaning)| text.replace(name, meaning))
 }
 
 /// Accepts any certificate and signature. A signature proves nothing without a trusted certificate,

@@ -24,12 +24,15 @@ use self::handshakes::{HandshakeLimit, HandshakePermit};
 use crate::change::unix_time;
 use crate::error::{Error, ErrorContext, Result};
 use crate::supervisor::StopSignals;
-use crate::tls::{TlsConfig, connect_tcp};
+use crate::tls::{TlsConfig, connect_tcp, explained};
 
 /// The maximum number of QUIC connections per `--accept`, including those in a handshake.
 const CONNECTIONS_MAX: usize = 1024;
 const COPY_BYTES: usize = 64 << 10;
 const OPEN_TIME_MAX: Duration = Duration::from_secs(10);
+/// The time in which a stopping tunnel sends the packets that close its connections.
+const CLOSE_TIME: Duration = Duration::from_millis(50);
+const STOPPING: &[u8] = b"the other end is stopping";
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 #[derive(clap::Args)]
@@ -93,7 +96,7 @@ pub(crate) async fn run(options: TunnelOptions) -> Result<()> {
         let (connection, warnings) = Default::default();
         Arc::new(Tunnel { to, tls: tls.clone(), connection, warnings })
     };
-    let mut endpoints = Vec::new();
+    let (mut endpoints, mut dialling) = (Vec::new(), Vec::new());
     for Route { listen, to } in accept {
         let endpoint = quic::endpoint(&listen, Some(server.clone()))?;
         endpoints.push(endpoint.clone());
@@ -106,18 +109,29 @@ pub(crate) async fn run(options: TunnelOptions) -> Result<()> {
                 "--connect has no authentication: listen on a loopback address",
             ));
         }
-        tokio::spawn(tunnel(to).accept_tcp(listener));
+        let tunnel = tunnel(to);
+        dialling.push(Arc::clone(&tunnel));
+        tokio::spawn(tunnel.accept_tcp(listener));
     }
     tracing::info!("the tunnel is running");
     loop {
         tokio::select! {
-            () = stop.next() => return Ok(()),
+            () = stop.next() => break,
             _ = reload.recv() => {}
             () = tokio::time::sleep(CHECK_INTERVAL) => if !files.have_changed() { continue },
         }
         files.note_load();
         renew_certificates(&tls, &endpoints);
     }
+    // Otherwise the other ends would notice the stop only after their idle timeout.
+    endpoints.iter().for_each(|endpoint| endpoint.close(0_u8.into(), STOPPING));
+    for tunnel in dialling {
+        if let Ok(shared) = tunnel.connection.try_lock() {
+            shared.iter().for_each(|connection| connection.close(0_u8.into(), STOPPING));
+        }
+    }
+    tokio::time::sleep(CLOSE_TIME).await;
+    Ok(())
 }
 
 fn renew_certificates(tls: &TlsConfig, endpoints: &[Endpoint]) {
@@ -204,7 +218,7 @@ impl Tunnel {
         if let Err(error) = result
             && let Some(unlogged) = self.warnings.admit(Seconds(unix_time().as_secs() as u32))
         {
-            tracing::warn!(unlogged, "tunnel to {}: {error}", self.to);
+            tracing::warn!(unlogged, "tunnel to {}: {}", self.to, explained(&error));
         }
     }
 }

@@ -51,8 +51,7 @@ pub(crate) async fn restore(options: &RestoreOptions) -> Result<ExitCode> {
     let (cache, timeout) = (transfer.cache("--to", &options.to)?, transfer.timeout());
     let backup = SavedBackup::open(&options.selection, transfer).await?;
     let refused = |error: Error| error.context("nothing was restored");
-    let mut cache = verify::find_route(&cache, transfer).await.map_err(refused)?;
-    let mut before = verify::read_inventory(&cache, transfer).await.map_err(refused)?;
+    let (mut cache, mut before) = verify::reach(&cache, transfer).await.map_err(refused)?;
     before.check_servers(&cache, timeout).await.map_err(refused)?;
     let discounting = async || before.discount_dead_records(&cache, timeout).await;
     Retries::new("restore", transfer).run(discounting).await.map_err(refused)?;

@@ -53,12 +53,12 @@ pub(crate) async fn verify(options: &VerifyOptions) -> Result<ExitCode> {
     tracing::info!("{name} {state}: {records} records ({expired} expired), {parts} parts, {size}");
     let code = exit_code(flaw.as_deref());
     let Some(cache) = cache else { return Ok(code) };
-    let cache = find_route(&cache, transfer).await?;
-    let inventory = async || read_inventory(&cache, transfer).await;
-    inventory().await?.check_servers(&cache, transfer.timeout()).await?;
+    let (cache, before) = reach(&cache, transfer).await?;
+    before.check_servers(&cache, transfer.timeout()).await?;
     let comparison = compare(&backup, &cache, transfer.timeout())?;
     tracing::info!("compared: {comparison}");
-    let CacheInventory { evictions, used_bytes, memory_bytes, .. } = inventory().await?;
+    let CacheInventory { evictions, used_bytes, memory_bytes, .. } =
+        read_inventory(&cache, transfer).await?;
     // A cache that is far from full has lost its records in another way, such as a flush.
     let evicted = comparison.missing.min(if used_bytes > memory_bytes / 4 { evictions } else { 0 });
     if evicted > 0 {
@@ -76,12 +76,17 @@ pub(crate) async fn verify(options: &VerifyOptions) -> Result<ExitCode> {
     Ok(ExitCode::from(EXIT_DIFFERENT))
 }
 
-/// Finds out how the nodes of the cache can be reached, with retries.
-pub(super) async fn find_route(
+/// Finds out how the nodes of the cache can be reached, and reads their statistics. Both are
+/// repeated together, because the nodes may announce other addresses meanwhile.
+pub(super) async fn reach(
     cache: &CacheConfig,
     transfer: &TransferOptions,
-) -> Result<CacheConfig> {
-    Retries::new("cache", transfer).run(async || cache.with_route(transfer.timeout()).await).await
+) -> Result<(CacheConfig, CacheInventory)> {
+    let reaching = async || {
+        let routed = cache.with_route(transfer.timeout()).await?;
+        CacheInventory::read(&routed, transfer.timeout()).await.map(|found| (routed, found))
+    };
+    Retries::new("cache", transfer).run(reaching).await
 }
 
 /// Reads the statistics of the cache's primaries, with retries.

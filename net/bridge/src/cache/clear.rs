@@ -29,7 +29,7 @@ pub(super) async fn delete_prefix(
         // memcached can hold the lock of a key until its dump is read, so the deletes come later.
         let mut keys = BufWriter::new(KeySpool::new(LIST_BYTES_MAX));
         let mut dump = CacheConnection::open(config, address).await?;
-        left = list(&mut dump, dump_command, &clear.key, &mut keys).await?.or(left);
+        left = list(&mut dump, dump_command, clear, &mut keys).await?.or(left);
         keys.rewind().or_stop(FILE_ERROR)?;
         let mut keys = BufReader::new(keys.into_inner().or_stop(FILE_ERROR)?);
         loop {
@@ -50,11 +50,11 @@ pub(super) async fn delete_prefix(
     Ok(left.map(|reason| Rejection { origin, reason, key: Some(clear.key.clone()) }))
 }
 
-/// Writes the server's keys with `prefix` to `keys`. Returns the reason if some are left out.
+/// Writes the server's keys that `clear` covers to `keys`. Returns the reason if some are left out.
 async fn list(
     dump: &mut CacheConnection,
     command: &[u8],
-    prefix: &[u8],
+    clear: &Change,
     keys: &mut impl Write,
 ) -> Result<Option<String>> {
     let mut line = dump.request(command).await?;
@@ -71,7 +71,7 @@ async fn list(
         }
         let key = dumped_key(&line);
         let key = key.ok_or_else(|| dump.unexpected(&line).context("cannot list the keys"))?;
-        if key.starts_with(prefix) && !key.starts_with(MARKER_PREFIX) {
+        if clear.clears(&key) && !key.starts_with(MARKER_PREFIX) {
             if is_valid_key(&key) {
                 let length = [key.len() as u8];
                 keys.write_all(&length).and_then(|()| keys.write_all(&key)).or_stop(FILE_ERROR)?;

@@ -182,9 +182,9 @@ impl<'a> PendingChange<'a> {
             }
             (Reply::Missing, Condition::Version(_)) => Step::Add,
             (Reply::Refused, Condition::Version(_)) => Step::LookUp,
-            // A delete wins against a value of the same version.
             (&(Reply::Found(unique) | Reply::Won(unique)), Condition::Version(version))
-                if unique < version || unique == version && self.deletes =>
+                if unique < version
+                    || unique == version && (self.deletes || self.change.wins_ties()) =>
             {
                 Step::Swap(unique)
             }

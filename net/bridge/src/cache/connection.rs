@@ -11,7 +11,7 @@ use ringcache_engine::limits::KEY_BYTES_MAX;
 use super::locks::LockPrefixes;
 use super::server::ServerStats;
 use super::{CacheConfig, MARKER_PREFIX};
-use crate::change::{Action, Change, Condition, expires_after};
+use crate::change::{Action, Change, Condition, expires_after, unix_time};
 use crate::error::{Error, Result};
 use crate::socket::BufferedSocket;
 
@@ -56,6 +56,13 @@ impl CacheConnection {
             locks: LockPrefixes::default(),
         };
         connection.log_in(config).await?;
+        // Behind a forwarded port, an address that a node announces can lead to another cache.
+        if config.cluster.is_some()
+            && ServerStats::read(&mut connection, "stats").await?.cluster_id() != config.cluster
+        {
+            let advice = "check --advertise-client, and where that address leads from here";
+            return Err(Error::transient(format!("{address} belongs to another cache: {advice}")));
+        }
         Ok(connection)
     }
 
@@ -151,6 +158,27 @@ impl CacheConnection {
         }
         self.return_tokens(&won).await?;
         Ok(uniques)
+    }
+
+    /// Returns the expiry of each key that exists, as a Unix time by the server's clock, or 0.
+    pub(crate) async fn expiries(&mut self, keys: &[Bytes]) -> Result<Vec<Option<u32>>> {
+        if keys.is_empty() {
+            return Ok(Vec::new());
+        }
+        let now = ServerStats::read(self, "stats").await?.number("time");
+        let now = now.unwrap_or(unix_time().as_secs());
+        self.send(&encode_gets(keys, b" t c u\r\n")).await?;
+        let (mut expiries, mut won) = (Vec::with_capacity(keys.len()), Vec::new());
+        for key in keys {
+            let line = self.line().await?;
+            won.extend(won_token(key, &line));
+            let left = flag::<i64>(&line, b't').map(u64::try_from);
+            expiries.push(
+                left.map(|left| left.map_or(0, |left| (now + left).min(u32::MAX.into()) as u32)),
+            );
+        }
+        self.return_tokens(&won).await?;
+        Ok(expiries)
     }
 
     /// Returns the record of each key that exists, with [`Condition::Always`].

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::binary::BinaryConnection;
-use super::server::{ServerStats, ServerTraits};
+use super::server::ServerTraits;
 use super::{CacheConfig, CacheConnection};
 use crate::error::{Error, Result, with_timeout};
 use crate::tls::{Stream, connect, connect_tcp, host_of};
@@ -47,21 +47,22 @@ impl CacheConfig {
 
     /// Returns this configuration with the best route that works.
     pub(crate) async fn with_route(&self, timeout: Duration) -> Result<Self> {
-        let with = |route| Self { route, ..self.clone() };
         let asking = async {
-            let mut entry = ServerTraits::connect(self).await?.0;
-            Ok((entry.primaries().await?, cluster_id(&mut entry).await?, entry))
+            let (mut entry, server) = ServerTraits::connect(self).await?;
+            Ok((entry.primaries().await?, server.cluster, entry))
         };
         let (primaries, cluster, entry) = match with_timeout(timeout, "the cache", asking).await {
             Err(error) if error.is_transient() => {
                 self.check_binary(timeout, error).await?;
-                return self.check_binary_servers(timeout).await.map(|()| with(Route::Binary));
+                self.check_binary_servers(timeout).await?;
+                return Ok(Self { route: Route::Binary, ..self.clone() });
             }
             found => found?,
         };
+        let with = |route| Self { route, cluster: cluster.clone(), ..self.clone() };
         let name = self.tls.as_ref().map(|_| Route::SharedName(host_of(entry.address()).into()));
         for config in [Route::Direct].into_iter().chain(name).map(with) {
-            if config.reaches(&primaries.addresses, &cluster, timeout.min(PROBE_TIME_MAX)).await {
+            if config.reaches(&primaries.addresses, timeout.min(PROBE_TIME_MAX)).await {
                 return Ok(config);
             }
         }
@@ -73,18 +74,9 @@ impl CacheConfig {
         Ok(with(Route::Forwarded))
     }
 
-    /// Whether all addresses lead to nodes of `cluster`. Behind a forwarded port, they can lead to
-    /// another cache.
-    async fn reaches(
-        &self,
-        addresses: &[String],
-        cluster: &Option<String>,
-        limit: Duration,
-    ) -> bool {
+    async fn reaches(&self, addresses: &[String], limit: Duration) -> bool {
         for address in addresses {
-            let asking =
-                async { cluster_id(&mut CacheConnection::open(self, address).await?).await };
-            if !with_timeout(limit, address, asking).await.is_ok_and(|id| id == *cluster) {
+            if with_timeout(limit, address, CacheConnection::open(self, address)).await.is_err() {
                 return false;
             }
         }
@@ -121,8 +113,4 @@ pub(super) fn several_caches(servers: &str) -> Error {
         "{servers} are not nodes of one cluster, and the bridge cannot divide keys as your clients \
          do: name one server, or a proxy"
     ))
-}
-
-async fn cluster_id(node: &mut CacheConnection) -> Result<Option<String>> {
-    Ok(ServerStats::read(node, "stats").await?.cluster_id())
 }

@@ -21,6 +21,7 @@ pub(super) struct ServerTraits {
     /// Why the server cannot store versions, and the remedy.
     pub(super) no_versions: Option<String>,
     pub(super) is_ringcache: bool,
+    pub(super) cluster: Option<String>,
 }
 
 /// The reply to a `stats` command. It is empty if the server refuses the command.
@@ -63,7 +64,12 @@ impl ServerTraits {
             connection.expires_max = MEMCACHED_EXPIRES_MAX;
         }
         let memory_bytes = stats.number("limit_maxbytes").filter(|bytes| *bytes > 0);
-        Ok(Self { memory_bytes: memory_bytes.unwrap_or(MEMORY_BYTES), no_versions, is_ringcache })
+        Ok(Self {
+            memory_bytes: memory_bytes.unwrap_or(MEMORY_BYTES),
+            no_versions,
+            is_ringcache,
+            cluster: stats.cluster_id(),
+        })
     }
 
     /// The shortest dump in which every key is unambiguous.

@@ -73,6 +73,7 @@ impl Target for CacheTarget {
 impl CacheTarget {
     pub(super) async fn open(config: &CacheConfig, cx: &PipelineContext) -> Result<Self> {
         let (mut connection, server) = ServerTraits::connect(config).await?;
+        let config = &CacheConfig { cluster: server.cluster.clone(), ..config.clone() };
         config.workload.check(config, &server, &mut connection, cx).await?;
         let audit = match config.workload.journal.as_ref().filter(|_| !cx.dry_run) {
             Some(path) => Some(LoadAudit::open(path, config, &mut connection, cx).await?),
@@ -233,7 +234,8 @@ fn coalesce(changes: &[Change]) -> (Vec<&Change>, usize) {
         };
         match (earlier.condition, change.condition) {
             (Condition::Version(old), Condition::Version(new)) => {
-                if new > old || new == old && change.action == Action::Delete {
+                if new > old || new == old && change.wins_ties() && earlier.action != Action::Delete
+                {
                     *earlier = change;
                 }
             }

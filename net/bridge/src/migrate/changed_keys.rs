@@ -17,7 +17,7 @@ pub(super) struct ChangedKeys {
     bytes_max: usize,
     state: Mutex<State>,
     reports: Notify,
-    flushes: Notify,
+    gaps: Notify,
 }
 
 #[derive(Default)]
@@ -32,7 +32,7 @@ struct State {
 impl ChangedKeys {
     /// Creates a queue that uses about `bytes_max` of memory at most.
     pub fn new(bytes_max: usize) -> Self {
-        Self { bytes_max, state: Mutex::default(), reports: Notify::new(), flushes: Notify::new() }
+        Self { bytes_max, state: Mutex::default(), reports: Notify::new(), gaps: Notify::new() }
     }
 
     pub fn add(&self, key: &[u8]) {
@@ -42,7 +42,7 @@ impl ChangedKeys {
         }
         if state.bytes >= self.bytes_max {
             state.has_gap = true;
-            return;
+            return self.gaps.notify_one();
         }
         let key = Bytes::copy_from_slice(key);
         state.bytes += key.len() + KEY_OVERHEAD_BYTES;
@@ -50,21 +50,17 @@ impl ChangedKeys {
         state.queue.push_back(key);
     }
 
-    /// Records a gap: reports were lost, so any key may have changed.
+    /// Records a gap: reports were lost, or the server was flushed, so any key may have changed.
     pub fn note_gap(&self) {
         self.lock_and_notify().has_gap = true;
+        self.gaps.notify_one();
     }
 
-    /// Records that the server has deleted all keys. That is also a gap: a replica reports only the
-    /// flush when it loads a new data set from its primary.
-    pub fn note_flush(&self) {
-        self.note_gap();
-        self.flushes.notify_one();
-    }
-
-    /// Waits for a flush. Returns at once if there was one since the last call.
-    pub async fn wait_for_flush(&self) {
-        self.flushes.notified().await;
+    /// Waits until there is a gap that has not been taken.
+    pub async fn wait_for_gap(&self) {
+        while !self.lock().has_gap {
+            self.gaps.notified().await;
+        }
     }
 
     /// Records that the connection with the reports has closed.

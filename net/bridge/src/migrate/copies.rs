@@ -1,10 +1,15 @@
 //! Compares the records of one old server with their copies in the new cache, and corrects the
 //! copies.
 //!
-//! A copy is marked by its CAS unique, which consists of a hash of the server's name and the key,
-//! and a counter. Any write by a client replaces the mark. A migration therefore changes only its
-//! own copies, and recognizes them after a restart. Marks are lower than the versions that nodes
-//! issue.
+//! A copy is marked by its CAS unique. Any write by a client replaces the mark, except for a touch,
+//! which shows in the expiry. A migration therefore changes only its own copies, and recognizes
+//! them after a restart. Marks are lower than the versions that nodes issue.
+//!
+//! ```text
+//! hash of the server's name and the key (32 bits), expiry (14), counter (10)
+//! ```
+//!
+//! The marks of earlier releases have another hash of 36 bits, and a counter.
 
 use bytes::Bytes;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
@@ -15,10 +20,14 @@ use crate::cache::{CacheConnection, push_command, push_number, push_store};
 use crate::change::{Action, unix_time};
 use crate::error::Result;
 
-const HASH_BITS: u32 = 36;
-const COUNTER_BITS: u32 = 20;
+const MARK_BITS: u32 = 56;
+const HASH_BITS: u32 = 32;
+const EARLIER_HASH_BITS: u32 = 36;
+const COUNTER_BITS: u32 = 10;
+/// A mark has the remainder of its expiry by this number, or the number itself for none.
+const EXPIRIES: u64 = (1 << (MARK_BITS - HASH_BITS - COUNTER_BITS)) - 1;
 /// Almost all marks are in this range. A memcached counts its CAS uniques from 1 and stays below.
-const MARKS: std::ops::Range<u64> = 1 << 40..1 << (HASH_BITS + COUNTER_BITS);
+const MARKS: std::ops::Range<u64> = 1 << 40..1 << MARK_BITS;
 /// Servers count time in whole seconds, each with its own clock.
 pub(super) const EXPIRY_TOLERANCE_SECONDS: u32 = 3;
 
@@ -85,15 +94,25 @@ impl Copies {
         };
         let candidates: Vec<_> = (0..keys.len()).filter(may_be_same).collect();
         let wanted: Vec<_> = candidates.iter().map(|at| keys[*at].clone()).collect();
-        let mut is_equal = vec![false; keys.len()];
+        let (mut is_equal, mut has_value) = (vec![false; keys.len()], vec![false; keys.len()]);
         for (at, record) in candidates.into_iter().zip(self.connection.fetch(&wanted).await?) {
             if let (Ok(original), Some(record)) = (&originals[at], record) {
-                is_equal[at] = is_same(original, &record.action);
+                let distance = expiry_distance(original, &record.action);
+                is_equal[at] = distance.is_some_and(|it| it <= EXPIRY_TOLERANCE_SECONDS);
+                has_value[at] = distance.is_some();
             }
         }
+        let unique = |at: usize| records[at].map(|(unique, _)| unique);
+        let mut marks = Vec::from_iter((0..keys.len()).map(|at| self.mark(&keys[at], unique(at))));
+        // A new value on the old server still replaces a touched copy.
+        let is_at_risk =
+            |at: &usize| !is_equal[*at] && (has_value[*at] || originals[*at] == Ok(Action::Delete));
+        let at_risk = (0..keys.len()).filter(is_at_risk).filter_map(|at| Some((at, marks[at]?)));
+        for at in self.find_touched(keys, at_risk.collect()).await? {
+            marks[at] = None;
+        }
         let compare = |(at, original): (usize, Original)| {
-            let (key, unique) = (keys[at].clone(), records[at].map(|(unique, _)| unique));
-            let mark = self.mark(&key, unique);
+            let (key, unique, mark) = (keys[at].clone(), unique(at), marks[at]);
             let status = match (&original, unique) {
                 (Err(reason), _) => KeyStatus::Skipped(*reason),
                 (Ok(Action::Set { .. }), _) if self.connection.locks.cover(&key) => {
@@ -102,7 +121,9 @@ impl Copies {
                 _ if is_equal[at] => KeyStatus::Equal,
                 (Ok(Action::Set { .. }), None) => KeyStatus::Missing,
                 (Ok(Action::Set { .. }), _) if mark.is_some() => KeyStatus::Outdated,
-                (Ok(Action::Set { .. }), Some(unique)) if MARKS.contains(&unique) => {
+                (Ok(Action::Set { .. }), Some(unique))
+                    if MARKS.contains(&unique) && !has_value[at] =>
+                {
                     KeyStatus::Skipped(LeftoverReason::Duplicates)
                 }
                 (_, None) => KeyStatus::Absent,
@@ -112,6 +133,26 @@ impl Copies {
             Comparison { key, status, original: original.unwrap_or(Action::Delete), mark }
         };
         Ok(originals.into_iter().enumerate().map(compare).collect())
+    }
+
+    /// Returns the indexes of those `copies`, given with their marks, whose expiry has changed.
+    async fn find_touched(
+        &mut self,
+        keys: &[Bytes],
+        mut copies: Vec<(usize, u64)>,
+    ) -> Result<Vec<usize>> {
+        copies.retain(|(at, mark)| mark >> (MARK_BITS - HASH_BITS) == self.hash(&keys[*at]));
+        let wanted: Vec<_> = copies.iter().map(|(at, _)| keys[*at].clone()).collect();
+        let is_touched = |mark: u64, expires: u32| {
+            let (marked, found) = (mark >> COUNTER_BITS & EXPIRIES, expiry_bits(expires));
+            let distance = marked.abs_diff(found);
+            (marked == EXPIRIES) != (expires == 0)
+                || distance.min(EXPIRIES - distance) > EXPIRY_TOLERANCE_SECONDS.into()
+        };
+        let found = copies.into_iter().zip(self.connection.expiries(&wanted).await?);
+        let touched =
+            found.filter(|((_, mark), expires)| expires.is_some_and(|it| is_touched(*mark, it)));
+        Ok(touched.map(|((at, _), _)| at).collect())
     }
 
     /// Writes or deletes the copies that differ, and deletes the copies of skipped keys. A key that
@@ -149,11 +190,9 @@ impl Copies {
             // Clients that use `cas` must see a new unique for each value.
             let counter = mark.map_or_else(|| unix_time().as_micros() as u64, |mark| mark + 1);
             push_store(out, key, value.len(), *flags, *expires);
-            push_number(
-                out,
-                b" E",
-                (self.hash(key) << COUNTER_BITS) + counter % (1 << COUNTER_BITS),
-            );
+            let high =
+                self.hash(key) << (MARK_BITS - HASH_BITS) | expiry_bits(*expires) << COUNTER_BITS;
+            push_number(out, b" E", high + counter % (1 << COUNTER_BITS));
             condition(out);
             out.extend_from_slice(b"\r\n");
             out.extend_from_slice(value);
@@ -165,12 +204,21 @@ impl Copies {
     }
 
     fn mark(&self, key: &[u8], unique: Option<u64>) -> Option<u64> {
-        unique.filter(|unique| unique >> COUNTER_BITS == self.hash(key))
+        let earlier =
+            || (xxh3_64_with_seed(key, self.seed) >> (u64::BITS - EARLIER_HASH_BITS)).max(1);
+        unique.filter(|unique| {
+            unique >> (MARK_BITS - HASH_BITS) == self.hash(key)
+                || unique >> (MARK_BITS - EARLIER_HASH_BITS) == earlier()
+        })
     }
 
     fn hash(&self, key: &[u8]) -> u64 {
-        (xxh3_64_with_seed(key, self.seed) >> (u64::BITS - HASH_BITS)).max(1)
+        (xxh3_64_with_seed(key, !self.seed) >> (u64::BITS - HASH_BITS)).max(1)
     }
+}
+
+fn expiry_bits(expires: u32) -> u64 {
+    if expires == 0 { EXPIRIES } else { u64::from(expires) % EXPIRIES }
 }
 
 impl Comparison {
@@ -198,12 +246,14 @@ fn refusal(reply: &[u8]) -> Option<LeftoverReason> {
     }
 }
 
-fn is_same(one: &Action, other: &Action) -> bool {
+/// Returns the seconds between the expiries of two records, if they are equal otherwise.
+fn expiry_distance(one: &Action, other: &Action) -> Option<u32> {
     let (Action::Set { value, flags, expires }, Action::Set { expires: other_expires, .. }) =
         (one, other)
     else {
-        return false;
+        return None;
     };
-    expires.abs_diff(*other_expires) <= EXPIRY_TOLERANCE_SECONDS
-        && *other == Action::Set { value: value.clone(), flags: *flags, expires: *other_expires }
+    let is_same =
+        *other == Action::Set { value: value.clone(), flags: *flags, expires: *other_expires };
+    is_same.then(|| expires.abs_diff(*other_expires))
 }

@@ -111,7 +111,7 @@ fn note_push(push: PushInfo, changed: &ChangedKeys) {
             let keys = keys.into_iter().flat_map(redis::from_redis_value::<Vec<u8>>);
             keys.for_each(|key| changed.add(&key));
         }
-        (PushKind::Invalidate, _) => changed.note_flush(),
+        (PushKind::Invalidate, _) => changed.note_gap(),
         _ => {}
     }
 }

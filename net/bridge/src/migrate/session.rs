@@ -19,6 +19,7 @@ use super::totals::KeyTotals;
 use super::{Migration, seconds};
 use crate::change::Rejection;
 use crate::error::{Result, with_timeout};
+use crate::gap::{Gap, OnGap};
 
 /// The delays after which `--verify` compares a differing key again, because its change may still
 /// be in flight.
@@ -139,10 +140,18 @@ impl<'m> Session<'m> {
     /// Finds the changes that the old server has not reported. Copies that were deleted or evicted
     /// in the new cache are restored only if reports were lost, or if the cache forbids dumps.
     pub async fn check(&mut self) -> Result<KeyTotals> {
-        let result = match self.take_gap().await? || self.migration.new_cache.get().forbids_dumps {
-            true => self.copy_all().await?,
-            false => self.check_copies(Scope::Copies).await?,
+        let (has_gap, cx) = (self.take_gap().await?, &self.migration.cx);
+        if has_gap {
+            let gap = Gap::in_source("the old server was flushed, or its reports came too fast");
+            cx.handle_gap(&gap, OnGap::Copy)?;
+            cx.progress.update(|counts| counts.blocked_since = Some(std::time::Instant::now()));
+        }
+        let result = match has_gap || self.migration.new_cache.get().forbids_dumps {
+            true => self.copy_all().await,
+            false => self.check_copies(Scope::Copies).await,
         };
+        cx.progress.update(|counts| counts.blocked_since = None);
+        let result = result?;
         self.copy_changed().await?;
         Ok(result.totals)
     }
@@ -259,7 +268,7 @@ impl<'m> Session<'m> {
         let due = async {
             tokio::select! {
                 _ = is_switching_over.wait_for(|is_switching_over| *is_switching_over) => true,
-                () = changed.wait_for_flush() => false,
+                () = changed.wait_for_gap() => false,
                 () = pause => false,
             }
         };

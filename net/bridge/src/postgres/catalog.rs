@@ -6,6 +6,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use super::PostgresConnection;
+use super::pgoutput::Lsn;
 use super::wire::{Oid, malformed};
 use crate::database::Database;
 use crate::error::Result;
@@ -146,11 +147,13 @@ pub(super) struct SlotFacts {
     pub(super) is_lost: bool,
     /// Whether it is a slot of this database, with the plugin `pgoutput`.
     pub(super) is_suitable: bool,
+    pub(super) confirmed: Lsn,
 }
 
 const SLOT: &str = "
     SELECT active AS is_active, (wal_status = 'lost') IS TRUE AS is_lost,
-        (plugin = 'pgoutput' AND database = current_database()) IS TRUE AS is_suitable
+        (plugin = 'pgoutput' AND database = current_database()) IS TRUE AS is_suitable,
+        coalesce(confirmed_flush_lsn - '0/0', 0) AS confirmed
     FROM pg_replication_slots WHERE slot_name = ";
 
 pub(super) async fn server(database: &mut PostgresConnection) -> Result<ServerFacts> {

@@ -1,6 +1,7 @@
 //! The settings of the source `postgres-changes`, and the checks before it starts.
 
 use async_trait::async_trait;
+use postgres_protocol::escape::escape_literal;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -15,6 +16,7 @@ use crate::cache::CacheConfig;
 use crate::change::Batch;
 use crate::database::{Database, DatabaseConfig, Dialect};
 use crate::error::{Error, Result};
+use crate::gap::{Gap, GapKind, OnGap};
 use crate::pipeline::{PipelineContext, Source};
 
 /// `type = "postgres-changes"` as a source.
@@ -26,9 +28,17 @@ pub(crate) struct PostgresSourceConfig {
     slot: Option<String>,
     publication: Option<String>,
     keys: Vec<RuleConfig>,
+    on_gap: Option<OnGap>,
 }
 
 impl PostgresSourceConfig {
+    /// By default, only a gap in the target is repaired, and only if the keys can be found.
+    pub(crate) fn on_gap(&self, kind: GapKind) -> OnGap {
+        let has_prefixes = self.keys.iter().all(RuleConfig::has_prefix);
+        let repairs = kind != GapKind::MissedChanges && has_prefixes;
+        self.on_gap.unwrap_or(if repairs { OnGap::Copy } else { OnGap::Stop })
+    }
+
     /// Checks the database, and changes nothing in it: [`Source::activate`] does that. `cache` is
     /// the pipeline's target, if that is a cache.
     pub(crate) async fn open(
@@ -42,8 +52,23 @@ impl PostgresSourceConfig {
         let has_run = saved.is_some();
         let mut position = saved.unwrap_or_default();
         let has_existed = position.slot.as_ref() == Some(&follower.subscription.slot);
-        let missing = check(&mut follower, has_existed).await?;
-        position.has_gap |= has_run && missing.has_no_slot && !has_existed;
+        let mut missing = check(&mut follower, has_existed).await?;
+        let end = follower.stream.end_of_log().await?;
+        let cause = match &missing.slot {
+            Some(slot) => position.discontinuity(slot, &end),
+            None => has_run.then_some("is lost"),
+        };
+        if let Some(cause) = cause {
+            // After `--restart` or with another `slot`, the user has already chosen the repair.
+            match if has_existed { self.deletes_keys_after(cause, &follower) } else { Ok(true) } {
+                Ok(deletes_keys) => {
+                    position.has_gap |= deletes_keys;
+                    (position.slot, position.read) = (None, None);
+                }
+                Err(error) if cx.dry_run => return Err(error),
+                Err(error) => missing.refusal = Some(error),
+            }
+        }
         if let Some(create) = missing.publication.as_ref().filter(|_| cx.dry_run) {
             tracing::warn!("{}: no changes can be shown before a run executes {create}", cx.name);
             return Ok(Box::new(NoChanges));
@@ -53,7 +78,17 @@ impl PostgresSourceConfig {
             Some(cache) => Some(cache.connect_to_same().await?),
             None => None,
         };
-        Ok(Box::new(PostgresSource::new(follower, missing, position, cache)))
+        Ok(Box::new(PostgresSource::new(follower, missing, position, end, cache)))
+    }
+
+    /// Applies `on_gap` to a slot that has missed changes.
+    fn deletes_keys_after(&self, cause: &str, follower: &Follower) -> Result<bool> {
+        let Follower { cx, subscription, .. } = follower;
+        let slot = escape_literal(&subscription.slot);
+        let gap = Gap::in_source(format!("the replication slot {slot} {cause}"));
+        let repair = cx.handle_gap(&gap, self.on_gap(gap.kind));
+        let advice = "Or start with --restart, which deletes the pipeline's keys from the cache";
+        Ok(repair.map_err(|error| Error::fatal(format!("{error}. {advice}")))?.deletes_keys)
     }
 
     fn subscription(&self, cx: &PipelineContext) -> Subscription {
@@ -98,20 +133,17 @@ async fn check(follower: &mut Follower, has_existed: bool) -> Result<MissingObje
     }
     let slot = subscription.find_slot(database, cx, has_existed).await?;
     let is_taken = slot.as_ref().is_some_and(|slot| slot.is_active && !has_existed);
-    let (name, has_no_slot) = (&subscription.publication, slot.is_none());
-    if has_no_slot && has_existed && cx.dry_run {
-        return Err(subscription.slot_is_missing());
-    }
-    if has_no_slot {
+    let name = &subscription.publication;
+    if slot.is_none() {
         server.check_free_slot()?;
     }
     let Some(publication) = catalog::publication(database, name).await? else {
-        let publication = match slot {
+        let publication = match &slot {
             Some(_) if is_taken => return Err(subscription.unusable("is in use")),
             Some(_) => return Err(subscription.publication_is_missing()),
             None => Some(server.publish(name, &tables)?),
         };
-        return Ok(MissingObjects { publication, has_no_slot });
+        return Ok(MissingObjects { publication, slot, refusal: None });
     };
     for table in &tables {
         if table.check_published(name, &publication)?.is_filtered {
@@ -126,7 +158,7 @@ async fn check(follower: &mut Follower, has_existed: bool) -> Result<MissingObje
         let problem = subscription.unusable("is in use");
         tracing::warn!("{}: unless this pipeline is running, {problem}", cx.name);
     }
-    Ok(MissingObjects { publication: None, has_no_slot })
+    Ok(MissingObjects { publication: None, slot, refusal: None })
 }
 
 /// The source of a dry run without a publication.

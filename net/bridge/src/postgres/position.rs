@@ -6,6 +6,9 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::catalog::SlotFacts;
+use super::pgoutput::Lsn;
+
 #[derive(Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct FollowerPosition {
@@ -13,8 +16,18 @@ pub(crate) struct FollowerPosition {
     pub(super) slot: Option<String>,
     /// Maps the names in `tables` to the stamp of their membership in the publication.
     pub(super) stamps: BTreeMap<String, String>,
-    /// A new slot replaces an earlier one, and the keys have not been deleted yet.
+    /// Changes were missed, and the keys have not been deleted yet.
     pub(super) has_gap: bool,
+    /// It is saved before the server is told, so the slot is never ahead of it.
+    pub(super) read: Option<LogMark>,
+}
+
+/// A place in the log of one database cluster.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct LogMark {
+    /// The `systemid` of `IDENTIFY_SYSTEM`.
+    pub(super) system: String,
+    pub(super) lsn: Lsn,
 }
 
 impl FollowerPosition {
@@ -31,9 +44,21 @@ impl FollowerPosition {
         serde_json::json!(self)
     }
 
-    /// What `--restart` keeps of a position: only that the pipeline has run, so that a new slot is
-    /// known to have missed changes.
+    /// What `--restart` keeps of a position: only how far the pipeline has read, so that a new slot
+    /// is known to have missed changes.
     pub(crate) fn after_restart(position: &Value) -> Option<Value> {
-        Self::decode(position).map(|_| Self::default().encode())
+        Self::decode(position).map(|old| Self { read: old.read, ..Self::default() }.encode())
+    }
+
+    /// Says why `slot` does not continue at this position. `end` is the end of the server's log.
+    pub(super) fn discontinuity(&self, slot: &SlotFacts, end: &LogMark) -> Option<&'static str> {
+        let read = self.read.as_ref()?;
+        if read.system != end.system {
+            Some("is on another server than before")
+        } else if read.lsn > end.lsn {
+            Some("is on a server that has returned to an earlier state")
+        } else {
+            (slot.confirmed > read.lsn).then_some("was created again, advanced, or read by another")
+        }
     }
 }

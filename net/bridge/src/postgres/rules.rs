@@ -64,6 +64,13 @@ pub(super) struct Dependency {
     pub(super) pending: HashSet<Row>,
 }
 
+impl RuleConfig {
+    /// Whether all keys of the rule can be found by a prefix.
+    pub(super) fn has_prefix(&self) -> bool {
+        !self.format.key.prefix().is_empty()
+    }
+}
+
 impl Rule {
     pub(super) fn new(config: &RuleConfig) -> Result<Self> {
         let RuleConfig { format, query, tables } = config;

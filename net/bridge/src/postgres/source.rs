@@ -12,10 +12,10 @@ use bytes::Bytes;
 use ringcache_engine::Version;
 use serde_json::Value;
 
-use super::catalog::{self, ServerFacts};
+use super::catalog::{self, ServerFacts, SlotFacts};
 use super::encoding::WalEncoding;
-use super::pgoutput::WalEvent;
-use super::position::FollowerPosition;
+use super::pgoutput::{Lsn, WalEvent};
+use super::position::{FollowerPosition, LogMark};
 use super::queries::{self, QUERIES_MAX, RefreshedValue};
 use super::rules::Rule;
 use super::stream::{self, WalStream};
@@ -25,12 +25,17 @@ use crate::cache::CacheConnection;
 use crate::change::{
     Action, BATCH_BYTES_MAX, BATCH_CHANGES_MAX, Batch, Change, Condition, Rejection, unix_time,
 };
-use crate::error::{Result, with_timeout};
+use crate::error::{Error, Result, with_timeout};
+use crate::gap::Repair;
 use crate::pipeline::{PipelineContext, Source};
 use crate::rows::Row;
 
 /// The log does not show that a table was dropped or has left the publication.
 const CATALOG_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Each position costs a write to the disk, so they are reported at most this often.
+const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(200);
+/// A batch of refreshes should take about this time, so that its values are fresh when written.
+const REFRESH_TIME: Duration = Duration::from_millis(500);
 
 /// The connections and rules of a pipeline.
 pub(super) struct Follower {
@@ -47,7 +52,10 @@ pub(super) struct Follower {
 pub(super) struct MissingObjects {
     /// The statement that creates the publication.
     pub(super) publication: Option<String>,
-    pub(super) has_no_slot: bool,
+    /// `None` if the slot is missing.
+    pub(super) slot: Option<SlotFacts>,
+    /// A gap that stops the start once the publication exists, which must precede any new slot.
+    pub(super) refusal: Option<Error>,
 }
 
 /// The running source. It reads from the log only while no rule has pending work, which bounds its
@@ -56,6 +64,11 @@ pub(super) struct PostgresSource {
     follower: Follower,
     missing: MissingObjects,
     position: FollowerPosition,
+    /// The end of the server's log at the start.
+    end: LogMark,
+    reported_at: Option<Instant>,
+    /// How far the log was read at the last reported position.
+    reported: Lsn,
     cache: Option<CacheConnection>,
     catalog_checked_at: Instant,
     /// The timestamp of the latest commit, or `None` while the log is idle.
@@ -79,25 +92,28 @@ impl Source for PostgresSource {
         self.position.has_gap.then(|| self.position.encode())
     }
 
+    fn repair(&mut self, repair: Repair) {
+        self.position.has_gap |= repair.deletes_keys;
+    }
+
     async fn activate(&mut self) -> Result<()> {
         let Follower { cx, subscription, server, database, stream, .. } = &mut self.follower;
         if let Some(create) = &self.missing.publication {
             stream.create_publication(create, database, cx).await?;
         }
+        self.missing.refusal.take().map_or(Ok(()), Err)?;
         if cx.dry_run {
             server.check_free_slot()?;
             stream.create_slot(database, cx).await?;
-        } else if self.missing.has_no_slot {
-            if self.position.slot.as_ref() == Some(&subscription.slot) {
-                return Err(subscription.slot_is_missing());
-            }
+        } else if self.missing.slot.is_none() {
             stream.create_slot(database, cx).await?;
             tracing::info!("{}: created the replication slot {}", cx.name, subscription.slot);
         }
         self.position.slot = Some(subscription.slot.clone());
         let checked = with_timeout(cx.timeout, "PostgreSQL", self.check_catalog()).await;
         // The schema may have changed during the wait, and nobody would read the new slot.
-        if self.missing.has_no_slot && checked.as_ref().is_err_and(|error| !error.is_transient()) {
+        if self.missing.slot.is_none() && checked.as_ref().is_err_and(|error| !error.is_transient())
+        {
             self.follower.stream.drop_slot().await?;
         }
         checked?;
@@ -113,11 +129,25 @@ impl Source for PostgresSource {
             self.receive().await?;
         }
         self.follower.stream.send_status_if_due().await?;
-        let timeout = self.follower.cx.timeout;
-        let batch = with_timeout(timeout, "PostgreSQL or the cache", self.next_batch()).await?;
-        // The position says that no keys have to be deleted, which only holds after pending work.
-        let is_saved = self.is_idle() && !self.follower.cx.dry_run;
-        Ok(Some(Batch { position: is_saved.then(|| self.position.encode()), ..batch }))
+        let batch = self.next_batch().await?;
+        Ok(Some(Batch { position: self.due_position(), ..batch }))
+    }
+
+    /// A fast shutdown ends the connection for queries at once, but waits for the stream until all
+    /// of its changes are confirmed. So the end of the first one must close the second.
+    async fn attend(&mut self) -> Error {
+        let Follower { database, stream, .. } = &mut self.follower;
+        let closing = async {
+            loop {
+                if let Err(error) = database.socket().receive().await {
+                    return error;
+                }
+            }
+        };
+        tokio::select! {
+            error = closing => error,
+            error = stream.keep_alive() => error,
+        }
     }
 
     async fn reread(&mut self, keys: &[Bytes]) -> Result<Batch> {
@@ -127,12 +157,15 @@ impl Source for PostgresSource {
     }
 
     async fn commit(&mut self) -> Result<()> {
-        if self.is_idle() && self.rejected.is_empty() {
-            self.follower.stream.confirm();
-        }
+        self.follower.stream.confirm(self.reported);
         let lag = self.committed_at.map_or(Duration::ZERO, stream::age);
         self.follower.cx.progress.update(|counts| counts.lag = Some(lag));
         Ok(())
+    }
+
+    fn has_progressed(&self) -> bool {
+        let start = self.missing.slot.as_ref().map_or(self.end.lsn, |slot| slot.confirmed);
+        self.reported > start || self.reported >= self.end.lsn
     }
 }
 
@@ -141,12 +174,16 @@ impl PostgresSource {
         follower: Follower,
         missing: MissingObjects,
         position: FollowerPosition,
+        end: LogMark,
         cache: Option<CacheConnection>,
     ) -> Self {
         Self {
             follower,
             missing,
             position,
+            end,
+            reported_at: None,
+            reported: 0,
             cache,
             catalog_checked_at: Instant::now(),
             committed_at: None,
@@ -160,6 +197,21 @@ impl PostgresSource {
 
     fn is_idle(&self) -> bool {
         self.follower.rules.iter().all(Rule::is_idle)
+    }
+
+    /// A position says that no keys have to be deleted, which only holds after pending work.
+    fn due_position(&mut self) -> Option<Value> {
+        let is_due = self.reported_at.is_none_or(|at| at.elapsed() >= CHECKPOINT_INTERVAL);
+        let lsn = self.follower.stream.received();
+        if !is_due || !self.is_idle() || self.follower.cx.dry_run {
+            return None;
+        }
+        if self.rejected.is_empty() && lsn > 0 {
+            (self.reported_at, self.reported) = (Some(Instant::now()), lsn);
+            let saved = self.position.read.as_ref().map_or(0, |read| read.lsn);
+            self.position.read = Some(LogMark { lsn: lsn.max(saved), ..self.end.clone() });
+        }
+        Some(self.position.encode())
     }
 
     fn reject(&mut self, rejected: Vec<Rejection>) {
@@ -223,7 +275,7 @@ impl PostgresSource {
                 let stamp = &table.check_published(name, &publication)?.stamp;
                 let table = rule.dependencies[at].table.clone();
                 let event = match self.position.stamps.get(&table) {
-                    _ if self.position.has_gap => Some("was not followed before the new slot"),
+                    _ if self.position.has_gap => Some("has changes that the cache may lack"),
                     Some(old) if old != stamp => Some("or its publication was replaced or altered"),
                     _ => None,
                 };
@@ -242,9 +294,9 @@ impl PostgresSource {
         // If the schema no longer fits, every further change would cause a clear.
         let has_clear = self.follower.rules.iter().any(|rule| rule.clear.is_some());
         if has_clear || self.catalog_checked_at.elapsed() >= CATALOG_CHECK_INTERVAL {
-            self.check_catalog().await?;
+            with_timeout(self.follower.cx.timeout, "PostgreSQL", self.check_catalog()).await?;
         }
-        let Follower { cx, database, rules, .. } = &mut self.follower;
+        let Follower { cx, database, stream, rules, .. } = &mut self.follower;
         // Clears go first: they may cover the keys of other rules.
         if let Some(batch) = rules.iter_mut().find_map(|rule| take_clear(cx, rule)) {
             return Ok(batch);
@@ -254,7 +306,8 @@ impl PostgresSource {
         };
         let rule = &mut rules[at];
         if let Some(dependency) = rule.next_lookup().filter(|_| rule.pending.is_empty()) {
-            let rejected = queries::look_up(database, rule, dependency).await?;
+            let looking_up = queries::look_up(database, rule, dependency, cx.timeout);
+            let rejected = while_alive(stream, looking_up).await?;
             self.reject(rejected);
             return Ok(Batch::default());
         }
@@ -278,7 +331,9 @@ impl PostgresSource {
             keys.into_keys().for_each(|key| batch.push(Change::invalidation(key)));
             return Ok(batch);
         }
-        let mut unread = keys.keys().cloned().zip(self.conditions(&keys).await?);
+        let (timeout, started) = (self.follower.cx.timeout, Instant::now());
+        let conditions = with_timeout(timeout, "the cache", self.conditions(&keys)).await?;
+        let mut unread = keys.keys().cloned().zip(conditions);
         let (mut rejected, is_cache) = (Vec::new(), self.cache.is_some());
         let accept = |value: RefreshedValue| {
             if !batch.is_full()
@@ -296,10 +351,14 @@ impl PostgresSource {
             }
         };
         let rule = &mut self.follower.rules[at];
-        queries::refresh(&mut self.follower.database, rule, &keys, accept).await?;
+        let refreshing =
+            queries::refresh(&mut self.follower.database, rule, &keys, timeout, accept);
+        while_alive(&mut self.follower.stream, refreshing).await?;
         keys.values().skip(batch.changes.len()).for_each(|fields| rule.pending.insert(fields));
         let fitting = BATCH_BYTES_MAX * batch.changes.len() / batch.bytes.max(1);
-        self.refresh_keys = fitting.clamp(1, QUERIES_MAX.min(self.refresh_keys * 8));
+        let timely = REFRESH_TIME.div_duration_f64(started.elapsed()) * keys.len() as f64;
+        self.refresh_keys =
+            fitting.min(timely as usize).clamp(1, QUERIES_MAX.min(self.refresh_keys * 8));
         self.reject(rejected);
         self.refreshed = (at, keys);
         Ok(batch)
@@ -316,6 +375,17 @@ impl PostgresSource {
         };
         let names: Vec<_> = keys.keys().cloned().collect();
         Ok(cache.cas_uniques(&names).await?.into_iter().map(Condition::Unchanged).collect())
+    }
+}
+
+/// Runs queries that may together take longer than the server waits for a sign of the stream.
+async fn while_alive<T>(
+    stream: &mut WalStream,
+    queries: impl Future<Output = Result<T>>,
+) -> Result<T> {
+    tokio::select! {
+        result = queries => result,
+        error = stream.keep_alive() => Err(error),
     }
 }
 

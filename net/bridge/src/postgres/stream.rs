@@ -9,9 +9,10 @@ use super::PostgresConnection;
 use super::encoding::WalEncoding;
 use super::framing::WalFramer;
 use super::pgoutput::{Lsn, WalDecoder, WalEvent};
+use super::position::LogMark;
 use super::subscription::Subscription;
 use super::waits::LongWait;
-use super::wire::{Fields, ServerError};
+use super::wire::{Fields, ServerError, malformed};
 use crate::change::unix_time;
 use crate::database::{Database, DatabaseConfig};
 use crate::error::{Error, Result, with_timeout};
@@ -118,6 +119,17 @@ impl WalStream {
         Ok(())
     }
 
+    /// Returns the end of the server's log. It must precede [`Self::start`].
+    pub(super) async fn end_of_log(&mut self) -> Result<LogMark> {
+        let row = self.connection.query("IDENTIFY_SYSTEM").await?.pop().unwrap_or_default();
+        let half = |text| Lsn::from_str_radix(text, 16).ok();
+        let lsn = row
+            .text(2)
+            .split_once('/')
+            .and_then(|(high, low)| Some(half(high)? << 32 | half(low)?));
+        Ok(LogMark { system: row.text(0).to_owned(), lsn: lsn.ok_or_else(malformed)? })
+    }
+
     /// Drops the slot that [`Self::create_slot`] has created.
     pub(super) async fn drop_slot(&mut self) -> Result<()> {
         let statement =
@@ -204,21 +216,37 @@ impl WalStream {
         self.open_xid
     }
 
-    /// Allows the server to discard all complete transactions that were returned.
-    pub(super) fn confirm(&mut self) {
-        self.confirmed = self.received;
+    /// All transactions up to this position were returned.
+    pub(super) fn received(&self) -> Lsn {
+        self.received
+    }
+
+    /// Allows the server to discard the log up to `position`.
+    pub(super) fn confirm(&mut self, position: Lsn) {
+        self.confirmed = position;
+    }
+
+    /// Keeps the connection open while nothing is received. Returns when that fails.
+    pub(super) async fn keep_alive(&mut self) -> Error {
+        loop {
+            tokio::time::sleep_until((self.last_status + STATUS_INTERVAL).into()).await;
+            if let Err(error) = self.send_status(false).await {
+                return error;
+            }
+        }
     }
 
     pub(super) async fn send_status_if_due(&mut self) -> Result<()> {
-        if self.last_status.elapsed() < STATUS_INTERVAL {
-            return Ok(());
-        }
+        let is_due = self.last_status.elapsed() >= STATUS_INTERVAL;
+        if is_due { self.send_status(true).await } else { Ok(()) }
+    }
+
+    async fn send_status(&mut self, wants_reply: bool) -> Result<()> {
         self.last_status = Instant::now();
         let now = unix_time().saturating_sub(POSTGRES_EPOCH).as_micros() as u64;
         let (written, flushed, applied) = (self.received, self.confirmed, self.confirmed);
         let fields = [written, flushed, applied, now].map(u64::to_be_bytes);
-        let wants_reply = 1;
-        let status = [b"r", fields.as_flattened(), &[wants_reply]].concat();
+        let status = [b"r", fields.as_flattened(), &[wants_reply.into()]].concat();
         self.connection.send(|out| CopyData::new(&status[..]).map(|data| data.write(out))).await
     }
 }

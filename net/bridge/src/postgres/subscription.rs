@@ -88,15 +88,6 @@ impl Subscription {
         ))
     }
 
-    /// The error for a slot that has existed, and is gone.
-    pub(super) fn slot_is_missing(&self) -> Error {
-        Error::fatal(format!(
-            "the replication slot {} is lost, so changes were missed: start with --restart, which \
-             deletes the pipeline's keys from the cache",
-            escape_literal(&self.slot)
-        ))
-    }
-
     /// The error for a slot that has changes from a time when the publication did not exist.
     /// PostgreSQL 18 skips these changes, and older versions fail at them.
     pub(super) fn publication_is_missing(&self) -> Error {

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use serde::Deserialize;
 
 use crate::change::{Action, Change, Condition, expires_after};
-use crate::json::{self, ChangeFields, DROP_CAUSES};
-use crate::template::Template;
+use crate::json::{self, ChangeFields};
+use crate::template::{JsonObject, Template};
 
 /// The default of `max_message_size`, which is also the default limit of RabbitMQ 4.
 pub(super) const MESSAGE_BYTES_MAX: usize = 16 << 20;
@@ -32,6 +32,19 @@ impl Format {
     /// A lower bound of the size of the message for `change`, which needs no encoding.
     pub fn value_bytes(self, change: &Change) -> usize {
         if self == Self::Event { 0 } else { change.bytes() - change.key.len() }
+    }
+
+    /// Whether the body for `change` has at most `bytes`. Only a large value is encoded for this.
+    pub fn fits(self, change: &Change, bytes: usize) -> bool {
+        // JSON writes a control character as six bytes.
+        let least = self.value_bytes(change);
+        least <= bytes / 7
+            || least <= bytes && Message::of(change, self).body.is_none_or(|it| it.len() <= bytes)
+    }
+
+    /// Whether a source with this format, or with `rule` instead, does more than delete keys.
+    pub fn stores_values(self, rule: Option<&RecordRule>) -> bool {
+        rule.map_or(self != Self::Event, |rule| !rule.invalidate)
     }
 }
 
@@ -100,7 +113,7 @@ impl<'m> Message<'m> {
     /// Decodes the message. Errors: it does not match `format` or `rule`.
     pub fn to_change(&self, format: Format, rule: Option<&RecordRule>) -> Result<Change, String> {
         match (rule, format, self.body.as_deref()) {
-            (Some(rule), _, Some(body)) => rule.apply(body),
+            (Some(rule), _, Some(body)) => rule.apply(&json::parse(body)?, body),
             (Some(rule), _, None) => rule.apply_to_tombstone(self.key.unwrap_or_default()),
             (None, Format::Json, Some(body)) => json::decode(body),
             (None, Format::Event, Some(body)) => invalidation(json::parse(body)?),
@@ -121,9 +134,8 @@ impl<'m> Message<'m> {
         };
         let version = number("version", self.header("version"))?;
         let condition = condition(version).ok_or("the header `version` must be at least 1")?;
-        let is_cause = |cause: &&str| self.header("cause") == Some(cause.as_bytes());
-        let cause = DROP_CAUSES.into_iter().find(is_cause);
-        Ok(Change { key: Bytes::copy_from_slice(key), action, condition, cause })
+        let cause = self.header("cause").and_then(json::known_cause);
+        Ok(Change { cause, ..Change::new(Bytes::copy_from_slice(key), action, condition) })
     }
 
     fn header(&self, name: &str) -> Option<&[u8]> {
@@ -137,23 +149,37 @@ impl RecordRule {
         self.invalidate || self.version.is_some()
     }
 
-    fn apply(&self, body: &[u8]) -> Result<Change, String> {
-        let object = json::parse(body)?;
-        let render = |template: &Option<Template>| {
-            template.as_ref().map(|template| template.render_json(&object)).transpose()
-        };
-        let key = self.key.render_json(&object)?;
+    /// What all keys begin with.
+    pub fn prefix(&self) -> &str {
+        self.key.prefix()
+    }
+
+    /// Errors: a field of the key is missing.
+    pub fn key(&self, fields: &JsonObject<'_>) -> Result<Vec<u8>, String> {
+        self.key.render_json(fields)
+    }
+
+    /// Returns the change for a message with these fields. `whole` is the default of `value`.
+    pub fn apply(&self, fields: &JsonObject<'_>, whole: &[u8]) -> Result<Change, String> {
+        let key = self.key(fields)?;
         if self.invalidate {
             // Clients fill the key again, and their versions cannot be compared with this one.
             return Ok(Change::new(key, Action::Delete, Condition::Always));
         }
-        let value = render(&self.value)?.unwrap_or_else(|| body.to_vec()).into();
+        let value = self.value.as_ref().map(|value| value.render_json(fields)).transpose()?;
+        let value = value.unwrap_or_else(|| whole.to_vec()).into();
         let action = Action::Set { value, flags: self.flags, expires: expires_after(self.ttl) };
-        let version: Option<u64> = number("version", render(&self.version)?.as_deref())?;
+        Ok(Change::new(key, action, self.condition(fields)?))
+    }
+
+    /// Errors: the version is missing or invalid.
+    pub fn condition(&self, fields: &JsonObject<'_>) -> Result<Condition, String> {
+        let template = self.version.as_ref().filter(|_| !self.invalidate);
+        let text = template.map(|version| version.render_json(fields)).transpose()?;
+        let version: Option<u64> = number("version", text.as_deref())?;
         let shift = u64::from(self.version_starts_at_zero);
-        let condition = condition(version.map(|version| version.saturating_add(shift)));
         let advice = "`version` is 0: add `version_starts_at_zero = true` to `record`";
-        Ok(Change::new(key, action, condition.ok_or(advice)?))
+        condition(version.map(|version| version.saturating_add(shift))).ok_or(advice.into())
     }
 
     /// A tombstone has no body, so the fields of the key must be in the message's key.
@@ -180,7 +206,7 @@ pub(super) fn too_large(bytes_max: usize) -> String {
 pub(super) fn eviction(change: &Change) -> Change {
     let earlier = change.version().map(|version| Condition::Version(version.max(2) - 1));
     let condition = earlier.unwrap_or(Condition::Always);
-    Change { key: change.key.clone(), action: Action::Delete, condition, cause: Some("evicted") }
+    Change { cause: Some("evicted"), ..Change::new(change.key.clone(), Action::Delete, condition) }
 }
 
 /// Converts an event to a delete, because an event does not contain the new value.

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
-use ringcache_engine::{KeyHasher, Now, RecordContent, RecordHead, Slot, Version};
+use ringcache_engine::{KeyHasher, Now, RecordContent, RecordHead, RecordKind, Slot, Version};
 use ringcache_replication::history::HistoryId;
 use ringcache_replication::subscriber::{LogSubscriber, SubscriberEvent};
 use ringcache_replication::wire::frame::{FrameHeader, FrameReader};
@@ -23,7 +23,7 @@ use super::connection::{NodeConnection, NodeDialler};
 use super::topology::Primary;
 use super::{Bookmarks, CacheSourceConfig, SourceEvent};
 use crate::cache::MARKER_PREFIX;
-use crate::change::{Action, Change, Condition, Rejection};
+use crate::change::{Action, Change, Condition, Rejection, TOUCHED};
 use crate::error::{Error, ErrorContext, Result};
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
@@ -94,6 +94,23 @@ struct Decoder<'g> {
     /// Slots of other groups whose records were skipped. They may be moving to this group, so the
     /// position must stay before them.
     skipped: BTreeSet<Slot>,
+    /// The last record, if it was a touch.
+    touch: Option<Touch>,
+}
+
+/// A touch, which its record follows unless that is gone, or the node is of an earlier release.
+struct Touch {
+    key: Bytes,
+    /// The version of the value, if that now expires earlier.
+    shortened: Option<Version>,
+}
+
+impl Touch {
+    /// The change for a touch without its record.
+    fn alone(self) -> Option<Change> {
+        let delete = Change::new(self.key, Action::Delete, Condition::Version(self.shortened?.0));
+        Some(Change { cause: Some("expired"), ..delete })
+    }
 }
 
 impl GroupLinks {
@@ -251,7 +268,7 @@ impl<'g> Link<'g> {
 impl<'g> Decoder<'g> {
     fn new(group: &'g GroupLinks, shard: u16, welcome: &Welcome) -> Self {
         let (history, hasher) = (welcome.history, KeyHasher::new(welcome.seed));
-        Self { group, shard, history, hasher, skipped: BTreeSet::new() }
+        Self { group, shard, history, hasher, skipped: BTreeSet::new(), touch: None }
     }
 
     fn handle(&mut self, event: SubscriberEvent<'_>, shards: u16) -> Result<Option<LinkEvent>> {
@@ -263,6 +280,9 @@ impl<'g> Decoder<'g> {
             SubscriberEvent::Records { records, clocks, position } => {
                 let mut frame = self.decode(&records, clocks)?;
                 frame.is_end_of_log = position.is_some();
+                frame
+                    .changes
+                    .extend(self.touch.take_if(|_| position.is_some()).and_then(Touch::alone));
                 frame.position = position.filter(|_| self.skipped.is_empty());
                 return Ok(Some(LinkEvent::Records(frame)));
             }
@@ -276,12 +296,23 @@ impl<'g> Decoder<'g> {
         let mut frame = DecodedFrame { shard: self.shard, ..DecodedFrame::default() };
         while !records.is_empty() {
             let head = RecordHead::read(records).or_retry("invalid record")?;
+            let is_touched =
+                self.touch.take_if(|touch| touch.key == head.key && head.kind == RecordKind::Value);
+            frame.changes.extend(self.touch.take().and_then(Touch::alone));
             if head.key.is_empty() || self.selects(head.key) {
                 match RecordContent::read(records) {
                     Ok((_, RecordContent::Flushed(version))) => {
                         frame.flushed = frame.flushed.max(version.0);
                     }
-                    Ok((head, content)) => frame.changes.extend(change_of(&head, content, clocks)),
+                    Ok((head, RecordContent::Touched)) => {
+                        let shortened = RecordContent::shortened_version(records, clocks);
+                        let key = Bytes::copy_from_slice(head.key);
+                        self.touch = Some(Touch { key, shortened });
+                    }
+                    Ok((head, content)) => {
+                        let cause = is_touched.map(|_| TOUCHED);
+                        frame.changes.extend(change_of(&head, content, cause, clocks));
+                    }
                     Err(error) => frame.rejected.push(Rejection::key(head.key, error.to_string())),
                 }
             }
@@ -308,11 +339,16 @@ impl<'g> Decoder<'g> {
     }
 }
 
-fn change_of(head: &RecordHead<'_>, content: RecordContent<'_>, clocks: Now) -> Option<Change> {
+fn change_of(
+    head: &RecordHead<'_>,
+    content: RecordContent<'_>,
+    cause_of_value: Option<&'static str>,
+    clocks: Now,
+) -> Option<Change> {
     let (action, cause) = match content {
         RecordContent::Value { flags, value } => {
             let expires = head.expiry.unix_seconds(clocks);
-            (Action::Set { value: Bytes::copy_from_slice(value), flags, expires }, None)
+            (Action::Set { value: Bytes::copy_from_slice(value), flags, expires }, cause_of_value)
         }
         RecordContent::Deleted => (Action::Delete, Some("deleted")),
         RecordContent::Expired => (Action::Delete, Some("expired")),
@@ -321,5 +357,5 @@ fn change_of(head: &RecordHead<'_>, content: RecordContent<'_>, clocks: Now) -> 
         RecordContent::Touched | RecordContent::Flushed(_) => return None,
     };
     let (key, condition) = (Bytes::copy_from_slice(head.key), Condition::Version(head.version.0));
-    Some(Change { key, action, condition, cause })
+    Some(Change { cause, ..Change::new(key, action, condition) })
 }

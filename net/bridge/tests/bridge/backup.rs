@@ -18,7 +18,7 @@ use base64::engine::general_purpose::STANDARD;
 use ringcache_test_support::process::Process;
 use ringcache_test_support::server::{Connection, Directory};
 
-use crate::harness::{Bridge, Node, example, namespace, wait_for};
+use crate::harness::{Bridge, Node, example, namespace, noise, wait_for};
 
 const SECRET: [&str; 2] = ["--replication-secret", "secret"];
 
@@ -50,15 +50,6 @@ fn source_node(folder: &Directory, flags: &[&str]) -> Node {
 
 fn backup_of(node: &Node, destination: &str) -> String {
     format!("backup {destination} --nodes {} --secret secret", node.link_address())
-}
-
-/// Bytes that LZ4 cannot compress.
-fn noise(seed: u64, bytes: usize) -> Vec<u8> {
-    let word = |at: u64| xxhash_rust::xxh3::xxh3_64_with_seed(&at.to_le_bytes(), seed);
-    let mut noise = Vec::with_capacity(bytes + 8);
-    (0..=bytes as u64 / 8).for_each(|at| noise.extend_from_slice(&word(at).to_le_bytes()));
-    noise.truncate(bytes);
-    noise
 }
 
 /// Stores the keys `PREFIX0` and so on.

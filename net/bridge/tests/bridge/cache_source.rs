@@ -31,7 +31,7 @@ fn wait_for_event(folder: &Directory, event: &str, key: &str) -> Value {
     found.unwrap()
 }
 
-fn wait_for_position(folder: &Directory) {
+pub fn wait_for_position(folder: &Directory) {
     wait_for("a position of each shard", || {
         let saved = std::fs::read(folder.path().join("state/p.json")).unwrap_or_default();
         let saved: Value = serde_json::from_slice(&saved).unwrap_or_default();

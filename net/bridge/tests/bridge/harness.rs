@@ -4,6 +4,7 @@ mod bridge;
 mod campaign;
 mod database;
 pub mod mirror;
+mod monitor;
 mod node;
 pub mod rounds;
 
@@ -17,6 +18,7 @@ use ringcache_test_support::wait::poll;
 pub use bridge::Bridge;
 pub use campaign::{Scenario, campaign};
 pub use database::{Database, Session};
+pub use monitor::Monitor;
 pub use node::Node;
 
 /// Long enough for a fully loaded machine.
@@ -33,6 +35,15 @@ pub fn write_certificate(folder: &Directory) {
     let signed = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
     folder.write("cert.pem", signed.cert.pem());
     folder.write_secret("key.pem", &signed.signing_key.serialize_pem());
+}
+
+/// Bytes that LZ4 cannot compress.
+pub fn noise(seed: u64, bytes: usize) -> Vec<u8> {
+    let word = |at: u64| xxhash_rust::xxh3::xxh3_64_with_seed(&at.to_le_bytes(), seed);
+    let mut noise = Vec::with_capacity(bytes + 8);
+    (0..=bytes as u64 / 8).for_each(|at| noise.extend_from_slice(&word(at).to_le_bytes()));
+    noise.truncate(bytes);
+    noise
 }
 
 pub const fn millis(millis: u64) -> Duration {

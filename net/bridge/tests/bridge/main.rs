@@ -4,6 +4,7 @@
 //! `cargo build` first.
 
 mod backup;
+mod cache_gaps;
 mod cache_losses;
 mod cache_markers;
 mod cache_servers;
@@ -17,6 +18,7 @@ mod kafka;
 mod locks;
 mod migrate;
 mod postgres;
+mod postgres_gaps;
 mod postgres_input;
 mod postgres_remedies;
 mod rabbitmq;

@@ -108,6 +108,28 @@ fn memcached_is_copied_followed_verified_and_switched_over() {
 }
 
 #[test]
+fn a_touched_copy_outlives_its_original_but_not_a_new_value() {
+    let folder = Directory::create();
+    let (Some(old), node) = (OldServer::redis(&folder, ""), Node::start(&folder, &[])) else {
+        return;
+    };
+    let (mut source, mut target) = (Connection::to_port(old.port), node.connect());
+    let keys = ["expired", "changed", "same", "untouched"];
+    keys.iter().for_each(|key| assert_eq!(source.ask(&format!("SET {key} 1 EX 500")), "+OK"));
+    migrate(&folder, &old.url, &node, "--once").succeeds();
+    keys[..3]
+        .iter()
+        .for_each(|key| assert_eq!(target.ask(&format!("touch {key} 9000")), "TOUCHED"));
+    for command in ["EXPIRE expired 0", "EXPIRE untouched 0", "SET changed 2"] {
+        source.ask(command);
+    }
+    migrate(&folder, &old.url, &node, "--once").succeeds();
+    let values = target.get_all(keys.map(String::from));
+    assert_eq!(values, [Some("1".into()), Some("2".into()), Some("1".into()), None]);
+    assert!(seconds_left(&mut target, "same") > 8000);
+}
+
+#[test]
 fn redis_is_followed_with_login_and_tls() {
     let (folder, port) = (Directory::create(), free_port());
     crate::harness::write_certificate(&folder);

@@ -8,7 +8,7 @@ use ringcache_test_support::ports::free_port;
 use ringcache_test_support::process::Process;
 use ringcache_test_support::server::{Connection, Directory};
 
-use crate::harness::{Bridge, DEADLINE, Node, Scenario, campaign, rounds};
+use crate::harness::{Bridge, DEADLINE, Node, Scenario, campaign, example, installed, rounds};
 
 /// The addresses of both ends. `free_port` holds the UDP port on 127.0.0.1.
 fn addresses() -> (u16, String, String) {
@@ -94,4 +94,32 @@ fn kills_lose_nothing() {
         primary,
         writer: None,
     });
+}
+
+#[test]
+fn the_recipe_makes_certificates_and_ringctl_uses_the_route() {
+    let (folder, (_, near, far)) = (Directory::create(), addresses());
+    let Some(_) = installed("openssl") else { return };
+    let recipe = example("bridge/tunnel.md", "Certificates", "sh").replace("DNS:a", "IP:127.0.0.2");
+    let mut shell = std::process::Command::new("sh");
+    shell.args([
+        "-ec",
+        &format!("{recipe}\ncat node.pem node.key > site; cat nodes-ca.* > authority"),
+    ]);
+    assert!(Process::spawn(folder.path(), shell).wait().success());
+    let (primary, route) = (Node::start(&folder, &[]), format!("127.0.0.1:1={near}"));
+    let accept = format!("--accept {far}={}", primary.link_address());
+    let mut near_end = tunnel(&folder, &format!("--connect {near}={far}"), "site", "nodes-ca.pem");
+    let replica = Node::start(&folder, &["--replica-of", "127.0.0.1:1", "--link-via", &route]);
+    let mistaken = tunnel(&folder, &accept, "authority", "nodes-ca.pem");
+    near_end.process.wait_for_log("it is the certificate of an authority");
+    drop(mistaken);
+
+    let far_end = tunnel(&folder, &accept, "site", "nodes-ca.pem");
+    primary.connect().set("a", "1");
+    replica.wait_for_value("a", Some("1"));
+    replica.control(&["verify"]);
+    assert_eq!(replica.status()["replication"]["link_via"]["127.0.0.1:1"], *near);
+    far_end.stop();
+    near_end.process.wait_for_log("the other end is stopping");
 }

@@ -1,271 +1,420 @@
-//! Reads a Kafka topic in a consumer group. An offset is stored when the target has its message,
-//! and the client commits stored offsets in the background.
+//! Reads a Kafka topic in a consumer group, and checks at each assignment that the partitions
+//! continue where the group has stopped.
 
-use std::borrow::Cow;
-use std::collections::BTreeMap;
-use std::num::NonZeroUsize;
 use std::sync::Arc;
-use std::time::Duration;
+use std::sync::atomic::Ordering;
+use std::task::Poll;
+use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
-use futures_util::FutureExt;
-use rdkafka::consumer::{Consumer, StreamConsumer};
-use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
-use rdkafka::message::{BorrowedHeaders, BorrowedMessage, Headers};
-use rdkafka::{Message as _, Offset, TopicPartitionList};
+use rdkafka::Offset;
+use rdkafka::error::RDKafkaErrorCode as Code;
 use serde::Deserialize;
+use serde_json::Value;
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
 
-use super::{ClientSettings, KafkaLog, Properties, classify, fetch_partitions};
-use crate::change::{Batch, Change, Condition, unix_time};
-use crate::error::{Error, ErrorContext, Result};
-use crate::pipeline::{PipelineContext, Source, spawn_thread};
-use crate::queues::message::{Format, MESSAGE_BYTES_MAX, Message, RecordRule, too_large};
+use super::claim::{Claim, unix_millis};
+use super::cursor::Cursor;
+use super::errors::classify;
+use super::member::GroupMember;
+use super::positions::{FirstOffset, KafkaPosition, OffsetFacts, PendingRepair, ReadPosition};
+use super::reader::{DrainEnd, TopicReader};
+use super::settings::KafkaSourceConfig;
+use super::topic::{self, Offsets, TopicProbe, TopicSettings};
+use crate::cancel;
+use crate::change::{Action, Batch, Change, Condition};
+use crate::error::{Error, Result};
+use crate::gap::{Gap, Repair};
+use crate::pipeline::{PipelineContext, Source};
 
-/// The properties that determine the size of a fetch. They depend on each other.
-const FETCH_SIZES: [&str; 4] = [
-    "fetch.max.bytes",
-    "message.max.bytes",
-    "max.partition.fetch.bytes",
-    "fetch.message.max.bytes",
-];
+const GROUP_POLL_INTERVAL: Duration = Duration::from_millis(10);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+/// Each position costs a write to the disk, so they are reported at most this often.
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 
-type Header<'m> = (&'m str, Cow<'m, [u8]>);
-type KafkaConsumer = Arc<StreamConsumer<KafkaLog>>;
-
-/// `type = "kafka"` as a source.
-#[derive(Clone, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct KafkaSourceConfig {
-    brokers: Vec<String>,
-    topic: String,
-    group: String,
-    #[serde(default)]
-    format: Format,
-    record: Option<RecordRule>,
-    /// Messages without a version use their offset as the version.
-    #[serde(default)]
-    version_from_offset: bool,
-    max_message_size: Option<NonZeroUsize>,
-    #[serde(default)]
-    properties: Properties,
-}
-
-struct KafkaSource {
+pub(super) struct KafkaSource {
     config: KafkaSourceConfig,
     cx: PipelineContext,
-    /// `None` only while the source is dropped.
-    consumer: Option<KafkaConsumer>,
-    /// The last offset of each partition in the current batch.
-    offsets: BTreeMap<i32, i64>,
-    /// The timestamp of the last message in the current batch.
-    produced_at: Option<Duration>,
-}
-
-impl KafkaSourceConfig {
-    pub(crate) async fn open(&self, cx: &PipelineContext) -> Result<Box<dyn Source>> {
-        if self.version_from_offset && self.record.as_ref().is_some_and(RecordRule::decides_order) {
-            return Err(Error::fatal("`version_from_offset` excludes `version` and `invalidate`"));
-        }
-        if cfg!(panic = "abort") && self.format == Format::Value {
-            tracing::warn!("an invalid Kafka header would crash this build: use --profile bridge");
-        }
-        let settings = ClientSettings {
-            brokers: &self.brokers,
-            defaults: &self.default_properties(cx),
-            properties: &self.properties,
-            fixed: &[
-                ("group.id", &self.group),
-                ("enable.auto.commit", "true"),
-                ("enable.auto.offset.store", "false"),
-            ],
-        };
-        let source = KafkaSource {
-            config: self.clone(),
-            cx: cx.clone(),
-            consumer: Some(Arc::new(settings.create(&cx.name)?)),
-            offsets: BTreeMap::new(),
-            produced_at: None,
-        };
-        source.subscribe().await?;
-        Ok(Box::new(source))
-    }
-
-    fn default_properties(&self, cx: &PipelineContext) -> Vec<(&'static str, &'static str)> {
-        let mut defaults = vec![
-            ("auto.offset.reset", "earliest"),
-            ("auto.commit.interval.ms", "500"),
-            ("queued.max.messages.kbytes", "16384"),
-            ("fetch.queue.backoff.ms", "10"),
-            ("check.crcs", "true"),
-            ("enable.partition.eof", if cx.dry_run { "true" } else { "false" }),
-        ];
-        // With the newer protocol, the broker sets the timeout, and the client refuses its own.
-        let protocol = self.properties.get("group.protocol");
-        if !protocol.is_some_and(|name| name.eq_ignore_ascii_case("consumer")) {
-            // After a crash, the partitions are idle for this time.
-            defaults.push(("session.timeout.ms", "10000"));
-        }
-        // The client unpacks a whole fetch at once, and LZ4 expands up to 255 times. A broker
-        // returns its first batch of messages even if that is larger than the limit.
-        if !FETCH_SIZES.iter().any(|name| self.properties.contains_key(*name)) {
-            defaults.extend([("fetch.max.bytes", "131072"), ("message.max.bytes", "131072")]);
-        }
-        defaults
-    }
-
-    fn change_of(&self, received: &BorrowedMessage<'_>) -> Result<Change, String> {
-        let bytes_max = self.max_message_size.map_or(MESSAGE_BYTES_MAX, NonZeroUsize::get);
-        if received.payload_len() > bytes_max {
-            return Err(too_large(bytes_max));
-        }
-        let headers = received.headers().filter(|_| self.format == Format::Value);
-        let message = Message {
-            key: received.key(),
-            body: received.payload().map(Cow::Borrowed),
-            headers: headers.map_or(Ok(Vec::new()), read_headers)?,
-        };
-        let mut change = message.to_change(self.format, self.record.as_ref())?;
-        if self.version_from_offset && change.version().is_none() {
-            change.condition = Condition::Version(received.offset().unsigned_abs() + 1);
-        }
-        Ok(change)
-    }
+    probe: Arc<TopicProbe>,
+    partitions: i32,
+    /// Where a new group starts in each partition.
+    first: Offsets,
+    member: GroupMember,
+    /// `None` until the partitions of the group's generation are checked.
+    claim: Option<Claim>,
+    position: KafkaPosition,
+    /// The last position that was returned in a batch, and when.
+    reported: (KafkaPosition, Option<Instant>),
+    /// Whether the next claim continues in spite of a gap.
+    accepts_gap: bool,
+    settings: Option<TopicSettings>,
+    /// The ends of the partitions, each with the Unix time in milliseconds before the request.
+    samples: mpsc::Receiver<Result<(Offsets, u64)>>,
+    sampled_at: Instant,
+    _sampler: JoinSet<()>,
 }
 
 impl KafkaSource {
-    fn consumer(&self) -> KafkaConsumer {
-        Arc::clone(self.consumer.as_ref().expect("the source is in use"))
-    }
-
-    async fn subscribe(&self) -> Result<()> {
-        let (consumer, topic) = (self.consumer(), &self.config.topic);
-        // The client reports why it cannot connect only while it is polled.
-        let partitions = tokio::select! {
-            partitions = self.fetch_partitions() => partitions?,
-            error = next_unrecoverable_error(&consumer) => return Err(classify(&error, topic)),
+    pub(super) async fn open(
+        config: &KafkaSourceConfig,
+        cx: &PipelineContext,
+        saved: Option<&Value>,
+    ) -> Result<Self> {
+        let (topic, group) = (config.access.topic.clone(), config.group.clone());
+        let probe = Arc::new(TopicProbe::new(&config.access, cx)?);
+        let partitions = probe.partitions().await?;
+        let is_newest = config.first_offset() == FirstOffset::Newest;
+        let first =
+            probe.offsets(partitions, if is_newest { Offset::End } else { Offset::Beginning });
+        let (first, name) = (first.await?, format!("kafka:{}", cx.name));
+        cancel::wait_for_abandoned(&name).await;
+        let member =
+            GroupMember::new(&config.member_config(&cx.name, partitions)?, &topic, &name, cx)
+                .await?;
+        let saved = saved.and_then(|saved| KafkaPosition::deserialize(saved).ok());
+        let position = saved.filter(|saved| saved.topic == topic && saved.group == group);
+        let position = position.unwrap_or(KafkaPosition { topic, group, ..<_>::default() });
+        let ((sender, samples), mut sampler) = (mpsc::channel(1), JoinSet::new());
+        sampler.spawn(sample(Arc::clone(&probe), sender));
+        let mut source = Self {
+            config: config.clone(),
+            cx: cx.clone(),
+            probe,
+            partitions,
+            first,
+            member,
+            claim: None,
+            reported: (position.clone(), None),
+            position,
+            accepts_gap: false,
+            settings: None,
+            samples,
+            sampled_at: Instant::now(),
+            _sampler: sampler,
         };
-        if !self.cx.dry_run {
-            return consumer.subscribe(&[topic]).map_err(|error| classify(&error, topic));
+        if cx.dry_run {
+            source.check().await?;
         }
-        // Joining the group would take partitions from its members.
-        let assigned = async {
-            self.check_access(&partitions).await?;
-            consumer.assign(&self.list(&partitions, Offset::Stored)?)
+        Ok(source)
+    }
+
+    /// Takes all partitions, because joining the group would take them from its members. Fetches
+    /// once, because metadata needs fewer rights.
+    async fn check(&mut self) -> Result<()> {
+        self.member.state().partitions = Some((0..self.partitions).collect());
+        while self.claim.is_none() {
+            self.apply_on_gap()?;
+            self.follow_group().await?;
+        }
+        let offsets = self.claim.as_ref().map(Claim::offsets).unwrap_or_default();
+        let reader = TopicReader::open(&self.config.access, &self.config.group, &offsets)?;
+        reader.drain(self.cx.timeout / 4, |_| false).await.map(drop)
+    }
+
+    /// Returns a cursor for each of `ids`, and the cause of a gap in one of them.
+    async fn resume(
+        &self,
+        ids: &[i32],
+    ) -> Result<Vec<(i32, OffsetFacts, ReadPosition, Option<String>)>> {
+        let committed = self.member.offsets(self.partitions, self.cx.timeout / 2).await?;
+        let oldest = self.probe.offsets(self.partitions, Offset::Beginning).await?;
+        let ends = self.probe.offsets(self.partitions, Offset::End).await?;
+        let notes = committed.iter().filter_map(|(_, note)| note.as_ref());
+        let counts = notes.chain(self.position.committed.values()).map(|it| it.first_partitions);
+        let first_partitions = counts.min().unwrap_or(self.partitions);
+        let resume = |&id: &i32| {
+            let (committed, note) = *committed.get(id as usize).ok_or_else(more_partitions)?;
+            let saved = self.position.committed.get(&id);
+            let is_new = committed.is_none() && saved.is_none() && id < first_partitions;
+            if is_new && self.config.first_offset() == FirstOffset::Refused {
+                return Err(Error::fatal(
+                    "auto.offset.reset is error: set the offsets of the group",
+                ));
+            }
+            let facts = OffsetFacts { oldest: oldest[&id], end: ends[&id], committed, note };
+            let (next, read_until) = (self.first[&id].min(facts.end), unix_millis());
+            let first = ReadPosition { next, read_until, first_partitions, ..<_>::default() };
+            let (position, gap) = facts.resume(id, saved, first);
+            Ok((id, facts, position, gap))
         };
-        assigned.await.map_err(|error| classify(&error, topic))
+        ids.iter().map(resume).collect()
     }
 
-    fn list(&self, partitions: &[i32], offset: Offset) -> KafkaResult<TopicPartitionList> {
-        let (mut list, topic) = (TopicPartitionList::new(), &self.config.topic);
-        partitions.iter().try_for_each(|id| list.add_partition_offset(topic, *id, offset))?;
-        Ok(list)
+    /// Returns whether `claim` has the partitions that the group has assigned.
+    async fn follow_group(&mut self) -> Result<bool> {
+        let (generation, ids) = self.read_group()?;
+        if self.claim.as_ref().is_some_and(|claim| claim.generation == generation) {
+            return Ok(true);
+        }
+        self.claim = None;
+        let Some(ids) = ids else {
+            tokio::time::sleep(GROUP_POLL_INTERVAL).await;
+            return Ok(false);
+        };
+        let replays = matches!(self.position.pending, Some(PendingRepair::Replay { .. }));
+        let mut cursors = std::collections::BTreeMap::new();
+        for (id, facts, mut position, gap) in self.resume(&ids).await? {
+            if let Some(cause) = gap.filter(|_| !self.accepts_gap) {
+                self.note_gap(&cause);
+                return Ok(false);
+            }
+            if replays {
+                (position.next, position.replay_until) = (facts.oldest, facts.end);
+            }
+            if replays || self.accepts_gap {
+                position.read_until = unix_millis();
+            }
+            let backlog_end = if position.next > facts.oldest { facts.end } else { 0 };
+            cursors.insert(id, Cursor::new(position, backlog_end, Instant::now()));
+        }
+        if std::mem::take(&mut self.accepts_gap) {
+            self.position.committed.clear();
+        }
+        let mut claim = Claim::new(generation, cursors, self.partitions);
+        claim.truncated = self.position.truncated.filter(|_| !replays);
+        self.member.state().leaves =
+            self.config.chooses_instance() && ids.len() < self.partitions as usize;
+        self.claim = Some(claim);
+        self.end_write();
+        Ok(true)
     }
 
-    /// Reads the group's offsets and fetches once, because metadata needs fewer rights.
-    async fn check_access(&self, partitions: &[i32]) -> KafkaResult<()> {
-        let (consumer, timeout) = (self.consumer(), self.cx.timeout / 4);
-        let (shared, all) = (self.consumer(), self.list(partitions, Offset::Stored)?);
-        let wanted = all.clone();
-        let offsets =
-            tokio::task::spawn_blocking(move || shared.committed_offsets(wanted, timeout));
-        let offsets = offsets.await.map_err(|_| KafkaError::Canceled)??;
-        offsets.elements().iter().try_for_each(|partition| partition.error())?;
-        consumer.assign(&all)?;
-        let fetched = tokio::time::timeout(timeout, consumer.recv()).await;
-        match fetched.map(|fetched| fetched.map(drop)) {
-            Ok(Err(error)) if !is_recoverable(&error) => Err(error),
-            _ => consumer.unassign(),
+    /// Returns the generation of the group, and the partitions of this member.
+    fn read_group(&mut self) -> Result<(u64, Option<Vec<i32>>)> {
+        let mut state = self.member.state();
+        if let Some(error) = state.failure.take() {
+            let failure = classify(&error, &self.position.topic);
+            if error.rdkafka_error_code() == Some(Code::FencedInstanceId)
+                && self.config.chooses_instance()
+            {
+                self.config.has_twin.store(true, Ordering::Relaxed);
+                return Err(Error::transient("another bridge has this host name and `state`"));
+            }
+            return Err(failure);
+        }
+        let timeless =
+            |(id, it): (&i32, &ReadPosition)| (*id, ReadPosition { read_until: 0, ..*it });
+        self.position.committed.extend(state.committed.iter().map(timeless));
+        // The next claim finds that the offsets are missing.
+        self.claim.take_if(|_| state.has_lost_offsets);
+        Ok((state.generation, state.partitions.clone()))
+    }
+
+    /// Discards what was read since the last write.
+    fn note_gap(&mut self, cause: &str) {
+        let cause = format!("Kafka topic {}: {cause}", self.position.topic);
+        (self.claim, self.position.pending) = (None, Some(PendingRepair::Gap(cause)));
+    }
+
+    fn apply_on_gap(&mut self) -> Result<()> {
+        if let Some(PendingRepair::Gap(cause)) = &self.position.pending {
+            let gap = Gap::in_source(cause);
+            let Repair { deletes_keys } = self.cx.handle_gap(&gap, self.config.on_gap(gap.kind))?;
+            self.position.pending = deletes_keys.then_some(PendingRepair::Replay { deletes_keys });
+            (self.claim, self.accepts_gap) = (None, true);
+        }
+        Ok(())
+    }
+
+    /// Compares the cursors with the ends of their partitions.
+    fn note_sample(&mut self) -> Result<()> {
+        let now = Instant::now();
+        match self.samples.try_recv() {
+            Ok(Ok((ends, _))) if ends.len() > self.partitions as usize => {
+                self.member.state().leaves = self.config.chooses_instance();
+                return Err(more_partitions());
+            }
+            Ok(Ok((ends, millis))) => {
+                self.sampled_at = now;
+                for (id, cursor) in self.claim.iter_mut().flat_map(|claim| &mut claim.cursors) {
+                    cursor.note_end(ends.get(id).copied().unwrap_or(i64::MAX), now, millis);
+                }
+                if self.claim.as_ref().is_some_and(|it| !it.cursors.values().any(Cursor::is_behind))
+                {
+                    self.cx.progress.update(|counts| counts.lag = Some(Duration::ZERO));
+                }
+            }
+            Ok(Err(error)) if !error.is_transient() || now - self.sampled_at > self.cx.timeout => {
+                return Err(error);
+            }
+            _ => {}
+        }
+        if let Some(claim) = &self.claim {
+            let moved_at = claim.cursors.values().map(|cursor| cursor.moved_at).min();
+            self.cx.progress.update(|it| it.source_moved_at = moved_at.or(Some(self.sampled_at)));
+        }
+        Ok(())
+    }
+
+    /// Returns the next messages, unless they follow a gap.
+    async fn read_claim(&mut self) -> Result<Batch> {
+        let (mut batch, Some(claim)) = (Batch::default(), &mut self.claim) else {
+            return Ok(Batch::default());
+        };
+        let mut gap = None;
+        match claim.read(&self.config, &mut batch).await? {
+            DrainEnd::Pause | DrainEnd::EndOfPartition => {}
+            DrainEnd::OutOfRange(reason) => gap = Some(reason),
+            // The next read meets the damage again, after these changes are written.
+            DrainEnd::Damage(_) if !batch.changes.is_empty() => {}
+            DrainEnd::Damage(reason) => {
+                let ends = self.probe.offsets(self.partitions, Offset::End).await?;
+                let skipping = claim.skip_damage(&self.config, &ends, &reason, self.cx.timeout);
+                batch.rejected.push(skipping.await?);
+            }
+        }
+        if let Some(age) = claim.cursors.values_mut().filter_map(Cursor::take_hole_age).max() {
+            let settings = match self.settings {
+                Some(settings) => settings,
+                None => *self.settings.insert(topic::describe(&self.config.access).await?),
+            };
+            if settings.tombstone_retention().is_some_and(|retention| age > retention) {
+                gap = Some(format!(
+                    "compaction has removed messages that were unread for {} s, which is longer \
+                     than the topic keeps tombstones (delete.retention.ms)",
+                    age.as_secs()
+                ));
+            }
+        }
+        let Some(cause) = gap else { return Ok(batch) };
+        self.note_gap(&cause);
+        Ok(Batch::default())
+    }
+
+    /// Waits for a lease. Returns false if the partitions are no longer those of `claim`.
+    async fn begin_write(&mut self) -> Result<bool> {
+        let started = Instant::now();
+        loop {
+            let (generation, _) = self.read_group()?;
+            let Some(claim) = self.claim.as_ref().filter(|it| it.generation == generation) else {
+                return Ok(false);
+            };
+            if self.cx.dry_run || claim.cursors.is_empty() || self.member.begin_write(generation) {
+                return Ok(true);
+            }
+            if started.elapsed() > self.cx.timeout {
+                return Err(Error::timeout("the coordinator of the Kafka group", self.cx.timeout));
+            }
+            tokio::time::sleep(GROUP_POLL_INTERVAL).await;
         }
     }
 
-    async fn fetch_partitions(&self) -> Result<Vec<i32>> {
-        let (consumer, topic) = (self.consumer(), self.config.topic.clone());
-        let timeout = self.cx.timeout / 2;
-        let found = tokio::task::spawn_blocking(move || {
-            fetch_partitions(consumer.client(), &topic, timeout)
-        });
-        found.await.or_stop("Kafka")?
+    fn end_write(&self) {
+        if let Some(claim) = self.claim.as_ref().filter(|_| !self.cx.dry_run) {
+            self.member.end_write(claim.generation, claim.positions());
+        }
     }
 
-    fn add(&mut self, received: &BorrowedMessage<'_>, batch: &mut Batch) {
-        let (id, offset) = (received.partition(), received.offset());
-        let place = || format!("topic {}, partition {id}, offset {offset}", self.config.topic);
-        batch.add(self.config.change_of(received), place);
-        self.offsets.insert(id, offset);
-        let millis = received.timestamp().to_millis().and_then(|millis| millis.try_into().ok());
-        self.produced_at = millis.map(Duration::from_millis);
+    /// A pending repair is saved before it begins.
+    fn due_position(&mut self) -> Option<Value> {
+        self.position.truncated =
+            self.claim.as_ref().map_or(self.position.truncated, |it| it.truncated);
+        let (reported, at) = &self.reported;
+        let is_urgent = (&reported.pending, reported.truncated)
+            != (&self.position.pending, self.position.truncated);
+        let is_due = is_urgent || at.is_none_or(|at| at.elapsed() >= CHECKPOINT_INTERVAL);
+        (is_due && *reported != self.position).then(|| {
+            self.reported = (self.position.clone(), Some(Instant::now()));
+            serde_json::json!(self.position)
+        })
     }
 }
 
 #[async_trait(?Send)]
 impl Source for KafkaSource {
+    /// Reading again restores lost changes too, so no key is deleted.
+    fn repair(&mut self, _: Repair) {
+        self.position.pending.get_or_insert(PendingRepair::Replay { deletes_keys: false });
+    }
+
+    async fn activate(&mut self) -> Result<()> {
+        self.cx.progress.update(|counts| *counts.source_moved_at.get_or_insert(Instant::now()));
+        if self.cx.dry_run {
+            return Ok(());
+        }
+        // Joining takes seconds. A restart in that time must not move the start of a new group.
+        let all = self.resume(&Vec::from_iter(0..self.partitions)).await?.into_iter();
+        let new = all.filter(|(_, facts, _, gap)| facts.committed.is_none() && gap.is_none());
+        self.member.join(new.map(|(id, _, position, _)| (id, position)).collect()).await
+    }
+
     async fn read(&mut self) -> Result<Option<Batch>> {
-        let (consumer, mut batch) = (self.consumer(), Batch::default());
-        self.offsets.clear();
-        while self.offsets.is_empty() {
-            let mut next = tokio::time::timeout(self.cx.timeout, consumer.recv()).await.ok();
-            if next.is_none() {
-                // Distinguishes an idle topic from brokers that do not answer.
-                self.fetch_partitions().await?;
+        loop {
+            if let Some(position) = self.due_position() {
+                return Ok(Some(Batch { position: Some(position), ..Batch::default() }));
             }
-            while let Some(received) = next {
-                match received {
-                    Ok(received) => self.add(&received, &mut batch),
-                    Err(error) if is_recoverable(&error) => {}
-                    Err(error) => return Err(classify(&error, &self.config.topic)),
+            self.apply_on_gap()?;
+            self.note_sample()?;
+            if !self.follow_group().await? {
+                continue;
+            }
+            if let Some(PendingRepair::Replay { deletes_keys }) = self.position.pending {
+                // The lease shows that the group has the rewound offsets.
+                if self.begin_write().await? {
+                    self.position.pending = None;
+                    self.reported.0.pending = Some(PendingRepair::Replay { deletes_keys });
+                    let changes =
+                        Vec::from_iter(Repair { deletes_keys }.clear(self.config.prefix()));
+                    return Ok(Some(Batch {
+                        changes,
+                        position: self.due_position(),
+                        ..<_>::default()
+                    }));
                 }
-                next = if batch.is_full() { None } else { consumer.recv().now_or_never() };
+                continue;
+            }
+            let batch = self.read_claim().await?;
+            if batch.changes.is_empty() && batch.rejected.is_empty() {
+                self.end_write();
+            } else if self.begin_write().await? {
+                return Ok(Some(Batch { position: self.due_position(), ..batch }));
             }
         }
-        Ok(Some(batch))
+    }
+
+    async fn attend(&mut self) -> Error {
+        let is_exempt =
+            self.cx.dry_run || self.claim.as_ref().is_none_or(|it| it.cursors.is_empty());
+        // Nothing is written between two polls, so the end of the lease needs no timer.
+        std::future::poll_fn(|_| match is_exempt || self.member.state().has_lease() {
+            true => Poll::Pending,
+            false => {
+                Poll::Ready(Error::transient("the Kafka group may have reassigned the partitions"))
+            }
+        })
+        .await
+    }
+
+    /// Another bridge may have written newer values, which only a version would have protected.
+    fn retract(&self, changes: &[Change]) -> Vec<Change> {
+        let values = changes.iter().filter(|it| matches!(it.action, Action::Set { .. }));
+        let delete = |it: &Change| Change {
+            cause: Some("discarded"),
+            ..Change::new(it.key.clone(), Action::Delete, Condition::Always)
+        };
+        values.filter(|it| it.version().is_none()).map(delete).collect()
     }
 
     async fn commit(&mut self) -> Result<()> {
-        for (id, offset) in &self.offsets {
-            // This fails if the partition was reassigned. Its new owner then repeats the messages.
-            let _ = self.consumer().store_offset(&self.config.topic, *id, *offset);
+        self.end_write();
+        if let Some(millis) = self.claim.as_mut().and_then(|claim| claim.produced_at.take()) {
+            let lag = Duration::from_millis(unix_millis().saturating_sub(millis));
+            self.cx.progress.update(|counts| counts.lag = Some(lag));
         }
-        let lag = self.produced_at.map(|at| unix_time().saturating_sub(at));
-        self.cx.progress.update(|counts| counts.lag = lag);
         Ok(())
     }
 }
 
-impl Drop for KafkaSource {
-    fn drop(&mut self) {
-        // Leaving the group blocks until a broker answers or the session has timed out.
-        let consumer = self.consumer.take();
-        let _ = spawn_thread("kafka-close", move || drop(consumer));
-    }
+fn more_partitions() -> Error {
+    Error::transient("the Kafka topic has more partitions than before")
 }
 
-/// Catches the client's panic on a header name that is not UTF-8. The client has no safe way to
-/// check a name first.
-fn read_headers(headers: &BorrowedHeaders) -> Result<Vec<Header<'_>>, String> {
-    let pairs = headers.iter().filter_map(|header| Some((header.key, header.value?.into())));
-    std::panic::catch_unwind(|| pairs.collect()).map_err(|_| "a header's name is not UTF-8".into())
-}
-
-/// Whether the client recovers from this error automatically.
-fn is_recoverable(error: &KafkaError) -> bool {
-    matches!(error, KafkaError::PartitionEOF(_))
-        || matches!(
-            error.rdkafka_error_code(),
-            Some(
-                Code::BrokerTransportFailure
-                    | Code::AllBrokersDown
-                    | Code::Resolve
-                    | Code::PollExceeded
-            )
-        )
-}
-
-/// Polls a consumer that has no partitions yet, until it reports an unrecoverable error.
-async fn next_unrecoverable_error(consumer: &KafkaConsumer) -> KafkaError {
-    loop {
-        match consumer.recv().await {
-            Err(error) if !is_recoverable(&error) => return error,
-            _ => {}
-        }
+async fn sample(probe: Arc<TopicProbe>, samples: mpsc::Sender<Result<(Offsets, u64)>>) {
+    while let Ok(permit) = samples.reserve().await {
+        tokio::time::sleep(SAMPLE_INTERVAL).await;
+        let millis = unix_millis();
+        let ends = async { probe.offsets(probe.partitions().await?, Offset::End).await };
+        permit.send(ends.await.map(|ends| (ends, millis)));
     }
 }

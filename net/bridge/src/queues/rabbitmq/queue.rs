@@ -1,5 +1,6 @@
 //! Finds or creates a queue, and learns its type and the user's rights without taking a message.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use lapin::options::{BasicConsumeOptions, BasicQosOptions, QueueDeclareOptions};
@@ -23,12 +24,15 @@ pub(super) struct QueueState {
     pub queue_type: Result<QueueType>,
     /// The number of messages that no consumer holds.
     pub ready_messages: u32,
+    /// Whether the queue has been missing since the last connection.
+    pub was_deleted: bool,
 }
 
 /// Opens the queue of a source or target, and remembers its type between connections.
 #[derive(Clone, Default)]
 pub(super) struct QueueOpener {
     earlier_type: Arc<Mutex<Option<QueueType>>>,
+    was_deleted: Arc<AtomicBool>,
 }
 
 impl QueueOpener {
@@ -42,9 +46,12 @@ impl QueueOpener {
     ) -> Result<QueueState> {
         let earlier_type = || self.earlier_type.lock().unwrap_or_else(PoisonError::into_inner);
         let passive = QueueDeclareOptions { passive: true, ..Default::default() };
-        let ready_messages = match declare(broker, queue, passive, FieldTable::default()).await {
+        let declared = declare(broker, queue, passive, FieldTable::default()).await;
+        let is_missing = declared.as_ref().is_err_and(|error| kind_of(error) == Some(&NOT_FOUND));
+        self.was_deleted.fetch_or(is_missing && earlier_type().is_some(), Ordering::Relaxed);
+        let ready_messages = match declared {
             Ok(messages) => messages,
-            Err(error) if kind_of(&error) != Some(&NOT_FOUND) => return Err(classify(error)),
+            Err(error) if !is_missing => return Err(classify(error)),
             // Its owner could not declare it again if a queue of another type had its name.
             Err(_) if earlier_type().is_some_and(|earlier| earlier != QueueType::Classic) => {
                 return Err(Error::transient(format!(
@@ -58,7 +65,8 @@ impl QueueOpener {
             found => found.map_err(classify),
         };
         *earlier_type() = Some(*queue_type.as_ref().unwrap_or(&QueueType::Unknown));
-        Ok(QueueState { queue_type, ready_messages })
+        let was_deleted = self.was_deleted.swap(false, Ordering::Relaxed);
+        Ok(QueueState { queue_type, ready_messages, was_deleted })
     }
 }
 

@@ -29,6 +29,7 @@ use super::queue::{QueueOpener, QueueType};
 use super::{Broker, classify, short_string};
 use crate::change::{Batch, Change};
 use crate::error::{Error, ErrorContext, Result, with_timeout};
+use crate::gap::{Gap, GapKind, OnGap, Repair};
 use crate::pipeline::{PipelineContext, Source};
 use crate::queues::message::{Format, MESSAGE_BYTES_MAX, RecordRule, too_large};
 use crate::tls::TlsConfig;
@@ -50,6 +51,7 @@ pub(crate) struct RabbitSourceConfig {
     /// The limit for unacknowledged messages.
     prefetch: Option<NonZeroU16>,
     max_message_size: Option<NonZeroUsize>,
+    on_gap: Option<OnGap>,
     #[serde(skip)]
     opener: QueueOpener,
     /// The average size of a change in the last batch, kept between connections.
@@ -96,6 +98,8 @@ struct RabbitSource {
     consumer: Option<Consumer>,
     /// The position at which the source was opened, until the first read.
     position: Option<Value>,
+    /// The repair of a gap, until the first read.
+    repair: Option<Repair>,
     /// The saved copy that the target has accepted. Its original may come after newer messages.
     written_copy: Option<MessageContent>,
     /// The start of the next batch, with the position of that batch.
@@ -125,6 +129,8 @@ impl RabbitSourceConfig {
                 )));
             }
         };
+        let gap = Gap::in_source(format!("the queue {} was deleted", self.queue));
+        let repair = state.was_deleted.then(|| cx.handle_gap(&gap, self.on_gap(gap.kind)));
         Ok(Box::new(RabbitSource {
             config: self.clone(),
             cx: cx.clone(),
@@ -133,11 +139,29 @@ impl RabbitSourceConfig {
             pace,
             consumer: None,
             position: position.filter(|position| !position.is_null()).cloned(),
+            repair: repair.transpose()?,
             written_copy: None,
             next: None,
             accepted: Vec::new(),
             rejected: Vec::new(),
         }))
+    }
+
+    /// By default, keys are deleted only if they have a prefix.
+    pub(crate) fn on_gap(&self, kind: GapKind) -> OnGap {
+        self.on_gap.unwrap_or(match kind {
+            _ if !self.prefix().is_empty() => OnGap::Copy,
+            GapKind::LostChanges => OnGap::Stop,
+            GapKind::MissedChanges | GapKind::LostRecords => OnGap::Keep,
+        })
+    }
+
+    pub(crate) fn stores_values(&self) -> bool {
+        self.format.stores_values(self.record.as_ref())
+    }
+
+    fn prefix(&self) -> &str {
+        self.record.as_ref().map_or("", RecordRule::prefix)
     }
 
     fn message_bytes_max(&self) -> usize {
@@ -268,12 +292,21 @@ impl RabbitSource {
 
 #[async_trait(?Send)]
 impl Source for RabbitSource {
+    fn repair(&mut self, repair: Repair) {
+        self.repair = self.repair.filter(|earlier| earlier.deletes_keys).or(Some(repair));
+    }
+
     async fn read(&mut self) -> Result<Option<Batch>> {
         if self.cx.dry_run && self.pace != Pace::Prefetching {
             return Err(Error::fatal(
                 "a dry run would count against the delivery limit of a quorum queue: use `check`, \
                  or a classic queue with sample messages",
             ));
+        }
+        if let Some(repair) = self.repair.take() {
+            let changes = Vec::from_iter(repair.clear(self.config.prefix()));
+            let position = Some(self.position.clone().unwrap_or_default());
+            return Ok(Some(Batch { changes, position, ..Batch::default() }));
         }
         if let Some(position) = self.position.take() {
             return Ok(Some(self.replay(&position)));

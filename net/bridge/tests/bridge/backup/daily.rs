@@ -87,6 +87,7 @@ fn a_restore_works_wherever_a_client_does() {
     // As behind a forwarded port, the announced address belongs to another cache.
     let (home, bystander) = (Directory::create(), Node::start(&folder, &[]));
     let hidden = Node::cluster(&home, &["--advertise-client", &bystander.address().to_string()]);
+    hidden[0].wait_until_announced(bystander.port());
     restore(&hidden[0].address().to_string(), "forwards all commands");
     assert_eq!(item_count(&bystander), 0);
     let merge = format!("restore saved --merge --to {}", hidden[0].address());

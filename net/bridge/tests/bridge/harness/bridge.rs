@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::process::Command;
 
-use ringcache_test_support::process::Process;
+use ringcache_test_support::process::{Process, Signal};
 use ringcache_test_support::server::Directory;
 
 pub struct Bridge {
@@ -45,6 +45,12 @@ impl Bridge {
     pub fn succeeds(mut self) -> String {
         assert!(self.process.wait().success());
         self.process.log()
+    }
+
+    /// Sends SIGTERM, and waits for the end.
+    pub fn stop(mut self) {
+        self.process.signal(Signal::TERM);
+        self.process.wait();
     }
 
     /// Waits for a failure with this text in the output.

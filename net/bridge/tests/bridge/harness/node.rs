@@ -6,7 +6,7 @@ use ringcache_test_support::cluster::Cluster;
 use ringcache_test_support::ports::free_port;
 use ringcache_test_support::server::{Directory, Launch, Listen, Server};
 
-use super::Bridge;
+use super::{Bridge, wait_for};
 
 /// A node that works in the folder of a test, and keeps its ports when it restarts.
 pub struct Node {
@@ -47,6 +47,22 @@ impl Node {
     /// The `from` line of a pipeline that reads this node. `more` are settings after a comma.
     pub fn as_source(&self, more: &str) -> String {
         format!("from = {{ type = 'cache', nodes = ['{}']{more} }}", self.link_address())
+    }
+
+    /// Waits until the cluster announces `port` to clients. A new one announces the nodes' own.
+    pub fn wait_until_announced(&self, port: u16) {
+        wait_for("the announced address", || {
+            let mut client = self.connect();
+            client.send("config get cluster\r\n");
+            let reply = client.receive_until(b"END\r\n");
+            String::from_utf8_lossy(&reply).contains(&format!("|{port}"))
+        });
+    }
+
+    #[track_caller]
+    pub fn wait_for_value(&self, key: &str, value: Option<&str>) {
+        let what = format!("{key} = {:.40}", value.unwrap_or("nothing"));
+        wait_for(&what, || self.connect().get(key).as_deref() == value);
     }
 
     pub fn link_address(&self) -> String {

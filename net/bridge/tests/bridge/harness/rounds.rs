@@ -102,19 +102,21 @@ impl SemiSyncCluster {
         format!("to = {{ type = 'cache', servers = {servers:?} }}")
     }
 
-    /// Waits until all nodes know that both replicas are in sync, and returns the primary's index.
     pub fn wait_until_in_sync(&self) -> usize {
-        let mut primary = None;
-        wait_for("replicas in sync", || {
-            self.0.iter().all(|node| {
-                let status = node.admin.cluster().unwrap_or_default();
-                let group = &status["groups"][0];
-                primary = self.0.iter().position(|node| group["primary"] == node.link_address());
-                group["in_sync"] == 2
-                    && group["is_served"] == true
-                    && status["this_node"].is_string()
-            })
-        });
-        primary.unwrap()
+        wait_until_in_sync(&self.0)
     }
+}
+
+/// Waits until all nodes know that both replicas are in sync, and returns the primary's index.
+pub fn wait_until_in_sync(nodes: &[Node]) -> usize {
+    let mut primary = None;
+    wait_for("replicas in sync", || {
+        nodes.iter().all(|node| {
+            let status = node.admin.cluster().unwrap_or_default();
+            let group = &status["groups"][0];
+            primary = nodes.iter().position(|node| group["primary"] == node.link_address());
+            group["in_sync"] == 2 && group["is_served"] == true && status["this_node"].is_string()
+        })
+    });
+    primary.unwrap()
 }

@@ -1,34 +1,22 @@
 //! No released flag, setting, metric, route or exported field of the bridge disappears.
 
 use std::fs;
-use std::io::{Read, Write};
-use std::net::TcpStream;
 
-use ringcache_test_support::ports::free_port;
 use ringcache_test_support::server::Directory;
 
 use super::list::NameList;
 use super::released;
-use crate::harness::{Bridge, Node};
-
-/// The body of a successful response.
-fn get(port: u16, path: &str) -> Option<String> {
-    let (mut socket, mut response) = (TcpStream::connect(("127.0.0.1", port)).ok()?, String::new());
-    write!(socket, "GET {path} HTTP/1.0\r\n\r\n").ok()?;
-    socket.read_to_string(&mut response).ok()?;
-    let (head, body) = response.split_once("\r\n\r\n")?;
-    (head.split(' ').nth(1) == Some("200")).then(|| body.to_owned())
-}
+use crate::harness::{Bridge, Monitor, Node};
 
 #[test]
 fn no_name_of_the_bridge_disappears() {
     let mut list = NameList::read("bridge.txt");
     list.add_command_line("ringcache-bridge", &Bridge::program());
 
-    let (folder, port) = (Directory::create(), free_port());
+    let (folder, monitor) = (Directory::create(), Monitor::new());
     let node = Node::start(&folder, &[]);
     let to = "to = { type = 'file', path = 'changes.jsonl', append = true }";
-    let config = format!("http = '127.0.0.1:{port}'\n[pipeline.p]\n{}\n{to}", node.as_source(""));
+    let config = monitor.serving(&format!("[pipeline.p]\n{}\n{to}", node.as_source("")));
     let _bridge = Bridge::start(&folder, &config).running();
     let mut client = node.connect();
     list.await_all("exported change", |list| {
@@ -42,10 +30,10 @@ fn no_name_of_the_bridge_disappears() {
         list.add_json("exported change", &changes.unwrap_or_default());
     });
     list.await_all("/metrics", |list| {
-        list.add_metrics("/metrics", &get(port, "/metrics").unwrap_or_default());
+        list.add_metrics("/metrics", &monitor.get("/metrics").unwrap_or_default());
     });
     for path in list.missing("HTTP").into_iter().chain(["/health", "/metrics"].map(String::from)) {
-        if get(port, &path).is_some() {
+        if monitor.get(&path).is_some() {
             list.add("HTTP", &path);
         }
     }

@@ -1,0 +1,203 @@
+//! Reads the partitions that the bridge holds in one generation of its group.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use rdkafka::Message as _;
+use rdkafka::message::BorrowedMessage;
+
+use super::cursor::{Cursor, next_version};
+use super::positions::Positions;
+use super::reader::{DrainEnd, TopicReader};
+use super::replay::ReplayFilter;
+use super::settings::KafkaSourceConfig;
+use super::topic::Offsets;
+use crate::change::{Action, Batch, Change, Condition, Rejection, unix_time};
+use crate::error::{Error, Result};
+
+/// The longest wait for messages, after which the source looks at its group and its topic.
+const WAIT: Duration = Duration::from_millis(100);
+const DAMAGE_ADVICE: &str = "a batch of messages is damaged, or unpacks to more than the property \
+    receive.message.max.bytes";
+
+pub(super) struct Claim {
+    pub(super) generation: u64,
+    pub(super) cursors: BTreeMap<i32, Cursor>,
+    /// The timestamp of the last message, in Unix milliseconds.
+    pub(super) produced_at: Option<u64>,
+    /// See [`super::positions::KafkaPosition::truncated`].
+    pub(super) truncated: Option<(i32, u64)>,
+    has_one_partition: bool,
+    reader: Option<TopicReader>,
+    replay: Option<Replay>,
+}
+
+struct Replay {
+    filter: ReplayFilter,
+    /// The reader and its offsets, until the first pass is complete.
+    first_pass: Option<(TopicReader, Offsets)>,
+}
+
+impl Claim {
+    pub(super) fn new(generation: u64, cursors: BTreeMap<i32, Cursor>, partitions: i32) -> Self {
+        let has_one_partition = partitions == 1;
+        let (produced_at, truncated, reader, replay) = Default::default();
+        Self { generation, cursors, produced_at, truncated, has_one_partition, reader, replay }
+    }
+
+    pub(super) fn positions(&self) -> Positions {
+        self.cursors.iter().map(|(id, cursor)| (*id, cursor.position)).collect()
+    }
+
+    pub(super) fn offsets(&self) -> Offsets {
+        self.cursors.iter().map(|(id, cursor)| (*id, cursor.position.next)).collect()
+    }
+
+    /// Adds the next messages to `batch`, or waits briefly for some.
+    pub(super) async fn read(
+        &mut self,
+        config: &KafkaSourceConfig,
+        batch: &mut Batch,
+    ) -> Result<DrainEnd> {
+        if self.cursors.is_empty() {
+            tokio::time::sleep(WAIT).await;
+            return Ok(DrainEnd::Pause);
+        }
+        if !self.prepare_replay(config).await? {
+            return Ok(DrainEnd::Pause);
+        }
+        let offsets = self.offsets();
+        let open = || TopicReader::open(&config.access, &config.group, &offsets);
+        let mut reader = self.reader.take().map_or_else(open, Ok)?;
+        let (ends, now, mut failure) = (reader.maintain(&offsets)?, Instant::now(), None);
+        for (id, cursor) in &mut self.cursors {
+            cursor.skip_to(ends.get(id).copied().unwrap_or(0), now, unix_millis());
+        }
+        let accept = |message: &BorrowedMessage<'_>| {
+            failure = self.add(config, message, batch, now).err();
+            failure.is_none() && !batch.is_full()
+        };
+        let end = reader.drain(WAIT, accept).await?;
+        self.reader = matches!(end, DrainEnd::Pause | DrainEnd::EndOfPartition).then_some(reader);
+        failure.map_or(Ok(end), Err)
+    }
+
+    fn add(
+        &mut self,
+        config: &KafkaSourceConfig,
+        message: &BorrowedMessage<'_>,
+        batch: &mut Batch,
+        now: Instant,
+    ) -> Result<()> {
+        let (id, offset, millis) = (message.partition(), message.offset(), timestamp(message));
+        let Some(cursor) = self.cursors.get_mut(&id) else { return Ok(()) };
+        if offset > cursor.position.next {
+            cursor.skip_to(offset, now, unix_millis());
+        }
+        cursor.pass(offset + 1, now);
+        let position = &mut cursor.position;
+        position.version = next_version(position.version, offset, millis, self.has_one_partition);
+        self.produced_at = Some(millis).filter(|millis| *millis > 0);
+        let replay = self.replay.as_mut().filter(|_| offset < position.replay_until);
+        let ranked = replay.map(|replay| (replay.filter.rank(id, millis), &replay.filter));
+        let changes = config.changes_of(message).unwrap_or_else(|reason| {
+            let origin = format!("topic {}, partition {id}, offset {offset}", config.access.topic);
+            batch.rejected.push(Rejection { origin, reason, key: None });
+            [None, None]
+        });
+        for mut change in changes.into_iter().flatten() {
+            if let Some((rank, filter)) = ranked
+                && filter.is_outdated(id, rank, &change)?
+            {
+                continue;
+            }
+            // A truncate is in one partition only, so older rows in the others can follow it.
+            if change.action == Action::Clear {
+                self.truncated = config.debezium.as_ref().map(|_| (id, millis));
+            } else if self.truncated.is_some_and(|(other, at)| other != id && millis <= at) {
+                change = Change { action: Action::Delete, ..change };
+            }
+            if config.version_from_offset && change.version().is_none() {
+                change.condition = Condition::Version(position.version);
+            }
+            batch.push(change);
+        }
+        Ok(())
+    }
+
+    /// Takes one step of the first pass of a replay. Returns true if there is none left to take.
+    async fn prepare_replay(&mut self, config: &KafkaSourceConfig) -> Result<bool> {
+        let until =
+            |id: &i32| self.cursors.get(id).map_or(0, |cursor| cursor.position.replay_until);
+        let mut replayed = self.offsets();
+        replayed.retain(|id, next| *next < until(id));
+        if replayed.is_empty() {
+            self.replay = None;
+            return Ok(true);
+        }
+        let replay = match &mut self.replay {
+            Some(replay) => replay,
+            none => {
+                let reader = TopicReader::open(&config.access, &config.group, &replayed)?;
+                none.insert(Replay {
+                    filter: ReplayFilter::new()?,
+                    first_pass: Some((reader, replayed)),
+                })
+            }
+        };
+        let Replay { filter, first_pass: Some((reader, offsets)) } = replay else {
+            return Ok(true);
+        };
+        for (id, end) in reader.maintain(offsets)? {
+            offsets.entry(id).and_modify(|next| *next = end.max(*next));
+        }
+        let (started, mut result) = (Instant::now(), Ok(()));
+        let note = |message: &BorrowedMessage<'_>| {
+            let id = message.partition();
+            offsets.insert(id, message.offset() + 1);
+            if message.offset() < until(&id) {
+                let rank = filter.rank(id, timestamp(message));
+                let changes = config.changes_of(message).unwrap_or_default();
+                result = changes.iter().flatten().try_for_each(|it| filter.note(id, rank, it));
+            }
+            result.is_ok() && started.elapsed() < WAIT * 2
+        };
+        // The second pass reports the other ends.
+        let continues =
+            matches!(reader.drain(WAIT, note).await?, DrainEnd::Pause | DrainEnd::EndOfPartition);
+        if !continues || offsets.iter().all(|(id, next)| *next >= until(id)) {
+            filter.start_second_pass();
+            replay.first_pass = None;
+        }
+        result.map(|()| false)
+    }
+
+    /// Passes over the damaged batch at which [`Self::read`] has ended, and returns its rejection.
+    pub(super) async fn skip_damage(
+        &mut self,
+        config: &KafkaSourceConfig,
+        ends: &Offsets,
+        reason: &str,
+        timeout: Duration,
+    ) -> Result<Rejection> {
+        let KafkaSourceConfig { access, group, .. } = config;
+        let found = TopicReader::find_damage(access, group, &self.offsets(), ends, timeout).await?;
+        let found = found.and_then(|(id, next)| Some((id, next, self.cursors.get_mut(&id)?)));
+        let Some((id, next, cursor)) = found else {
+            return Err(Error::transient(format!("a fetch from Kafka was damaged: {reason}")));
+        };
+        let offsets = format!("offsets {} to {}", cursor.position.next, next - 1);
+        cursor.pass(next, Instant::now());
+        let origin = format!("topic {}, partition {id}, {offsets}", access.topic);
+        Ok(Rejection { origin, reason: format!("{DAMAGE_ADVICE} ({reason})"), key: None })
+    }
+}
+
+/// Returns 0 for a message without a timestamp.
+fn timestamp(message: &BorrowedMessage<'_>) -> u64 {
+    message.timestamp().to_millis().and_then(|millis| millis.try_into().ok()).unwrap_or(0)
+}
+
+pub(super) fn unix_millis() -> u64 {
+    unix_time().as_millis() as u64
+}

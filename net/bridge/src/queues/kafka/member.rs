@@ -1,0 +1,329 @@
+//! The bridge's membership in its consumer group, on a thread of its own. It holds partitions, but
+//! reads none of them.
+//!
+//! A successful commit proves the membership, and so grants a lease on the partitions. Messages are
+//! written only under a lease, and a rebalance waits for the write in progress.
+
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use async_trait::async_trait;
+use rdkafka::config::RDKafkaLogLevel;
+use rdkafka::consumer::{
+    BaseConsumer, CommitMode, Consumer, ConsumerContext, Rebalance, RebalanceProtocol,
+};
+use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
+use rdkafka::{ClientConfig, ClientContext, Offset, TopicPartitionList};
+
+use super::client::KafkaLog;
+use super::errors::{classify, invalid_settings, is_recoverable};
+use super::positions::{Positions, ReadPosition};
+use super::topic::{list, offsets_of};
+use crate::cancel::{CancelGuard, Canceller};
+use crate::error::{Error, Result};
+use crate::pipeline::{PipelineContext, spawn_thread};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// A crash repeats the messages of about this time.
+const COMMIT_INTERVAL: Duration = Duration::from_millis(100);
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
+/// The session timeout unless the user sets one. Brokers use a longer one with the new protocol.
+pub(super) const SESSION_MILLIS: u64 = 10_000;
+/// The longest time for which a stop waits for the brokers.
+const CLOSE_TIME_MAX: Duration = Duration::from_millis(2500);
+
+type GroupConsumer = BaseConsumer<MemberContext>;
+type Request = Box<dyn FnOnce(&GroupConsumer) + Send>;
+
+/// The offset of a partition in the group, and this release's note on it.
+pub(super) type CommittedOffset = (Option<i64>, Option<ReadPosition>);
+
+/// Dropping it commits the last positions, and closes the consumer.
+pub(super) struct GroupMember {
+    shared: Arc<SharedGroup>,
+    requests: mpsc::Sender<Request>,
+    _exit: CancelGuard,
+}
+
+struct SharedGroup {
+    topic: String,
+    lease_time: Duration,
+    state: Mutex<GroupState>,
+    has_written: Condvar,
+}
+
+#[derive(Default)]
+pub(super) struct GroupState {
+    /// Changes with each rebalance.
+    pub(super) generation: u64,
+    /// `None` until the member has joined, and during a rebalance.
+    pub(super) partitions: Option<Vec<i32>>,
+    /// What the group has confirmed in this generation.
+    pub(super) committed: Positions,
+    pub(super) has_lost_offsets: bool,
+    pub(super) failure: Option<KafkaError>,
+    /// Whether a static member leaves the group when it closes, instead of keeping its place.
+    pub(super) leaves: bool,
+    written: Positions,
+    lease_until: Option<Instant>,
+    is_writing: bool,
+    is_closing: bool,
+    is_closed: bool,
+}
+
+struct MemberContext {
+    shared: Arc<SharedGroup>,
+    log: KafkaLog,
+}
+
+impl GroupMember {
+    /// Connects without joining. `name` is for [`crate::cancel::wait_for_abandoned`].
+    pub(super) async fn new(
+        config: &ClientConfig,
+        topic: &str,
+        name: &str,
+        cx: &PipelineContext,
+    ) -> Result<Self> {
+        let session = config.get("session.timeout.ms").and_then(|millis| millis.parse().ok());
+        let lease_time = Duration::from_millis(session.unwrap_or(SESSION_MILLIS)) * 3 / 4;
+        let (state, has_written) = Default::default();
+        let shared =
+            Arc::new(SharedGroup { topic: topic.to_owned(), lease_time, state, has_written });
+        let context = MemberContext { shared: Arc::clone(&shared), log: KafkaLog::of(&cx.name) };
+        let consumer = config.create_with_context(context).map_err(invalid_settings)?;
+        let (requests, received) = mpsc::channel();
+        spawn_thread("kafka-group", move || run(consumer, &received))?;
+        let exit = CancelGuard::new(name, Closer(Arc::clone(&shared)));
+        exit.begin().await;
+        Ok(Self { shared, requests, _exit: exit })
+    }
+
+    pub(super) fn state(&self) -> MutexGuard<'_, GroupState> {
+        self.shared.state()
+    }
+
+    /// Commits `first`, which succeeds only while the group is empty, and then joins the group.
+    pub(super) async fn join(&self, first: Positions) -> Result<()> {
+        self.call(move |consumer, shared| {
+            if !first.is_empty() {
+                let _ = consumer.commit(&shared.list_with_notes(&first)?, CommitMode::Sync);
+            }
+            consumer.subscribe(&[&shared.topic])
+        })
+        .await
+    }
+
+    /// Returns the group's offset of each partition. The member then has no positions to commit.
+    pub(super) async fn offsets(
+        &self,
+        count: i32,
+        timeout: Duration,
+    ) -> Result<Vec<CommittedOffset>> {
+        self.call(move |consumer, shared| {
+            shared.commit(consumer);
+            shared.state().forget_positions();
+            let wanted = list(&shared.topic, (0..count).map(|id| (id, Offset::Invalid)))?;
+            let found = consumer.committed_offsets(wanted, timeout)?;
+            let offsets = offsets_of(&found)?;
+            let note =
+                |id| serde_json::from_str(found.find_partition(&shared.topic, id)?.metadata()).ok();
+            Ok((0..count).map(|id| (offsets.get(&id).copied(), note(id))).collect())
+        })
+        .await
+    }
+
+    /// Returns whether messages that were read in `generation` may be written now. If so, the
+    /// caller must call [`Self::end_write`] afterwards.
+    pub(super) fn begin_write(&self, generation: u64) -> bool {
+        let mut state = self.state();
+        let is_held = state.generation == generation && state.partitions.is_some();
+        state.is_writing = is_held && state.has_lease() && !state.is_closing;
+        state.is_writing
+    }
+
+    /// Notes that the target has all messages before `positions`.
+    pub(super) fn end_write(&self, generation: u64, positions: Positions) {
+        let mut state = self.state();
+        if state.generation == generation {
+            state.written = positions;
+        }
+        state.is_writing = false;
+        self.shared.has_written.notify_all();
+    }
+
+    async fn call<T: Send + 'static>(
+        &self,
+        call: impl FnOnce(&GroupConsumer, &SharedGroup) -> KafkaResult<T> + Send + 'static,
+    ) -> Result<T> {
+        let (reply, result) = tokio::sync::oneshot::channel();
+        // A closed channel shows in the reply.
+        let _ = self.requests.send(Box::new(move |consumer| {
+            let _ = reply.send(call(consumer, &consumer.context().shared));
+        }));
+        let result = result.await.unwrap_or(Err(KafkaError::Canceled));
+        result.map_err(|error| classify(&error, &self.shared.topic))
+    }
+}
+
+impl Drop for GroupMember {
+    fn drop(&mut self) {
+        self.state().is_writing = false;
+        self.shared.has_written.notify_all();
+    }
+}
+
+impl GroupState {
+    pub(super) fn has_lease(&self) -> bool {
+        self.lease_until.is_some_and(|until| Instant::now() < until)
+    }
+
+    fn forget_positions(&mut self) {
+        (self.written, self.committed) = Default::default();
+        (self.lease_until, self.has_lost_offsets) = (None, false);
+    }
+}
+
+impl SharedGroup {
+    fn state(&self) -> MutexGuard<'_, GroupState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn list_with_notes(&self, positions: &Positions) -> KafkaResult<TopicPartitionList> {
+        let mut list = TopicPartitionList::new();
+        for (id, position) in positions {
+            let mut element = list.add_partition(&self.topic, *id);
+            element.set_offset(Offset::Offset(position.next))?;
+            element.set_metadata(serde_json::json!(position).to_string());
+        }
+        Ok(list)
+    }
+
+    /// Ends the generation, after waiting up to `patience` for the write in progress.
+    fn release(&self, consumer: &GroupConsumer, patience: Duration) {
+        let mut state = self.state();
+        state.partitions = None;
+        let is_awaited = |state: &mut GroupState| state.is_writing && state.has_lease();
+        drop(self.has_written.wait_timeout_while(state, patience, is_awaited));
+        if !consumer.assignment_lost() {
+            self.commit(consumer);
+        }
+        let mut state = self.state();
+        state.generation += 1;
+        state.forget_positions();
+    }
+
+    /// Commits the written positions, and renews the lease. The next call repeats a failed attempt.
+    fn commit(&self, consumer: &GroupConsumer) {
+        let (started, written) = (Instant::now(), self.state().written.clone());
+        let attempt = || {
+            // Deleting a topic deletes its offsets. A commit would hide that, and the client would
+            // read a new topic of the same name from the old offsets.
+            let known =
+                Vec::from_iter(self.state().committed.keys().map(|id| (*id, Offset::Invalid)));
+            if !known.is_empty() {
+                let found =
+                    consumer.committed_offsets(list(&self.topic, known)?, self.lease_time / 2)?;
+                if offsets_of(&found)?.len() < found.count() {
+                    return Ok(false);
+                }
+            }
+            consumer.commit(&self.list_with_notes(&written)?, CommitMode::Sync).map(|()| true)
+        };
+        match (!written.is_empty()).then(attempt) {
+            Some(Ok(true)) => {
+                let mut state = self.state();
+                (state.committed, state.lease_until) = (written, Some(started + self.lease_time));
+            }
+            Some(Ok(false)) => self.state().has_lost_offsets = true,
+            Some(Err(error)) if !classify(&error, "").is_transient() => {
+                self.state().failure.get_or_insert(error);
+            }
+            Some(Err(_)) | None => {}
+        }
+    }
+}
+
+/// The thread of the member.
+fn run(consumer: GroupConsumer, requests: &Receiver<Request>) {
+    let (shared, mut committed_at) = (Arc::clone(&consumer.context().shared), Instant::now());
+    while !shared.state().is_closing {
+        match requests.recv_timeout(POLL_INTERVAL) {
+            Ok(request) => request(&consumer),
+            Err(RecvTimeoutError::Timeout) => {}
+            Err(RecvTimeoutError::Disconnected) => break,
+        }
+        poll(&consumer, Duration::from_millis(1));
+        let interval = match &*shared.state() {
+            state if state.written == state.committed => RENEWAL_INTERVAL,
+            _ => COMMIT_INTERVAL,
+        };
+        if committed_at.elapsed() >= interval && !shared.state().written.is_empty() {
+            committed_at = Instant::now();
+            shared.commit(&consumer);
+        }
+    }
+    shared.state().is_closing = true;
+    // A closing client sends no further requests of this kind.
+    shared.release(&consumer, CLOSE_TIME_MAX / 2);
+    if shared.state().leaves {
+        consumer.unsubscribe();
+        (0..10).for_each(|_| poll(&consumer, POLL_INTERVAL));
+    }
+    drop(consumer);
+    shared.state().is_closed = true;
+}
+
+fn poll(consumer: &GroupConsumer, wait: Duration) {
+    let Some(Err(error)) = consumer.poll(wait) else { return };
+    let fatal = consumer.client().fatal_error().map(|(code, _)| KafkaError::Global(code));
+    // These concern the fetches that the client may send before it is paused.
+    let is_of_fetch =
+        matches!(error.rdkafka_error_code(), Some(Code::BadMessage | Code::BadCompression));
+    if let Some(error) = fatal.or(Some(error).filter(|it| !is_recoverable(it) && !is_of_fetch)) {
+        consumer.context().shared.state().failure.get_or_insert(error);
+    }
+}
+
+impl ClientContext for MemberContext {
+    fn log(&self, level: RDKafkaLogLevel, facility: &str, message: &str) {
+        self.log.log(level, facility, message);
+    }
+
+    fn error(&self, _: KafkaError, _: &str) {}
+}
+
+impl ConsumerContext for MemberContext {
+    fn pre_rebalance(&self, consumer: &GroupConsumer, _: &Rebalance<'_>) {
+        self.shared.release(consumer, self.shared.lease_time);
+    }
+
+    fn post_rebalance(&self, consumer: &GroupConsumer, rebalance: &Rebalance<'_>) {
+        let is_final = matches!(rebalance, Rebalance::Assign(_))
+            || matches!(consumer.rebalance_protocol(), RebalanceProtocol::Cooperative);
+        let paused = consumer.assignment().and_then(|all| consumer.pause(&all).map(|()| all));
+        let mut state = self.shared.state();
+        match paused {
+            Ok(all) if is_final => {
+                state.partitions = Some(all.elements().iter().map(|it| it.partition()).collect());
+            }
+            Ok(_) => {}
+            Err(error) => state.failure = Some(error),
+        }
+    }
+}
+
+/// Closes the member when the bridge exits, so that the group does not wait for its session.
+struct Closer(Arc<SharedGroup>);
+
+#[async_trait(?Send)]
+impl Canceller for Closer {
+    async fn cancel(&self) -> Result<(), Error> {
+        let started = Instant::now();
+        self.0.state().is_closing = true;
+        while !self.0.state().is_closed && started.elapsed() < CLOSE_TIME_MAX {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,65 @@
+//! The messages of the real Debezium, from Kafka Connect with its connector for PostgreSQL.
+
+use ringcache_test_support::ports::free_port;
+use ringcache_test_support::process::Process;
+
+use super::Case;
+use super::brokers::java;
+use crate::harness::{Database, example, peer};
+
+const CONNECTOR: &str = "name=shop
+connector.class=io.debezium.connector.postgresql.PostgresConnector
+plugin.name=pgoutput
+database.hostname=127.0.0.1
+database.user=postgres
+database.password=
+database.dbname=shop
+topic.prefix=shop
+skipped.operations=none
+poll.interval.ms=50
+";
+const WORKER: &str = "key.converter=org.apache.kafka.connect.json.JsonConverter
+value.converter=org.apache.kafka.connect.json.JsonConverter
+offset.storage.file.filename=offsets
+plugin.discovery=service_load
+";
+
+pub fn the_recipe_follows_postgres(case: &mut Case<'_>) {
+    let Some((jars, database)) = peer("debezium").zip(Database::postgres()) else { return };
+    case.topic.name = "shop.public.users".into();
+    let Case { topic, node, folder } = &*case;
+    topic.create(1, &[]);
+    database.query(
+        "CREATE TABLE users (id int PRIMARY KEY, name text, notes text);
+         ALTER TABLE users ALTER notes SET STORAGE EXTERNAL;
+         INSERT INTO users VALUES (1, 'Ada'), (2, 'Bo'), (3, 'Cy')",
+    );
+    let broker = topic.brokers.address(0, 0);
+    let addresses =
+        format!("bootstrap.servers={broker}\nlisteners=http://127.0.0.1:{}", free_port());
+    folder.write("worker.properties", format!("{WORKER}{addresses}"));
+    folder.write("shop.properties", format!("{CONNECTOR}database.port={}", database.port));
+    let program =
+        "org.apache.kafka.connect.cli.ConnectStandalone worker.properties shop.properties";
+    let _connect = Process::spawn(folder.path(), java(&jars, program));
+    let config = example("bridge/queues.md", "Follow a database through Debezium", "toml")
+        .replace("127.0.0.1:9092", &broker)
+        .replace("127.0.0.1:11211", &node.address().to_string());
+    let _bridge = case.start(&config);
+
+    let expect = |statement: &str, states: &[(u32, Option<&str>)]| {
+        database.query(statement);
+        for (id, name) in states {
+            let row = name.map(|name| format!(r#"{{"id":{id},"name":"{name}","notes":null}}"#));
+            node.wait_for_value(&format!("user:{id}"), row.as_deref());
+        }
+    };
+    expect("SELECT 1", &[(1, Some("Ada")), (2, Some("Bo")), (3, Some("Cy"))]);
+    expect("INSERT INTO users VALUES (4, 'Di')", &[(4, Some("Di"))]);
+    expect("UPDATE users SET name = 'Al' WHERE id = 1", &[(1, Some("Al"))]);
+    expect("DELETE FROM users WHERE id = 2", &[(2, None)]);
+    expect("UPDATE users SET id = 5 WHERE id = 3", &[(5, Some("Cy")), (3, None)]);
+    let large = "UPDATE users SET notes = repeat('x', 9000) WHERE id = 4";
+    expect(&format!("{large}; UPDATE users SET name = 'Do' WHERE id = 4"), &[(4, None)]);
+    expect("TRUNCATE users; INSERT INTO users VALUES (6, 'Ed')", &[(6, Some("Ed")), (1, None)]);
+}

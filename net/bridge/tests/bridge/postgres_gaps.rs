@@ -1,0 +1,64 @@
+//! `postgres-changes` notices a slot that has missed changes, and neither gets stuck nor holds up
+//! the database.
+
+use rustix::process::Signal;
+
+use crate::harness::{Bridge, Database, wait_for};
+use crate::postgres::{INVALIDATE, Shop, follow};
+
+#[test]
+fn a_slot_that_was_replaced_or_advanced_is_a_gap() {
+    let Some(shop) = Database::postgres().map(Shop::new) else { return };
+    let config = follow(&shop.database, INVALIDATE, &shop.node.as_target());
+    let copying =
+        config.replace("type = 'postgres-changes'", "on_gap = 'copy'\ntype = 'postgres-changes'");
+    let (advance, replace) = (
+        "SELECT pg_replication_slot_advance('ringcache_f', pg_current_wal_lsn())",
+        "SELECT pg_drop_replication_slot('ringcache_f');
+         SELECT pg_create_logical_replication_slot('ringcache_f', 'pgoutput')",
+    );
+    let mut bridge = Bridge::start(&shop.folder, &config).running();
+    shop.expect("UPDATE teams SET name = ''", "- - -");
+    for (fault, remedy, flag) in [(advance, &config, "--restart"), (replace, &copying, "--resume")]
+    {
+        drop(bridge);
+        shop.wait_until_unused();
+        shop.fill();
+        shop.database.query("UPDATE users SET name = 'new' WHERE id = 1");
+        shop.database.query(fault);
+        Bridge::start_with(&shop.folder, &config, &["check"]).fails_with("created again, advanced");
+        Bridge::start(&shop.folder, &config).fails_with("so changes were missed");
+        bridge = Bridge::start_with(&shop.folder, remedy, &["run", flag]).running();
+        shop.expect("UPDATE teams SET name = ''", "- - -");
+    }
+}
+
+#[test]
+fn refreshes_that_together_exceed_the_timeout_make_progress() {
+    let Some(shop) = Database::postgres().map(Shop::new) else { return };
+    shop.database.query("INSERT INTO users SELECT id, 'old' FROM generate_series(100, 199) id");
+    // The first queries are fast, so that the batches have grown when the slow ones begin.
+    let rule = "key = 'user:{id}'\ntables.users = {}\nvalue = '{name}'\nquery = 'SELECT name FROM \
+        users, pg_sleep(CASE WHEN id < 175 THEN 0 ELSE 0.25 END) WHERE id = {id}'";
+    let config = follow(&shop.database, rule, &(shop.node.as_target() + "\ntimeout = 4"));
+    let _bridge = Bridge::start(&shop.folder, &config).running();
+    shop.expect("UPDATE users SET name = 'new'", "new new new");
+    assert_eq!(shop.node.connect().get("user:199").as_deref(), Some("new"));
+}
+
+#[test]
+fn a_cache_that_hangs_does_not_delay_a_shutdown() {
+    let Some(mut shop) = Database::postgres().map(Shop::new) else { return };
+    // The server would wait for this long, which exceeds the deadline of the test.
+    let config = follow(&shop.database, INVALIDATE, &(shop.node.as_target() + "\ntimeout = 600"));
+    let _bridge = Bridge::start(&shop.folder, &config).running();
+    shop.expect("UPDATE teams SET name = ''", "- - -");
+    shop.node.signal("STOP");
+    shop.database.query("UPDATE users SET name = 'new'");
+    let is_sent = "SELECT 1 FROM pg_stat_replication WHERE sent_lsn >= pg_current_wal_lsn()";
+    wait_for("the change", || !shop.database.query(is_sent).is_empty());
+    let server = shop.database.server.as_mut().unwrap();
+    let pid = rustix::process::Pid::from_raw(server.pid() as i32).unwrap();
+    rustix::process::kill_process(pid, Signal::INT).unwrap();
+    assert!(server.wait().success());
+}
