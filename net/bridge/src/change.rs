@@ -83,6 +83,11 @@ impl Change {
         Self::new(key, Action::Delete, Condition::Newest)
     }
 
+    /// Returns a delete that only drops a cached value. A table ignores it.
+    pub(crate) fn discard(key: impl Into<Bytes>) -> Self {
+        Self { cause: Some("discarded"), ..Self::new(key, Action::Delete, Condition::Always) }
+    }
+
     pub(crate) fn version(&self) -> Option<u64> {
         match self.condition {
             Condition::Version(version) => Some(version),

@@ -75,7 +75,8 @@ impl Config {
         }
         for (name, pipeline) in &mut config.pipelines {
             if let SourceConfig::Kafka(kafka) = &mut pipeline.from {
-                kafka.state = config.state.clone();
+                (kafka.state, kafka.writes_to_cache) =
+                    (config.state.clone(), pipeline.to.cache().is_some());
             }
             if let TargetConfig::Cache(cache) = &mut pipeline.to {
                 let journal = config.state.join(format!("{name}.keys"));

@@ -1,7 +1,7 @@
 //! Gaps: changes that a pipeline has missed, or that its target has lost. Each end finds its own
 //! gaps. This module decides what follows, for all of them.
 
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use crate::change::{Action, Change, Condition};
 use crate::error::{Error, Result};
@@ -36,7 +36,7 @@ pub(crate) struct Gap {
 }
 
 /// What a source must do about a gap, in addition to reading again what it still has.
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, PartialEq, Deserialize, Serialize)]
 pub(crate) struct Repair {
     pub(crate) deletes_keys: bool,
 }
@@ -63,7 +63,7 @@ impl Gap {
         match on_gap {
             OnGap::Stop => Err(Error::fatal(format!(
                 "{gap}: set on_gap = \"copy\" in `from` to repair the target, or \"keep\" to \
-                 accept old values in it, and add --resume"
+                 accept old values in it"
             ))),
             OnGap::Keep if may_be_old => {
                 tracing::warn!("{name}: {gap}: continuing; the target may keep old values");

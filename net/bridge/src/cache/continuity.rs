@@ -81,7 +81,11 @@ impl CacheMark {
             let cause = format!("the records of {} come from a replica or a backup", self.server);
             Some(Gap::new(GapKind::LostChanges, cause))
         } else if is_new(loss, old[0]) {
-            lost(if self.cluster.is_some() { "has lost a group" } else { "has restarted empty" })
+            lost(match self.cluster {
+                Some(_) => "has lost a group",
+                None if self.server == known.server => "has restarted empty",
+                None => "is another server than before",
+            })
         } else if flush > old[2] && delay >= tolerance {
             lost("was flushed")
         } else {

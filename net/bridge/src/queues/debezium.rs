@@ -10,6 +10,8 @@ use crate::template::{JsonObject, member_text};
 /// What PostgreSQL's connector writes for a large value that an update has not changed: as text,
 /// and as the start of its base64.
 const UNAVAILABLE: [&str; 2] = ["__debezium_unavailable_value", "X19kZWJleml1bV91bmF2YWlsYWJsZV92"];
+const NO_PRIMARY_KEY: &str = "the message has only a row, so its key must have the fields in \
+    `key`: use the primary key, or remove ExtractNewRecordState";
 const NO_OLD_ROW: &str = "the event lacks the old values of the fields in `key`: use the primary \
     key, or make the database log whole rows (REPLICA IDENTITY FULL, binlog_row_image = FULL)";
 
@@ -21,20 +23,18 @@ pub(super) fn changes(
     message_key: Option<&[u8]>,
     body: Option<&[u8]>,
 ) -> Result<[Option<Change>; 2], String> {
-    let primary_key = message_key.and_then(|key| payload(key).ok()).flatten();
-    let own_key = primary_key.and_then(|(fields, _)| rule.key(&fields).ok());
+    let own_key = primary_key(rule, message_key);
     let delete = |key, condition| Some(Change::new(key, Action::Delete, condition));
     let Some((event, text)) = body.map(payload).transpose()?.flatten() else {
         // A tombstone follows the event of its delete, which has the fields that its key lacks.
         return Ok([None, own_key.and_then(|key| delete(key, Condition::Always))]);
     };
-    let is_envelope = ["op", "source"].iter().all(|name| event.contains_key(*name));
-    if !is_envelope {
+    let source = event.get("source").filter(|source| source.get().starts_with('{'));
+    if source.is_none() || !event.contains_key("op") {
         // The transformation ExtractNewRecordState has left only the row.
+        let key = own_key.ok_or(NO_PRIMARY_KEY)?;
         return match member_text(&event, "__deleted").as_deref() {
-            Ok("true") => {
-                Ok([None, delete(own_key.map_or_else(|| rule.key(&event), Ok)?, Condition::Always)])
-            }
+            Ok("true") => Ok([None, delete(key, Condition::Always)]),
             _ => Ok([None, Some(row_change(rule, &event, text)?)]),
         };
     }
@@ -72,6 +72,21 @@ pub(super) fn changes(
             other.escape_debug()
         )),
     }
+}
+
+/// Returns the key that the row had before this event, if the message shows it.
+pub(super) fn former_key(
+    rule: &RecordRule,
+    message_key: Option<&[u8]>,
+    body: Option<&[u8]>,
+) -> Option<Vec<u8>> {
+    let in_event = || rule.key(&row(&payload(body?).ok()??.0, "before").ok()??.0).ok();
+    primary_key(rule, message_key).or_else(in_event)
+}
+
+/// Returns the cache key if the key of the message has all of its fields.
+fn primary_key(rule: &RecordRule, message_key: Option<&[u8]>) -> Option<Vec<u8>> {
+    rule.key(&payload(message_key?).ok()??.0).ok()
 }
 
 /// Returns the members and the text of a key or a value without its schema, unless it is null.
@@ -155,7 +170,8 @@ mod tests {
     #[test]
     fn flattened_rows_and_other_formats_are_recognized() {
         let rule = "key = 'u:{id}'\nvalue = '{op}'";
-        assert_eq!(read(rule, Some(r#"{"id":1,"op":"x"}"#)).unwrap(), ["u:1=x"]);
+        assert_eq!(read(rule, Some(r#"{"id":1,"op":"t","source":"web"}"#)).unwrap(), ["u:1=t"]);
+        assert_eq!(read("key = '{mail}'", Some(r#"{"mail":"a"}"#)).unwrap_err(), NO_PRIMARY_KEY);
         assert_eq!(read(rule, Some(r#"{"__deleted":"true"}"#)).unwrap(), ["Delete u:1"]);
         assert_eq!(read(rule, Some(r#"{"schema":null,"payload":null}"#)).unwrap(), ["Delete u:1"]);
         assert!(read(rule, Some("\0\0\0\0\x01")).unwrap_err().contains("Avro"));

@@ -92,6 +92,7 @@ fn apache_kafka_passes_all_cases_and_kills() {
         groups::a_frozen_bridge_restores_no_old_value,
         gaps::removed_messages_are_a_gap,
         gaps::a_new_topic_and_moved_offsets_are_gaps,
+        gaps::two_bridges_both_find_a_gap_and_repair_all_partitions,
         gaps::removed_tombstones_are_a_gap,
         gaps::a_new_group_at_the_end_skips_nothing_after_its_start,
         gaps::an_emptied_cache_gets_only_the_newest_values,

@@ -7,7 +7,7 @@ use rdkafka::Message as _;
 use rdkafka::message::BorrowedMessage;
 
 use super::cursor::{Cursor, next_version};
-use super::positions::Positions;
+use super::positions::{OffsetFacts, Positions, ReadPosition};
 use super::reader::{DrainEnd, TopicReader};
 use super::replay::ReplayFilter;
 use super::settings::KafkaSourceConfig;
@@ -17,6 +17,9 @@ use crate::error::{Error, Result};
 
 /// The longest wait for messages, after which the source looks at its group and its topic.
 const WAIT: Duration = Duration::from_millis(100);
+/// After a crash, the first pass covers what can be read in this time. That is several times what
+/// is written between two commits.
+const REPEATS_SEARCH_TIME: Duration = Duration::from_secs(1);
 const DAMAGE_ADVICE: &str = "a batch of messages is damaged, or unpacks to more than the property \
     receive.message.max.bytes";
 
@@ -28,21 +31,53 @@ pub(super) struct Claim {
     /// See [`super::positions::KafkaPosition::truncated`].
     pub(super) truncated: Option<(i32, u64)>,
     has_one_partition: bool,
+    is_repairing: bool,
     reader: Option<TopicReader>,
     replay: Option<Replay>,
 }
 
 struct Replay {
     filter: ReplayFilter,
+    started: Instant,
     /// The reader and its offsets, until the first pass is complete.
     first_pass: Option<(TopicReader, Offsets)>,
 }
 
 impl Claim {
-    pub(super) fn new(generation: u64, cursors: BTreeMap<i32, Cursor>, partitions: i32) -> Self {
-        let has_one_partition = partitions == 1;
-        let (produced_at, truncated, reader, replay) = Default::default();
-        Self { generation, cursors, produced_at, truncated, has_one_partition, reader, replay }
+    pub(super) fn new(generation: u64, partitions: i32, truncated: Option<(i32, u64)>) -> Self {
+        Self {
+            generation,
+            cursors: BTreeMap::new(),
+            produced_at: None,
+            truncated,
+            has_one_partition: partitions == 1,
+            is_repairing: false,
+            reader: None,
+            replay: None,
+        }
+    }
+
+    /// Rewinds the partition if it lacks the group's latest `repair`. With `hides_repeats`, the
+    /// messages that a crashed bridge may have written restore no old values.
+    pub(super) fn add_partition(
+        &mut self,
+        id: i32,
+        mut position: ReadPosition,
+        facts: &OffsetFacts,
+        repair: u64,
+        hides_repeats: bool,
+    ) {
+        if position.repair < repair {
+            let (next, replay_until, read_until) = (facts.oldest, facts.end, unix_millis());
+            position = ReadPosition { next, replay_until, read_until, repair, ..position };
+            self.truncated = None;
+        }
+        self.is_repairing |= position.next < position.replay_until;
+        if !std::mem::take(&mut position.is_exact) && hides_repeats {
+            position.replay_until = facts.end;
+        }
+        let backlog_end = if position.next > facts.oldest { facts.end } else { 0 };
+        self.cursors.insert(id, Cursor::new(position, backlog_end, Instant::now()));
     }
 
     pub(super) fn positions(&self) -> Positions {
@@ -103,7 +138,8 @@ impl Claim {
         let changes = config.changes_of(message).unwrap_or_else(|reason| {
             let origin = format!("topic {}, partition {id}, offset {offset}", config.access.topic);
             batch.rejected.push(Rejection { origin, reason, key: None });
-            [None, None]
+            // If the message is skipped, the key must not keep its earlier value.
+            [config.key_of(message).map(Change::discard), None]
         });
         for mut change in changes.into_iter().flatten() {
             if let Some((rank, filter)) = ranked
@@ -141,11 +177,12 @@ impl Claim {
                 let reader = TopicReader::open(&config.access, &config.group, &replayed)?;
                 none.insert(Replay {
                     filter: ReplayFilter::new()?,
+                    started: Instant::now(),
                     first_pass: Some((reader, replayed)),
                 })
             }
         };
-        let Replay { filter, first_pass: Some((reader, offsets)) } = replay else {
+        let Replay { filter, first_pass: Some((reader, offsets)), .. } = replay else {
             return Ok(true);
         };
         for (id, end) in reader.maintain(offsets)? {
@@ -165,7 +202,12 @@ impl Claim {
         // The second pass reports the other ends.
         let continues =
             matches!(reader.drain(WAIT, note).await?, DrainEnd::Pause | DrainEnd::EndOfPartition);
-        if !continues || offsets.iter().all(|(id, next)| *next >= until(id)) {
+        let is_late = !self.is_repairing && replay.started.elapsed() > REPEATS_SEARCH_TIME;
+        if !continues || is_late || offsets.iter().all(|(id, next)| *next >= until(id)) {
+            for (id, cursor) in &mut self.cursors {
+                let until = &mut cursor.position.replay_until;
+                *until = offsets.get(id).map_or(0, |reached| *reached.min(until));
+            }
             filter.start_second_pass();
             replay.first_pass = None;
         }
@@ -200,4 +242,27 @@ fn timestamp(message: &BorrowedMessage<'_>) -> u64 {
 
 pub(super) fn unix_millis() -> u64 {
     unix_time().as_millis() as u64
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_partition_is_replayed_for_a_repair_and_filtered_after_a_crash() {
+        let facts = OffsetFacts { oldest: 2, end: 9, ..OffsetFacts::default() };
+        for (is_exact, repair, is_cache, expected) in [
+            (true, 0, true, (5, 0)),
+            (false, 0, true, (5, 9)),
+            (false, 0, false, (5, 0)),
+            (true, 1, false, (2, 9)),
+        ] {
+            let mut claim = Claim::new(0, 1, None);
+            let position = ReadPosition { next: 5, is_exact, ..ReadPosition::default() };
+            claim.add_partition(0, position, &facts, repair, is_cache);
+            let ReadPosition { next, replay_until, is_exact, .. } = claim.cursors[&0].position;
+            assert_eq!(((next, replay_until), is_exact), (expected, false));
+            assert_eq!(claim.is_repairing, repair > 0);
+        }
+    }
 }

@@ -71,6 +71,9 @@ pub(super) fn classify(error: &KafkaError, topic: &str) -> Error {
         Some(Code::UnknownTopic | Code::UnknownTopicOrPartition) => {
             Error::transient(with("create the topic, or correct `topic`"))
         }
+        Some(Code::NotLeaderForPartition | Code::LeaderNotAvailable | Code::UnknownPartition) => {
+            Error::transient(with("the topic or its leaders are changing"))
+        }
         Some(Code::NotEnoughReplicas | Code::NotEnoughReplicasAfterAppend) => {
             Error::transient(with("start the brokers that are missing"))
         }

@@ -18,7 +18,7 @@ use rdkafka::{ClientConfig, ClientContext, Offset, TopicPartitionList};
 
 use super::client::KafkaLog;
 use super::errors::{classify, invalid_settings, is_recoverable};
-use super::positions::{Positions, ReadPosition};
+use super::positions::{OffsetFacts, Positions};
 use super::topic::{list, offsets_of};
 use crate::cancel::{CancelGuard, Canceller};
 use crate::error::{Error, Result};
@@ -36,9 +36,6 @@ const CLOSE_TIME_MAX: Duration = Duration::from_millis(2500);
 type GroupConsumer = BaseConsumer<MemberContext>;
 type Request = Box<dyn FnOnce(&GroupConsumer) + Send>;
 
-/// The offset of a partition in the group, and this release's note on it.
-pub(super) type CommittedOffset = (Option<i64>, Option<ReadPosition>);
-
 /// Dropping it commits the last positions, and closes the consumer.
 pub(super) struct GroupMember {
     shared: Arc<SharedGroup>,
@@ -48,6 +45,7 @@ pub(super) struct GroupMember {
 
 struct SharedGroup {
     topic: String,
+    partitions: i32,
     lease_time: Duration,
     state: Mutex<GroupState>,
     has_written: Condvar,
@@ -59,15 +57,18 @@ pub(super) struct GroupState {
     pub(super) generation: u64,
     /// `None` until the member has joined, and during a rebalance.
     pub(super) partitions: Option<Vec<i32>>,
-    /// What the group has confirmed in this generation.
-    pub(super) committed: Positions,
-    pub(super) has_lost_offsets: bool,
+    /// The notes of all partitions, as they were last read or committed in this generation.
+    pub(super) notes: Positions,
+    /// Whether the offsets must be checked again, because they were lost or a repair has begun.
+    pub(super) is_outdated: bool,
     pub(super) failure: Option<KafkaError>,
     /// Whether a static member leaves the group when it closes, instead of keeping its place.
     pub(super) leaves: bool,
     written: Positions,
+    committed: Positions,
     lease_until: Option<Instant>,
     is_writing: bool,
+    has_abandoned_write: bool,
     is_closing: bool,
     is_closed: bool,
 }
@@ -81,15 +82,20 @@ impl GroupMember {
     /// Connects without joining. `name` is for [`crate::cancel::wait_for_abandoned`].
     pub(super) async fn new(
         config: &ClientConfig,
-        topic: &str,
+        (topic, partitions): (&str, i32),
         name: &str,
         cx: &PipelineContext,
     ) -> Result<Self> {
         let session = config.get("session.timeout.ms").and_then(|millis| millis.parse().ok());
         let lease_time = Duration::from_millis(session.unwrap_or(SESSION_MILLIS)) * 3 / 4;
         let (state, has_written) = Default::default();
-        let shared =
-            Arc::new(SharedGroup { topic: topic.to_owned(), lease_time, state, has_written });
+        let shared = Arc::new(SharedGroup {
+            topic: topic.to_owned(),
+            partitions,
+            lease_time,
+            state,
+            has_written,
+        });
         let context = MemberContext { shared: Arc::clone(&shared), log: KafkaLog::of(&cx.name) };
         let consumer = config.create_with_context(context).map_err(invalid_settings)?;
         let (requests, received) = mpsc::channel();
@@ -114,21 +120,19 @@ impl GroupMember {
         .await
     }
 
-    /// Returns the group's offset of each partition. The member then has no positions to commit.
-    pub(super) async fn offsets(
-        &self,
-        count: i32,
-        timeout: Duration,
-    ) -> Result<Vec<CommittedOffset>> {
+    /// Returns the group's offset and note of each partition. The member then has no positions to
+    /// commit.
+    pub(super) async fn offsets(&self, timeout: Duration) -> Result<Vec<OffsetFacts>> {
         self.call(move |consumer, shared| {
             shared.commit(consumer);
             shared.state().forget_positions();
-            let wanted = list(&shared.topic, (0..count).map(|id| (id, Offset::Invalid)))?;
-            let found = consumer.committed_offsets(wanted, timeout)?;
-            let offsets = offsets_of(&found)?;
-            let note =
-                |id| serde_json::from_str(found.find_partition(&shared.topic, id)?.metadata()).ok();
-            Ok((0..count).map(|id| (offsets.get(&id).copied(), note(id))).collect())
+            let found = shared.fetch_offsets(consumer, timeout)?;
+            let mut state = shared.state();
+            // Before the group has a member, any bridge may still replace the first notes.
+            if state.partitions.is_some() {
+                state.notes = notes_of(&found);
+            }
+            Ok(found)
         })
         .await
     }
@@ -142,10 +146,10 @@ impl GroupMember {
         state.is_writing
     }
 
-    /// Notes that the target has all messages before `positions`.
-    pub(super) fn end_write(&self, generation: u64, positions: Positions) {
+    /// Notes that the target has all messages before these positions, of this generation.
+    pub(super) fn end_write(&self, written: Option<(u64, Positions)>) {
         let mut state = self.state();
-        if state.generation == generation {
+        if let Some((_, positions)) = written.filter(|it| it.0 == state.generation) {
             state.written = positions;
         }
         state.is_writing = false;
@@ -168,7 +172,8 @@ impl GroupMember {
 
 impl Drop for GroupMember {
     fn drop(&mut self) {
-        self.state().is_writing = false;
+        let mut state = self.state();
+        state.has_abandoned_write = std::mem::take(&mut state.is_writing);
         self.shared.has_written.notify_all();
     }
 }
@@ -179,8 +184,23 @@ impl GroupState {
     }
 
     fn forget_positions(&mut self) {
-        (self.written, self.committed) = Default::default();
-        (self.lease_until, self.has_lost_offsets) = (None, false);
+        (self.written, self.committed, self.notes) = Default::default();
+        (self.lease_until, self.is_outdated) = (None, false);
+    }
+
+    /// Compares the group's offsets with those that were known. Returns whether they may be
+    /// replaced.
+    fn accept(&mut self, found: &[OffsetFacts]) -> bool {
+        let is_lost = (0..)
+            .zip(found)
+            .any(|(id, it)| self.notes.get(&id).is_some_and(|known| it.has_lost(known)));
+        let notes = notes_of(found);
+        let latest = notes.values().map(|note| note.repair).max().unwrap_or(0);
+        self.is_outdated |= is_lost || self.written.values().any(|own| own.repair < latest);
+        if !self.is_outdated {
+            self.notes = notes;
+        }
+        !self.is_outdated
     }
 }
 
@@ -199,12 +219,34 @@ impl SharedGroup {
         Ok(list)
     }
 
+    fn fetch_offsets(
+        &self,
+        consumer: &GroupConsumer,
+        timeout: Duration,
+    ) -> KafkaResult<Vec<OffsetFacts>> {
+        let wanted = list(&self.topic, (0..self.partitions).map(|id| (id, Offset::Invalid)))?;
+        let found = consumer.committed_offsets(wanted, timeout)?;
+        let (offsets, mut all) =
+            (offsets_of(&found)?, vec![OffsetFacts::default(); self.partitions as usize]);
+        for element in found.elements() {
+            if let Some(facts) = all.get_mut(element.partition() as usize) {
+                facts.committed = offsets.get(&element.partition()).copied();
+                facts.note = serde_json::from_str(element.metadata()).ok();
+            }
+        }
+        Ok(all)
+    }
+
     /// Ends the generation, after waiting up to `patience` for the write in progress.
     fn release(&self, consumer: &GroupConsumer, patience: Duration) {
         let mut state = self.state();
         state.partitions = None;
         let is_awaited = |state: &mut GroupState| state.is_writing && state.has_lease();
-        drop(self.has_written.wait_timeout_while(state, patience, is_awaited));
+        let waited = self.has_written.wait_timeout_while(state, patience, is_awaited);
+        let (mut state, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        let is_exact = !state.is_writing && !state.has_abandoned_write;
+        state.written.values_mut().for_each(|position| position.is_exact = is_exact);
+        drop(state);
         if !consumer.assignment_lost() {
             self.commit(consumer);
         }
@@ -219,29 +261,28 @@ impl SharedGroup {
         let attempt = || {
             // Deleting a topic deletes its offsets. A commit would hide that, and the client would
             // read a new topic of the same name from the old offsets.
-            let known =
-                Vec::from_iter(self.state().committed.keys().map(|id| (*id, Offset::Invalid)));
-            if !known.is_empty() {
-                let found =
-                    consumer.committed_offsets(list(&self.topic, known)?, self.lease_time / 2)?;
-                if offsets_of(&found)?.len() < found.count() {
-                    return Ok(false);
-                }
+            let found = self.fetch_offsets(consumer, self.lease_time / 2)?;
+            if !self.state().accept(&found) {
+                return Ok(false);
             }
             consumer.commit(&self.list_with_notes(&written)?, CommitMode::Sync).map(|()| true)
         };
         match (!written.is_empty()).then(attempt) {
             Some(Ok(true)) => {
                 let mut state = self.state();
+                state.notes.extend(&written);
                 (state.committed, state.lease_until) = (written, Some(started + self.lease_time));
             }
-            Some(Ok(false)) => self.state().has_lost_offsets = true,
             Some(Err(error)) if !classify(&error, "").is_transient() => {
                 self.state().failure.get_or_insert(error);
             }
-            Some(Err(_)) | None => {}
+            _ => {}
         }
     }
+}
+
+fn notes_of(offsets: &[OffsetFacts]) -> Positions {
+    (0..).zip(offsets).filter_map(|(id, facts)| Some((id, facts.note?))).collect()
 }
 
 /// The thread of the member.
@@ -264,6 +305,12 @@ fn run(consumer: GroupConsumer, requests: &Receiver<Request>) {
         }
     }
     shared.state().is_closing = true;
+    // A client that closes while it joins does not leave, so the group would wait for its session.
+    let (started, is_joining) =
+        (Instant::now(), consumer.subscription().is_ok_and(|it| it.count() > 0));
+    while is_joining && shared.state().generation == 0 && started.elapsed() < CLOSE_TIME_MAX / 4 {
+        poll(&consumer, POLL_INTERVAL);
+    }
     // A closing client sends no further requests of this kind.
     shared.release(&consumer, CLOSE_TIME_MAX / 2);
     if shared.state().leaves {

@@ -7,6 +7,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::gap::Repair;
+
 /// How far a partition was read. It is committed as the metadata of the offset `next`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Deserialize, Serialize)]
 pub(super) struct ReadPosition {
@@ -19,6 +21,14 @@ pub(super) struct ReadPosition {
     pub(super) replay_until: i64,
     /// The number of partitions at the group's first start. Later ones are read from offset 0.
     pub(super) first_partitions: i32,
+    /// The Unix time in milliseconds at which the partition got its first offset. Another one shows
+    /// that the offsets were lost, although a bridge has committed new ones since.
+    pub(super) origin: u64,
+    /// The number of the last repair. A partition is read again if another has a higher one, so a
+    /// repair covers the partitions of all bridges.
+    pub(super) repair: u64,
+    /// Whether no message from `next` on was written. That is known only after an orderly release.
+    pub(super) is_exact: bool,
 }
 
 pub(super) type Positions = BTreeMap<i32, ReadPosition>;
@@ -28,19 +38,14 @@ pub(super) type Positions = BTreeMap<i32, ReadPosition>;
 pub(super) struct KafkaPosition {
     pub(super) topic: String,
     pub(super) group: String,
-    /// What the group has confirmed, without the times.
+    /// The notes of all partitions, without `read_until`.
     pub(super) committed: Positions,
-    pub(super) pending: Option<PendingRepair>,
+    /// The cause of a gap to which `on_gap` has not been applied yet.
+    pub(super) gap: Option<String>,
+    /// Set until the group's offsets have returned to the oldest messages.
+    pub(super) repair: Option<Repair>,
     /// The partition and the timestamp of Debezium's last truncate.
     pub(super) truncated: Option<(i32, u64)>,
-}
-
-#[derive(Clone, PartialEq, Deserialize, Serialize)]
-pub(super) enum PendingRepair {
-    /// A gap with this cause, to which `on_gap` has not been applied yet.
-    Gap(String),
-    /// The group's offsets must return to the oldest messages.
-    Replay { deletes_keys: bool },
 }
 
 /// The property `auto.offset.reset`: where a new group starts.
@@ -62,8 +67,13 @@ pub(super) struct OffsetFacts {
 }
 
 impl OffsetFacts {
-    /// Returns where the partition `id` is read, and the cause if that leaves a gap. `saved` is the
-    /// checkpoint's copy, and `first` the position of a group that has never read it.
+    /// Whether the group no longer has the offsets of which `saved` is a copy.
+    pub(super) fn has_lost(&self, saved: &ReadPosition) -> bool {
+        self.committed.is_none() || self.note.is_some_and(|note| note.origin != saved.origin)
+    }
+
+    /// Returns where the partition `id` is read, and the cause if that skips messages. `saved` is
+    /// the checkpoint's copy, and `first` the position of a group that has never read it.
     pub(super) fn resume(
         &self,
         id: i32,
@@ -72,12 +82,16 @@ impl OffsetFacts {
     ) -> (ReadPosition, Option<String>) {
         let Self { oldest, end, committed, .. } = *self;
         let note = self.note.filter(|note| Some(note.next) == committed);
-        let known = note.or(saved.map(|saved| ReadPosition { version: saved.version, ..first }));
+        let known = note.or(saved.map(|saved| ReadPosition {
+            version: saved.version,
+            origin: if committed.is_some() { saved.origin } else { first.origin },
+            ..first
+        }));
         let at = |next| ReadPosition { next, ..known.unwrap_or(first) };
         let gap = |next, cause: String| (at(next), Some(format!("partition {id}: {cause}")));
         let next = match (committed, saved) {
             (Some(next), _) => next,
-            (None, Some(_)) => return gap(oldest, OFFSETS_ARE_GONE.into()),
+            (None, Some(_)) => oldest,
             (None, None) if id >= first.first_partitions => 0,
             (None, None) => first.next.max(oldest),
         };
@@ -93,7 +107,7 @@ impl OffsetFacts {
     }
 }
 
-const OFFSETS_ARE_GONE: &str =
+pub(super) const OFFSETS_ARE_GONE: &str =
     "the group's offsets are gone: they have expired, or the topic or the group was deleted";
 
 #[cfg(test)]
@@ -101,12 +115,23 @@ mod tests {
     use super::*;
 
     #[test]
+    fn offsets_that_are_gone_or_have_another_origin_are_lost() {
+        let saved = ReadPosition { origin: 5, ..ReadPosition::default() };
+        let with = |committed, origin: Option<u64>| {
+            let note = origin.map(|origin| ReadPosition { origin, ..saved });
+            OffsetFacts { committed, note, ..OffsetFacts::default() }.has_lost(&saved)
+        };
+        assert!(with(None, None) && with(Some(0), Some(6)));
+        assert!(!with(Some(0), Some(5)) && !with(Some(0), None));
+    }
+
+    #[test]
     fn every_way_to_miss_messages_is_a_gap() {
         let at = |next| ReadPosition { next, first_partitions: 2, ..ReadPosition::default() };
         for (id, committed, is_own, saved, expected) in [
             (0, None, false, None, (15, None)),
             (2, None, false, None, (10, Some("removed the unread offsets 0 to 9"))),
-            (0, None, false, Some(12), (10, Some("offsets are gone"))),
+            (0, None, false, Some(12), (10, None)),
             (0, Some(9), true, None, (10, Some("removed the unread offsets 9 to 9"))),
             (0, Some(21), true, None, (10, Some("it ends at 20"))),
             (0, Some(18), false, Some(12), (18, Some("offset to 18"))),

@@ -19,6 +19,7 @@ use super::source::KafkaSource;
 use crate::change::{Action, Change, KeyShare};
 use crate::error::{Error, Result};
 use crate::gap::{GapKind, OnGap};
+use crate::json;
 use crate::pipeline::{PipelineContext, Source};
 use crate::queues::debezium;
 use crate::queues::message::{Format, MESSAGE_BYTES_MAX, Message, RecordRule, too_large};
@@ -44,6 +45,9 @@ pub(crate) struct KafkaSourceConfig {
     /// The folder of the checkpoint, which only one bridge can use for this pipeline.
     #[serde(skip)]
     pub(crate) state: PathBuf,
+    /// A cache needs only the newest change of each key.
+    #[serde(skip)]
+    pub(crate) writes_to_cache: bool,
     /// Set when another machine turns out to have the same name and folder. Shared by all clones.
     #[serde(skip)]
     pub(super) has_twin: Arc<AtomicBool>,
@@ -55,6 +59,9 @@ impl KafkaSourceConfig {
         cx: &PipelineContext,
         position: Option<&Value>,
     ) -> Result<Box<dyn Source>> {
+        if self.group.is_empty() {
+            return Err(Error::fatal("`group` is empty: name a consumer group"));
+        }
         if self.record.is_some() && self.debezium.is_some() {
             return Err(Error::fatal("set either `record` or `debezium`"));
         }
@@ -135,6 +142,15 @@ impl KafkaSourceConfig {
         config.set("auto.offset.reset", "latest").set("max.partition.fetch.bytes", "1");
         config.remove("fetch.message.max.bytes");
         Ok(config)
+    }
+
+    /// The key that a rejected message would have changed, if it shows that.
+    pub(super) fn key_of(&self, received: &BorrowedMessage<'_>) -> Option<Vec<u8>> {
+        match (&self.debezium, &self.record) {
+            (Some(rule), _) => debezium::former_key(rule, received.key(), received.payload()),
+            (_, Some(rule)) => rule.key(&json::parse(received.payload()?).ok()?).ok(),
+            _ => received.key().filter(|key| !key.is_empty()).map(<[u8]>::to_vec),
+        }
     }
 
     /// Errors: the message does not match the settings.

@@ -18,12 +18,12 @@ use super::claim::{Claim, unix_millis};
 use super::cursor::Cursor;
 use super::errors::classify;
 use super::member::GroupMember;
-use super::positions::{FirstOffset, KafkaPosition, OffsetFacts, PendingRepair, ReadPosition};
+use super::positions::{FirstOffset, KafkaPosition, OFFSETS_ARE_GONE, OffsetFacts, ReadPosition};
 use super::reader::{DrainEnd, TopicReader};
 use super::settings::KafkaSourceConfig;
 use super::topic::{self, Offsets, TopicProbe, TopicSettings};
 use crate::cancel;
-use crate::change::{Action, Batch, Change, Condition};
+use crate::change::{Action, Batch, Change};
 use crate::error::{Error, Result};
 use crate::gap::{Gap, Repair};
 use crate::pipeline::{PipelineContext, Source};
@@ -69,9 +69,13 @@ impl KafkaSource {
             probe.offsets(partitions, if is_newest { Offset::End } else { Offset::Beginning });
         let (first, name) = (first.await?, format!("kafka:{}", cx.name));
         cancel::wait_for_abandoned(&name).await;
-        let member =
-            GroupMember::new(&config.member_config(&cx.name, partitions)?, &topic, &name, cx)
-                .await?;
+        let member = GroupMember::new(
+            &config.member_config(&cx.name, partitions)?,
+            (&topic, partitions),
+            &name,
+            cx,
+        )
+        .await?;
         let saved = saved.and_then(|saved| KafkaPosition::deserialize(saved).ok());
         let position = saved.filter(|saved| saved.topic == topic && saved.group == group);
         let position = position.unwrap_or(KafkaPosition { topic, group, ..<_>::default() });
@@ -112,33 +116,39 @@ impl KafkaSource {
         reader.drain(self.cx.timeout / 4, |_| false).await.map(drop)
     }
 
-    /// Returns a cursor for each of `ids`, and the cause of a gap in one of them.
-    async fn resume(
-        &self,
-        ids: &[i32],
-    ) -> Result<Vec<(i32, OffsetFacts, ReadPosition, Option<String>)>> {
-        let committed = self.member.offsets(self.partitions, self.cx.timeout / 2).await?;
+    /// Returns for each partition its offsets, where it is read, and the cause of a gap before
+    /// that.
+    async fn resume(&self) -> Result<Vec<(OffsetFacts, ReadPosition, Option<String>)>> {
+        let committed = self.member.offsets(self.cx.timeout / 2).await?;
         let oldest = self.probe.offsets(self.partitions, Offset::Beginning).await?;
         let ends = self.probe.offsets(self.partitions, Offset::End).await?;
-        let notes = committed.iter().filter_map(|(_, note)| note.as_ref());
-        let counts = notes.chain(self.position.committed.values()).map(|it| it.first_partitions);
+        let notes = || committed.iter().filter_map(|facts| facts.note.as_ref());
+        let counts = notes().chain(self.position.committed.values()).map(|it| it.first_partitions);
         let first_partitions = counts.min().unwrap_or(self.partitions);
-        let resume = |&id: &i32| {
-            let (committed, note) = *committed.get(id as usize).ok_or_else(more_partitions)?;
+        let repair = notes().map(|note| note.repair).max().unwrap_or(0);
+        let resume = |(id, facts): (i32, &OffsetFacts)| {
             let saved = self.position.committed.get(&id);
-            let is_new = committed.is_none() && saved.is_none() && id < first_partitions;
+            let is_new = facts.committed.is_none() && saved.is_none() && id < first_partitions;
             if is_new && self.config.first_offset() == FirstOffset::Refused {
                 return Err(Error::fatal(
                     "auto.offset.reset is error: set the offsets of the group",
                 ));
             }
-            let facts = OffsetFacts { oldest: oldest[&id], end: ends[&id], committed, note };
-            let (next, read_until) = (self.first[&id].min(facts.end), unix_millis());
-            let first = ReadPosition { next, read_until, first_partitions, ..<_>::default() };
+            let facts = OffsetFacts { oldest: oldest[&id], end: ends[&id], ..*facts };
+            let (next, now) = (self.first[&id].min(facts.end), unix_millis());
+            let first = ReadPosition {
+                next,
+                read_until: now,
+                origin: now,
+                first_partitions,
+                repair,
+                is_exact: true,
+                ..ReadPosition::default()
+            };
             let (position, gap) = facts.resume(id, saved, first);
-            Ok((id, facts, position, gap))
+            Ok((facts, position, gap))
         };
-        ids.iter().map(resume).collect()
+        (0..).zip(&committed).map(resume).collect()
     }
 
     /// Returns whether `claim` has the partitions that the group has assigned.
@@ -152,27 +162,33 @@ impl KafkaSource {
             tokio::time::sleep(GROUP_POLL_INTERVAL).await;
             return Ok(false);
         };
-        let replays = matches!(self.position.pending, Some(PendingRepair::Replay { .. }));
-        let mut cursors = std::collections::BTreeMap::new();
-        for (id, facts, mut position, gap) in self.resume(&ids).await? {
-            if let Some(cause) = gap.filter(|_| !self.accepts_gap) {
-                self.note_gap(&cause);
-                return Ok(false);
-            }
-            if replays {
-                (position.next, position.replay_until) = (facts.oldest, facts.end);
-            }
-            if replays || self.accepts_gap {
+        let all = self.resume().await?;
+        let own = ids.iter().map(|id| all.get(*id as usize).map(|found| (*id, found)));
+        let own: Vec<_> = own.collect::<Option<_>>().ok_or_else(more_partitions)?;
+        let saved = &self.position.committed;
+        let is_lost =
+            (0..).zip(&all).any(|(id, it)| saved.get(&id).is_some_and(|old| it.0.has_lost(old)));
+        let gap =
+            is_lost.then_some(OFFSETS_ARE_GONE).or(own.iter().find_map(|(_, it)| it.2.as_deref()));
+        if let Some(cause) = gap.filter(|_| !self.accepts_gap) {
+            self.note_gap(cause);
+            return Ok(false);
+        }
+        // A repair is announced only after its clear, which would undo the work of other bridges.
+        let mut repair = all.iter().map(|it| it.1.repair).max().unwrap_or(0);
+        if self.position.repair.is_some_and(|own| !own.deletes_keys) {
+            repair = unix_millis().max(repair + 1);
+        }
+        let mut claim = Claim::new(generation, self.partitions, self.position.truncated);
+        for (id, (facts, mut position, _)) in own.into_iter().map(|(id, it)| (id, it.clone())) {
+            if self.accepts_gap {
                 position.read_until = unix_millis();
             }
-            let backlog_end = if position.next > facts.oldest { facts.end } else { 0 };
-            cursors.insert(id, Cursor::new(position, backlog_end, Instant::now()));
+            claim.add_partition(id, position, &facts, repair, self.config.writes_to_cache);
         }
         if std::mem::take(&mut self.accepts_gap) {
             self.position.committed.clear();
         }
-        let mut claim = Claim::new(generation, cursors, self.partitions);
-        claim.truncated = self.position.truncated.filter(|_| !replays);
         self.member.state().leaves =
             self.config.chooses_instance() && ids.len() < self.partitions as usize;
         self.claim = Some(claim);
@@ -195,23 +211,24 @@ impl KafkaSource {
         }
         let timeless =
             |(id, it): (&i32, &ReadPosition)| (*id, ReadPosition { read_until: 0, ..*it });
-        self.position.committed.extend(state.committed.iter().map(timeless));
-        // The next claim finds that the offsets are missing.
-        self.claim.take_if(|_| state.has_lost_offsets);
+        // Notes that show a gap must not replace those by which it is found.
+        if self.claim.as_ref().is_some_and(|claim| claim.generation == state.generation) {
+            self.position.committed.extend(state.notes.iter().map(timeless));
+        }
+        self.claim.take_if(|_| state.is_outdated);
         Ok((state.generation, state.partitions.clone()))
     }
 
     /// Discards what was read since the last write.
     fn note_gap(&mut self, cause: &str) {
         let cause = format!("Kafka topic {}: {cause}", self.position.topic);
-        (self.claim, self.position.pending) = (None, Some(PendingRepair::Gap(cause)));
+        (self.claim, self.position.gap) = (None, Some(cause));
     }
 
     fn apply_on_gap(&mut self) -> Result<()> {
-        if let Some(PendingRepair::Gap(cause)) = &self.position.pending {
-            let gap = Gap::in_source(cause);
-            let Repair { deletes_keys } = self.cx.handle_gap(&gap, self.config.on_gap(gap.kind))?;
-            self.position.pending = deletes_keys.then_some(PendingRepair::Replay { deletes_keys });
+        if let Some(gap) = self.position.gap.take().map(Gap::in_source) {
+            let repair = self.cx.handle_gap(&gap, self.config.on_gap(gap.kind))?;
+            self.position.repair = repair.deletes_keys.then_some(repair).or(self.position.repair);
             (self.claim, self.accepts_gap) = (None, true);
         }
         Ok(())
@@ -301,18 +318,18 @@ impl KafkaSource {
     }
 
     fn end_write(&self) {
-        if let Some(claim) = self.claim.as_ref().filter(|_| !self.cx.dry_run) {
-            self.member.end_write(claim.generation, claim.positions());
-        }
+        let claim = self.claim.as_ref().filter(|_| !self.cx.dry_run);
+        self.member.end_write(claim.map(|claim| (claim.generation, claim.positions())));
     }
 
-    /// A pending repair is saved before it begins.
+    /// A gap is saved before it is handled, and a repair before it begins.
     fn due_position(&mut self) -> Option<Value> {
         self.position.truncated =
             self.claim.as_ref().map_or(self.position.truncated, |it| it.truncated);
         let (reported, at) = &self.reported;
-        let is_urgent = (&reported.pending, reported.truncated)
-            != (&self.position.pending, self.position.truncated);
+        let is_urgent = reported.gap != self.position.gap
+            || (reported.repair, reported.truncated)
+                != (self.position.repair, self.position.truncated);
         let is_due = is_urgent || at.is_none_or(|at| at.elapsed() >= CHECKPOINT_INTERVAL);
         (is_due && *reported != self.position).then(|| {
             self.reported = (self.position.clone(), Some(Instant::now()));
@@ -325,7 +342,7 @@ impl KafkaSource {
 impl Source for KafkaSource {
     /// Reading again restores lost changes too, so no key is deleted.
     fn repair(&mut self, _: Repair) {
-        self.position.pending.get_or_insert(PendingRepair::Replay { deletes_keys: false });
+        self.position.repair.get_or_insert(Repair { deletes_keys: false });
     }
 
     async fn activate(&mut self) -> Result<()> {
@@ -333,10 +350,11 @@ impl Source for KafkaSource {
         if self.cx.dry_run {
             return Ok(());
         }
+        self.apply_on_gap()?;
         // Joining takes seconds. A restart in that time must not move the start of a new group.
-        let all = self.resume(&Vec::from_iter(0..self.partitions)).await?.into_iter();
-        let new = all.filter(|(_, facts, _, gap)| facts.committed.is_none() && gap.is_none());
-        self.member.join(new.map(|(id, _, position, _)| (id, position)).collect()).await
+        let all = (0..).zip(self.resume().await?).filter(|_| self.position.committed.is_empty());
+        let new = all.filter(|(_, (facts, _, gap))| facts.committed.is_none() && gap.is_none());
+        self.member.join(new.map(|(id, (_, position, _))| (id, position)).collect()).await
     }
 
     async fn read(&mut self) -> Result<Option<Batch>> {
@@ -344,25 +362,29 @@ impl Source for KafkaSource {
             if let Some(position) = self.due_position() {
                 return Ok(Some(Batch { position: Some(position), ..Batch::default() }));
             }
-            self.apply_on_gap()?;
+            if self.position.gap.is_some() {
+                self.apply_on_gap()?;
+                continue;
+            }
             self.note_sample()?;
             if !self.follow_group().await? {
                 continue;
             }
-            if let Some(PendingRepair::Replay { deletes_keys }) = self.position.pending {
-                // The lease shows that the group has the rewound offsets.
-                if self.begin_write().await? {
-                    self.position.pending = None;
-                    self.reported.0.pending = Some(PendingRepair::Replay { deletes_keys });
-                    let changes =
-                        Vec::from_iter(Repair { deletes_keys }.clear(self.config.prefix()));
-                    return Ok(Some(Batch {
-                        changes,
-                        position: self.due_position(),
-                        ..<_>::default()
-                    }));
+            let has_partitions = self.claim.as_ref().is_some_and(|it| !it.cursors.is_empty());
+            if let Some(repair) = self.position.repair.filter(|_| has_partitions) {
+                // The lease shows that the group has the offsets of this claim.
+                if !self.begin_write().await? {
+                    continue;
                 }
-                continue;
+                self.position.repair =
+                    repair.deletes_keys.then_some(Repair { deletes_keys: false });
+                self.claim.take_if(|_| repair.deletes_keys);
+                let changes = Vec::from_iter(repair.clear(self.config.prefix()));
+                return Ok(Some(Batch {
+                    changes,
+                    position: self.due_position(),
+                    ..Batch::default()
+                }));
             }
             let batch = self.read_claim().await?;
             if batch.changes.is_empty() && batch.rejected.is_empty() {
@@ -389,11 +411,10 @@ impl Source for KafkaSource {
     /// Another bridge may have written newer values, which only a version would have protected.
     fn retract(&self, changes: &[Change]) -> Vec<Change> {
         let values = changes.iter().filter(|it| matches!(it.action, Action::Set { .. }));
-        let delete = |it: &Change| Change {
-            cause: Some("discarded"),
-            ..Change::new(it.key.clone(), Action::Delete, Condition::Always)
-        };
-        values.filter(|it| it.version().is_none()).map(delete).collect()
+        values
+            .filter(|it| it.version().is_none())
+            .map(|it| Change::discard(it.key.clone()))
+            .collect()
     }
 
     async fn commit(&mut self) -> Result<()> {

@@ -1,7 +1,7 @@
 //! Fault injection: kills the processes of a scenario at random moments.
 //!
 //! `RINGCACHE_BRIDGE_KILLS` sets the number of runs. By default, each process is killed once.
-//! `RINGCACHE_BRIDGE_SPARE` names a process that is never killed, because it starts too slowly.
+//! `RINGCACHE_BRIDGE_SPARE` lists processes that are never killed, separated by commas.
 
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
@@ -30,7 +30,8 @@ fn kills() -> Option<u64> {
 
 pub fn campaign<S: Scenario>(scenario: &mut S) {
     let spared = std::env::var("RINGCACHE_BRIDGE_SPARE").unwrap_or_default();
-    let victims: Vec<_> = S::VICTIMS.iter().filter(|victim| **victim != spared).collect();
+    let victims: Vec<_> =
+        S::VICTIMS.iter().filter(|victim| spared.split(',').all(|name| name != **victim)).collect();
     for run in 1..=kills().unwrap_or(victims.len() as u64) {
         let random = |bound: usize| RandomState::new().hash_one(run) as usize % bound;
         let victim = victims.get(run as usize - 1).unwrap_or(&victims[random(victims.len())]);

@@ -1,9 +1,11 @@
 //! Messages that were never read, and records that an end has lost.
 
+use ringcache_test_support::server::Directory;
+
 use super::Case;
 use super::messages::VALUES;
 use super::topic::COMPACTED;
-use crate::harness::Bridge;
+use crate::harness::{Bridge, wait_for};
 
 /// With this protocol, a stopped bridge leaves its group.
 const LEAVING: &str = ", format = 'value', properties = { 'group.protocol' = 'consumer' }";
@@ -64,6 +66,52 @@ pub fn a_new_topic_and_moved_offsets_are_gaps(case: &mut Case<'_>) {
     case.expect_gap(LEAVING, "so changes were missed", "copy", None);
 }
 
+pub fn two_bridges_both_find_a_gap_and_repair_all_partitions(case: &mut Case<'_>) {
+    let Case { topic, node, .. } = &*case;
+    let folders = [(); 3].map(|()| Directory::create());
+    let start = |at: usize, more: &str| {
+        let settings = ", format = 'value', properties = { 'heartbeat.interval.ms' = '200' }";
+        Bridge::start(&folders[at], &case.consuming(&format!("{settings}{more}")))
+    };
+    let fill = |name: &str| (0..2).for_each(|id| topic.publish(id, &[&format!("{name}{id}=1")]));
+    let expect = |name: &str, value| {
+        (0..2).for_each(|id| node.wait_for_value(&format!("{name}{id}"), value))
+    };
+    let wait_for_notes = |at: usize| {
+        wait_for("the notes", || {
+            let saved = std::fs::read_to_string(folders[at].path().join("state/p.json"));
+            saved.unwrap_or_default().matches(r#""next":1"#).count() == 2
+        });
+    };
+    topic.create(2, &[]);
+    let both = [0, 1].map(|at| start(at, ""));
+    fill("old");
+    [0, 1].into_iter().for_each(wait_for_notes);
+    both.into_iter().for_each(Bridge::stop);
+    topic.delete();
+    topic.create(2, &[]);
+    fill("new");
+    // This one commits new offsets for both partitions.
+    let first = start(0, ", on_gap = 'copy'");
+    expect("old", None);
+    expect("new", Some("1"));
+    start(1, "").fails_with("the group's offsets are gone");
+    let mut second = start(1, ", on_gap = 'copy'");
+    second.process.wait_for_log("deleting the keys");
+    fill("last");
+    expect("last", Some("1"));
+    expect("new", Some("1"));
+
+    // Only the first bridge knows the cache from before the flush.
+    [first, second].into_iter().for_each(Bridge::stop);
+    assert_eq!(node.ask("flush_all"), "OK");
+    let _newcomer = start(2, "");
+    fill("later");
+    expect("later", Some("1"));
+    let _first = start(0, "");
+    expect("new", Some("1"));
+}
+
 pub fn removed_tombstones_are_a_gap(case: &mut Case<'_>) {
     case.topic.create(1, &COMPACTED);
     case.topic.publish(0, &["first=1"]);
@@ -108,7 +156,7 @@ pub fn a_new_topic_gets_all_records_again(case: &mut Case<'_>) {
     case.topic.create(1, &[]);
     let mut bridge = case.start(&case.publishing(VALUES));
     case.node.connect().set("kept", "1");
-    crate::harness::wait_for("a mark with the message", || {
+    wait_for("a mark with the message", || {
         case.node.connect().set("tick", "1");
         let saved = std::fs::read(case.folder.path().join("state/out.json")).unwrap_or_default();
         let saved: serde_json::Value = serde_json::from_slice(&saved).unwrap_or_default();

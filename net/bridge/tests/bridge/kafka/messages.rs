@@ -53,11 +53,13 @@ pub fn offsets_are_committed_only_after_the_write(case: &mut Case<'_>) {
 
 pub fn a_bad_message_stops_the_bridge_or_is_skipped(case: &mut Case<'_>) {
     case.topic.create(1, &[]);
-    case.topic.publish(0, &["=NaN", r#"={"id":7,"name":"Ada"}"#]);
+    case.topic.publish(0, &["=NaN", r#"={"id":8}"#, r#"={"id":7,"name":"Ada"}"#]);
+    case.node.connect().set("u:8", "old");
     let config = case.consuming(", record = { key = 'u:{id}', value = '{name}' }");
     case.start(&config).fails_with("partition 0, offset 0: invalid JSON");
     let _bridge = case.start(&(config + "on_error = 'skip'"));
     case.node.wait_for_value("u:7", Some("Ada"));
+    case.node.wait_for_value("u:8", None);
 }
 
 pub fn a_damaged_batch_stops_the_bridge_or_is_skipped(case: &mut Case<'_>) {
