@@ -202,7 +202,7 @@ mod tests {
     #[test]
     fn a_value_of_the_wrong_type_names_its_setting() {
         let error = Config::parse(&FILE.replace("path", "flags = '1500', path")).err().unwrap();
-        assert!(error.contains("expected u32") && error.contains("from.file.flags"), "{error}");
+        assert!(error.contains("expected u32") && error.contains("from.flags"), "{error}");
     }
 
     #[test]

@@ -98,6 +98,13 @@ fn a_target_reports_large_values_missing_rights_and_silence() {
     refuse(RDKafkaRespErr::RD_KAFKA_RESP_ERR_MSG_SIZE_TOO_LARGE);
     node.connect().set("in-a-large-batch", "2");
     assert_eq!(kafka.receive("in-a-large-batch")["value"], "2");
+    kafka.0.request_errors(
+        RDKafkaApiKey::Produce,
+        &[RDKafkaRespErr::RD_KAFKA_RESP_ERR_INVALID_RECORD; 2],
+    );
+    node.connect().set("invalid", "2");
+    bridge.process.wait_for_log("skipped key invalid: the broker refuses the message as invalid");
+    assert_eq!(kafka.receive("invalid")["cause"], "evicted");
     kafka.0.broker_round_trip_time(1, DEADLINE).unwrap();
     node.connect().set("slow", "3");
     bridge.process.wait_for_log("did not answer");
