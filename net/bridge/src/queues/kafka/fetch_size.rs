@@ -16,10 +16,16 @@ const QUIET_REPORTS: u32 = 50;
 #[derive(Clone, Copy)]
 pub(super) struct FetchSize {
     pub(super) bytes: u64,
-    /// The totals of the last report.
-    received: u64,
-    unpacked: u64,
+    last: FetchTotals,
     quiet_reports: u32,
+}
+
+/// What a client has received since it was created.
+#[derive(Clone, Copy, Default)]
+pub(super) struct FetchTotals {
+    pub(super) responses: u64,
+    pub(super) bytes: u64,
+    pub(super) unpacked_bytes: u64,
 }
 
 impl Default for FetchSize {
@@ -30,24 +36,24 @@ impl Default for FetchSize {
 
 impl FetchSize {
     fn of(bytes: u64) -> Self {
-        Self {
-            bytes: bytes.clamp(BYTES_MIN, BYTES_MAX),
-            received: 0,
-            unpacked: 0,
-            quiet_reports: 0,
-        }
+        let bytes = bytes.clamp(BYTES_MIN, BYTES_MAX);
+        Self { bytes, last: FetchTotals::default(), quiet_reports: 0 }
     }
 
-    /// Takes a client's totals of bytes, and the number of messages that it has not fetched yet.
-    /// Returns the size for a new client, if this one should be replaced.
-    pub(super) fn update(&mut self, received: u64, unpacked: u64, backlog: i64) -> Option<Self> {
-        let received = received.saturating_sub(std::mem::replace(&mut self.received, received));
-        let unpacked = unpacked.saturating_sub(std::mem::replace(&mut self.unpacked, unpacked));
+    /// `backlog` is the number of messages that the client has not fetched yet. Returns the size
+    /// for a new client, if this one should be replaced.
+    pub(super) fn update(&mut self, totals: FetchTotals, backlog: i64) -> Option<Self> {
+        let last = std::mem::replace(&mut self.last, totals);
+        let received = totals.bytes.saturating_sub(last.bytes);
+        let unpacked = totals.unpacked_bytes.saturating_sub(last.unpacked_bytes);
+        // A limit below the size of one batch makes no difference.
+        let actual = received / totals.responses.saturating_sub(last.responses).max(1);
         let is_quiet = backlog < BACKLOG_MIN && received < 16 * BYTES_MIN;
         self.quiet_reports = if is_quiet { self.quiet_reports + 1 } else { 0 };
         let fitting = (UNPACKED_BYTES * received).checked_div(unpacked).map(Self::of);
         let is_due = |new: &Self| {
-            new.bytes * 2 < self.bytes || backlog >= BACKLOG_MIN && new.bytes > self.bytes * 2
+            let is_larger = new.bytes > self.bytes.max(actual) * 2;
+            new.bytes * 2 < self.bytes || backlog >= BACKLOG_MIN && is_larger
         };
         let rests = self.quiet_reports >= QUIET_REPORTS && self.bytes > BYTES_MIN;
         rests.then(Self::default).or(fitting.filter(is_due))
@@ -61,15 +67,17 @@ mod tests {
     #[test]
     fn fetches_grow_only_for_a_backlog_that_expands_little() {
         let after = |mut size: FetchSize, report: [u64; 3]| {
-            size.update(report[0], report[1], report[2] as i64).map(|it| it.bytes)
+            let totals = FetchTotals { responses: 5, bytes: report[0], unpacked_bytes: report[1] };
+            size.update(totals, report[2] as i64).map(|it| it.bytes)
         };
         let (small, large) = (FetchSize::default(), FetchSize::of(BYTES_MAX));
         assert_eq!(after(small, [100_000, 90_000, 0]), None);
         assert_eq!(after(small, [100_000, 90_000, 5000]), Some(BYTES_MAX));
         assert_eq!(after(small, [100_000, 800_000_000, 5000]), None);
+        assert_eq!(after(small, [150_000, 150_000_000, 5000]), None);
         assert_eq!(after(large, [100_000, 100_000_000, 0]), Some(2097));
         let mut idle = large;
-        let reports = (1..).find(|_| idle.update(0, 0, 0).is_some());
+        let reports = (1..).find(|_| idle.update(FetchTotals::default(), 0).is_some());
         assert_eq!(reports, Some(QUIET_REPORTS));
     }
 }

@@ -13,7 +13,7 @@ use serde::Deserialize;
 
 use super::client::{Detached, KafkaAccess, KafkaLog};
 use super::errors::{classify, is_recoverable};
-use super::fetch_size::FetchSize;
+use super::fetch_size::{FetchSize, FetchTotals};
 use super::topic::{Offsets, list};
 use crate::error::{Error, Result};
 
@@ -46,6 +46,7 @@ pub(super) enum DrainEnd {
 /// The part of librdkafka's statistics that is used here.
 #[derive(Deserialize)]
 struct Statistics {
+    rx: u64,
     rx_bytes: u64,
     rxmsg_bytes: u64,
     topics: BTreeMap<String, TopicStatistics>,
@@ -140,15 +141,14 @@ impl TopicReader {
     pub(super) fn maintain(&mut self, next: &Offsets) -> Result<Offsets> {
         let report = self.consumer.context().reports().statistics.take();
         let report = report.and_then(|json| serde_json::from_slice::<Statistics>(&json).ok());
-        let Some(Statistics { rx_bytes, rxmsg_bytes, topics }) = report else {
+        let Some(Statistics { rx, rx_bytes, rxmsg_bytes, topics }) = report else {
             return Ok(Offsets::new());
         };
         let partitions = || topics.values().flat_map(|topic| &topic.partitions);
         let backlog =
             partitions().map(|(_, it)| (it.ls_offset - it.next_offset.max(0)).max(0)).sum();
-        if let Some(size) =
-            self.size.as_mut().and_then(|it| it.update(rx_bytes, rxmsg_bytes, backlog))
-        {
+        let totals = FetchTotals { responses: rx, bytes: rx_bytes, unpacked_bytes: rxmsg_bytes };
+        if let Some(size) = self.size.as_mut().and_then(|it| it.update(totals, backlog)) {
             *self = Self::with_size(&self.access, &self.group, next, Some(size))?;
         }
         // Statistics overtake queued messages.
