@@ -89,6 +89,7 @@ fn apache_kafka_passes_all_cases_and_kills() {
         groups::a_restart_waits_for_no_session,
         groups::the_new_protocol_reads_versions_from_zero,
         groups::added_partitions_are_read_from_their_start,
+        groups::a_key_that_has_moved_in_the_backlog_gets_its_newest_value,
         groups::a_frozen_bridge_restores_no_old_value,
         gaps::removed_messages_are_a_gap,
         gaps::a_new_topic_and_moved_offsets_are_gaps,

@@ -8,7 +8,9 @@ use ringcache_test_support::ports::free_port;
 use ringcache_test_support::process::Process;
 use ringcache_test_support::server::{Connection, Directory};
 
-use crate::harness::{Bridge, DEADLINE, Node, Scenario, campaign, example, installed, rounds};
+use crate::harness::{
+    Bridge, DEADLINE, Node, Scenario, campaign, example, installed, millis, rounds,
+};
 
 /// The addresses of both ends. `free_port` holds the UDP port on 127.0.0.1.
 fn addresses() -> (u16, String, String) {
@@ -120,6 +122,8 @@ fn the_recipe_makes_certificates_and_ringctl_uses_the_route() {
     replica.wait_for_value("a", Some("1"));
     replica.control(&["verify"]);
     assert_eq!(replica.status()["replication"]["link_via"]["127.0.0.1:1"], *near);
+    // A tunnel logs one error per second.
+    std::thread::sleep(millis(2000));
     far_end.stop();
     near_end.process.wait_for_log("the other end is stopping");
 }

@@ -179,10 +179,16 @@ impl KafkaSource {
         if self.position.repair.is_some_and(|own| !own.deletes_keys) {
             repair = unix_millis().max(repair + 1);
         }
+        let has_grown =
+            (0..).zip(&all).any(|(id, it)| it.0.committed.is_none() && id >= it.1.first_partitions);
         let mut claim = Claim::new(generation, self.partitions, self.position.truncated);
         for (id, (facts, mut position, _)) in own.into_iter().map(|(id, it)| (id, it.clone())) {
             if self.accepts_gap {
                 position.read_until = unix_millis();
+            }
+            // The backlog of a key that has moved is in two partitions.
+            if has_grown && self.config.writes_to_cache {
+                position.replay_until = facts.end;
             }
             claim.add_partition(id, position, &facts, repair, self.config.writes_to_cache);
         }

@@ -53,15 +53,13 @@ pub fn a_new_topic_and_moved_offsets_are_gaps(case: &mut Case<'_>) {
     case.topic.move_offset(2);
     case.expect_gap(LEAVING, "advanced the group's offset to 2", "copy", Some("new"));
 
-    // The new topic has more messages than the old one, so the old offset is valid in it.
+    // The new topic has more messages than the old one, so the old offset becomes valid in it.
     let running = case.start(&case.consuming(LEAVING));
     case.topic.publish(0, &["price=old"]);
     case.topic.wait_until_read();
-    running.process.signal(rustix::process::Signal::STOP);
     case.topic.delete();
     case.topic.create(1, &[]);
     case.topic.publish(0, &["other=2"; 10]);
-    running.process.signal(rustix::process::Signal::CONT);
     running.fails_with("so changes were missed");
     case.expect_gap(LEAVING, "so changes were missed", "copy", None);
 }

@@ -30,7 +30,7 @@ pub fn a_restart_waits_for_no_session(case: &mut Case<'_>) {
             let (started, bridge) = (std::time::Instant::now(), case.start(&config));
             case.node.wait_for_value(&at.to_string(), Some(round));
             println!("{protocol}{instance}: read after {:.1?} ({round})", started.elapsed());
-            assert!(!bridge.process.log().contains("retrying"));
+            assert!(!bridge.process.log().contains("its session has not timed out"));
             if round == "first" {
                 bridge.stop();
             }
@@ -78,6 +78,23 @@ pub fn added_partitions_are_read_from_their_start(case: &mut Case<'_>) {
     assert_eq!(node.connect().get("moved").as_deref(), Some("3"));
 }
 
+pub fn a_key_that_has_moved_in_the_backlog_gets_its_newest_value(case: &mut Case<'_>) {
+    let Case { topic, node, .. } = &*case;
+    let config = case.consuming(&format!("{VALUES}, properties = {{ {NEW_PROTOCOL} }}"));
+    topic.create(1, &[]);
+    topic.publish(0, &["ready=1"]);
+    case.stop_at_end(case.start(&config));
+    // These delay the old value until the other partition has been read.
+    let large = format!("large={}", "x".repeat(900_000));
+    topic.publish(0, &Vec::from_iter([&*large; 20].into_iter().chain(["moved=old"])));
+    topic.grow(2);
+    topic.publish(1, &["moved=new", "last=1"]);
+    let _bridge = case.start(&config);
+    node.wait_for_value("last", Some("1"));
+    topic.wait_until_read();
+    assert_eq!(node.connect().get("moved").as_deref(), Some("new"));
+}
+
 /// The first bridge holds a batch for a cache that does not accept writes, and is then frozen.
 pub fn a_frozen_bridge_restores_no_old_value(case: &mut Case<'_>) {
     case.topic.create(1, &[]);
@@ -88,7 +105,7 @@ pub fn a_frozen_bridge_restores_no_old_value(case: &mut Case<'_>) {
     case.topic.wait_until_read();
     case.node.kill();
     case.topic.publish(0, &["price=old"]);
-    frozen.process.wait_for_log("; retrying in");
+    frozen.process.wait_for_log("(os error 111); retrying");
     frozen.process.signal(Signal::STOP);
     case.node.restart();
     let folder = Directory::create();

@@ -118,13 +118,17 @@ pub fn large_values_fit_or_are_named(case: &mut Case<'_>) {
 pub fn memory_is_bounded_in_bytes(case: &mut Case<'_>) {
     let Case { topic, node, .. } = &*case;
     topic.create(1, &[]);
-    let mut settings = topic.client();
-    settings.set("compression.codec", "zstd").set("batch.num.messages", "1");
-    let producer: BaseProducer = settings.create().unwrap();
-    for (at, bytes) in [1_000_000; 400].into_iter().chain([40_000_000, 1]).enumerate() {
-        producer.send(record(&topic.name, &(at % 200).to_string(), &vec![b'x'; bytes])).unwrap();
+    for (codec, sizes) in [("zstd", &[1_000_000; 400][..]), ("lz4", &[40_000_000, 1])] {
+        let mut settings = topic.client();
+        settings.set("compression.codec", codec).set("batch.num.messages", "1");
+        let producer: BaseProducer = settings.create().unwrap();
+        for (at, bytes) in sizes.iter().enumerate() {
+            producer
+                .send(record(&topic.name, &(at % 200).to_string(), &vec![b'x'; *bytes]))
+                .unwrap();
+        }
+        producer.flush(DEADLINE).unwrap();
     }
-    producer.flush(DEADLINE).unwrap();
     let mut bridge = case.start(&(case.consuming(VALUES) + "on_error = 'skip'"));
     node.wait_for_value("1", Some("x"));
     bridge.process.wait_for_log("offset 400: it has more than 16777216 bytes");
