@@ -98,6 +98,12 @@ impl CacheConfig {
         Self { attempts: Arc::new(last.into()), ..self.clone() }.connect().await
     }
 
+    /// Returns this configuration, limited to the cluster that `connection` leads to.
+    pub(crate) async fn of_cluster_at(&self, connection: &mut CacheConnection) -> Result<Self> {
+        let cluster = server::ServerStats::read(connection, "stats").await?.cluster_id();
+        Ok(Self { cluster, ..self.clone() })
+    }
+
     fn marker_seconds(&self) -> u32 {
         self.remember_deletes.unwrap_or(REMEMBER_DELETES_SECONDS)
     }

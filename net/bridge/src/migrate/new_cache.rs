@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::memcached::read_stats;
-use crate::cache::{CacheConnection, DUMP_PROBE};
+use crate::cache::{CacheConfig, CacheConnection, DUMP_PROBE};
 use crate::error::{Result, with_timeout};
 use crate::server_url::ServerUrl;
 
@@ -19,17 +19,21 @@ pub(super) struct NewCacheState {
 impl NewCacheState {
     /// Asks each primary. `timeout` applies to each node.
     pub async fn read(url: &ServerUrl, timeout: Duration) -> Result<Self> {
-        let finding = async { url.access.connect().await?.primaries().await };
-        let primaries = with_timeout(timeout, "the new cache", finding).await;
+        let finding = async {
+            let mut entry = url.access.connect().await?;
+            Ok((entry.primaries().await?, url.access.of_cluster_at(&mut entry).await?))
+        };
+        let found = with_timeout(timeout, "the new cache", finding).await;
+        let (primaries, access) = found.map_err(|error| url.explain(error))?;
         let mut state = Self::default();
-        for address in primaries.map_err(|error| url.explain(error))?.addresses {
-            with_timeout(timeout, &address, state.add_node(url, &address)).await?;
+        for address in primaries.addresses {
+            with_timeout(timeout, &address, state.add_node(&access, &address)).await?;
         }
         Ok(state)
     }
 
-    async fn add_node(&mut self, url: &ServerUrl, address: &str) -> Result<()> {
-        let mut node = CacheConnection::open(&url.access, address).await?;
+    async fn add_node(&mut self, access: &CacheConfig, address: &str) -> Result<()> {
+        let mut node = CacheConnection::open(access, address).await?;
         let names = ["curr_items", "evictions", "extstore_objects_evicted"];
         let [records, evictions, dropped] = read_stats(&mut node, names).await?;
         self.has_records |= records != Some(0);

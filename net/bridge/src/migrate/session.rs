@@ -196,6 +196,8 @@ impl<'m> Session<'m> {
     async fn check_copies(&mut self, scope: Scope) -> Result<PassResult> {
         let Migration { to, cx, .. } = self.migration;
         let (mut result, mut listed) = (PassResult::default(), None);
+        let asking = to.access.of_cluster_at(&mut self.copies.connection);
+        let access = with_timeout(cx.timeout, "the new cache", asking).await?;
         loop {
             let finding = self.copies.connection.primaries();
             let primaries = with_timeout(cx.timeout, "the new cache", finding).await?;
@@ -203,7 +205,7 @@ impl<'m> Session<'m> {
                 return Ok(result);
             }
             for node in &listed.insert(primaries).addresses {
-                let keys = Box::new(KeyDump::start(&to.access, node, cx.timeout));
+                let keys = Box::new(KeyDump::start(&access, node, cx.timeout));
                 self.pass(keys, scope, &mut result).await?;
             }
         }

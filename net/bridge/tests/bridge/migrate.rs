@@ -107,6 +107,18 @@ fn memcached_is_copied_followed_verified_and_switched_over() {
     assert_eq!(["later", "both", "own"].map(|key| target.get(key).unwrap()), ["2", "new", "new"]);
 }
 
+/// The address that the cluster announces leads to another cache, as behind a forwarded port.
+#[test]
+fn the_keys_of_another_cache_are_not_taken_for_copies() {
+    let folder = Directory::create();
+    let Some(old) = OldServer::redis(&folder, "") else { return };
+    let bystander = Node::start(&folder, &[]);
+    let hidden = Node::cluster(&folder, &["--advertise-client", &bystander.address().to_string()]);
+    hidden[0].wait_until_announced(bystander.port());
+    migrate(&folder, &old.url, &hidden[0], "--once --retry-for 0")
+        .fails_with("belongs to another cache");
+}
+
 #[test]
 fn a_touched_copy_outlives_its_original_but_not_a_new_value() {
     let folder = Directory::create();
