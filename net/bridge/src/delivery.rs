@@ -74,8 +74,8 @@ impl<'a> Delivery<'a> {
         self.handle_rejections(&batch.rejected)?;
         let mut conflicts = Vec::new();
         for changes in batch.changes.chunks(self.config.to.changes_per_write_max()) {
-            let block = |since| self.cx.progress.update(|it| it.blocked_since.replace(since));
-            let earlier = block(self.cx.progress.counts().blocked_since.unwrap_or(Instant::now()));
+            let earlier = self.cx.progress.counts().blocked_since;
+            self.cx.progress.update(|it| it.blocked_since = earlier.or(Some(Instant::now())));
             let outcome = self.write_attended(changes, source).await?;
             self.cx.progress.update(|counts| counts.blocked_since = earlier);
             let rejected = outcome.rejected.into_iter().filter_map(|rejected| rejected.key);
