@@ -31,7 +31,7 @@ pub(crate) enum GapKind {
 #[derive(Debug, PartialEq)]
 pub(crate) struct Gap {
     pub(crate) kind: GapKind,
-    /// What has happened, as a clause.
+    /// The event that caused the gap. It begins a sentence in the log.
     pub(crate) cause: String,
 }
 

@@ -117,14 +117,14 @@ impl<'a> Runner<'a> {
         Ok(TransferEnd::Complete)
     }
 
-    /// Returns the target's gap since its last mark, with the new mark. Without a gap, keeps that.
+    /// Returns the target's gap and its new mark. If there is no gap, stores the new mark instead.
     async fn look(&self, watch: &mut dyn TargetWatch) -> Result<Option<(Gap, Value)>> {
         let saved = || self.checkpoint.borrow().target.clone();
         let known = self.unsaved_mark.borrow().clone().or_else(saved);
         let (mark, gap) =
             with_timeout(self.cx.timeout, "the target", watch.look(known.as_ref())).await?;
         self.cx.progress.update(|counts| counts.target_seen_at = Some(Instant::now()));
-        // A pipeline that only invalidates keys does not miss the records that its target has lost.
+        // A pipeline that only invalidates keys need not restore the records that are lost.
         let matters =
             |gap: &Gap| gap.kind != GapKind::LostRecords || self.config.from.fills_target();
         if let Some(gap) = gap.filter(matters) {
@@ -137,7 +137,7 @@ impl<'a> Runner<'a> {
         Ok(None)
     }
 
-    /// Leaves transient errors to the writes, which do not need a new source for them.
+    /// Only logs transient errors, because returning one would also close the source.
     async fn wait_for_gap(&self, watch: Option<Box<dyn TargetWatch>>) -> Result<()> {
         let Some(mut watch) = watch else { return std::future::pending().await };
         let mut is_failing = false;

@@ -18,7 +18,7 @@ pub(crate) struct FollowerPosition {
     pub(super) stamps: BTreeMap<String, String>,
     /// Changes were missed, and the keys have not been deleted yet.
     pub(super) has_gap: bool,
-    /// It is saved before the server is told, so the slot is never ahead of it.
+    /// How far the log was read. It is saved before it is confirmed, so the slot is never ahead.
     pub(super) read: Option<LogMark>,
 }
 

@@ -378,7 +378,7 @@ impl PostgresSource {
     }
 }
 
-/// Runs queries that may together take longer than the server waits for a sign of the stream.
+/// Runs queries that may together take longer than the server waits for a status message.
 async fn while_alive<T>(
     stream: &mut WalStream,
     queries: impl Future<Output = Result<T>>,

@@ -161,7 +161,7 @@ impl Claim {
         Ok(())
     }
 
-    /// Takes one step of the first pass of a replay. Returns true if there is none left to take.
+    /// Takes one step of the first pass of a replay. Returns true if that pass is complete.
     async fn prepare_replay(&mut self, config: &KafkaSourceConfig) -> Result<bool> {
         let until =
             |id: &i32| self.cursors.get(id).map_or(0, |cursor| cursor.position.replay_until);
@@ -199,7 +199,7 @@ impl Claim {
             }
             result.is_ok() && started.elapsed() < WAIT * 2
         };
-        // The second pass reports the other ends.
+        // Damage or a missing offset ends the first pass. The second pass reports it.
         let continues =
             matches!(reader.drain(WAIT, note).await?, DrainEnd::Pause | DrainEnd::EndOfPartition);
         let is_late = !self.is_repairing && replay.started.elapsed() > REPEATS_SEARCH_TIME;

@@ -96,7 +96,7 @@ impl KafkaAccess {
 
     fn add_security(&self, config: &mut ClientConfig) -> Result<()> {
         if let Some(tls) = &self.tls {
-            // The errors of these name the file.
+            // Unlike the client's errors, these name the file that cannot be used.
             tls.authorities().and(tls.identity())?;
             let TlsConfig { ca, cert, key } = tls;
             for (name, path) in [("ca", ca), ("certificate", cert), ("key", key)] {

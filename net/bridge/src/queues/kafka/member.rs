@@ -146,7 +146,7 @@ impl GroupMember {
         state.is_writing
     }
 
-    /// Notes that the target has all messages before these positions, of this generation.
+    /// Ends the write, and queues `written` for a commit if its generation is still current.
     pub(super) fn end_write(&self, written: Option<(u64, Positions)>) {
         let mut state = self.state();
         if let Some((_, positions)) = written.filter(|it| it.0 == state.generation) {
@@ -311,7 +311,7 @@ fn run(consumer: GroupConsumer, requests: &Receiver<Request>) {
     while is_joining && shared.state().generation == 0 && started.elapsed() < CLOSE_TIME_MAX / 4 {
         poll(&consumer, POLL_INTERVAL);
     }
-    // A closing client sends no further requests of this kind.
+    // The last commit must precede the close, during which the client reads no offsets.
     shared.release(&consumer, CLOSE_TIME_MAX / 2);
     if shared.state().leaves {
         consumer.unsubscribe();

@@ -11,7 +11,7 @@ use crate::change::{Action, Change};
 use crate::error::{ErrorContext, Result};
 
 const FILE_ERROR: &str = "cannot use a temporary file (set TMPDIR)";
-/// Values before further clears are restored until the second pass reaches their clear.
+/// The number of clears that are remembered. Values before any other clear are briefly restored.
 const CLEARS_MAX: usize = 1024;
 
 pub(super) struct ReplayFilter {

@@ -45,7 +45,7 @@ pub(crate) struct KafkaSourceConfig {
     /// The folder of the checkpoint, which only one bridge can use for this pipeline.
     #[serde(skip)]
     pub(crate) state: PathBuf,
-    /// A cache needs only the newest change of each key.
+    /// Whether the target is a cache, which needs only the newest change of each key.
     #[serde(skip)]
     pub(crate) writes_to_cache: bool,
     /// Set when another machine turns out to have the same name and folder. Shared by all clones.

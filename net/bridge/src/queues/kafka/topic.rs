@@ -96,7 +96,7 @@ impl TopicProbe {
     }
 }
 
-/// Returns the default for all that the brokers refuse to reveal.
+/// Reads the topic's settings. All are `None` if the brokers refuse the request.
 pub(super) async fn describe(access: &KafkaAccess) -> Result<TopicSettings> {
     let admin: Detached<AdminClient<KafkaLog>> =
         Detached::create(&access.config(&[])?, KafkaLog::default())?;
