@@ -1,5 +1,6 @@
 //! Resolves the addresses of `-l` into socket addresses.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 
@@ -54,6 +55,22 @@ impl AddressGroup {
             SocketAddr::from((Ipv6Addr::LOCALHOST, port)),
         ];
         Self { addresses, settings: ListenerSettings::default() }
+    }
+
+    /// Leaves out the addresses that another one covers. They differ only in their client ports, as
+    /// in `-l 0.0.0.0,notls:127.0.0.1:11212`.
+    pub(super) fn without_overlaps(mut groups: Vec<Self>) -> Vec<Self> {
+        let all = Vec::from_iter(groups.iter().flat_map(|group| group.addresses.clone()));
+        let is_covered = |address: &SocketAddr| {
+            let covers =
+                |it: &SocketAddr| it.ip().is_unspecified() && it.is_ipv4() == address.is_ipv4();
+            !address.ip().is_unspecified() && all.iter().any(covers)
+        };
+        let mut seen = BTreeSet::new();
+        for group in &mut groups {
+            group.addresses.retain(|address| !is_covered(address) && seen.insert(*address));
+        }
+        groups
     }
 
     /// Returns the first address that other machines can reach.

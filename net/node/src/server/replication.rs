@@ -110,7 +110,8 @@ pub(super) fn open(
     }
     let mut listeners = Vec::new();
     if let Some(port) = options.port {
-        for group in groups(&sockets.listen, port, credentials.requires_authentication())? {
+        let groups = groups(&sockets.listen, port, credentials.requires_authentication())?;
+        for group in AddressGroup::without_overlaps(groups) {
             let bound =
                 group.open("replication", |address| sys::listen_tcp(address, sockets.backlog))?;
             listeners.extend(bound.into_iter().map(TcpListener::from));
