@@ -248,7 +248,8 @@ impl Shard {
         let seed = cursor.hasher().seed();
         let add = |view: RecordView<'_>, hash, record_state| {
             if record_state == RecordState::Alive
-                && view.version() <= cut.up_to(view.key(), hash, seed)
+                && self.owner.clock.logged_at(view.version(), view.explicit_cas())
+                    <= cut.up_to(view.key(), hash, seed)
             {
                 digests.add(&RecordDigest::of(view, hash, checksums));
             }

@@ -297,6 +297,8 @@ pub(crate) fn build(
         slab_ids: words(slabs)?,
         shards,
         pending_flush: PendingFlush::default(),
+        cas_mask: AtomicU64::new(u64::MAX),
+        untracked_before: AtomicU64::new(0),
         incoming_bytes: AtomicU64::new(0),
         slab_bytes,
         medium_bytes_max,

@@ -121,13 +121,13 @@ pub use reader::{
     Token,
 };
 pub use record::{
-    RecordContent, RecordError, RecordHead, RecordKind, RecordParts, head_to_unix_time,
-    record_bytes, records_to_unix_time, tombstone_of,
+    RecordContent, RecordError, RecordHead, RecordKind, RecordParts, SiteRecord, SourceLosses,
+    head_to_unix_time, record_bytes, records_to_unix_time, tombstone_of,
 };
 pub use shard::{
     BackupTimes, ClockGap, CorruptionReport, EvictedRecord, InstallMode, InstallOutcome,
     KeyHistory, LostRecord, Receive, RemovalCause, RemovalReason, ScrubCursor, ScrubProgress,
-    Shard, SlotClear,
+    Shard, SiteOrigin, SlotClear,
 };
 pub use shared::EngineOptions;
 pub use sizing::{KeyAccess, KeySample, SizingModel};

@@ -74,6 +74,13 @@ pub const CLOCK_GAP_SECONDS_MIN: i64 = 2;
 pub const RESTORED_SECONDS_MAX: i64 = 30 * 86_400;
 /// Seconds for which a tombstone is kept if it is unknown whether all peers have received it.
 pub const TOMBSTONE_SECONDS: u32 = 3600;
+
+/// In a full cache that receives values of other sites, an evicted record leaves a tombstone if it
+/// is younger than this.
+pub const SITE_TOMBSTONE_SECONDS: u32 = 60;
+
+/// How far the version of another site's write may be ahead of this node's clock.
+pub const SITE_AHEAD_MILLIS_MAX: u64 = 3_600_000;
 /// Share of a shard's memory, in percent, that tombstones of evicted and expired records may use
 /// while nodes are absent. The estimate assumes that all tombstones are as long as the latest one.
 /// Tombstones beyond this share that no peer needs are removed before any record is evicted.

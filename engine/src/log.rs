@@ -36,7 +36,7 @@ use crate::home::Home;
 use crate::log::flash::FlashCopy;
 use crate::log::reading::{ReadStep, RecordFilter};
 use crate::reader::{PinnedValue, RecordRef};
-use crate::record::{Draft, RecordView};
+use crate::record::{Draft, RecordView, SourceLosses};
 use crate::shard::{LogEnd, Shard, SlotClear};
 use crate::time::Now;
 use crate::version::Version;
@@ -100,6 +100,11 @@ pub struct LogCursor {
     has_locks: bool,
     /// Whether each touch is followed by its record.
     has_touched_records: bool,
+    /// Whether the follower wants every delete of a site.
+    has_replaced_deletes: bool,
+    /// Whether this shard has issued `position`.
+    is_own_position: bool,
+    has_announced_losses: bool,
     /// Number of the next request to clear slots.
     clears: u64,
     /// The last flush that was returned.
@@ -162,6 +167,9 @@ impl LogCursor {
             slots: SlotSpan::ALL,
             has_locks: true,
             has_touched_records: false,
+            has_replaced_deletes: false,
+            is_own_position: false,
+            has_announced_losses: false,
             clears: 0,
             flushed: Version::ZERO,
             flush_requested: Version::ZERO,
@@ -196,6 +204,18 @@ impl LogCursor {
     /// cannot apply a touch alone.
     pub fn with_touched_records(self) -> Self {
         Self { has_touched_records: true, ..self }
+    }
+
+    /// If the shard belongs to a site, also returns deletes that a newer record has replaced, in
+    /// any order. [`Shard::install`] only logs them. A full copy then includes [`SourceLosses`].
+    pub fn with_replaced_deletes(self) -> Self {
+        Self { has_replaced_deletes: true, ..self }
+    }
+
+    /// Says that this shard has issued the position, and no former primary. The cursor then passes
+    /// over records with older versions that had arrived before it.
+    pub fn at_own_position(self) -> Self {
+        Self { is_own_position: true, ..self }
     }
 
     /// The next slots that a follower must clear before it installs further records from
@@ -261,6 +281,10 @@ impl LogCursor {
         let before = out.len();
         self.emit_flush(shard, out);
         let is_full_copy = self.position == Version::ZERO;
+        let is_for_site = self.has_replaced_deletes && shard.owner.site.is_some();
+        if is_for_site && is_full_copy && !mem::replace(&mut self.has_announced_losses, true) {
+            losses_of(shard).append_to(out);
+        }
         let (above, origins, slots) = (self.position, self.origins, self.slots);
         let filter = RecordFilter {
             above,
@@ -268,6 +292,8 @@ impl LogCursor {
             slots,
             has_locks: self.has_locks,
             has_touched_records: self.has_touched_records,
+            has_replaced_deletes: is_for_site,
+            is_own_position: self.is_own_position,
             is_full_copy,
             confirms: self.confirming.is_some(),
         };
@@ -302,7 +328,10 @@ impl LogCursor {
             self.reached = shard.position();
         }
         let Some(step) = step else {
-            (self.position, self.flash) = (self.reached, None);
+            if is_for_site && is_full_copy {
+                losses_of(shard).append_to(out);
+            }
+            (self.position, self.flash, self.is_own_position) = (self.reached, None, true);
             return LogStep::CaughtUp(self.position);
         };
         step
@@ -371,6 +400,11 @@ impl LogCursor {
         shard.rise_above(flushed);
         Draft::append_flush(flushed, out);
     }
+}
+
+fn losses_of(shard: &Shard) -> SourceLosses {
+    let untracked = shard.owner.untracked_with_sources(&shard.shared);
+    SourceLosses { untracked, forgotten: shard.forgotten() }
 }
 
 impl Backlog {

@@ -365,7 +365,7 @@ impl<'r> RecordRef<'r> {
     /// The CAS unique: the version, or the value that a client set with meta `E`.
     #[inline]
     pub fn cas(&self) -> u64 {
-        self.view.cas()
+        self.shared.cas_of(self.view)
     }
 
     /// The version and the checksum. A touch changes neither.

@@ -26,6 +26,7 @@ mod head;
 mod integrity;
 mod lock;
 mod received;
+mod site;
 mod token;
 mod unix_time;
 
@@ -46,6 +47,7 @@ pub(crate) use integrity::PartialChecksum;
 pub(crate) use lock::{TOKEN_LOCK, TOKEN_ON_WIRE, continue_lock, is_flushed};
 pub(crate) use received::{ParsedRecord, length_in_header, parse, parse_without_checksum};
 pub use received::{RecordError, record_bytes, tombstone_of};
+pub use site::{SiteRecord, SourceLosses};
 pub(crate) use token::*;
 pub use unix_time::{head_to_unix_time, records_to_unix_time};
 
@@ -308,10 +310,10 @@ impl<'a> RecordView<'a> {
             .fetch_and(!TOKEN_RESTORED, Ordering::Relaxed);
     }
 
-    /// Marks a dead record that no newer record of its key replaced.
-    pub(crate) fn set_lost(self) {
+    /// Sets local bits of the token. Must be called only by the owner.
+    pub(crate) fn add_token(self, bits: u8) {
         // SAFETY: clauses 1 and 3 hold for a published location.
-        unsafe { self.arena.byte(self.offset + TOKEN_AT) }.fetch_or(TOKEN_LOST, Ordering::Relaxed);
+        unsafe { self.arena.byte(self.offset + TOKEN_AT) }.fetch_or(bits, Ordering::Relaxed);
     }
 
     /// The mark of the full copy in which the record was last received; zero for none.
@@ -368,19 +370,19 @@ impl<'a> RecordView<'a> {
         u32::from_le_bytes(self.bytes(HEADER_BYTES, 4).try_into().expect("four bytes"))
     }
 
-    /// The CAS unique: the one that a client set, or the version.
+    /// The CAS unique: the one that was set, or the bits of the version under `mask`.
     #[inline]
-    pub(crate) fn cas(self) -> u64 {
+    pub(crate) fn cas(self, mask: impl FnOnce() -> u64) -> u64 {
         let shape = self.shape();
         if !shape.has_cas {
-            return self.version().0;
+            return self.version().0 & mask();
         }
         u64::from_le_bytes(self.bytes(shape.key_at() - 8, 8).try_into().expect("eight bytes"))
     }
 
     #[inline]
     pub(crate) fn explicit_cas(self) -> Option<u64> {
-        self.shape().has_cas.then(|| self.cas())
+        self.shape().has_cas.then(|| self.cas(|| 0))
     }
 
     #[inline]

@@ -39,6 +39,7 @@ mod room;
 mod save;
 mod scrub;
 mod search;
+mod site;
 mod store;
 mod touch;
 
@@ -58,6 +59,7 @@ pub(crate) use price::Prices;
 pub use receive::Receive;
 pub use removals::{EvictedRecord, KeyHistory, RemovalCause, RemovalReason};
 pub use scrub::{ScrubCursor, ScrubProgress};
+pub use site::SiteOrigin;
 
 use crate::extent::Extents;
 use crate::hash::{KeyHash, ShardId};
@@ -77,6 +79,7 @@ use crate::shard::reclaim::Reclaimer;
 use crate::shard::removals::Removals;
 use crate::shard::retention::LogState;
 use crate::shard::retired::RetiredMemory;
+use crate::shard::site::SiteState;
 use crate::shared::{ShardShared, Shared};
 use crate::slab::{Queue, SlabId, Slabs};
 use crate::time::Now;
@@ -136,6 +139,8 @@ pub(crate) struct Owner {
     pub(crate) clears: Clears,
     /// If other nodes also accept writes: all their writes up to this version have arrived.
     pub(crate) exchanged: Option<Version>,
+    /// Set if these nodes are other sites, and not peers.
+    pub(crate) site: Option<SiteState>,
     /// Marks of full copies that records may have.
     pub(crate) marks: Marks,
     /// Source of the last full copy: [`Authority::number`](crate::Authority); zero if there was
@@ -165,6 +170,7 @@ impl Shard {
             flushes: FlushRules::default(),
             clears: Clears::default(),
             exchanged: None,
+            site: None,
             marks: Marks::default(),
             authority: 0,
             damage: Damage::default(),
@@ -298,6 +304,11 @@ impl Owner {
     /// The part of this shard that other threads can read.
     pub(crate) fn part<'s>(&self, shared: &'s Shared) -> &'s ShardShared {
         &shared.shards[usize::from(self.id.0)]
+    }
+
+    /// Whether this node and its peers all accept writes.
+    pub(crate) fn has_peers(&self) -> bool {
+        self.exchanged.is_some() && self.site.is_none()
     }
 
     pub(crate) fn shard_id(&self) -> ShardId {

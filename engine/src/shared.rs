@@ -106,6 +106,10 @@ pub(crate) struct Shared {
     pub(crate) slab_ids: AtomicU32Array,
     pub(crate) shards: Box<[ShardShared]>,
     pub(crate) pending_flush: PendingFlush,
+    /// The bits of a version that make up a CAS unique.
+    pub(crate) cas_mask: AtomicU64,
+    /// The highest `Shard::untracked` of the nodes and processes that the records have come from.
+    pub(crate) untracked_before: AtomicU64,
     /// Bytes of records whose values are still being received.
     pub(crate) incoming_bytes: AtomicU64,
     pub(crate) slab_bytes: u64,
@@ -121,6 +125,17 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
+    /// The CAS unique of a record.
+    #[inline]
+    pub(crate) fn cas_of(&self, view: RecordView<'_>) -> u64 {
+        view.cas(|| self.cas_mask())
+    }
+
+    #[inline]
+    pub(crate) fn cas_mask(&self) -> u64 {
+        self.cas_mask.load(Ordering::Relaxed)
+    }
+
     /// [`small_table_bytes`] for the current limit.
     pub(crate) fn small_table_bytes(&self) -> u64 {
         small_table_bytes(self.pool.limit(), self.options.shards)

@@ -88,14 +88,14 @@ pub(crate) struct Slab {
     pub(crate) live_min: u64,
     rank: Rank,
     pub(crate) expiry: ExpirySpan,
-    /// Highest version appended.
+    /// Highest version or stamp appended.
     pub(crate) version_max: Version,
     /// Highest version of a dead record that no newer record of its key replaced. Only this slab
     /// contains the change.
     pub(crate) lost_max: Version,
-    /// Contains a record that was installed with a version below a position that followers already
-    /// had.
-    pub(crate) has_late: bool,
+    /// The latest version when a late record was last appended: one with a version below a position
+    /// that followers already had. Zero if there is none.
+    pub(crate) late_at: Version,
     /// Bytes of the tombstones that were appended since the slab was last purged of them.
     pub(crate) tombstone_bytes: u64,
 }
@@ -192,7 +192,7 @@ impl Slabs {
             expiry: ExpirySpan::EMPTY,
             version_max: Version::ZERO,
             lost_max: Version::ZERO,
-            has_late: false,
+            late_at: Version::ZERO,
             tombstone_bytes: 0,
         };
         self.queue_slabs[queue as usize] += 1;

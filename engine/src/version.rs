@@ -29,6 +29,8 @@ use crate::limits::SHARDS_MAX;
 const EPOCH_MILLIS: u64 = 1_577_836_800_000;
 const COUNTER_BITS: u32 = 16;
 const NODE_BITS: u32 = 6;
+/// All bits of a version except the node.
+pub(crate) const STAMP_MASK: u64 = u64::MAX << NODE_BITS;
 /// Upper bound for the wall clock's part of a version, reached in 2124. A wrong clock beyond it
 /// can't use up the remaining versions.
 const CLOCK_MILLIS_MAX: u64 = 3 << 40;
@@ -62,6 +64,15 @@ impl Version {
     /// The node that issued the version: 0 to 63.
     pub fn node(self) -> u8 {
         (self.0 & ((1 << NODE_BITS) - 1)) as u8
+    }
+
+    /// The stamp of a record with this version and this CAS unique (`shard/site.rs`), if it has one
+    /// up to `limit`. A client's CAS unique can look like one, which only makes the record newer to
+    /// followers.
+    #[inline]
+    pub(crate) fn stamp(self, cas: Option<u64>, limit: Version) -> Option<Version> {
+        let is_stamp = |it: &Version| it.node() == 0 && self < *it && *it <= limit;
+        cas.map(Version).filter(|it| self.node() != 0 && is_stamp(it))
     }
 
     /// The wall-clock part, in Unix milliseconds.
@@ -106,6 +117,23 @@ impl VersionClock {
         assert!(shard.0 < shards, "a node has shards 0 to {}", shards - 1);
         let (shard, shards) = (u64::from(shard.0), u64::from(shards).next_power_of_two());
         Self { stamp: 0, node: u64::from(node), shard, shards, layout: CounterLayout::default() }
+    }
+
+    /// Changes the node number of later versions.
+    pub(crate) fn set_node(&mut self, node: u8) {
+        assert!(u32::from(node) < 1 << NODE_BITS, "a node number has {NODE_BITS} bits");
+        self.node = node.into();
+    }
+
+    /// The CAS unique of a record if it is a stamp, which a tombstone of its version must keep.
+    pub(crate) fn stamp_of(&self, version: Version, cas: Option<u64>) -> Option<u64> {
+        version.stamp(cas, self.latest()).map(|stamp| stamp.0)
+    }
+
+    /// The version at which a record was logged: its stamp, or else its own version.
+    #[inline]
+    pub(crate) fn logged_at(&self, version: Version, cas: Option<u64>) -> Version {
+        version.stamp(cas, self.latest()).unwrap_or(version)
     }
 
     /// Issues a version above all versions that this clock has issued or observed, even if these

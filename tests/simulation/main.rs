@@ -26,6 +26,7 @@ mod oracle;
 mod peers;
 #[path = "../support/src/random.rs"]
 mod random;
+mod sites;
 mod verify;
 mod worker;
 mod world;
@@ -84,6 +85,14 @@ fn peers_converge_after_any_faults() {
 #[test]
 fn peers_converge_without_a_lost_one() {
     let Run { failed, .. } = run_seeds(4, peers::run_and_lose_one);
+    assert!(failed.is_empty(), "these seeds failed: {failed:?}");
+}
+
+/// Goal: sites end with each key's newest version or a miss, and without deleted keys. Nothing
+/// circulates among them.
+#[test]
+fn sites_converge_after_any_faults() {
+    let Run { failed, .. } = run_seeds(4, sites::run);
     assert!(failed.is_empty(), "these seeds failed: {failed:?}");
 }
 

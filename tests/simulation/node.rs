@@ -30,26 +30,8 @@ use crate::random::Random;
 use crate::verify::all_slots;
 use crate::worker::{Worker, WorkerContext};
 use crate::world::START_MILLIS;
+pub use setup::NodeConfig;
 use setup::{open, options_of};
-
-/// The settings of a node.
-#[derive(Clone, Copy, Debug)]
-pub struct NodeConfig {
-    /// The node's index in the simulation, which is also its address.
-    pub index: usize,
-    pub shards: u16,
-    pub memory_bytes: u64,
-    /// Number of nodes that accept writes, including this one; 0 if there is a single primary.
-    pub peers: usize,
-    pub ack_mode: AckMode,
-    pub window_bytes: usize,
-    pub compress: bool,
-    /// The largest value that it accepts from a primary.
-    pub value_bytes_max: u32,
-    pub on_new_history: OnNewHistory,
-    /// Whether its memory is in a file, so that it survives a restart.
-    pub keeps_memory: bool,
-}
 
 /// Timeout of a link.
 pub const LINK_TIMEOUT: Duration = Duration::from_millis(400);
@@ -125,6 +107,7 @@ impl Node {
         let names = u128::from(random.next()) << 64 | u128::from(random.next());
         let replication =
             Arc::new(Replication::new(options, config.shards, config.index as u128 + 1, 1, names));
+        replication.set_site(config.site.unwrap_or(0));
         let (sender, events) = mpsc::channel();
         replication.roles.connect(sender);
         let state = saved.map(|saved| saved.state).unwrap_or_default();

@@ -99,6 +99,7 @@ impl Peers {
                 window_bytes: 16 << 10,
                 compress,
                 keeps_memory: false,
+                site: None,
                 value_bytes_max: VALUE_BYTES_MAX,
                 on_new_history: OnNewHistory::Keep,
             }

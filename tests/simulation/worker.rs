@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use ringcache_engine::send_buffer::SendBuffer;
-use ringcache_engine::{Outcome, Reader, Shard, Status, Version, Write, WriteRefusal};
+use ringcache_engine::{Outcome, Reader, Shard, SiteOrigin, Status, Version, Write, WriteRefusal};
 use ringcache_replication::counters::{ReceiverCounters, SenderCounters};
 use ringcache_replication::history::Cause;
 use ringcache_replication::links::{
@@ -165,6 +165,25 @@ impl Worker {
             return Some(Outcome::bare(Status::Refused(refusal)));
         }
         self.writes.apply(&mut self.shard, write, moment, |outcome| (number, outcome))
+    }
+
+    /// Like [`Worker::write`], for a write of another site.
+    pub fn write_from_site(
+        &mut self,
+        number: u32,
+        write: &Write<'_>,
+        origin: SiteOrigin,
+        moment: Moment,
+    ) -> Option<Outcome> {
+        if let Some(refusal) = self.writes.refusal() {
+            return Some(Outcome::bare(Status::Refused(refusal)));
+        }
+        let before = self.shard.latest();
+        let outcome = self.shard.apply_from_site(write, origin, moment.now);
+        let has_changes = self.shard.latest() != before;
+        self.writes
+            .admit_reply(&self.shard, has_changes, (number, outcome), moment.at)
+            .map(|it| it.1)
     }
 
     /// Runs the replication part of a real worker's turn.

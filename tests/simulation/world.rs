@@ -108,6 +108,7 @@ impl World {
                 compress,
                 on_new_history,
                 keeps_memory: upgrades.is_some(),
+                site: None,
                 value_bytes_max: if refuses_large_values && index > 0 {
                     SMALL_VALUE_BYTES
                 } else {

@@ -11,7 +11,7 @@ use crate::memory::LINE_BYTES;
 use crate::reader::RecordRef;
 use crate::record::{
     Draft, ExpiryChange, Location, RecordKind, RecordView, Shape, TOKEN_LATE, TOKEN_LOST,
-    TOKEN_ON_WIRE, TOKEN_RESTORED, token_after_expiry,
+    TOKEN_ON_WIRE, TOKEN_REPLACED, TOKEN_RESTORED, token_after_expiry,
 };
 use crate::shard::{Owner, Shard};
 use crate::shared::Shared;
@@ -32,6 +32,9 @@ pub(super) struct RecordFilter {
     pub(super) slots: SlotSpan,
     pub(super) has_locks: bool,
     pub(super) has_touched_records: bool,
+    pub(super) has_replaced_deletes: bool,
+    /// Whether this shard has issued `above`.
+    pub(super) is_own_position: bool,
     /// In a full copy, dead records from before its start are skipped, because the follower has no
     /// older copies of them.
     pub(super) is_full_copy: bool,
@@ -47,6 +50,8 @@ pub(super) struct ReadStep<'a> {
     returns_dead: bool,
     /// Whether to pass over records with `TOKEN_SENT`.
     skips_sent: bool,
+    /// [`TOKEN_LATE`] if the follower may lack late records of the current slab, otherwise zero.
+    late: u8,
     flushed: Version,
     now: Now,
     out: &'a mut Vec<u8>,
@@ -80,6 +85,7 @@ impl<'a> ReadStep<'a> {
             filter,
             returns_dead: false,
             skips_sent: false,
+            late: 0,
             flushed,
             now,
             out,
@@ -126,7 +132,16 @@ impl<'a> ReadStep<'a> {
     pub(super) fn may_have_new_records(&self, home: Home) -> bool {
         let Home::Slab(id) = home else { return true };
         let slab = self.shard.owner.slabs.get(id);
-        slab.version_max > self.filter.above || slab.has_late
+        slab.version_max > self.filter.above
+            || slab.late_at != Version::ZERO && self.may_lack_late_records(home)
+    }
+
+    fn may_lack_late_records(&self, home: Home) -> bool {
+        let late_at = match home {
+            Home::Slab(id) => self.shard.owner.slabs.get(id).late_at,
+            Home::Extent(_) => self.shard.owner.log.late_extent_at,
+        };
+        !self.filter.is_own_position || late_at >= self.filter.above
     }
 
     /// The slab and offset at which corruption prevented further reading. The step ends there; the
@@ -145,6 +160,7 @@ impl<'a> ReadStep<'a> {
         let (shared, start) = (self.parts().1, part.start);
         let is_slab = matches!(part.home, Home::Slab(_));
         let mut prefetched_to = *read_to;
+        self.late = if self.may_lack_late_records(part.home) { TOKEN_LATE } else { 0 };
         while *read_to < end {
             if self.left == 0 {
                 return Some(LogStep::Full);
@@ -178,6 +194,11 @@ impl<'a> ReadStep<'a> {
                     }
                     None => {}
                 }
+            } else if self.filter.has_replaced_deletes && self.is_replaced_delete(view) {
+                if self.out.len() >= self.end_len {
+                    return Some(LogStep::Full);
+                }
+                view.copy_replaced_to(self.now, self.out);
             }
             // Only the header of a record that is passed over is read.
             self.left = self.left.saturating_sub(bytes.min(SLAB_RECORD_BYTES_MAX));
@@ -202,7 +223,11 @@ impl<'a> ReadStep<'a> {
         }
         if view.expiry().is_past(self.now) {
             let token = token_after_expiry(view.kind(), view.token() & TOKEN_ON_WIRE);
-            Draft { token, ..Draft::tombstone(view.version(), view.key(), self.now) }
+            let explicit_cas = match view.is_delete() {
+                true => view.explicit_cas(),
+                false => self.parts().0.clock.stamp_of(view.version(), view.explicit_cas()),
+            };
+            Draft { token, explicit_cas, ..Draft::tombstone(view.version(), view.key(), self.now) }
                 .append_to(self.out);
             return None;
         }
@@ -229,10 +254,10 @@ impl<'a> ReadStep<'a> {
     /// The record to return for a record in the log, or `None` if it is not new to the follower.
     fn select(&self, view: RecordView<'a>) -> Option<RecordView<'a>> {
         let version = view.version();
-        let is_new = version > self.filter.above || view.token() & TOKEN_LATE != 0;
         // The node that wrote a restored record may not have it any more, so this node sends it.
         let is_restored = view.token() & TOKEN_RESTORED != 0;
-        let is_wanted = is_new && (self.filter.origins >> version.node() & 1 != 0 || is_restored);
+        let is_wanted =
+            self.is_new(view) && (self.filter.origins >> version.node() & 1 != 0 || is_restored);
         match view.kind() {
             RecordKind::Value | RecordKind::Tombstone => {
                 let is_needed = is_wanted && !(self.skips_sent && view.is_sent());
@@ -243,6 +268,27 @@ impl<'a> ReadStep<'a> {
             // Flushes are returned from the shard's state, not from the log.
             RecordKind::Touch | RecordKind::Flush => None,
         }
+    }
+
+    #[inline(always)]
+    fn is_new(&self, view: RecordView<'_>) -> bool {
+        let (version, above) = (view.version(), self.filter.above);
+        version > above
+            || view.token() & self.late != 0
+            || self.parts().0.clock.logged_at(version, view.explicit_cas()) > above
+    }
+
+    /// Whether a record that was not selected is a delete that other sites may lack. If it is not
+    /// dead, a flush has hidden it.
+    #[inline(never)]
+    fn is_replaced_delete(&self, view: RecordView<'_>) -> bool {
+        let (owner, shared) = self.parts();
+        view.is_delete()
+            && (view.token() & TOKEN_REPLACED != 0 || !view.is_dead())
+            && self.is_new(view)
+            && !(self.skips_sent && view.is_sent())
+            && self.is_in_slots(view)
+            && !(view.is_dead() && owner.was_cleared(shared, view))
     }
 
     /// Whether the follower wants records of this slot. Cost for a follower of all slots: a

@@ -111,7 +111,7 @@ impl<'a> Draft<'a> {
         Draft::flush(requested, at, &[0; 8]).append_to(out);
     }
 
-    fn flush(version: Version, expiry: Expiry, value: &[u8]) -> Draft<'_> {
+    pub(super) fn flush(version: Version, expiry: Expiry, value: &[u8]) -> Draft<'_> {
         Draft {
             version,
             expiry,

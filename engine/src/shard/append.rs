@@ -223,12 +223,15 @@ impl Owner {
         slab.records += 1;
         slab.live += bytes as u64;
         slab.expiry.include(draft.expiry);
-        slab.version_max = slab.version_max.max(draft.version);
+        let logged_at = self.clock.logged_at(draft.version, draft.explicit_cas);
+        slab.version_max = slab.version_max.max(logged_at);
         if draft.kind == RecordKind::Tombstone {
             slab.tombstone_bytes += bytes as u64;
         }
         if draft.token & (TOKEN_LATE | TOKEN_LOCK) != 0 {
-            slab.has_late |= draft.token & TOKEN_LATE != 0;
+            if draft.token & TOKEN_LATE != 0 {
+                slab.late_at = self.clock.latest();
+            }
             if draft.token & TOKEN_LOCK != 0 {
                 self.count_lock(shared, draft);
             }
@@ -288,6 +291,9 @@ impl Owner {
         if bytes > shared.medium_bytes_max {
             self.reclaimer.fresh.add(sequence, bytes);
         }
+        if draft.token & TOKEN_LATE != 0 {
+            self.log.late_extent_at = self.clock.latest();
+        }
         if draft.token & TOKEN_LOCK != 0 {
             self.count_lock(shared, draft);
         }
@@ -304,7 +310,12 @@ impl Owner {
             && !view.is_flushed(self.flushed(shared))
         {
             let token = if view.expiry().is_past(now) { TOKEN_EXPIRED } else { TOKEN_EVICTED };
-            let tombstone = Draft { token, ..Draft::tombstone(view.version(), view.key(), now) };
+            // It is new to the same followers as the record.
+            let tombstone = Draft {
+                token: token | view.token() & TOKEN_LATE,
+                explicit_cas: self.clock.stamp_of(view.version(), view.explicit_cas()),
+                ..Draft::tombstone(view.version(), view.key(), now)
+            };
             if self.has_room_for_tombstones(shared, tombstone.shape().total())
                 && let Some(location) =
                     self.append(shared, &tombstone, Queue::Small, now, shared.pool.hard_limit())
@@ -321,7 +332,7 @@ impl Owner {
 
     /// Whether an older record of this key may still arrive from another node that accepts writes.
     pub(super) fn may_be_restored(&self, view: RecordView<'_>) -> bool {
-        self.exchanged.is_some_and(|exchanged| view.version() > exchanged)
+        self.exchanged.is_some_and(|exchanged| view.version() > exchanged && !view.is_lock())
     }
 
     /// Whether tombstones of evicted records may use `bytes` more. While another node is
@@ -356,14 +367,17 @@ impl Owner {
     /// last record of a slab releases all remaining bytes.
     pub(super) fn mark_dead(&mut self, shared: &Shared, location: Location) {
         let view = RecordView::at(&shared.arena, location);
-        view.set_dead();
         if view.is_lock() {
             self.uncount_lock(shared, view);
         }
         let counters = &self.part(shared).counters;
         if view.kind() == RecordKind::Tombstone {
             counters.tombstones.lower(1);
+            if self.site.is_some() {
+                self.keep_delete(shared, view);
+            }
         }
+        view.set_dead();
         let id = match self.home_of(shared, location) {
             Home::Slab(id) => id,
             Home::Extent(id) => return self.mark_extent_dead(shared, id),

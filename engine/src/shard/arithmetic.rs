@@ -25,7 +25,7 @@ impl Owner {
         }
         if arithmetic
             .compare
-            .is_some_and(|requested| requested != 0 && !matches_cas(requested, view.cas()))
+            .is_some_and(|requested| requested != 0 && !matches_cas(requested, shared.cas_of(view)))
         {
             return Outcome::bare(Status::Exists);
         }

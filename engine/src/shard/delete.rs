@@ -3,9 +3,9 @@
 use crate::index::Place;
 use crate::record::{
     DEAD_MARK, Draft, RecordKind, RecordView, TOKEN_DELETED, TOKEN_DISCARDED, TOKEN_EVICTED,
-    TOKEN_LOST, TOKEN_STALE, tombstone_cause,
+    TOKEN_LOST, TOKEN_REPLACED, TOKEN_STALE, tombstone_cause,
 };
-use crate::shard::{Owner, RemovalReason};
+use crate::shard::{InstallOutcome, Owner, RemovalReason};
 use crate::shared::Shared;
 use crate::time::{Expiry, Now};
 use crate::version::Version;
@@ -30,11 +30,11 @@ impl Owner {
             return Outcome::bare(Status::NotFound);
         };
         let view = RecordView::at(&shared.arena, place.location);
-        if delete.compare.is_some_and(|requested| !matches_cas(requested, view.cas())) {
+        if delete.compare.is_some_and(|requested| !matches_cas(requested, shared.cas_of(view))) {
             return Outcome::bare(Status::Exists);
         }
         let outcome = Outcome {
-            cas: view.cas(),
+            cas: shared.cas_of(view),
             flags: view.flags(),
             value_bytes: view.value().len() as u32,
             ..Outcome::bare(Status::Deleted)
@@ -89,8 +89,8 @@ impl Owner {
         if !may_fit || self.put(shared, write.hash, &tombstone, now).is_err() {
             self.remove_if_present(shared, write, token, now);
             self.untrack(tombstone.version);
-            let dead = Draft { token: token | TOKEN_LOST, mark: DEAD_MARK, ..tombstone };
-            self.append_dead(shared, &dead, now);
+            let token = token | TOKEN_LOST | TOKEN_REPLACED;
+            self.append_dead(shared, &Draft { token, mark: DEAD_MARK, ..tombstone }, version, now);
         }
     }
 
@@ -124,6 +124,13 @@ impl Owner {
         now: Now,
     ) -> Outcome {
         let room = |view: RecordView<'_>| view.total() + 16;
+        // Other sites cannot tell from the replacement that a client has deleted the value.
+        if self.site.is_some() {
+            let tombstone = Draft::tombstone(self.clock.next(now.unix_millis), write.key, now);
+            if self.log_delete(shared, &tombstone, Version::ZERO, now) == InstallOutcome::TryAgain {
+                return Outcome::bare(Status::TryAgain);
+            }
+        }
         let Some(place) = self.find_intact(shared, write, now) else {
             return Outcome::bare(Status::NotFound);
         };
@@ -137,7 +144,7 @@ impl Owner {
             return Outcome::bare(Status::NotFound);
         };
         let replacement = self.replacement_draft(shared, delete, place, expiry, now);
-        let cas = replacement.explicit_cas.unwrap_or(replacement.version.0);
+        let cas = replacement.explicit_cas.unwrap_or(replacement.version.0 & shared.cas_mask());
         match self.put(shared, write.hash, &replacement, now) {
             Ok(_) => Outcome { cas, expiry, flags: replacement.flags, ..outcome },
             Err(shortage) => self.fail(shared, shortage),
@@ -161,7 +168,7 @@ impl Owner {
             replacement.value = [&[], &[]];
             replacement.token = 0;
             if !delete.invalidate {
-                replacement.explicit_cas = Some(delete.explicit_cas.unwrap_or(view.cas()));
+                replacement.explicit_cas = Some(delete.explicit_cas.unwrap_or(shared.cas_of(view)));
             }
         }
         if delete.invalidate {

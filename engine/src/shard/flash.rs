@@ -210,7 +210,8 @@ impl Owner {
         if view.kind() != RecordKind::Value || view.is_lock() {
             return None;
         }
-        if self.may_be_restored(view) && self.needs_tombstone(shared, view, now) {
+        if self.has_peers() && self.may_be_restored(view) && self.needs_tombstone(shared, view, now)
+        {
             return (!self.flash.as_ref()?.tier.is_too_small(view)).then_some(Admission::Skipped);
         }
         let flash = self.flash.as_mut()?;
@@ -238,7 +239,8 @@ impl Owner {
         let Some((exchanged, flash)) = self.exchanged.zip(self.flash.as_ref()) else {
             return false;
         };
-        flash.tier.evicted_version() > exchanged.max(draft.version)
+        self.has_peers()
+            && flash.tier.evicted_version() > exchanged.max(draft.version)
             && draft.kind == RecordKind::Value
             && self.on_flash(hash).is_none()
     }

@@ -62,7 +62,7 @@ impl Owner {
         self.flash.iter_mut().for_each(|flash| flash.tier.load(place, purpose));
     }
 
-    fn is_flash_stalled(&self) -> bool {
+    pub(super) fn is_flash_stalled(&self) -> bool {
         self.flash.as_ref().is_some_and(|flash| flash.tier.is_stalled())
     }
 

@@ -7,15 +7,16 @@
 mod mode;
 
 use std::cmp::Ordering;
+use std::sync::atomic::Ordering::Relaxed;
 
 use crate::hash::KeyHash;
 use crate::index::Place;
 use crate::limits::TOMBSTONE_SECONDS;
 use crate::marks::CopyMark;
 use crate::record::{
-    Draft, ExpiryChange, ParsedRecord, RecordError, RecordKind, RecordView, TOKEN_EVICTED,
-    TOKEN_LATE, TOKEN_LOCK, TOKEN_RESTORED, is_flushed, parse, parse_without_checksum,
-    stored_access, token_after_expiry, tombstone_cause,
+    Draft, ExpiryChange, ParsedRecord, RecordError, RecordKind, RecordView, SourceLosses,
+    TOKEN_EVICTED, TOKEN_LATE, TOKEN_LOCK, TOKEN_RESTORED, is_flushed, parse,
+    parse_without_checksum, stored_access, token_after_expiry, tombstone_cause,
 };
 use crate::shard::{Owner, RemovalReason, Shard};
 use crate::shared::{Shared, Shortage};
@@ -92,6 +93,13 @@ impl Shard {
             return Ok((InstallOutcome::Expired, total));
         }
         draft.expiry = match draft.kind {
+            RecordKind::Tombstone if draft.is_replaced_delete() => {
+                let home = KeyHash::of(draft.key).shard(shared.options.shards);
+                if home != owner.shard_id() {
+                    return Ok((InstallOutcome::WrongShard(home), total));
+                }
+                return Ok((owner.log_delete(shared, &draft, mode.known, now), total));
+            }
             RecordKind::Value if is_lock => {
                 draft.access = stored_access(now.seconds);
                 mode.lock_expiry(draft.expiry, now)
@@ -141,8 +149,13 @@ impl Owner {
         }
         self.clock.observe(draft.version);
         if is_flushed(draft.version, || draft.token, self.flushed(shared)) {
-            return InstallOutcome::Older;
+            return match self.site.is_some() && !mode.is_backup {
+                true => self.log_delete(shared, draft, mode.known, now),
+                false => InstallOutcome::Older,
+            };
         }
+        let stamp = draft.explicit_cas.map(|_| self.observe_stamp(shared, draft, mode.known, now));
+        let logged_at = stamp.unwrap_or(draft.version);
         let found = self.find(shared, hash, draft.key);
         if let Some(place) = found {
             let view = RecordView::at(&shared.arena, place.location);
@@ -152,18 +165,17 @@ impl Owner {
             if mode.is_backup && !is_restored && draft.version.unix_millis() > now.unix_millis {
                 return InstallOutcome::Older;
             }
-            match compare(view, draft, mode.copy, self.exchanged.is_some()) {
+            match compare(view, draft, mode.copy, self.has_peers()) {
                 RelativeAge::Same if mode.is_backup && !is_restored => {
                     return InstallOutcome::Older;
                 }
                 RelativeAge::Newer => return InstallOutcome::Older,
-                // Both expiries are late enough, and a lock never changes in place.
-                RelativeAge::Same if view.is_lock() => {
-                    view.set_mark(mode.copy.map_or(view.mark(), |mark| mark.0));
-                    return InstallOutcome::Older;
-                }
                 RelativeAge::Same => {
                     view.set_mark(mode.copy.map_or(view.mark(), |mark| mark.0));
+                    // Both expiries are late enough, and a lock never changes in place.
+                    if view.is_lock() {
+                        return InstallOutcome::Older;
+                    }
                     return self.install_expiry(shared, draft.key, view, draft.expiry, now);
                 }
                 RelativeAge::Older => {}
@@ -174,7 +186,7 @@ impl Owner {
         }
         let draft = &Draft {
             token: draft.token
-                | if draft.version <= self.log.issued.max(mode.known) { TOKEN_LATE } else { 0 }
+                | if logged_at <= self.log.issued.max(mode.known) { TOKEN_LATE } else { 0 }
                 | if mode.is_backup { TOKEN_RESTORED } else { 0 },
             mark: mode.copy.map_or(0, |mark| mark.0),
             ..*draft
@@ -191,7 +203,7 @@ impl Owner {
     }
 
     /// Replaces the key's record with `draft`. If no memory is left, removes the old record.
-    fn replace(
+    pub(super) fn replace(
         &mut self,
         shared: &Shared,
         hash: KeyHash,
@@ -217,7 +229,10 @@ impl Owner {
         let reason =
             RemovalReason::of_tombstone(draft.kind, draft.token).unwrap_or(RemovalReason::NoRoom);
         self.note_removal(hash, reason, Some(now.wall));
-        self.forget(draft.version);
+        self.forget(self.clock.logged_at(draft.version, draft.explicit_cas));
+        if self.site.is_some() {
+            self.untrack(draft.version);
+        }
         if draft.kind == RecordKind::Tombstone {
             return InstallOutcome::Applied;
         }
@@ -239,8 +254,13 @@ impl Owner {
         let is_recent = !draft.expiry.is_past(now.minus(TOMBSTONE_SECONDS));
         if shared.options.log_changes && (present.is_some() || is_recent) {
             let (token, mark) = (token_after_expiry(draft.kind, draft.token), draft.mark);
-            let tombstone =
-                Draft { token, mark, ..Draft::tombstone(draft.version, draft.key, now) };
+            let explicit_cas = self.clock.stamp_of(draft.version, draft.explicit_cas);
+            let tombstone = Draft {
+                token,
+                mark,
+                explicit_cas,
+                ..Draft::tombstone(draft.version, draft.key, now)
+            };
             if self.replace(shared, hash, &tombstone, present, now) == InstallOutcome::TryAgain {
                 return InstallOutcome::TryAgain;
             }
@@ -316,7 +336,7 @@ impl Owner {
     /// Logs a received touch for followers of this node. If several nodes accept writes, touches
     /// are not forwarded, because the nodes would return them to each other endlessly.
     fn forward_touch(&mut self, shared: &Shared, key: &[u8], change: ExpiryChange, now: Now) {
-        if self.exchanged.is_none() {
+        if !self.has_peers() {
             self.log_touch(shared, key, change, now);
         }
     }
@@ -327,6 +347,10 @@ impl Owner {
         draft: &Draft<'_>,
         mode: InstallMode,
     ) -> Result<InstallOutcome, RecordError> {
+        if let Some(losses) = SourceLosses::of(draft) {
+            shared.untracked_before.fetch_max(losses.untracked.0, Relaxed);
+            return Ok(InstallOutcome::Older);
+        }
         let bytes: &[u8; 8] =
             draft.value[0].try_into().map_err(|_| RecordError::Kind(RecordKind::Flush as u8))?;
         let version = Version(u64::from_le_bytes(*bytes));
@@ -362,8 +386,16 @@ fn compare(
     has_peers: bool,
 ) -> RelativeAge {
     let lacks_copy_mark = mark.is_some_and(|mark| view.mark() != mark.0);
+    let by_stamp = || {
+        let stamps = view.explicit_cas().zip(draft.explicit_cas);
+        let is_of_site = draft.version.node() != 0 && !lacks_copy_mark;
+        stamps.filter(|_| is_of_site).map(|(present, received)| present.cmp(&received))
+    };
     match view.version().cmp(&draft.version) {
         Ordering::Equal if is_same(view, draft) => RelativeAge::Same,
+        // A site has received the same version twice, and the later stamp counts.
+        Ordering::Equal if by_stamp() == Some(Ordering::Less) => RelativeAge::Older,
+        Ordering::Equal if by_stamp() == Some(Ordering::Greater) => RelativeAge::Newer,
         // If several nodes accept writes, a record that one node evicts stays on the others. A
         // delete would have its own version.
         Ordering::Equal if has_peers && draft.kind == RecordKind::Tombstone => RelativeAge::Newer,

@@ -4,6 +4,7 @@
 //! rebuilt from the keys.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::thread;
 use std::time::Duration;
 
@@ -56,7 +57,7 @@ impl Shard {
         owner.raise_flushed(shared, saved.flushed);
         owner.continue_flush(shared, saved.flush_at);
         owner.reclaimer.prices = Prices::from_words(saved.prices);
-        owner.begin_after(saved.position);
+        owner.begin_after(shared, saved.position);
         owner.part(shared).index.populate();
         let mut loaded = LoadSummary::default();
         HeapKind::ALL.into_iter().try_for_each(|kind| owner.load_heap(shared, saved, kind))?;
@@ -99,7 +100,7 @@ impl Shard {
         let flushed = metadata.iter().map(|saved| saved.flushed).min();
         owner.raise_flushed(shared, flushed.unwrap_or(Version::ZERO));
         owner.continue_flush(shared, metadata.iter().filter_map(|saved| saved.flush_at).min());
-        owner.begin_after(owner.clock.latest());
+        owner.begin_after(shared, owner.clock.latest());
         owner.flush_if_due(shared, now);
     }
 
@@ -194,7 +195,8 @@ impl Owner {
 
     /// Followers of a previous shard may have any position up to its last one, and it is unknown
     /// what its log had lost.
-    fn begin_after(&mut self, position: Version) {
+    fn begin_after(&mut self, shared: &Shared, position: Version) {
+        shared.untracked_before.fetch_max(position.0, Ordering::Relaxed);
         self.log.issued = position;
         self.forget(position);
         self.marks = Marks::ALL;

@@ -46,7 +46,7 @@ impl Shard {
             let mut value = std::mem::take(&mut owner.locks.spare_value);
             value.clear();
             value.extend_from_slice(held.value());
-            let compare = Some(held.cas());
+            let compare = Some(shared.cas_of(held));
             let renewal = Store { compare, ..Store::set(&value, held.flags(), expiry) };
             let outcome = owner.store_lock(shared, write, &renewal, 0, now);
             owner.locks.spare_value = value;
@@ -120,7 +120,7 @@ impl Owner {
                 };
             }
             (StoreMode::Set, Some(_), None) => return Outcome::bare(Status::NotFound),
-            (StoreMode::Set, Some(named), Some(held)) if named != held.cas() => {
+            (StoreMode::Set, Some(named), Some(held)) if named != shared.cas_of(held) => {
                 return Outcome::bare(Status::Exists);
             }
             // A renewal is always a new record, so that its reply waits for the replicas even if it
@@ -134,7 +134,7 @@ impl Owner {
         }
         lock.version = self.clock.next(now.unix_millis);
         match self.put_lock(shared, write.hash, &lock, now) {
-            Ok(()) => lock.outcome(),
+            Ok(()) => lock.outcome(shared.cas_mask()),
             Err(Shortage::Temporary) => Outcome::bare(Status::TryAgain),
             Err(Shortage::Permanent) => Outcome::bare(Status::NoMemory),
         }
@@ -158,10 +158,11 @@ impl Owner {
         let Some(held) = found.filter(|it| it.is_lock() || named.is_none()) else {
             return Outcome::bare(Status::NotFound);
         };
-        if named.is_some_and(|named| named != held.cas()) {
+        if named.is_some_and(|named| named != shared.cas_of(held)) {
             return Outcome::bare(Status::Exists);
         }
-        let outcome = Outcome { status: Status::Deleted, ..held.draft().outcome() };
+        let outcome =
+            Outcome { status: Status::Deleted, ..held.draft().outcome(shared.cas_mask()) };
         self.remove(shared, write, TOKEN_DELETED | held.token() & TOKEN_LOCK, now);
         outcome
     }

@@ -359,8 +359,9 @@ impl Owner {
         if self.remove_if_expired(shared, hash, place, now) {
             return;
         }
-        let is_purgeable =
-            |owner: &Self| view.kind() != RecordKind::Value && !owner.may_be_restored(view);
+        let is_purgeable = |owner: &Self| {
+            view.kind() != RecordKind::Value && !(owner.has_peers() && owner.may_be_restored(view))
+        };
         let job = self.reclaimer.job.as_ref().expect("records are only checked during a job");
         let queue = self.slabs.get(job.id).queue;
         match job.purpose {

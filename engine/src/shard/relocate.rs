@@ -76,6 +76,8 @@ impl Owner {
         part.counters.bytes.add(draft.shape().total() as u64);
         if draft.kind == RecordKind::Tombstone {
             part.counters.tombstones.add(1);
+            // Followers find the delete in the copy, so the log need not keep this one.
+            view.set_dead();
         }
         self.index.replace(&part.index, place, location);
         self.mark_dead(shared, place.location);

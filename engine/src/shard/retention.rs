@@ -12,7 +12,9 @@ use crate::extent::ExtentState;
 use crate::home::Home;
 use crate::index::Place;
 use crate::limits::LOG_HOLD_PERCENT;
-use crate::record::{Draft, ExpiryChange, Location, RecordView, TOKEN_LATE, TOKEN_RESTORED};
+use crate::record::{
+    Draft, ExpiryChange, Location, RecordView, TOKEN_LATE, TOKEN_LOST, TOKEN_RESTORED,
+};
 use crate::shard::confirmed::Confirmations;
 use crate::shard::{Owner, Shard};
 use crate::shared::Shared;
@@ -25,8 +27,10 @@ use crate::version::Version;
 pub(crate) struct LogState {
     /// Number of changes that were ever logged.
     pub(crate) changes: u64,
-    /// Version of the last logged change of a record in place.
-    touched: Version,
+    /// Version of the last logged change that no record's version shows.
+    pub(super) touched: Version,
+    /// The latest version when an extent was last added for a late record.
+    pub(crate) late_extent_at: Version,
     /// The latest position that was returned; followers may have it.
     pub(crate) issued: Version,
     /// All followers have read the log up to this version.
@@ -34,7 +38,7 @@ pub(crate) struct LogState {
     /// The highest version of a change that is no longer in the log.
     forgotten: Version,
     /// See [`Shard::untracked`].
-    untracked: Version,
+    pub(super) untracked: Version,
     /// Dead slabs and extents that followers need up to a version, lowest first, and their bytes.
     held: BinaryHeap<Reverse<(Version, Home)>>,
     held_bytes: u64,
@@ -64,8 +68,8 @@ impl Shard {
         self.owner.clock.latest()
     }
 
-    /// The version of the last touch. Touches change earlier records in place, so a follower that
-    /// has read some of those records may already have part of the changes up to here.
+    /// The version of the last touch or write of another site. These records have earlier versions,
+    /// so a follower that has read some of them may already have part of the changes up to here.
     pub fn touched(&self) -> Version {
         self.owner.log.touched
     }
@@ -136,8 +140,14 @@ impl Owner {
     }
 
     /// Appends a record that only followers of the log need. It is dead from the start and has no
-    /// successor.
-    pub(crate) fn append_dead(&mut self, shared: &Shared, draft: &Draft<'_>, now: Now) {
+    /// successor. Followers below `needed` lack it.
+    pub(crate) fn append_dead(
+        &mut self,
+        shared: &Shared,
+        draft: &Draft<'_>,
+        needed: Version,
+        now: Now,
+    ) {
         let has_room = self.make_room(shared, draft.shape().total(), draft.expiry, now).is_ok();
         let (queue, bytes_max) = match (has_room, shared.options.evictions) {
             (true, _) => (Queue::Small, shared.limit_for_writes()),
@@ -148,7 +158,7 @@ impl Owner {
             (false, false) => (Queue::Moved, shared.pool.hard_limit_for_large()),
         };
         let Some(location) = self.append(shared, draft, queue, now, bytes_max) else {
-            return self.forget(draft.version);
+            return self.forget(needed);
         };
         self.log.changes += 1;
         let Home::Slab(id) = self.home_of(shared, location) else {
@@ -157,7 +167,7 @@ impl Owner {
         let slab = self.slabs.get_mut(id);
         slab.records -= 1;
         slab.live -= draft.shape().total() as u64;
-        slab.lost_max = slab.lost_max.max(draft.version);
+        slab.lost_max = slab.lost_max.max(needed);
     }
 
     /// Logs a change that a touch has made in place.
@@ -171,10 +181,12 @@ impl Owner {
         if !shared.options.log_changes {
             return;
         }
-        self.log.touched = self.clock.next(now.unix_millis);
+        let version = self.clock.next(now.unix_millis);
+        self.log.touched = version;
         self.append_dead(
             shared,
-            &Draft::touch(self.log.touched, key, &change.to_bytes(), now),
+            &Draft::touch(version, key, &change.to_bytes(), now),
+            version,
             now,
         );
     }
@@ -192,15 +204,29 @@ impl Owner {
     #[inline]
     pub(super) fn keep_for_followers(&mut self, shared: &Shared, location: Location) {
         let view = RecordView::at(&shared.arena, location);
-        let version = view.version();
         if !shared.options.log_changes || view.is_flushed(self.flushed(shared)) {
             return;
         }
-        view.set_lost();
+        view.add_token(TOKEN_LOST);
+        let needed = self.needed_until(view.version(), view.explicit_cas(), view.token());
+        self.raise_lost(self.home_of(shared, location), needed);
+    }
+
+    /// The position from which on a follower has a record with these fields.
+    #[inline]
+    pub(super) fn needed_until(
+        &mut self,
+        version: Version,
+        cas: Option<u64>,
+        token: u8,
+    ) -> Version {
         // A late record has an old version, so only a new position proves that a follower has read
         // it.
-        let version = if view.token() & TOKEN_LATE != 0 { self.clock.next(0) } else { version };
-        self.raise_lost(self.home_of(shared, location), version);
+        if token & TOKEN_LATE != 0 {
+            self.clock.next(0)
+        } else {
+            self.clock.logged_at(version, cas)
+        }
     }
 
     /// The version up to which followers need a slab or an extent, even when its records are dead.

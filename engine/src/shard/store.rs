@@ -173,7 +173,7 @@ impl Owner {
         if let Err(shortage) = self.put_over(shared, write.hash, &draft, present, now) {
             return self.fail(shared, shortage);
         }
-        draft.outcome()
+        draft.outcome(shared.cas_mask())
     }
 
     /// Returns the outcome of a write that found no memory.
@@ -210,10 +210,10 @@ impl Owner {
 impl Draft<'_> {
     /// The outcome of the write that has stored this record.
     #[inline(always)]
-    pub(super) fn outcome(&self) -> Outcome {
+    pub(super) fn outcome(&self, cas_mask: u64) -> Outcome {
         Outcome {
             status: Status::Stored,
-            cas: self.explicit_cas.unwrap_or(self.version.0),
+            cas: self.explicit_cas.unwrap_or(self.version.0 & cas_mask),
             number: 0,
             value_bytes: self.shape().value_len as u32,
             flags: self.flags,
@@ -242,7 +242,7 @@ pub(super) fn draft<'a>(write: &Write<'a>, store: &Store<'a>, now: Now) -> Draft
 }
 
 fn compare(shared: &Shared, place: Place, store: &Store<'_>) -> CasCheck {
-    let present = RecordView::at(&shared.arena, place.location).cas();
+    let present = shared.cas_of(RecordView::at(&shared.arena, place.location));
     match store.compare {
         None => CasCheck::Passed,
         Some(requested) if matches_cas(requested, present) && requested != 0 => CasCheck::Passed,

@@ -30,7 +30,7 @@ impl Owner {
         let view = RecordView::at(&shared.arena, place.location);
         let outcome = Outcome {
             status: Status::Touched,
-            cas: view.cas(),
+            cas: shared.cas_of(view),
             number: 0,
             value_bytes: view.value().len() as u32,
             flags: view.flags(),
@@ -97,7 +97,7 @@ impl Owner {
                 expiry,
                 token,
                 mark: 0,
-                explicit_cas: Some(view.cas()),
+                explicit_cas: Some(shared.cas_of(view)),
                 ..view.draft()
             }
         };

@@ -25,14 +25,17 @@
 //! | 48 | the topology | the last epoch in which slots lost their records |
 //! | 49, 50 | settings | see `fields/reads.rs` |
 //! | 51 | the topology | the last epoch of a failover that may have lost writes |
+//! | 52 | settings | see `fields/site.rs` |
 
 mod locks;
 mod reads;
 mod restarts;
+mod site;
 mod warming;
 
 pub(crate) use locks::{QuietPeriod, SparedLocks};
 pub(crate) use restarts::{RestartReport, StopMark};
+pub(crate) use site::SITE_MAX;
 
 use crate::format::OptionalFields;
 use crate::ids::{Address, Epoch, MachineId, NodeId, VoterId};

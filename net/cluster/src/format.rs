@@ -6,7 +6,7 @@
 //! |---|---|
 //! | 2 | counts and group ids of 8 bits; a topology has at most 64 KiB |
 //! | 3 | counts and group ids of 16 bits; at most 1 MiB; [`OptionalFields`] |
-//! | 4 | the bytes of format 3; all nodes know checks of copies, replica reads and proxies |
+//! | 4 | the bytes of format 3; all nodes know checks of copies, replica reads, proxies and sites |
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -16,7 +16,7 @@ use std::sync::Arc;
 pub(crate) const FIRST: u16 = 2;
 /// The first format with counts of 16 bits and with [`OptionalFields`].
 pub(crate) const WIDE: u16 = 3;
-/// The first format whose nodes answer checks and proxies.
+/// The first format whose nodes answer checks and proxies, and know sites.
 pub const READS: u16 = 4;
 
 /// Consecutive formats, including both ends.

@@ -8,6 +8,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::fields::SITE_MAX;
 use crate::ids::Address;
 use crate::locks::{FLOOR_MAX, floor_at};
 use crate::timing::READ_WAIT_MAX;
@@ -15,7 +16,7 @@ use crate::topology::limits::{ADDRESS_BYTES_MAX, NODES_MAX};
 use crate::topology::{Balancing, Settings, WithoutMajority};
 
 /// The settings that operators can change.
-pub const NAMES: [&str; 15] = [
+pub const NAMES: [&str; 16] = [
     "replicas",
     "replication-mode",
     "min-replicas",
@@ -31,6 +32,7 @@ pub const NAMES: [&str; 15] = [
     "crash-wait",
     "read-lag",
     "read-wait",
+    "site",
 ];
 /// The settings that also have a flag, with which a cluster is formed.
 pub const FLAG_NAMES: &[&str] = NAMES.split_at(9).0;
@@ -97,12 +99,25 @@ pub fn set(settings: &mut Settings, name: &str, value: &str) -> Result<(), Strin
         ("lock-prefix", _) => settings.fields.set_lock_prefixes(&parse_lock_prefixes(value)?),
         ("lock-ttl-max", _) => settings.fields.set_lock_ttl_max(parse_lock_ttl_max(value)?),
         ("lock-floor", _) => settings.fields.set_lock_floor(parse_lock_floor(value)?),
+        ("site", "off") if settings.fields.site().is_none() => {}
+        ("site", _) => settings.fields.set_site(parse_site(value, settings.fields.site())?),
         _ => {
             let names = NAMES.join(", ");
             return Err(format!("a cluster has no setting {name}; its settings are {names}"));
         }
     }
     Ok(())
+}
+
+fn parse_site(value: &str, present: Option<u8>) -> Result<u8, String> {
+    let site = value.parse().ok().filter(|site| (1..=SITE_MAX).contains(site));
+    match present {
+        Some(present) if site != Some(present) => Err(format!(
+            "this cluster is site {present}, and its records carry that number: only a new cluster \
+             can have another one"
+        )),
+        _ => site.ok_or_else(|| format!("site takes 1 to {SITE_MAX}, not {value}")),
+    }
 }
 
 fn parse_wait(name: &str, value: &str) -> Result<u64, String> {
@@ -258,6 +273,7 @@ pub fn describe(settings: &Settings) -> SettingValues {
         ("lock-floor", settings.fields.lock_floor().into()),
         ("read-lag", format!("{}ms", settings.fields.read_lag().as_millis()).into()),
         ("read-wait", format!("{}ms", settings.fields.read_wait().as_millis()).into()),
+        ("site", settings.fields.site().map_or("off".into(), Value::from)),
     ];
     SettingValues(values.into_iter().map(|(name, value)| (name.to_owned(), value)).collect())
 }
@@ -287,6 +303,7 @@ mod tests {
             "20",
             "2s",
             "100ms",
+            "63",
         ]) {
             set(&mut settings, name, value).expect("a valid value");
         }
@@ -328,5 +345,17 @@ mod tests {
         ] {
             assert!(set(&mut settings, name, value).is_err(), "{name} {value}");
         }
+    }
+
+    #[test]
+    fn a_site_is_set_once_and_needs_format_4() {
+        let mut settings = Settings::default();
+        for (value, is_valid) in [("0", false), ("64", false), ("off", true), ("2", true)] {
+            assert_eq!(set(&mut settings, "site", value).is_ok(), is_valid, "{value}");
+        }
+        for (value, is_valid) in [("2", true), ("3", false), ("off", false)] {
+            assert_eq!(set(&mut settings, "site", value).is_ok(), is_valid, "{value}");
+        }
+        assert_eq!((settings.fields.site(), settings.format_needed()), (Some(2), 4));
     }
 }

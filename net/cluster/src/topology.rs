@@ -112,7 +112,8 @@ impl Settings {
     /// The oldest format that can hold these settings.
     pub fn format_needed(&self) -> u16 {
         let fields = &self.fields;
-        if fields.has_read_settings() { crate::format::READS } else { fields.format_needed() }
+        let needs_reads = fields.has_read_settings() || fields.site().is_some();
+        if needs_reads { crate::format::READS } else { fields.format_needed() }
     }
 }
 

@@ -4,7 +4,9 @@
 //! A worker passes a [`SessionContext`] to every call into a session. The session wraps it in a
 //! [`CommandContext`], which adds the state that the commands of this call share.
 
-use ringcache_engine::{Now, Outcome, Reader, Shard, ShardId, Status, Write, WriteRefusal};
+use ringcache_engine::{
+    Now, Outcome, Reader, Shard, ShardId, SiteOrigin, Status, Write, WriteRefusal,
+};
 
 use crate::counters::CommandCounters;
 use crate::dump::DumpStep;
@@ -77,6 +79,11 @@ pub trait ShardOutbox {
 
     /// Like [`ShardOutbox::send_write`], for a write to a lock of that shard.
     fn send_lock(&mut self, shard: ShardId, session_id: SessionId, write: &Write<'_>);
+
+    /// Like [`ShardOutbox::send_write`], for a write of another site.
+    fn send_from_site(&mut self, _: ShardId, _: SessionId, _: &Write<'_>, _: SiteOrigin) {
+        unreachable!("only the workers of a cluster have a site");
+    }
 
     /// Executes the write on `shard` at once, if that is possible without its worker. `None`:
     /// nothing has changed, and the write must be sent.
@@ -188,6 +195,32 @@ impl<'a> SessionContext<'a> {
         }
         self.outbox.send_write(owner, self.session_id, write, is_observed);
         WriteDispatch::Pending(owner)
+    }
+
+    /// Like [`SessionContext::write_to`], for a write of another site. Its reply waits for replicas
+    /// even if nothing has changed, because they may lack the first attempt of this write.
+    pub fn write_from_site(
+        &mut self,
+        owner: ShardId,
+        write: &Write<'_>,
+        origin: SiteOrigin,
+    ) -> WriteDispatch {
+        if owner != self.shard.id() {
+            self.outbox.send_from_site(owner, self.session_id, write, origin);
+            return WriteDispatch::Pending(owner);
+        }
+        if let Some(refusal) = self.check_refusal() {
+            return WriteDispatch::Done(Outcome::bare(Status::Refused(refusal)));
+        }
+        if let Some(upstream) = &mut self.upstream {
+            upstream.note_write(write.hash, &write.op);
+        }
+        let outcome = self.shard.apply_from_site(write, origin, self.now);
+        let confirmed = match self.gate.as_mut().filter(|_| outcome.status != Status::TryAgain) {
+            Some(gate) => gate.confirm(self.shard, self.session_id, outcome),
+            None => Some(outcome),
+        };
+        confirmed.map_or(WriteDispatch::Pending(owner), WriteDispatch::Done)
     }
 
     /// Executes a write on a node that has replicas or an upstream, or is a replica.

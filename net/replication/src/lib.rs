@@ -10,6 +10,7 @@
 //! counters                          counters of a link
 //! log_sender log_receiver roles     the two ends of a link; who follows whom
 //! subscriber                        the receiving end in a program that is not a node
+//! site                              the changes that such a program sends to another site
 //! state                             shared by a node's threads: role, open links, control
 //! links                             all links of a worker, and the replies that wait for replicas
 //! verify                            comparing two nodes
@@ -41,6 +42,7 @@ pub mod log_receiver;
 pub mod log_sender;
 pub mod role;
 pub mod roles;
+pub mod site;
 pub mod state;
 pub mod subscriber;
 pub mod verify;

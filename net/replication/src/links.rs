@@ -130,6 +130,9 @@ struct Link {
     end: Endpoint,
     /// Data that is sent next.
     output: SendBuffer,
+    /// The output waits until the in-sync replicas have this version. Another site must not get a
+    /// write that a failover then loses here.
+    held_until: Version,
     /// Why the link is closing.
     close_reason: Option<String>,
     /// Whether the link closes once everything is sent.
@@ -258,11 +261,14 @@ impl WorkerLinks {
         context: &mut LinkContext<'_>,
         turn_bytes: usize,
     ) {
-        Replicas::prepare_turn(context.shard, &self.replication);
+        Replicas::prepare_turn(context.shard, &self.replication, context.moment);
         self.run_jobs(context);
         self.has_more = false;
         for index in 0..self.table.len() {
             self.poll_link(index, context, turn_bytes);
+        }
+        if context.shard.site().is_some() {
+            self.release_output();
         }
         let (number, moment) = (context.number(), context.moment);
         let host = &mut *context.host;
@@ -277,6 +283,16 @@ impl WorkerLinks {
         context.shard.set_followed(needed);
         let refusal = refusal(context.shard, senders(&self.table), &self.replication, moment);
         writes.update(refusal, &self.replication);
+    }
+
+    /// Lets the next turn send the output that no longer waits for replicas.
+    fn release_output(&mut self) {
+        let replicated = self.replicated_version();
+        for link in self.table.iter_mut().filter_map(|entry| entry.link.as_deref_mut()) {
+            if link.held_until != Version::ZERO && link.held_until <= replicated {
+                (link.held_until, self.has_more) = (Version::ZERO, true);
+            }
+        }
     }
 
     /// Does the work of one link for this turn, if there is a link at this index.
@@ -295,7 +311,7 @@ impl WorkerLinks {
             }
             link.start_closing(&error.to_string());
         }
-        if link.close_reason.is_none() {
+        if link.close_reason.is_none() && link.held_until == Version::ZERO {
             match context.host.transfer(id, &mut link.output, link.end.is_full()) {
                 Ok(is_sent) if is_sent && link.closes_when_sent => link.start_closing("refused"),
                 Ok(_) => {}
@@ -340,7 +356,11 @@ impl WorkerLinks {
                 self.handle_frames(sender, reader, link.peer, context, output)?;
                 link.closes_when_sent |= sender.is_refused();
                 if may_send {
-                    sender.poll(context.shard, moment, turn_bytes, output)?
+                    let has_more = sender.poll(context.shard, moment, turn_bytes, output)?;
+                    if sender.is_for_site && !output.is_empty() && context.shard.site().is_some() {
+                        link.held_until = context.shard.latest();
+                    }
+                    has_more && link.held_until == Version::ZERO
                 } else {
                     sender.check_alive(moment)?;
                     false

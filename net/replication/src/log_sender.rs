@@ -14,8 +14,10 @@
 //! memory: the log contains live records only.
 
 mod compression;
+mod options;
 mod rate_limit;
 mod relay;
+mod selection;
 mod sending;
 pub mod suspended;
 
@@ -28,7 +30,6 @@ use ringcache_engine::send_buffer::SendBuffer;
 use ringcache_engine::{HashSeed, LogCursor, Shard, SlotSpan, Version};
 
 use crate::counters::SenderCounters;
-use crate::guarantee::Guarantee;
 use crate::history::{Cause, HistoryId, HistoryStart};
 use crate::limits::{LINK_BATCH_BYTES, LINK_COLLECTED_BYTES, LINK_NACKS_MAX, MOVE_WINDOW_DIVISOR};
 use crate::log_sender::compression::AdaptiveCompression;
@@ -36,6 +37,7 @@ use crate::wire::frame::{self, Frame, FrameKind, FrameReader};
 use crate::wire::link_error::LinkError;
 use crate::wire::liveness::{Liveness, Moment};
 use crate::wire::message::{Ack, FollowRequest, Refuse, RelayRequest, Welcome};
+pub use options::SenderOptions;
 use rate_limit::RateLimiter;
 use relay::Relay;
 
@@ -49,19 +51,6 @@ pub enum SenderEvent {
     Follow(FollowRequest),
     /// The replica's position or the free space in the window may have changed.
     Acked,
-}
-
-/// Settings of a [`LogSender`].
-#[derive(Clone, Copy, Debug)]
-pub struct SenderOptions {
-    /// Maximum number of unacknowledged bytes in flight. A single record may be larger.
-    pub window_bytes: usize,
-    /// Compress batches if that makes them smaller.
-    pub compress: bool,
-    /// Sent to the replica, which uses it when it is promoted.
-    pub guarantee: Guarantee,
-    /// This node's number. A peer receives only the writes of this node.
-    pub own_node: u8,
 }
 
 /// Sends the log of one shard to one replica.
@@ -86,6 +75,8 @@ pub struct LogSender {
     is_peer: bool,
     /// The other end is not a node, and no write waits for it.
     pub(crate) is_subscriber: bool,
+    /// It is a subscriber that sends the records to another site.
+    pub(crate) is_for_site: bool,
     /// The ID of the copy, if the other end is a primary that is about to own some slots.
     pub(crate) export: Option<u64>,
     rate_limiter: Option<RateLimiter>,
@@ -156,6 +147,7 @@ impl LogSender {
             is_rewound: false,
             is_peer: false,
             is_subscriber: false,
+            is_for_site: false,
             export: None,
             rate_limiter: None,
             nacks: 0,
@@ -241,7 +233,7 @@ impl LogSender {
     ) {
         assert!(copy_id != 0, "a full copy has an ID");
         self.accept(request, copy_id);
-        let (phase, mut cursor, copy) = match start {
+        let (phase, cursor, copy) = match start {
             HistoryStart::After(position) => {
                 self.counters.note_resume();
                 self.position = position;
@@ -254,9 +246,7 @@ impl LogSender {
             }
         };
         self.phase = phase;
-        if self.is_subscriber {
-            cursor = cursor.without_locks().with_touched_records();
-        }
+        let mut cursor = selection::for_follower(cursor, request, history, self.is_subscriber);
         // Needed before the cursor is cloned: a clone without a start would begin later when it is
         // used to rewind.
         cursor.begin_confirming(shard);
@@ -393,7 +383,9 @@ impl LogSender {
         if self.collects_writes() && !self.in_flight.is_empty() {
             return Ok(false);
         }
-        let collected = if self.collects_writes() { LINK_COLLECTED_BYTES } else { 0 };
+        // A site gets one batch for each acknowledgement of the replicas.
+        let collected =
+            if self.collects_writes() || self.is_for_site { LINK_COLLECTED_BYTES } else { 0 };
         let has_more = self.send_log(shard, moment, turn_bytes.max(collected), out)?;
         Ok(has_more || self.relay(shard, moment, turn_bytes, out))
     }

@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use ringcache_engine::Version;
+use ringcache_engine::{Now, Shard, Version};
 
 pub use self::options::ReplicationOptions;
 pub use self::registry::{LinkInfo, LinkRegistry};
@@ -58,6 +58,8 @@ pub struct Replication {
     emptied_at: AtomicU64,
     floor: AtomicU64,
     exchanged: AtomicU64,
+    /// Zero without a site.
+    site: AtomicU8,
 }
 
 impl Replication {
@@ -99,6 +101,7 @@ impl Replication {
             emptied_at: AtomicU64::new(0),
             floor: AtomicU64::new(0),
             exchanged: AtomicU64::new(0),
+            site: AtomicU8::new(0),
         }
     }
 
@@ -183,6 +186,19 @@ impl Replication {
     /// unless the node is a peer.
     pub fn exchanged(&self) -> Option<Version> {
         (self.role() == Role::Peer).then(|| Version(self.exchanged.load(Ordering::Relaxed)))
+    }
+
+    /// Makes this node part of a site. Workers see that at the end of their turn.
+    pub fn set_site(&self, number: u8) {
+        self.site.store(number, Ordering::Relaxed);
+    }
+
+    /// Tells a shard which other nodes accept writes: peers, or other sites.
+    pub fn announce_writers(&self, shard: &mut Shard, now: Now) {
+        match self.site.load(Ordering::Relaxed) {
+            0 => shard.set_exchanged(self.exchanged()),
+            number => shard.set_site(number, now),
+        }
     }
 
     /// Updates [`Replication::exchanged`] and the list of absent peers. Called about once a second.

@@ -23,7 +23,7 @@ use ringcache_uring::queue::{self, Consumer, Producer};
 use ringcache_uring::wakers::Wakers;
 
 use crate::limits::{MESH_QUEUE_MESSAGES, MESH_SPARE_BYTES_MAX};
-use batch::WriteBatch;
+use batch::{WriteBatch, WriteKind};
 use loans::BorrowedShards;
 
 const NO_OWN_QUEUE: &str = "a worker has no queue to itself";
@@ -169,9 +169,15 @@ impl<M> Outbox<M> {
         self.add_to_batch(shard, |batch| batch.push(connection_id, write, is_noted));
     }
 
-    /// Like [`Outbox::push`], for a write to a lock.
-    pub fn push_lock(&mut self, shard: ShardId, connection_id: ConnectionId, write: &Write<'_>) {
-        self.add_to_batch(shard, |batch| batch.push_lock(connection_id, write));
+    /// Like [`Outbox::push`], for a write of any kind.
+    pub fn push_as(
+        &mut self,
+        shard: ShardId,
+        connection_id: ConnectionId,
+        write: &Write<'_>,
+        kind: WriteKind,
+    ) {
+        self.add_to_batch(shard, |batch| batch.push_as(connection_id, write, kind));
     }
 
     #[inline]

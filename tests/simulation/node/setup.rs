@@ -1,6 +1,27 @@
-//! Creates the engine and the replication options of a simulated node.
+//! The settings of a simulated node, and the engine and replication options that follow from them.
 
 use super::*;
+
+/// The settings of a node.
+#[derive(Clone, Copy, Debug)]
+pub struct NodeConfig {
+    /// The node's index in the simulation, which is also its address.
+    pub index: usize,
+    pub shards: u16,
+    pub memory_bytes: u64,
+    /// Number of nodes that accept writes, including this one; 0 if there is a single primary.
+    pub peers: usize,
+    pub ack_mode: AckMode,
+    pub window_bytes: usize,
+    pub compress: bool,
+    /// The largest value that it accepts from a primary.
+    pub value_bytes_max: u32,
+    pub on_new_history: OnNewHistory,
+    /// Whether its memory is in a file, so that it survives a restart.
+    pub keeps_memory: bool,
+    /// If set, the simulation decides as a cluster would which replicas are in sync.
+    pub site: Option<u8>,
+}
 
 /// Opens the engine of a node. Also returns its memory file, if it has one.
 pub(super) fn open(
@@ -41,7 +62,7 @@ pub(super) fn options_of(config: &NodeConfig, source: Option<usize>) -> Replicat
         window_bytes: config.window_bytes,
         compress: config.compress,
         node_number: config.index as u8,
-        is_in_cluster: false,
+        is_in_cluster: config.site.is_some(),
         on_new_history: config.on_new_history,
     }
 }

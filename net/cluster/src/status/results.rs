@@ -91,6 +91,9 @@ pub struct FormedCluster {
     pub warming: Option<WarmingStatus>,
     /// `None` if locks are off.
     pub locks: Option<QuietSlots>,
+    /// The last epoch of a failover that may have lost writes, if there was one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last_takeover: Option<Epoch>,
     /// All members. A restarted node comes after its predecessor.
     pub nodes: Vec<MemberStatus>,
     /// All groups.

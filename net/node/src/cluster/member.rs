@@ -164,6 +164,7 @@ impl Member {
         let (node, settings) = (&self.node, &topology.settings);
         let group = topology.led_by(node.id());
         let control = self.replication.control.cluster().expect("the node is in a cluster");
+        settings.fields.site().into_iter().for_each(|site| self.replication.set_site(site));
         control.set_semi_sync(settings.is_semi_sync);
         control.set_lacks_replicas(group.is_some_and(|group| topology.lacks_replicas(group)));
         let counted =

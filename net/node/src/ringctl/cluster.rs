@@ -41,7 +41,7 @@ pub enum ClusterCommand {
     Set {
         /// replicas, replication-mode, min-replicas, without-majority, balance, move-rate,
         /// warm-from, restart-wait, crash-wait, verify-moves, read-lag, read-wait, lock-prefix,
-        /// lock-ttl-max or lock-floor
+        /// lock-ttl-max, lock-floor or site
         name: String,
         /// The new value, as for the server's flag of the same name
         value: String,

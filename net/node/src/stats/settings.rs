@@ -26,6 +26,9 @@ pub(super) fn write(snapshot: &Snapshot, lines: &mut Lines) {
     }
     lines.line("client_flags_size", size_of::<u32>());
     write_locks(snapshot, lines);
+    if let Some(topology) = snapshot.routes.as_ref().and_then(|it| it.topology.as_ref()) {
+        lines.line("site", topology.settings.fields.site().unwrap_or(0));
+    }
 }
 
 /// Clients read these to learn which keys are locks, so they are missing while that is unknown.

@@ -3,7 +3,7 @@
 
 use ringcache_engine::send_buffer::SendBuffer;
 use ringcache_engine::{
-    IncomingRecord, KeyHash, Op, Outcome, Receive, ShardId, Status, Store, Write,
+    IncomingRecord, KeyHash, Op, Outcome, Receive, ShardId, SiteOrigin, Status, Store, Write,
 };
 
 use super::upload::Upload;
@@ -286,6 +286,37 @@ impl<'i, 'r> CommandContext<'_, 'i, 'r> {
         template: ReplyTemplate,
         text: &[u8],
     ) -> WriteProgress {
+        self.dispatch(shard, write, (template, text), |session, is_observed| {
+            match session.is_lock(write.key) {
+                true => session.write_to_lock(shard, write),
+                false => session.write_to(shard, write, is_observed),
+            }
+        })
+    }
+
+    /// As [`CommandContext::send`], for a write of another site.
+    pub fn send_from_site(
+        &mut self,
+        write: &Write<'_>,
+        origin: SiteOrigin,
+        template: ReplyTemplate,
+        text: &[u8],
+    ) -> WriteProgress {
+        let shard = self.shard_of(write.hash);
+        self.dispatch(shard, write, (template, text), |session, _| {
+            session.write_from_site(shard, write, origin)
+        })
+    }
+
+    /// Calls `start` once the write may begin, with whether observers see it.
+    #[inline(always)]
+    fn dispatch(
+        &mut self,
+        shard: ShardId,
+        write: &Write<'_>,
+        (template, text): (ReplyTemplate, &[u8]),
+        start: impl FnOnce(&mut SessionContext<'r>, bool) -> WriteDispatch,
+    ) -> WriteProgress {
         // Observers see only writes of single keys that a client has requested.
         let (written, is_observed) = match write.op {
             Op::Flush { .. } => (Keys::All, false),
@@ -294,11 +325,7 @@ impl<'i, 'r> CommandContext<'_, 'i, 'r> {
         if !self.pending_replies.may_write(shard, written) {
             return WriteProgress::Wait;
         }
-        let dispatch = match self.session.is_lock(write.key) {
-            true => self.session.write_to_lock(shard, write),
-            false => self.session.write_to(shard, write, is_observed),
-        };
-        match dispatch {
+        match start(self.session, is_observed) {
             WriteDispatch::Done(outcome @ Outcome { status: Status::Refused(_), .. }) => {
                 refused::encode_reply(&outcome, template, text, self.sink());
                 WriteProgress::Pending

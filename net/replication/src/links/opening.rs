@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use ringcache_engine::send_buffer::SendBuffer;
-use ringcache_engine::{HashSeed, ShardId, SourceShard};
+use ringcache_engine::{HashSeed, ShardId, SourceShard, Version};
 
 use super::owner::LinkOwner;
 use super::{Endpoint, Link, TableEntry, WorkerLinks};
@@ -73,16 +73,17 @@ struct ReceiverSetup {
 impl ReceiverSetup {
     /// `None` if this node sends.
     fn of(end: LinkEnd) -> Option<Self> {
+        // This node may take over before the bridge to another site has read them.
+        let of_node = FollowRequest { wants_replaced_deletes: true, ..FollowRequest::default() };
         match end {
             LinkEnd::Sender => None,
             LinkEnd::Receiver { source, shard, state, progress, is_peer, refuse_empty } => {
-                let request =
-                    FollowRequest { state, is_peer, refuse_empty, ..FollowRequest::default() };
+                let request = FollowRequest { state, is_peer, refuse_empty, ..of_node };
                 Some(Self { owner: LinkOwner::Roles(source), shard, request, progress })
             }
             LinkEnd::Import { import, shard } => {
                 let (slots, bytes_per_second) = (Some(import.slots), import.bytes_per_second());
-                let request = FollowRequest { slots, bytes_per_second, ..FollowRequest::default() };
+                let request = FollowRequest { slots, bytes_per_second, ..of_node };
                 let progress = import.progress(shard);
                 Some(Self { owner: LinkOwner::Import(import), shard, request, progress })
             }
@@ -131,6 +132,7 @@ impl WorkerLinks {
             address,
             end,
             output,
+            held_until: Version::ZERO,
             close_reason: None,
             closes_when_sent: false,
             registry_number,

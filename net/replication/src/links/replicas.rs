@@ -230,10 +230,10 @@ impl Replicas {
     }
 
     /// Must be called before the links are polled. Raises the shard's clock if other workers wait
-    /// for that, so that the replicas get a new position. On a peer it also updates the version
-    /// that all peers have reached.
-    pub fn prepare_turn(shard: &mut Shard, replication: &Replication) {
-        shard.set_exchanged(replication.exchanged());
+    /// for that, so that the replicas get a new position. Also updates what the shard knows
+    /// of peers or of its site.
+    pub fn prepare_turn(shard: &mut Shard, replication: &Replication, moment: Moment) {
+        replication.announce_writers(shard, moment.now);
         shard.set_replica(replication.role() == Role::Replica);
         if let Some(watermarks) = replication.control.manual().and_then(ManualControl::watermarks) {
             shard.rise_above(Version(watermarks.requested()));

@@ -35,13 +35,16 @@ pub(super) fn welcome(
     // A subscriber keeps the records of slots that have moved, so it needs no full copy if it has
     // missed that they were cleared.
     let snapshot = ShardSnapshot { forgotten: shard.forgotten(), ..ShardSnapshot::of(shard) };
-    let start = if request.skips_copy {
-        HistoryStart::After(snapshot.position)
-    } else {
-        histories.start(&without_lost_writes(request.state, &histories), snapshot)
+    let state = without_lost_writes(request.state, &histories);
+    let start = match request.skips_copy {
+        true => HistoryStart::After(snapshot.position),
+        false => histories.start(&state, snapshot),
     };
+    let wants_replaced_deletes = request.wants_replaced_deletes;
+    sender.is_for_site = wants_replaced_deletes;
+    let request = FollowRequest { state, wants_replaced_deletes, ..FollowRequest::default() };
     let copy_id = replication.copy_ids.next_id();
-    sender.start(start, &FollowRequest::default(), histories.current, copy_id, shard, out);
+    sender.start(start, &request, histories.current, copy_id, shard, out);
 }
 
 /// A subscriber may have writes of the former primary that this node never received. A full copy

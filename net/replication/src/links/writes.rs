@@ -35,7 +35,7 @@ impl<R> Default for WriteAdmission<R> {
 impl<R> WriteAdmission<R> {
     /// Creates the state before the first turn, which may execute writes before it polls the links.
     pub fn new(shard: &mut Shard, replication: &Replication, moment: Moment) -> Self {
-        shard.set_exchanged(replication.exchanged());
+        replication.announce_writers(shard, moment.now);
         let mut writes = Self::default();
         writes.update(refusal(shard, iter::empty(), replication, moment), replication);
         writes
@@ -172,14 +172,18 @@ impl WorkerLinks {
     /// in-sync replica must have them.
     fn acknowledged_version(&mut self) -> Version {
         let Self { replicas, table, replication, .. } = self;
-        let cluster = match &replication.control {
-            Control::Manual(manual) => {
-                return replicas.acknowledged_version(senders(table), manual);
-            }
+        match &replication.control {
+            Control::Manual(manual) => replicas.acknowledged_version(senders(table), manual),
             // The mode has changed while replies were waiting.
-            Control::Cluster(cluster) if !cluster.is_semi_sync() => return Version(u64::MAX),
-            Control::Cluster(cluster) => cluster,
-        };
+            Control::Cluster(cluster) if !cluster.is_semi_sync() => Version(u64::MAX),
+            Control::Cluster(_) => self.replicated_version(),
+        }
+    }
+
+    /// The version up to which every in-sync replica of a cluster has this shard.
+    pub(super) fn replicated_version(&mut self) -> Version {
+        let Self { replicas, table, replication, .. } = self;
+        let Some(cluster) = replication.control.cluster() else { return Version(u64::MAX) };
         let Some(replicas) = replicas.in_sync.get(&cluster.in_sync) else {
             return Version::ZERO;
         };

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use ringcache_engine::{Now, Version};
 
-use super::{Guarantee, LinkError, LogSender, SenderEvent, SenderOptions};
+use super::{LinkError, LogSender, SenderEvent, SenderOptions};
+use crate::guarantee::Guarantee;
 use crate::wire::frame::{self, FrameKind, FrameReader};
 use crate::wire::liveness::{Liveness, Moment};
 use crate::wire::message::Ack;

@@ -221,10 +221,12 @@ fn classify_unchanged(states: &KeyStates, facts: &NodeFacts) -> Verdict {
 /// eviction it has the version of the record, after a delete a later one.
 fn explain(absent: Option<RecordDigest>, present: RecordDigest, has_lost: bool) -> Option<Verdict> {
     let was_there = absent.is_some_and(|tombstone| tombstone.version == present.version);
+    // The delete of another site can arrive after a newer value was evicted.
+    let is_late = absent.is_some_and(|it| it.version < present.version && it.version.node() != 0);
     if was_there && present.expiry != Expiry::NEVER {
         // The clock of that node was ahead at some time.
         Some(Verdict::Expired)
-    } else if has_lost && (was_there || absent.is_none()) {
+    } else if has_lost && (was_there || is_late || absent.is_none()) {
         Some(Verdict::Evicted)
     } else {
         None

@@ -72,6 +72,9 @@ pub struct FollowRequest {
     pub refuse_empty: bool,
     /// For a subscriber: it wants only future changes.
     pub skips_copy: bool,
+    /// The follower of a site wants every delete, even if a newer record has replaced it. Earlier
+    /// releases ignore this.
+    pub wants_replaced_deletes: bool,
     /// The slots to import, if the request comes from another primary. `None` for a replica or
     /// peer, which follows all slots.
     pub slots: Option<SlotSpan>,
@@ -90,7 +93,13 @@ impl FollowRequest {
         bytes.extend_from_slice(&self.state.history.0.to_le_bytes());
         bytes.extend_from_slice(&self.state.seed.0.to_le_bytes());
         bytes.extend_from_slice(&self.copy.to_le_bytes());
-        let flags = [self.is_peer, self.refuse_empty, self.slots.is_some(), self.skips_copy];
+        let flags = [
+            self.is_peer,
+            self.refuse_empty,
+            self.slots.is_some(),
+            self.skips_copy,
+            self.wants_replaced_deletes,
+        ];
         bytes.push((0..).zip(flags).map(|(bit, is_set)| u8::from(is_set) << bit).sum());
         bytes.extend_from_slice(&(self.state.offsets.len() as u16).to_le_bytes());
         for offset in &self.state.offsets {
@@ -123,7 +132,17 @@ impl FollowRequest {
         fields.end()?;
         let state = ReplicationState { history, offsets, seed };
         let (is_peer, refuse_empty, skips_copy) = (flags & 1 != 0, flags & 2 != 0, flags & 8 != 0);
-        Ok(Self { state, copy, is_peer, refuse_empty, skips_copy, slots, bytes_per_second })
+        let wants_replaced_deletes = flags & 16 != 0;
+        Ok(Self {
+            state,
+            copy,
+            is_peer,
+            refuse_empty,
+            skips_copy,
+            wants_replaced_deletes,
+            slots,
+            bytes_per_second,
+        })
     }
 }
 
@@ -342,6 +361,7 @@ mod tests {
             copy: 3,
             is_peer: false,
             skips_copy: true,
+            wants_replaced_deletes: true,
             refuse_empty: true,
             slots: Some(slots),
             bytes_per_second: 1 << 40,

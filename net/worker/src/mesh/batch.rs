@@ -1,7 +1,8 @@
 //! A batch of writes to another worker's shard, and their outcomes.
 
 use ringcache_engine::{
-    IncomingRecord, KeyHash, Now, Op, Outcome, Reader, Shard, Status, Store, Write, WriteRefusal,
+    IncomingRecord, KeyHash, Now, Op, Outcome, Reader, Shard, SiteOrigin, Status, Store, Write,
+    WriteRefusal,
 };
 use ringcache_protocol::reply::refused;
 use ringcache_uring::connection::ConnectionId;
@@ -43,7 +44,30 @@ struct BatchedWrite {
     /// The memory that a large value was received into, instead of the batch's bytes.
     incoming: Option<IncomingRecord>,
     is_noted: bool,
-    is_lock: bool,
+    kind: WriteKind,
+}
+
+/// The rules by which a write is executed.
+#[derive(Clone, Copy)]
+pub enum WriteKind {
+    /// Those of a client's write.
+    Plain,
+    /// Those of a lock.
+    Lock,
+    /// Those of another site's write.
+    FromSite(SiteOrigin),
+}
+
+impl BatchedWrite {
+    /// Whether the reply promises something that a failover could undo. A delete that misses logs a
+    /// tombstone, and a repeated write of another site confirms its first attempt.
+    fn relies_on_replicas(&self, status: Status) -> bool {
+        match (self.kind, self.op) {
+            (WriteKind::FromSite(_), _) => !matches!(status, Status::Refused(_)),
+            (WriteKind::Plain, Op::Delete(_)) if status == Status::NotFound => true,
+            _ => status.is_change(),
+        }
+    }
 }
 
 impl WriteBatch {
@@ -64,16 +88,16 @@ impl WriteBatch {
             op,
             incoming,
             is_noted,
-            is_lock: false,
+            kind: WriteKind::Plain,
         });
         self.bytes.extend_from_slice(write.key);
         self.bytes.extend_from_slice(value);
     }
 
-    /// Like [`WriteBatch::push`], for a write to a lock.
-    pub fn push_lock(&mut self, connection_id: ConnectionId, write: &Write<'_>) {
+    /// Like [`WriteBatch::push`], for a write of any kind.
+    pub fn push_as(&mut self, connection_id: ConnectionId, write: &Write<'_>, kind: WriteKind) {
         self.push(connection_id, write, true);
-        self.writes.last_mut().expect("it was just added").is_lock = true;
+        self.writes.last_mut().expect("it was just added").kind = kind;
     }
 
     /// Whether the batch should be sent before another write is added.
@@ -121,10 +145,10 @@ impl WriteBatch {
                 other => other,
             };
             let write = Write { hash: batched.hash, key: &self.bytes[batched.at..key_end], op };
-            let outcome = if batched.is_lock {
-                apply_to_lock(shard, &write)
-            } else {
-                shard.apply(&write, now)
+            let outcome = match batched.kind {
+                WriteKind::Plain => shard.apply(&write, now),
+                WriteKind::Lock => apply_to_lock(shard, &write),
+                WriteKind::FromSite(origin) => shard.apply_from_site(&write, origin, now),
             };
             if outcome.status == Status::TryAgain {
                 // The writes of other sessions must not wait behind this one.
@@ -154,9 +178,9 @@ impl WriteBatch {
     /// Replaces the outcomes of successful changes by `WriteRefusal::InDoubt`, because the changes
     /// may be lost with this node. Returns their number.
     pub fn mark_in_doubt(&mut self) -> u64 {
-        let changed = self.outcomes.iter_mut().filter(|outcome| outcome.status.is_change());
-        changed.map(|outcome| outcome.status = Status::Refused(WriteRefusal::InDoubt)).count()
-            as u64
+        let all = self.writes.iter().zip(&mut self.outcomes);
+        let changed = all.filter(|(write, outcome)| write.relies_on_replicas(outcome.status));
+        changed.map(|(_, it)| it.status = Status::Refused(WriteRefusal::InDoubt)).count() as u64
     }
 
     /// The sessions and outcomes, in the order of the writes.

@@ -6,7 +6,7 @@ use std::sync::mpsc::Sender;
 use std::time::Instant;
 
 use ringcache_cluster::NodeId;
-use ringcache_engine::{FlashRequest, Now, Outcome, ShardId, SlotSpan, Write};
+use ringcache_engine::{FlashRequest, Now, Outcome, ShardId, SiteOrigin, SlotSpan, Write};
 use ringcache_protocol::context::ShardOutbox;
 use ringcache_protocol::dump::DumpStep;
 use ringcache_protocol::fetch::FetchRequest;
@@ -15,6 +15,7 @@ use ringcache_replication::links::{GreetedLink, LinkMessage};
 use ringcache_uring::connection::ConnectionId;
 
 use crate::mesh;
+use crate::mesh::batch::WriteKind;
 use crate::options::ListenerSettings;
 use crate::tasks::WorkerSender;
 use crate::tls::ends::EstablishedChannel;
@@ -171,7 +172,18 @@ impl ShardOutbox for WorkerOutbox {
     }
 
     fn send_lock(&mut self, shard: ShardId, session_id: SessionId, write: &Write<'_>) {
-        self.push_lock(shard, ConnectionId::from_bits(session_id.0), write);
+        self.push_as(shard, ConnectionId::from_bits(session_id.0), write, WriteKind::Lock);
+    }
+
+    fn send_from_site(
+        &mut self,
+        shard: ShardId,
+        session_id: SessionId,
+        write: &Write<'_>,
+        origin: SiteOrigin,
+    ) {
+        let connection_id = ConnectionId::from_bits(session_id.0);
+        self.push_as(shard, connection_id, write, WriteKind::FromSite(origin));
     }
 
     #[inline]

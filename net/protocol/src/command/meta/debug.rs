@@ -37,7 +37,10 @@ pub fn debug(context: &mut CommandContext<'_, '_, '_>, command: CommandLine<'_>)
     let read_context = context.read_context();
     read_context.counters.cmd_meta.add(1);
     match found {
-        Lookup::Hit(record) => push_record(&record, key_token, read_context, context.sink()),
+        Lookup::Hit(record) => {
+            let has_site = context.session.shard.site().is_some();
+            push_record(&record, key_token, has_site, read_context, context.sink())
+        }
         Lookup::Miss(_) => context.sink().push(b"EN\r\n"),
     }
     Flow::Consumed(command.line_bytes)
@@ -53,6 +56,7 @@ pub fn has_base64_key(flags: &[u8]) -> bool {
 fn push_record(
     record: &RecordRef<'_>,
     key_token: &[u8],
+    has_site: bool,
     read_context: ReadContext<'_>,
     output: &mut SendBuffer,
 ) {
@@ -71,5 +75,9 @@ fn push_record(
     // There are no size classes; clients expect the field.
     output.push(b" cls=1 size=");
     push_u64(&mut output.bytes, record.footprint() as u64);
+    if has_site {
+        output.push(b" version=");
+        push_u64(&mut output.bytes, record.identity().0.0);
+    }
     output.push(b"\r\n");
 }

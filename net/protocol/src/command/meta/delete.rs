@@ -20,7 +20,7 @@ pub fn delete(context: &mut CommandContext<'_, '_, '_>, command: CommandLine<'_>
     let mut key_buffer = [0; KEY_BYTES_MAX];
     let (key, flags) = match Flags::parse(key_token, tokens.rest(), 2, &mut key_buffer) {
         Ok(parsed) => parsed,
-        Err(line) => return context.reply(line, command.line_bytes),
+        Err(line) => return super::site::delete(context, command, line),
     };
     let read_context = context.read_context();
     let write = Write {

@@ -36,7 +36,7 @@ pub fn set(context: &mut CommandContext<'_, '_, '_>, command: CommandLine<'_>) -
             Err(line) if !are_letters(tokens.rest()) => {
                 return context.reply(line, command.line_bytes);
             }
-            Err(line) => return context.refuse_data(false, line, command.line_bytes, bytes),
+            Err(line) => return super::site::set(context, command, bytes, line),
         };
     let Some(mode) = mode(&flags) else {
         return context.refuse_data(false, BAD_MODE, command.line_bytes, bytes);
