@@ -16,6 +16,11 @@ pub(crate) const BATCH_CHANGES_MAX: usize = 4096;
 pub(crate) const BATCH_BYTES_MAX: usize = 4 << 20;
 /// The cause of a value that repeats the one with its version, with another expiry.
 pub(crate) const TOUCHED: &str = "touched";
+/// The cause of a delete by a client.
+pub(crate) const DELETED: &str = "deleted";
+/// The causes of an existing value that is copied to another site, at the first start or later.
+pub(crate) const FIRST_COPY: &str = "first copy";
+pub(crate) const COPIED: &str = "copied";
 /// Longer keys are truncated in messages.
 const KEY_BYTES_SHOWN_MAX: usize = 80;
 
@@ -29,6 +34,8 @@ pub(crate) struct Change {
     pub(crate) cause: Option<&'static str>,
     /// Limits a clear to some of the keys with its prefix.
     pub(crate) share: Option<KeyShare>,
+    /// For another site: a bit for each site that has the change.
+    pub(crate) visited: u64,
 }
 
 /// The keys that the Java client of Kafka sends to one partition of a topic.
@@ -75,7 +82,7 @@ pub(crate) enum Condition {
 
 impl Change {
     pub(crate) fn new(key: impl Into<Bytes>, action: Action, condition: Condition) -> Self {
-        Self { key: key.into(), action, condition, cause: None, share: None }
+        Self { key: key.into(), action, condition, cause: None, share: None, visited: 0 }
     }
 
     /// Returns a delete for a key whose source data has just changed.

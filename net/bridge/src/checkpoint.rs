@@ -55,7 +55,8 @@ impl CheckpointFile {
         let lock = fs::create_dir_all(folder)
             .and_then(|()| File::create(path.with_extension("lock")))
             .or_stop(format!("cannot write to {} (set another `state`)", folder.display()))?;
-        lock.try_lock().or_stop("another bridge runs this pipeline")?;
+        lock.try_lock()
+            .or_stop(format_args!("another bridge runs this pipeline in {}", folder.display()))?;
         Ok(Self { path, _lock: lock })
     }
 

@@ -12,13 +12,23 @@ use toml::Value;
 use crate::endpoints::{SourceConfig, TargetConfig};
 use crate::error::{ErrorContext, Result};
 use crate::files::ImportConfig;
+use crate::gap::{GapKind, OnGap};
 use crate::pipeline::PipelineContext;
 
 const TIMEOUT_SECONDS: u32 = 30;
 const RETRY_SECONDS: u32 = 3600;
 /// Settings of a source or target that may change without affecting a checkpoint.
-const NOT_IN_FINGERPRINT: [&str; 7] =
-    ["max_row_mib", "keys", "user", "password", "tls", "parallel", "compacted"];
+const NOT_IN_FINGERPRINT: [&str; 9] = [
+    "max_row_mib",
+    "keys",
+    "user",
+    "password",
+    "tls",
+    "parallel",
+    "compacted",
+    "spool_max",
+    "repeat_after",
+];
 
 /// The whole configuration file.
 #[derive(Deserialize)]
@@ -78,6 +88,9 @@ impl Config {
                 (kafka.state, kafka.writes_to_cache) =
                     (config.state.clone(), pipeline.to.cache().is_some());
             }
+            if let TargetConfig::Site(site) = &mut pipeline.to {
+                site.folder = config.state.join(format!("{name}.spool"));
+            }
             if let TargetConfig::Cache(cache) = &mut pipeline.to {
                 let journal = config.state.join(format!("{name}.keys"));
                 cache.workload = pipeline.from.workload(cache, journal);
@@ -109,6 +122,7 @@ impl Config {
             if name.is_empty() || !name.bytes().all(is_plain) {
                 return Err(format!("pipeline {name:?}: use only letters, digits, _ and -"));
             }
+            pipeline.adapt_to_site().map_err(|error| format!("pipeline {name}: {error}"))?;
             pipeline.fingerprint =
                 fingerprint(written.get("pipeline").and_then(|all| all.get(name)));
         }
@@ -117,6 +131,23 @@ impl Config {
 }
 
 impl PipelineConfig {
+    /// Errors: the source does not fit a site as the target, or only fits one.
+    fn adapt_to_site(&mut self) -> Result<(), String> {
+        match (&mut self.from, &self.to) {
+            (SourceConfig::Cache(from), TargetConfig::Site(site)) if !from.is_finite() => {
+                from.keep_target_after_gaps();
+                site.validate()
+            }
+            (_, TargetConfig::Site(_)) => {
+                Err("a site needs `from` of type \"cache\", with follow = true".into())
+            }
+            (from, _) if from.on_gap(GapKind::MissedChanges) == OnGap::Flush => {
+                Err("on_gap = \"flush\" needs `to` of type \"site\": use \"copy\"".into())
+            }
+            _ => Ok(()),
+        }
+    }
+
     pub(crate) fn context(&self, name: &str, dry_run: bool) -> PipelineContext {
         let seconds = self.timeout.map_or(TIMEOUT_SECONDS, NonZeroU32::get);
         let timeout = Duration::from_secs(seconds.into());

@@ -52,7 +52,7 @@ impl<'a> Delivery<'a> {
         target.finish().await
     }
 
-    /// Writes a batch, and resolves its conflicts.
+    /// Writes a batch, and resolves its conflicts. Its position may be saved afterwards.
     pub(crate) async fn deliver(&mut self, batch: &Batch, source: &mut dyn Source) -> Result<()> {
         let mut conflicts = self.write_batch(batch, source).await?;
         for _ in 0..REREADS_MAX {
@@ -61,7 +61,8 @@ impl<'a> Delivery<'a> {
                 conflicts = self.write_batch(&again, source).await?;
             }
         }
-        Ok(())
+        let target = self.target.as_mut().filter(|_| batch.position.is_some());
+        target.map_or(Ok(()), |target| target.sync())
     }
 
     async fn open_target(&self) -> Result<Box<dyn Target>> {
@@ -146,6 +147,7 @@ impl<'a> Delivery<'a> {
             Some(target) => target,
             None => self.open_target().await?,
         };
+        target.wait_for_room(changes).await;
         let outcome = with_timeout(self.cx.timeout, "the target", target.write(changes)).await;
         let outcome = outcome.inspect_err(|_| *changes = &changes[target.confirmed()..])?;
         self.target = Some(target);

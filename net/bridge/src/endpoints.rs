@@ -13,8 +13,9 @@ use crate::pipeline::{PipelineContext, Source, Target, TargetWatch};
 use crate::postgres::PostgresSourceConfig;
 use crate::queues::kafka::{KafkaSourceConfig, KafkaTargetConfig};
 use crate::queues::rabbitmq::{RabbitSourceConfig, RabbitTargetConfig};
+use crate::site::SiteConfig;
 use crate::sql::{LoadConfig, TableConfig};
-use crate::subscription::CacheSourceConfig;
+use crate::subscription::{CacheSourceConfig, Consumer};
 
 /// The `from` table of a pipeline. `config` turns its `type` into the name of the variant.
 #[derive(Deserialize)]
@@ -37,6 +38,7 @@ pub(crate) enum TargetConfig {
     Rabbitmq(RabbitTargetConfig),
     File(ExportConfig),
     Sql(TableConfig),
+    Site(SiteConfig),
 }
 
 impl SourceConfig {
@@ -97,7 +99,11 @@ impl SourceConfig {
     ) -> Result<Box<dyn Source>> {
         match self {
             Self::Cache(config) => {
-                config.open(cx, position, matches!(target, TargetConfig::Sql(_))).await
+                let source = config.open(cx, position, target.consumer()).await?;
+                if let (TargetConfig::Site(site), Some(own)) = (target, source.site()) {
+                    site.note_own_site(own)?;
+                }
+                Ok(Box::new(source))
             }
             Self::Kafka(config) => config.open(cx, position).await,
             Self::Rabbitmq(config) => config.open(cx, position).await,
@@ -119,11 +125,20 @@ impl TargetConfig {
         if let Self::Cache(config) = self { Some(config) } else { None }
     }
 
+    fn consumer(&self) -> Consumer {
+        match self {
+            Self::Sql(_) => Consumer::Table,
+            Self::Site(config) => Consumer::Site(config.reading()),
+            Self::Cache(_) | Self::Kafka(_) | Self::Rabbitmq(_) | Self::File(_) => Consumer::Mirror,
+        }
+    }
+
     /// Returns `None` if the target cannot tell what it has lost.
     pub(crate) fn watch(&self, cx: &PipelineContext) -> Option<Box<dyn TargetWatch>> {
         match self {
             Self::Cache(config) => Some(config.watch()),
             Self::Kafka(config) => Some(config.watch(cx)),
+            Self::Site(config) => Some(config.watch()),
             Self::Rabbitmq(_) | Self::File(_) | Self::Sql(_) => None,
         }
     }
@@ -140,6 +155,7 @@ impl TargetConfig {
             Self::Rabbitmq(config) => config.open(cx).await,
             Self::File(config) => config.open(position),
             Self::Sql(config) => config.open(cx).await,
+            Self::Site(config) => config.open(cx).await,
         }
     }
 }

@@ -16,6 +16,8 @@ pub(crate) enum OnGap {
     /// Like `Copy`, but deletes nothing.
     Keep,
     Stop,
+    /// Only for another site, where `Copy` deletes nothing: empties it if its keys may be old.
+    Flush,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -50,6 +52,15 @@ impl Gap {
         Self::new(GapKind::MissedChanges, cause)
     }
 
+    /// Counts and logs a gap that nothing can repair.
+    pub(crate) fn report(&self, name: &str, progress: &Progress) {
+        progress.update(|counts| counts.gaps += 1);
+        tracing::warn!(
+            "{name}: {}, so changes may be missed: the target may keep old values",
+            self.cause
+        );
+    }
+
     /// Counts and logs the gap. Errors: `on_gap` is `Stop`.
     pub(crate) fn handle(&self, on_gap: OnGap, name: &str, progress: &Progress) -> Result<Repair> {
         progress.update(|counts| counts.gaps += 1);
@@ -69,7 +80,11 @@ impl Gap {
                 tracing::warn!("{name}: {gap}: continuing; the target may keep old values");
                 Ok(Repair { deletes_keys: false })
             }
-            OnGap::Copy | OnGap::Keep => {
+            OnGap::Flush if may_be_old => {
+                tracing::warn!("{name}: {gap}: flushing the other site");
+                Ok(Repair { deletes_keys: true })
+            }
+            OnGap::Copy | OnGap::Keep | OnGap::Flush => {
                 tracing::warn!("{name}: {gap}: repairing the target with what the source has");
                 Ok(Repair { deletes_keys: may_be_old })
             }

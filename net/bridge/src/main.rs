@@ -13,10 +13,11 @@
 //! progress gap pipeline cancel backoff            the traits and shared parts of all endpoints
 //! prefetch database                               the shared parts of files and databases
 //! cache files postgres sql queues subscription    the sources and targets
+//! site                                            another site as the target
 //! endpoints config server_url                     the configuration file, and URLs in arguments
 //! checkpoint delivery runner metrics supervisor   the commands `run` and `check`
 //! backup                                          the commands for backups
-//! migrate tunnel                                  the commands `migrate` and `tunnel`
+//! compare migrate tunnel                          the other commands
 //! ```
 
 #![forbid(unsafe_code)]
@@ -27,6 +28,7 @@ mod cache;
 mod cancel;
 mod change;
 mod checkpoint;
+mod compare;
 mod config;
 mod database;
 mod delivery;
@@ -46,6 +48,7 @@ mod queues;
 mod rows;
 mod runner;
 mod server_url;
+mod site;
 mod socket;
 mod sql;
 mod subscription;
@@ -82,6 +85,8 @@ enum Command {
         /// The configuration (TOML)
         file: PathBuf,
     },
+    /// Compare the sites of a configuration's pipelines; exit code 1 if they differ
+    Compare(compare::CompareOptions),
     /// Save the records of a cluster or a node to a folder or an object store, or resume that
     Backup(backup::BackupOptions),
     /// Check that a backup is complete and undamaged, and compare it with a cache
@@ -122,6 +127,7 @@ async fn execute(command: Command) -> Result<ExitCode> {
     let result = match command {
         Command::Run { file, options } => supervisor::run(Config::read(&file)?, options).await,
         Command::Check { file } => supervisor::check(&Config::read(&file)?).await,
+        Command::Compare(options) => return compare::run(&options).await,
         Command::Backup(options) => return backup::take(&options).await,
         Command::Verify(options) => return backup::verify(&options).await,
         Command::Restore(options) => return backup::restore(&options).await,

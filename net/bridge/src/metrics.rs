@@ -17,7 +17,7 @@ const STALL_MAX: Duration = Duration::from_secs(10);
 type MetricGetter = fn(&PipelineCounts) -> Option<f64>;
 
 /// Name, help text and value. Names that end with `_total` are counters, the others gauges.
-const METRICS: [(&str, &str, MetricGetter); 10] = [
+const METRICS: [(&str, &str, MetricGetter); 13] = [
     ("up", "0 while the pipeline retries or stalls, or has failed.", |counts| {
         Some(counts.is_up.into())
     }),
@@ -30,13 +30,22 @@ const METRICS: [(&str, &str, MetricGetter); 10] = [
     ("expired_total", "Values that expired before they were written to a table.", |counts| {
         Some(counts.expired as f64)
     }),
-    ("refused_total", "Values that packed delete markers kept out of the cache.", |counts| {
+    ("refused_total", "Values that packed delete markers or another site refused.", |counts| {
         Some(counts.refused as f64)
     }),
     ("retries_total", "Failed attempts.", |counts| Some(counts.retries as f64)),
     ("gaps_total", "Gaps in the source or the target.", |counts| Some(counts.gaps as f64)),
     ("lag_seconds", "How far the target is behind the source.", |counts| {
         Some(counts.total_lag(Instant::now())?.as_secs_f64())
+    }),
+    ("spool_bytes", "Changes that another site still needs.", |counts| {
+        Some(counts.site?.spool_bytes as f64)
+    }),
+    ("spool_max_bytes", "The setting spool_max.", |counts| {
+        Some(counts.site?.spool_bytes_max as f64)
+    }),
+    ("dropped_values_total", "Values for which the spool or another site had no room.", |counts| {
+        Some(counts.site?.dropped_values as f64)
     }),
 ];
 
@@ -71,17 +80,38 @@ impl MetricsSite {
     }
 
     fn health(&self) -> HttpResponse {
-        let Some(down) = self.0.iter().find(|pipeline| !shown_counts(pipeline).is_up) else {
-            return HttpResponse::text(StatusCode::OK, "ok");
+        let down = self.0.iter().find(|pipeline| !shown_counts(pipeline).is_up);
+        let (status, first) = match down {
+            Some(down) => (StatusCode::SERVICE_UNAVAILABLE, format!("{} is down", down.name)),
+            None => (StatusCode::OK, "ok".to_owned()),
         };
-        HttpResponse::text(StatusCode::SERVICE_UNAVAILABLE, &format!("{} is down", down.name))
+        let lines =
+            Vec::from_iter([first].into_iter().chain(self.0.iter().filter_map(describe_site)));
+        HttpResponse::text(status, &lines.join("\n"))
     }
 }
 
 fn shown_counts(pipeline: &PipelineContext) -> PipelineCounts {
     let counts = pipeline.progress.counts();
     let has_stalled = counts.stall(Instant::now()) > STALL_MAX.min(pipeline.timeout);
-    PipelineCounts { is_up: counts.is_up && !has_stalled, ..counts }
+    let is_up = counts.is_up && !has_stalled && site_problem(pipeline, &counts).is_none();
+    PipelineCounts { is_up, ..counts }
+}
+
+fn site_problem(pipeline: &PipelineContext, counts: &PipelineCounts) -> Option<&'static str> {
+    counts.site?.problem(Instant::now(), STALL_MAX.min(pipeline.timeout))
+}
+
+/// The line of `/health` for a pipeline to another site.
+fn describe_site(pipeline: &PipelineContext) -> Option<String> {
+    let (name, counts) = (&pipeline.name, pipeline.progress.counts());
+    let (bytes, gaps, lag) =
+        (counts.site?.spool_bytes, counts.gaps, counts.total_lag(Instant::now())?);
+    let problem = site_problem(pipeline, &counts).map_or(String::new(), |it| format!("; {it}"));
+    Some(format!(
+        "{name}: lag {:.3} s, spool {bytes} bytes, gaps {gaps}{problem}",
+        lag.as_secs_f64()
+    ))
 }
 
 impl Site for MetricsSite {

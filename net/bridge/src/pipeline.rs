@@ -97,6 +97,10 @@ pub(crate) trait Source {
 /// new one, and writes the same changes again.
 #[async_trait(?Send)]
 pub(crate) trait Target {
+    /// Waits until the target may take `changes`. The call has no timeout, so the target must log
+    /// what it waits for.
+    async fn wait_for_room(&mut self, _changes: &[Change]) {}
+
     /// Writes changes, and returns when the peer has confirmed them. Changes of the same key must
     /// be applied in order.
     async fn write(&mut self, changes: &[Change]) -> Result<WriteOutcome>;
@@ -106,6 +110,11 @@ pub(crate) trait Target {
     /// would never make progress.
     fn confirmed(&self) -> usize {
         0
+    }
+
+    /// Makes the written changes durable, before the position of the source is saved.
+    fn sync(&mut self) -> Result<()> {
+        Ok(())
     }
 
     /// State that is saved with the position of the source, and passed to the next `open`.

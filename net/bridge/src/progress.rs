@@ -6,6 +6,8 @@ use std::time::{Duration, Instant};
 
 /// The ends are watched once per second, so a shorter time is no sign of a stall.
 const STALL_MIN: Duration = Duration::from_millis(2500);
+/// For how long a refused version shows in the health of a pipeline.
+const CLOCK_PROBLEM_TIME: Duration = Duration::from_secs(60);
 
 /// The counters of one pipeline, shared between threads. They are updated once per batch.
 #[derive(Default)]
@@ -21,7 +23,8 @@ pub(crate) struct PipelineCounts {
     pub(crate) skipped: u64,
     /// Values that were not written to a table, because they had expired when they were read.
     pub(crate) expired: u64,
-    /// Values that were not cached, because a floor of packed delete markers covers them.
+    /// Values that were not cached, because a floor of packed delete markers covers them, or
+    /// because another site has refused them.
     pub(crate) refused: u64,
     pub(crate) retries: u64,
     pub(crate) gaps: u64,
@@ -39,6 +42,42 @@ pub(crate) struct PipelineCounts {
     pub(crate) has_failed: bool,
     /// The source is finite, and has not reached its end yet.
     pub(crate) is_incomplete: bool,
+    pub(crate) site: Option<SiteCounts>,
+}
+
+/// The state of a pipeline to another site.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct SiteCounts {
+    /// The bytes that the other site still needs, and the age of the oldest ones that it lacks.
+    pub(crate) spool_bytes: u64,
+    pub(crate) spool_age: Duration,
+    pub(crate) spool_bytes_max: u64,
+    /// The spool takes nothing more.
+    pub(crate) is_full: bool,
+    /// Values that only removed older ones, for lack of room in the spool or at the other site.
+    pub(crate) dropped_values: u64,
+    pub(crate) is_connected: bool,
+    pub(crate) replied_at: Option<Instant>,
+    /// When the other site last refused a version because it was ahead of its clock.
+    pub(crate) ahead_at: Option<Instant>,
+}
+
+impl SiteCounts {
+    /// Why the other site does not get all changes. Silence counts after `stall_max`.
+    pub(crate) fn problem(&self, now: Instant, stall_max: Duration) -> Option<&'static str> {
+        let is_silent = self.replied_at.is_some_and(|at| now - at > stall_max.max(STALL_MIN));
+        [
+            (self.is_full, "the spool is full"),
+            (!self.is_connected || is_silent, "the other site does not take its changes"),
+            (self.spool_bytes >= self.spool_bytes_max, "the spool has reached spool_max"),
+            (
+                self.ahead_at.is_some_and(|at| now - at < CLOCK_PROBLEM_TIME),
+                "the clocks of the sites differ by more than an hour",
+            ),
+        ]
+        .into_iter()
+        .find_map(|(applies, problem)| applies.then_some(problem))
+    }
 }
 
 impl Progress {
@@ -62,7 +101,8 @@ impl PipelineCounts {
     /// The lag including a stall, or `None` while neither is known.
     pub(crate) fn total_lag(&self, now: Instant) -> Option<Duration> {
         let stall = self.stall(now);
-        self.lag.map(|lag| lag + stall).or((!stall.is_zero()).then_some(stall))
+        let lag = self.site.map(|site| site.spool_age + self.lag.unwrap_or_default()).or(self.lag);
+        lag.map(|lag| lag + stall).or((!stall.is_zero()).then_some(stall))
     }
 }
 
@@ -75,7 +115,9 @@ impl fmt::Display for PipelineCounts {
         if self.expired > 0 {
             write!(formatter, ", {} expired before being written", self.expired)?;
         }
-        if self.refused > 0 {
+        if let Some(SiteCounts { spool_bytes, .. }) = self.site {
+            write!(formatter, ", {} refused, {spool_bytes} bytes in the spool", self.refused)?;
+        } else if self.refused > 0 {
             write!(formatter, ", {} refused by packed delete markers", self.refused)?;
         }
         if *parts > 1 {

@@ -12,6 +12,7 @@ mod bookmark;
 mod connection;
 mod lag;
 mod link;
+mod site;
 mod slots;
 mod topology;
 
@@ -21,6 +22,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use ringcache_replication::site::{SendMode, SiteRules};
 use serde::Deserialize;
 use serde_json::Value;
 use tokio::sync::{Semaphore, mpsc, watch};
@@ -36,6 +38,7 @@ use bookmark::Bookmark;
 pub(crate) use connection::{NodeConnection, NodeDialler};
 use lag::LinkLag;
 use link::{GroupLinks, LinkEvent};
+pub(crate) use site::SiteReading;
 use slots::SlotSet;
 pub(crate) use topology::TopologyQuery;
 use topology::{Layout, Primary};
@@ -74,6 +77,17 @@ fn default_true() -> bool {
     true
 }
 
+/// The kind of target, which decides what a flush of the source means.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Consumer {
+    /// It is cleared too.
+    Mirror,
+    /// It ignores a clear, so it needs even the changes that a flush has removed from the cache.
+    Table,
+    /// A flush must not reach it.
+    Site(SiteReading),
+}
+
 /// The bookmark of each group, by group ID.
 type Bookmarks = BTreeMap<u64, Bookmark>;
 
@@ -90,15 +104,19 @@ struct Subscription {
     generation: u64,
     /// For each shard: whether its link has reached the end of the log once.
     caught_up: Vec<bool>,
+    /// Whether these are the first links of the pipeline to this group.
+    is_first: bool,
     errors: u32,
     _task: JoinSet<()>,
 }
 
-struct CacheSource {
+pub(crate) struct CacheSource {
     cx: PipelineContext,
     config: Arc<CacheSourceConfig>,
     dialler: Arc<NodeDialler>,
-    keeps_flushed: bool,
+    consumer: Consumer,
+    /// Set if the consumer is a site.
+    rules: Option<SiteRules>,
     /// A gap that stops the source, once the changes that precede it are delivered.
     gap: Option<Error>,
     /// The clears of a repair, which precede its copy.
@@ -133,25 +151,44 @@ impl CacheSourceConfig {
         self.on_gap.unwrap_or(OnGap::Copy)
     }
 
+    /// Makes a gap delete nothing, unless `on_gap` asks for a flush.
+    pub(crate) fn keep_target_after_gaps(&mut self) {
+        self.on_gap = self.on_gap.filter(|it| *it != OnGap::Copy).or(Some(OnGap::Keep));
+    }
+
+    /// The same source, which reads all existing records and then ends.
+    pub(crate) fn listing(&self) -> Self {
+        Self { copy: true, follow: false, on_gap: Some(OnGap::Keep), ..self.clone() }
+    }
+
+    /// Whether the source selects keys by their slot.
+    pub(crate) fn has_slots(&self) -> bool {
+        self.slots.is_some()
+    }
+
+    pub(crate) fn has_prefix_of(&self, key: &[u8]) -> bool {
+        self.cleared_prefixes().any(|prefix| key.starts_with(prefix.as_bytes()))
+    }
+
     fn cleared_prefixes(&self) -> impl Iterator<Item = &str> {
         self.prefixes.iter().map(String::as_str).chain(self.prefixes.is_empty().then_some(""))
     }
 
-    /// Finds the primaries, and resumes after `position`. `keeps_flushed` says that the target
-    /// ignores a clear, so that it needs even the changes that a flush has removed from the cache.
+    /// Finds the primaries, and resumes after `position`.
     pub(crate) async fn open(
         &self,
         cx: &PipelineContext,
         position: Option<&Value>,
-        keeps_flushed: bool,
-    ) -> Result<Box<dyn Source>> {
+        consumer: Consumer,
+    ) -> Result<CacheSource> {
         let dialler = Arc::new(NodeDialler::new(self.secret_file.as_deref(), self.tls.as_ref())?);
-        let layout = topology::discover(&dialler, &self.nodes).await?;
+        let (layout, rules) = site::discover(&dialler, &self.nodes, consumer).await?;
+        let first = || Bookmark::new(self.copy, rules.is_some());
         let bookmarks = match position {
             Some(position) => Bookmarks::deserialize(position).or_stop(
                 "the saved position does not belong to a cache source: remove the state file",
             )?,
-            None => layout.groups.keys().map(|group| (*group, Bookmark::new(self.copy))).collect(),
+            None => layout.groups.keys().map(|group| (*group, first())).collect(),
         };
         let (sender, queue) = mpsc::channel(QUEUED_FRAMES_MAX);
         let mut watcher = JoinSet::new();
@@ -162,7 +199,8 @@ impl CacheSourceConfig {
             cx: cx.clone(),
             config: Arc::new(self.clone()),
             dialler,
-            keeps_flushed,
+            consumer,
+            rules,
             gap: None,
             clears: Vec::new(),
             is_repairing: false,
@@ -179,8 +217,14 @@ impl CacheSourceConfig {
             queue,
             _watcher: watcher,
         };
+        let is_gone = |group: &u64| rules.is_some() && !layout.groups.contains_key(group);
+        let has_lost_group = source.bookmarks.keys().any(is_gone);
         source.apply_layout(layout);
-        Ok(Box::new(source))
+        if has_lost_group {
+            source
+                .handle_gap("a group has left the cluster while the bridge was not reading it")?;
+        }
+        Ok(source)
     }
 }
 
@@ -222,11 +266,13 @@ impl Source for CacheSource {
     }
 
     fn repair(&mut self, repair: Repair) {
-        // A table ignores clears.
-        if !self.keeps_flushed {
-            self.clears =
-                self.config.cleared_prefixes().filter_map(|it| repair.clear(it)).collect();
-        }
+        self.clears = match self.consumer {
+            Consumer::Mirror => {
+                self.config.cleared_prefixes().filter_map(|it| repair.clear(it)).collect()
+            }
+            Consumer::Table => Vec::new(),
+            Consumer::Site(_) => repair.clear("").into_iter().collect(),
+        };
         self.is_repairing = true;
         self.copy_again(None);
     }
@@ -242,6 +288,11 @@ impl Source for CacheSource {
 }
 
 impl CacheSource {
+    /// The number of the cluster's site, if the consumer is another site.
+    pub(crate) fn site(&self) -> Option<u8> {
+        Some(self.rules?.site)
+    }
+
     fn due_position(&mut self) -> Option<Value> {
         let now = Instant::now();
         // Without a saved position, a source that skips the copy would start later after a crash.
@@ -271,6 +322,9 @@ impl CacheSource {
         if layout.cluster == self.layout.cluster && layout.epoch < self.layout.epoch {
             return;
         }
+        if let Some(rules) = self.rules {
+            self.review_site(rules, &layout);
+        }
         self.subscriptions.retain(|group, links| layout.groups.get(group) == Some(&links.primary));
         self.bookmarks.retain(|group, _| layout.groups.contains_key(group));
         self.lag.retain(|group| layout.groups.contains_key(group));
@@ -282,6 +336,20 @@ impl CacheSource {
         self.layout = layout;
     }
 
+    /// Finds the changes that another site may miss because of a new layout.
+    fn review_site(&mut self, rules: SiteRules, layout: &Layout) {
+        if layout.site != Some(rules.site) {
+            self.gap = Some(Error::transient("the cluster is no longer the same site"));
+        } else if layout.cluster == self.layout.cluster && layout.takeover > self.layout.takeover {
+            let gap = Gap::in_source("this site has had a failover without semi-sync");
+            gap.report(&self.cx.name, &self.cx.progress);
+        }
+        let since = self.bookmarks.values().filter_map(Bookmark::read_up_to).min();
+        for group in layout.groups.keys() {
+            self.bookmarks.entry(*group).or_insert_with(|| Bookmark::after(since));
+        }
+    }
+
     /// Replaces the links of a group. Queued messages of the old ones are ignored.
     fn subscribe(&mut self, group: u64, primary: Primary, errors: u32) {
         self.generations += 1;
@@ -289,6 +357,7 @@ impl CacheSource {
         let links = GroupLinks {
             config: Arc::clone(&self.config),
             dialler: Arc::clone(&self.dialler),
+            rules: self.rules,
             group,
             generation,
             primary: primary.clone(),
@@ -297,10 +366,16 @@ impl CacheSource {
             queue: self.sender.clone(),
             memory: Arc::clone(&self.memory),
         };
-        let mut task = JoinSet::new();
+        let (is_first, mut task) = (links.bookmark.is_unused(), JoinSet::new());
         task.spawn(links.run(if errors == 0 { Duration::ZERO } else { REDIAL_PAUSE }));
-        let links =
-            Subscription { primary, generation, caught_up: Vec::new(), errors, _task: task };
+        let links = Subscription {
+            primary,
+            generation,
+            caught_up: Vec::new(),
+            is_first,
+            errors,
+            _task: task,
+        };
         self.subscriptions.insert(group, links);
     }
 
@@ -318,7 +393,7 @@ impl CacheSource {
     /// The link with the gap copies its shard anyway. Only a clear needs a copy of all others.
     fn handle_gap(&mut self, cause: &str) -> Result<()> {
         let repair = self.cx.handle_gap(&Gap::in_source(cause), self.config.on_gap())?;
-        if repair.deletes_keys && !self.keeps_flushed {
+        if repair.deletes_keys && self.consumer != Consumer::Table {
             self.repair(repair);
         }
         Ok(())
@@ -339,10 +414,7 @@ impl CacheSource {
     }
 
     fn handle_link(&mut self, group: u64, event: LinkEvent, batch: &mut Batch) -> Result<()> {
-        let links = self
-            .subscriptions
-            .get_mut(&group)
-            .expect("the caller has checked that the group is subscribed");
+        let links = self.subscriptions.get_mut(&group).expect("the caller has checked the group");
         let bookmark = self.bookmarks.entry(group).or_default();
         match event {
             LinkEvent::Welcomed { shard, shards, welcome } => {
@@ -356,7 +428,7 @@ impl CacheSource {
             }
             // The node does not report whether a flush has dropped any unread change.
             LinkEvent::Records(frame)
-                if self.keeps_flushed
+                if self.consumer == Consumer::Table
                     && self.config.on_gap() == OnGap::Stop
                     && Some(frame.flushed) > bookmark.flushed() =>
             {
@@ -368,13 +440,17 @@ impl CacheSource {
             }
             LinkEvent::Records(frame) => {
                 let is_flush = bookmark.note_flush(frame.flushed);
-                for prefix in self.config.cleared_prefixes().filter(|_| is_flush) {
+                let clears = is_flush && self.rules.is_none();
+                for prefix in self.config.cleared_prefixes().filter(|_| clears) {
                     let condition = Condition::Version(frame.flushed);
                     batch.push(Change::new(prefix.to_owned(), Action::Clear, condition));
                 }
+                let has_gap = frame
+                    .forgotten
+                    .is_some_and(|it| bookmark.begin_copy(frame.shard, it, links.is_first));
                 // The link of another shard may have delivered a later flush already.
                 let changes = frame.changes.into_iter();
-                let flushed = bookmark.flushed().filter(|_| !self.keeps_flushed);
+                let flushed = bookmark.flushed().filter(|_| self.consumer == Consumer::Mirror);
                 let unflushed = changes.filter(|change| change.version() > flushed);
                 unflushed.for_each(|change| batch.push(change));
                 batch.rejected.extend(frame.rejected);
@@ -385,8 +461,14 @@ impl CacheSource {
                 if !links.caught_up.contains(&false) {
                     links.errors = 0;
                 }
-                if is_flush {
+                if clears {
                     self.copy_again(Some(group));
+                } else if is_flush && self.rules.is_some_and(|it| it.mode != SendMode::Deletes) {
+                    Gap::in_source("this site was flushed")
+                        .report(&self.cx.name, &self.cx.progress);
+                }
+                if has_gap {
+                    self.handle_gap("a group has dropped changes before they were copied")?;
                 }
             }
             LinkEvent::Failed(error) if links.errors >= REDIALS_MAX => return Err(error),

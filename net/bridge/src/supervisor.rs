@@ -199,7 +199,7 @@ fn stop(contexts: &[PipelineContext]) -> Result<()> {
     for cx in contexts {
         let counts = cx.progress.counts();
         tracing::info!("{}: stopped after {counts}", cx.name);
-        if counts.is_incomplete || !counts.is_up {
+        if counts.is_incomplete || !counts.is_up || counts.site.is_some_and(|it| !it.is_connected) {
             result =
                 Err(Error::fatal("interrupted: run the same command again to resume")
                     .context(&cx.name));

@@ -8,7 +8,7 @@ use crate::change::{Action, BATCH_CHANGES_MAX, Change, Rejection};
 use crate::error::{Error, ErrorContext, Result};
 use crate::pipeline::WriteOutcome;
 
-const FILE_ERROR: &str = "cannot use a temporary file (set TMPDIR)";
+pub(crate) const FILE_ERROR: &str = "cannot use a temporary file (set TMPDIR)";
 /// A list of keys up to this size needs no file.
 const LIST_BYTES_MAX: usize = 8 << 20;
 
@@ -29,7 +29,8 @@ pub(super) async fn delete_prefix(
         // memcached can hold the lock of a key until its dump is read, so the deletes come later.
         let mut keys = BufWriter::new(KeySpool::new(LIST_BYTES_MAX));
         let mut dump = CacheConnection::open(config, address).await?;
-        left = list(&mut dump, dump_command, clear, &mut keys).await?.or(left);
+        let take = |key: &[u8]| write_key(&mut keys, key);
+        left = list(&mut dump, dump_command, |key| clear.clears(key), take).await?.or(left);
         keys.rewind().or_stop(FILE_ERROR)?;
         let mut keys = BufReader::new(keys.into_inner().or_stop(FILE_ERROR)?);
         loop {
@@ -50,12 +51,13 @@ pub(super) async fn delete_prefix(
     Ok(left.map(|reason| Rejection { origin, reason, key: Some(clear.key.clone()) }))
 }
 
-/// Writes the server's keys that `clear` covers to `keys`. Returns the reason if some are left out.
-async fn list(
+/// Passes the server's keys that `covers` accepts to `take`. Returns the reason if some are left
+/// out.
+pub(crate) async fn list(
     dump: &mut CacheConnection,
     command: &[u8],
-    clear: &Change,
-    keys: &mut impl Write,
+    covers: impl Fn(&[u8]) -> bool,
+    mut take: impl FnMut(&[u8]) -> io::Result<()>,
 ) -> Result<Option<String>> {
     let mut line = dump.request(command).await?;
     if let Some(reason) = dump_refusal(dump, &line) {
@@ -71,10 +73,9 @@ async fn list(
         }
         let key = dumped_key(&line);
         let key = key.ok_or_else(|| dump.unexpected(&line).context("cannot list the keys"))?;
-        if clear.clears(&key) && !key.starts_with(MARKER_PREFIX) {
+        if covers(&key) && !key.starts_with(MARKER_PREFIX) {
             if is_valid_key(&key) {
-                let length = [key.len() as u8];
-                keys.write_all(&length).and_then(|()| keys.write_all(&key)).or_stop(FILE_ERROR)?;
+                take(&key).or_stop(FILE_ERROR)?;
             } else {
                 too_long += 1;
             }
@@ -89,7 +90,11 @@ async fn list(
     }))
 }
 
-fn read_key(keys: &mut BufReader<KeySpool>) -> io::Result<Option<Vec<u8>>> {
+pub(crate) fn write_key(keys: &mut impl Write, key: &[u8]) -> io::Result<()> {
+    keys.write_all(&[key.len() as u8]).and_then(|()| keys.write_all(key))
+}
+
+pub(crate) fn read_key(keys: &mut BufReader<impl Read>) -> io::Result<Option<Vec<u8>>> {
     let Some(length) = keys.bytes().next().transpose()? else { return Ok(None) };
     let mut key = vec![0; length.into()];
     keys.read_exact(&mut key)?;

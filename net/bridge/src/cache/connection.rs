@@ -20,7 +20,7 @@ pub(super) const VALUE_BYTES_MAX: usize = 1 << 30;
 pub(crate) const INVALID_KEY: &str =
     "a key has 1 to 250 bytes, or up to 186 with spaces or line ends";
 /// The protocol reads expiry times up to this one as relative.
-pub(super) const RELATIVE_SECONDS_MAX: u32 = 30 * 24 * 3600;
+pub(crate) const RELATIVE_SECONDS_MAX: u32 = 30 * 24 * 3600;
 const LINE_BYTES_MAX: usize = 1 << 20;
 /// The number of keys that `primaries` reads: enough to reach each of 64 equally large groups.
 const PROBES: u16 = 1024;
@@ -68,8 +68,14 @@ impl CacheConnection {
 
     /// Asks the server which keys are locks.
     pub(crate) async fn with_lock_prefixes(mut self) -> Result<Self> {
-        self.locks = LockPrefixes::of(&ServerStats::read(&mut self, "stats settings").await?);
+        let settings = ServerStats::read(&mut self, "stats settings").await?;
+        self.set_lock_prefixes(&settings);
         Ok(self)
+    }
+
+    /// `settings` is the reply to `stats settings`.
+    pub(crate) fn set_lock_prefixes(&mut self, settings: &ServerStats) {
+        self.locks = LockPrefixes::of(settings);
     }
 
     pub(crate) fn address(&self) -> &str {
@@ -118,7 +124,7 @@ impl CacheConnection {
     }
 
     /// Like [`Self::line`], but passes the line to `parse` instead of copying it.
-    pub(super) async fn parse_line<T>(&mut self, parse: impl FnOnce(&[u8]) -> T) -> Result<T> {
+    pub(crate) async fn parse_line<T>(&mut self, parse: impl FnOnce(&[u8]) -> T) -> Result<T> {
         loop {
             if let Some(end) = memchr::memchr(b'\n', &self.socket.input) {
                 let line = &self.socket.input[..end];

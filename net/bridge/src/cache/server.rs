@@ -25,7 +25,8 @@ pub(super) struct ServerTraits {
 }
 
 /// The reply to a `stats` command. It is empty if the server refuses the command.
-pub(super) struct ServerStats(pub(super) BTreeMap<String, String>);
+#[derive(Default)]
+pub(crate) struct ServerStats(pub(super) BTreeMap<String, String>);
 
 impl ServerTraits {
     /// Connects to the next server that accepts writes.
@@ -104,29 +105,34 @@ impl ServerStats {
     /// More lines than any server sends.
     pub(super) const LINES_MAX: usize = 4096;
 
-    pub(super) async fn read(connection: &mut CacheConnection, command: &str) -> Result<Self> {
-        let mut stats = BTreeMap::new();
+    pub(crate) async fn read(connection: &mut CacheConnection, command: &str) -> Result<Self> {
+        let mut stats = Self::default();
         let mut line = connection.request(format!("{command}\r\n").as_bytes()).await?;
-        while let Some(stat) = line.strip_prefix(b"STAT ") {
-            if let Some((name, value)) = String::from_utf8_lossy(stat).split_once(' ')
-                && stats.len() < Self::LINES_MAX
-            {
-                stats.insert(name.to_owned(), value.to_owned());
-            }
+        while line.starts_with(b"STAT ") {
+            stats.add(&line);
             line = connection.line().await?;
         }
-        Ok(Self(stats))
+        Ok(stats)
     }
 
-    pub(super) fn cluster_id(&self) -> Option<String> {
+    /// Adds a line that begins with `STAT`.
+    pub(crate) fn add(&mut self, line: &[u8]) {
+        if let Some((name, value)) = String::from_utf8_lossy(&line[5..]).split_once(' ')
+            && self.0.len() < Self::LINES_MAX
+        {
+            self.0.insert(name.to_owned(), value.to_owned());
+        }
+    }
+
+    pub(crate) fn cluster_id(&self) -> Option<String> {
         self.text("ringcache_cluster_id").map(String::from)
     }
 
-    pub(super) fn number(&self, name: &str) -> Option<u64> {
+    pub(crate) fn number(&self, name: &str) -> Option<u64> {
         self.text(name)?.parse().ok()
     }
 
-    pub(super) fn text(&self, name: &str) -> Option<&str> {
+    pub(crate) fn text(&self, name: &str) -> Option<&str> {
         self.0.get(name).map(String::as_str)
     }
 }

@@ -15,6 +15,12 @@ pub(super) struct Bookmark {
     /// The version of the last flush that was delivered, or that preceded the first link.
     flushed: Option<u64>,
     skips_copy: bool,
+    /// For another site: the group has not yet been copied once.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_first_copy: bool,
+    /// For another site, until each shard has a position: it needs the changes after this version.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    since: Option<u64>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
@@ -27,8 +33,37 @@ struct Positions {
 
 impl Bookmark {
     /// The bookmark of a first start, with or without a copy of the existing records.
-    pub fn new(copy: bool) -> Self {
-        Self { skips_copy: !copy, ..Self::default() }
+    pub fn new(copy: bool, is_for_site: bool) -> Self {
+        Self { skips_copy: !copy, is_first_copy: is_for_site, ..Self::default() }
+    }
+
+    /// The bookmark of a new group, whose slots were read elsewhere up to `since`.
+    pub fn after(since: Option<u64>) -> Self {
+        Self { since, ..Self::default() }
+    }
+
+    /// The latest version that was read in the group.
+    pub fn read_up_to(&self) -> Option<u64> {
+        self.current.shards.iter().copied().filter(|position| *position != 0).max().or(self.since)
+    }
+
+    pub fn is_first_copy(&self) -> bool {
+        self.is_first_copy
+    }
+
+    /// Whether this is the bookmark of a first start, and no link has been accepted.
+    pub fn is_unused(&self) -> bool {
+        self.is_first_copy && self.current.shards.is_empty()
+    }
+
+    /// Notes that a shard is copied, whose log lacks changes up to `forgotten`. Returns whether
+    /// that is a gap which no position shows. `is_first`: the bookmark was unused for this link.
+    pub fn begin_copy(&mut self, shard: u16, forgotten: Version, is_first: bool) -> bool {
+        if is_first {
+            self.since = self.since.max(Some(forgotten.0));
+            return false;
+        }
+        !self.has_position(shard) && self.since.take_if(|since| forgotten.0 > *since).is_some()
     }
 
     /// Whether the first links skip the copy and start at the end of the log. False once a link was
@@ -88,7 +123,7 @@ impl Bookmark {
     pub fn advance(&mut self, shard: u16, position: Version) {
         self.current.shards[usize::from(shard)] = position.0;
         if !self.current.shards.contains(&0) {
-            self.former = None;
+            (self.former, self.is_first_copy, self.since) = (None, false, None);
         }
     }
 

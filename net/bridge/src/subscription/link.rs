@@ -8,22 +8,26 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
-use ringcache_engine::{KeyHasher, Now, RecordContent, RecordHead, RecordKind, Slot, Version};
+use ringcache_engine::{
+    KeyHasher, Now, RecordContent, RecordHead, RecordKind, SiteRecord, Slot, Version,
+};
 use ringcache_replication::history::HistoryId;
+use ringcache_replication::site::SiteRules;
 use ringcache_replication::subscriber::{LogSubscriber, SubscriberEvent};
 use ringcache_replication::wire::frame::{FrameHeader, FrameReader};
 use ringcache_replication::wire::greeting::Purpose;
-use ringcache_replication::wire::message::Welcome;
+use ringcache_replication::wire::message::{FollowRequest, Welcome};
 use tokio::io::AsyncBufReadExt;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::time::{sleep, timeout};
 
 use super::bookmark::Bookmark;
 use super::connection::{NodeConnection, NodeDialler};
+use super::site::{self, LogPart};
 use super::topology::Primary;
 use super::{Bookmarks, CacheSourceConfig, SourceEvent};
 use crate::cache::MARKER_PREFIX;
-use crate::change::{Action, Change, Condition, Rejection, TOUCHED};
+use crate::change::{Action, Change, Condition, DELETED, Rejection, TOUCHED, unix_time};
 use crate::error::{Error, ErrorContext, Result};
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
@@ -53,6 +57,8 @@ pub(super) struct DecodedFrame {
     pub shard: u16,
     /// The version of a flush that precedes the changes, or zero.
     pub flushed: u64,
+    /// At the start of a copy for another site: the log lacks changes up to this version.
+    pub forgotten: Option<Version>,
     pub changes: Vec<Change>,
     pub rejected: Vec<Rejection>,
     /// The position at which the link can resume once the target has these changes.
@@ -66,6 +72,8 @@ pub(super) struct DecodedFrame {
 pub(super) struct GroupLinks {
     pub config: Arc<CacheSourceConfig>,
     pub dialler: Arc<NodeDialler>,
+    /// Set if the records are read for another site.
+    pub rules: Option<SiteRules>,
     pub group: u64,
     pub generation: u64,
     pub primary: Primary,
@@ -96,6 +104,8 @@ struct Decoder<'g> {
     skipped: BTreeSet<Slot>,
     /// The last record, if it was a touch.
     touch: Option<Touch>,
+    part: LogPart,
+    has_seen_losses: bool,
 }
 
 /// A touch, which its record follows unless that is gone, or the node is of an earlier release.
@@ -153,10 +163,12 @@ impl GroupLinks {
 
 impl<'g> Link<'g> {
     async fn open(group: &'g GroupLinks, address: &str, shard: u16) -> Result<(Self, Welcome)> {
+        let wants_replaced_deletes = group.rules.is_some();
+        let request = FollowRequest { wants_replaced_deletes, ..group.bookmark.request(shard) };
         let mut link = Self {
             node: group.dialler.dial(address, Purpose::Subscription, shard).await?,
             reader: FrameReader::default(),
-            subscriber: LogSubscriber::new(&group.bookmark.request(shard)),
+            subscriber: LogSubscriber::new(&request),
             decoder: Decoder::new(group, shard, &Welcome::default()),
             acknowledged_at: Instant::now(),
             reservation: None,
@@ -268,7 +280,21 @@ impl<'g> Link<'g> {
 impl<'g> Decoder<'g> {
     fn new(group: &'g GroupLinks, shard: u16, welcome: &Welcome) -> Self {
         let (history, hasher) = (welcome.history, KeyHasher::new(welcome.seed));
-        Self { group, shard, history, hasher, skipped: BTreeSet::new(), touch: None }
+        let part = match (welcome.copy, group.bookmark.is_first_copy()) {
+            (0, _) => LogPart::Changes,
+            (_, true) => LogPart::FirstCopy(unix_time().as_millis() as u64),
+            (_, false) => LogPart::LaterCopy,
+        };
+        Self {
+            group,
+            shard,
+            history,
+            hasher,
+            skipped: BTreeSet::new(),
+            touch: None,
+            part,
+            has_seen_losses: false,
+        }
     }
 
     fn handle(&mut self, event: SubscriberEvent<'_>, shards: u16) -> Result<Option<LinkEvent>> {
@@ -278,7 +304,11 @@ impl<'g> Decoder<'g> {
                 return Ok(Some(LinkEvent::Welcomed { shard: self.shard, shards, welcome }));
             }
             SubscriberEvent::Records { records, clocks, position } => {
-                let mut frame = self.decode(&records, clocks)?;
+                let mut frame = match self.group.rules {
+                    Some(rules) => self.decode_for_site(&records, &rules, clocks)?,
+                    None => self.decode(&records, clocks)?,
+                };
+                self.part = if position.is_some() { LogPart::Changes } else { self.part };
                 frame.is_end_of_log = position.is_some();
                 frame
                     .changes
@@ -321,10 +351,38 @@ impl<'g> Decoder<'g> {
         Ok(frame)
     }
 
+    fn decode_for_site(
+        &mut self,
+        mut records: &[u8],
+        rules: &SiteRules,
+        clocks: Now,
+    ) -> Result<DecodedFrame> {
+        let mut frame = DecodedFrame { shard: self.shard, ..DecodedFrame::default() };
+        while !records.is_empty() {
+            let head = RecordHead::read(records).or_retry("invalid record")?;
+            let SiteRecord { losses, visited } =
+                SiteRecord::read(records).or_retry("invalid record")?;
+            if let Some(losses) = losses {
+                let is_start = !std::mem::replace(&mut self.has_seen_losses, true);
+                frame.forgotten = frame.forgotten.or(is_start.then_some(losses.forgotten));
+            } else if head.key.is_empty() || self.selects(head.key) {
+                // A corrupted value must at least remove the older one.
+                let content =
+                    RecordContent::read(records).map_or(RecordContent::Discarded, |it| it.1);
+                if let RecordContent::Flushed(version) = content {
+                    frame.flushed = frame.flushed.max(version.0);
+                }
+                let change = site::change_of(rules, (&head, content, visited), self.part, clocks);
+                frame.changes.extend(change.filter(|change| !change.key.is_empty()));
+            }
+            records = &records[head.total..];
+        }
+        Ok(frame)
+    }
+
     fn selects(&mut self, key: &[u8]) -> bool {
-        let CacheSourceConfig { prefixes, slots, .. } = &*self.group.config;
-        let has_prefix = prefixes.iter().any(|prefix| key.starts_with(prefix.as_bytes()));
-        if !(has_prefix || prefixes.is_empty()) || key.starts_with(MARKER_PREFIX) {
+        let slots = &self.group.config.slots;
+        if !self.group.config.has_prefix_of(key) || key.starts_with(MARKER_PREFIX) {
             return false;
         }
         let slot = self.hasher.hash(key).slot();
@@ -350,7 +408,7 @@ fn change_of(
             let expires = head.expiry.unix_seconds(clocks);
             (Action::Set { value: Bytes::copy_from_slice(value), flags, expires }, cause_of_value)
         }
-        RecordContent::Deleted => (Action::Delete, Some("deleted")),
+        RecordContent::Deleted => (Action::Delete, Some(DELETED)),
         RecordContent::Expired => (Action::Delete, Some("expired")),
         RecordContent::Evicted => (Action::Delete, Some("evicted")),
         RecordContent::Discarded => (Action::Delete, Some("discarded")),

@@ -26,6 +26,9 @@ pub(super) struct Layout {
     pub cluster: Option<String>,
     pub epoch: u64,
     pub groups: BTreeMap<u64, Primary>,
+    pub site: Option<u8>,
+    /// The last epoch of a failover that may have lost writes.
+    pub takeover: Option<u64>,
     members: Vec<String>,
 }
 
@@ -54,7 +57,9 @@ impl Layout {
             groups.insert(group.into(), Primary { addresses: vec![primary], slots });
         }
         let members = status.nodes.into_iter().map(|node| node.address).collect();
-        Ok(Self { cluster: Some(status.cluster), epoch: status.epoch, groups, members })
+        let site = status.settings.get("site").and_then(|site| site.parse().ok());
+        let (cluster, takeover) = (Some(status.cluster), status.last_takeover);
+        Ok(Self { cluster, epoch: status.epoch, groups, site, takeover, members })
     }
 }
 

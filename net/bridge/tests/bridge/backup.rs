@@ -31,7 +31,7 @@ fn command(line: &str) -> Command {
 
 /// Runs a command that must exit with `code`, and print `text`.
 #[track_caller]
-fn expect_of(folder: &Directory, command: Command, code: i32, text: &str) {
+pub fn expect_of(folder: &Directory, command: Command, code: i32, text: &str) {
     let mut process = Process::spawn(folder.path(), command);
     assert_eq!(process.wait().code(), Some(code));
     assert!(process.log().contains(text), "`{text}` is not in the output");

@@ -23,6 +23,7 @@ mod postgres_input;
 mod postgres_remedies;
 mod rabbitmq;
 mod released;
+mod sites;
 mod sql;
 mod sql_connections;
 mod sql_kills;

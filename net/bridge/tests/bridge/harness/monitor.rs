@@ -19,12 +19,17 @@ impl Monitor {
 
     /// The body of a successful response.
     pub fn get(&self, path: &str) -> Option<String> {
+        self.request(path).filter(|(is_success, _)| *is_success).map(|(_, body)| body)
+    }
+
+    /// Whether the response has status 200, and its body.
+    pub fn request(&self, path: &str) -> Option<(bool, String)> {
         let (mut socket, mut response) =
             (TcpStream::connect(("127.0.0.1", self.0)).ok()?, String::new());
         write!(socket, "GET {path} HTTP/1.0\r\n\r\n").ok()?;
         socket.read_to_string(&mut response).ok()?;
         let (head, body) = response.split_once("\r\n\r\n")?;
-        (head.split(' ').nth(1) == Some("200")).then(|| body.to_owned())
+        Some((head.split(' ').nth(1) == Some("200"), body.to_owned()))
     }
 
     pub fn is_healthy(&self) -> bool {

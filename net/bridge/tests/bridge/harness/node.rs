@@ -36,9 +36,13 @@ impl Node {
     }
 
     pub fn cluster_with_secret(folder: &Directory, secret: &str, flags: &[&str]) -> Vec<Self> {
+        Self::cluster_of(3, folder, secret, flags)
+    }
+
+    pub fn cluster_of(count: usize, folder: &Directory, secret: &str, flags: &[&str]) -> Vec<Self> {
         folder.write_secret("secret", secret);
         let flags = [&["--replication-secret", "secret"], flags].concat();
-        let mut cluster = Cluster::of(3, launch(folder, &flags));
+        let mut cluster = Cluster::of(count, launch(folder, &flags));
         cluster.form();
         let nodes = cluster.nodes.into_iter().zip(cluster.ports);
         nodes.map(|(server, replication_port)| Self { server, replication_port }).collect()

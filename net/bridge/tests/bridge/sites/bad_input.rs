@@ -1,0 +1,82 @@
+//! Wrong configurations, clocks and spools.
+
+use std::os::unix::fs::{FileExt, PermissionsExt};
+
+use super::Site;
+use crate::harness::{Bridge, Node, wait_for};
+
+#[test]
+fn a_wrong_target_or_source_is_named() {
+    let [west, twin] = [1, 1].map(|number| Site::start(number, &[]));
+    let (plain, single) = (Site::without_number(1, &[]), Node::start(&west.folder, &[]));
+    twin.connect().set("k", "kept");
+    west.ask("delete k");
+    let to_single =
+        west.pipeline("single", &[single.address().to_string()], "", ", send = 'values'");
+    for (site, config, error) in [
+        (&west, west.config(&twin, "deletes", "", ""), "are both site 1"),
+        (&twin, twin.config(&plain, "deletes", "", ""), "its cluster has no site"),
+        (&west, to_single, "belongs to no cluster, or its release has no sites"),
+        (&plain, plain.config(&west, "values", "", ""), "`from` is no site"),
+        (&west, west.config(&twin, "all", "", ""), "unknown variant `all`"),
+        (&west, west.config(&twin, "values", "", ", repeat_after = 5"), "needs send = \"deletes\""),
+        (&west, west.config(&twin, "values", "", ", spool_max = 9"), "at least 64KiB"),
+        (&west, west.config(&twin, "values", ", follow = false", ""), "follow = true"),
+    ] {
+        for command in ["check", "run"] {
+            Bridge::start_with(&site.folder, &config, &[command]).fails_with(error);
+        }
+    }
+    assert_eq!(twin.connect().get("k").as_deref(), Some("kept"));
+}
+
+#[test]
+fn a_clock_that_is_hours_ahead_leaves_no_old_value() {
+    let flags = ["-o", "relaxed_privileges"];
+    let (mut west, east) = (Site::start(1, &flags), Site::start(2, &[]));
+    west.nodes[0].launch.clock_ahead = 3 * 3600;
+    west.nodes[0].restart();
+    wait_for("the restart", || west.ask("md k0") == "NF");
+    let (mut bridge, monitor) = west.watched_bridge(&west.config(&east, "values", "", ""));
+    east.store("k", 2, "old");
+    west.connect().set("k0", "new");
+    bridge.process.wait_for_log("Correct the clocks");
+    east.wait_for_value("k0", None);
+    assert_eq!(east.connect().get("k1").as_deref(), Some("old"));
+    let (is_healthy, health) = monitor.request("/health").unwrap();
+    assert!(!is_healthy && health.contains("clocks"), "{health}");
+}
+
+#[test]
+fn damage_is_a_gap_and_a_spool_has_one_bridge() {
+    for fault in ["overwritten", "shortened", "removed"] {
+        let (west, east) = (Site::start(1, &[]), Site::start(2, &[]));
+        let config = west.config(&east, "deletes", "", "");
+        let (bridge, monitor) = west.watched_bridge(&config);
+        Bridge::start(&west.folder, &config).fails_with("another");
+        east.store("k", 1000, "old");
+        east.store("kept", 100, "east");
+        east.gate.set_refusing(true);
+        east.gate.cut();
+        west.delete("k", 1000);
+        wait_for("the spool", || monitor.metric("spool_bytes") > Some(1000.0 * 20.0));
+        bridge.stop();
+        let spool = west.folder.path().join("state/other.spool");
+        let files = spool.read_dir().unwrap().map(|entry| entry.unwrap().path());
+        let largest = files.max_by_key(|path| path.metadata().unwrap().len()).unwrap();
+        assert_eq!(largest.metadata().unwrap().permissions().mode() & 0o077, 0);
+        let file = std::fs::File::options().write(true).open(largest).unwrap();
+        match fault {
+            "overwritten" => file.write_all_at(b"damage", 10_000).unwrap(),
+            // A disk that has lost what the checkpoint relies on.
+            "shortened" => file.set_len(10_000).unwrap(),
+            _ => std::fs::remove_dir_all(spool).unwrap(),
+        }
+        east.gate.set_refusing(false);
+        let (mut bridge, monitor) = west.watched_bridge(&config);
+        bridge.process.wait_for_log("was damaged or removed");
+        wait_for("the gap", || monitor.metric("gaps_total") == Some(1.0));
+        wait_for("the deletes that the nodes still have", || east.count("k", 1000, "old") == 0);
+        assert_eq!(east.count("kept", 100, "east"), 100);
+    }
+}
