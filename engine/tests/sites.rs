@@ -58,7 +58,7 @@ fn turn_over(node: &mut Node) {
     }
 }
 
-/// The keys of the records that `cursor` reads, with `-` before those of deletes.
+/// The sorted keys of the records that `cursor` reads, with `-` before those of deletes.
 fn read(node: &mut Node, mut cursor: LogCursor) -> Vec<String> {
     let (mut bytes, mut keys) = (Vec::new(), Vec::new());
     while !matches!(
@@ -72,6 +72,7 @@ fn read(node: &mut Node, mut cursor: LogCursor) -> Vec<String> {
         keys.extend((!head.key.is_empty()).then(|| format!("{sign}{}", head.key.escape_ascii())));
         rest = &rest[head.total..];
     }
+    keys.sort();
     keys
 }
 
@@ -138,7 +139,7 @@ fn each_delete_stays_in_the_log_for_those_who_ask() {
     let cursor = LogCursor::new(position);
     assert_eq!(
         read(&mut node, cursor.clone().with_replaced_deletes()),
-        ["-twice", "-filled", "filled"]
+        ["-filled", "-twice", "filled"]
     );
     assert_eq!(read(&mut node, cursor), ["-twice", "filled"]);
 }

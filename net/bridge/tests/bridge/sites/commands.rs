@@ -54,7 +54,12 @@ fn versions_decide_on_any_node() {
 
 #[test]
 fn a_repeated_write_waits_for_the_replicas_too() {
-    let flags = "--replicas 2 --replication-mode semi-sync";
+    // With more workers, some writes are executed by another one.
+    ["1", "2"].into_iter().for_each(repeat_a_write);
+}
+
+fn repeat_a_write(workers: &str) {
+    let flags = format!("--replicas 2 --replication-mode semi-sync -t {workers}");
     let mut site = Site::without_number(3, &flags.split(' ').collect::<Vec<_>>());
     site.set_number(1);
     let primary = wait_until_in_sync(&site.nodes);

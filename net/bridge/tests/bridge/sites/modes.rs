@@ -112,20 +112,25 @@ fn an_invalidation_removes_only_older_values() {
 #[test]
 fn locks_and_flushes_stay_at_their_site() {
     for mode in ["deletes", "values", "invalidations"] {
-        // The east would accept `lock:west` as an ordinary key.
+        // In the east, `lock:west` is an ordinary key.
         let west = Site::start(1, &["--lock-prefix", "lock:"]);
         let east = Site::start(2, &["--lock-prefix", "lock:both"]);
-        let _bridges = west.connect_with(&east, mode);
+        let _bridge = west.bridge(&west.config(&east, mode, "", ""));
+        east.connect().set("lock:west", "plain");
+        std::thread::sleep(millis(5));
         for (site, key) in [(&west, "lock:both"), (&east, "lock:both"), (&west, "lock:west")] {
             wait_for("the lock", || site.ask(&format!("add {key} 0 30 2\r\nme")) == "STORED");
         }
-        assert_eq!(west.ask("delete lock:both"), "DELETED");
+        west.wait_until_sent(&east);
+        ["both", "west"]
+            .iter()
+            .for_each(|it| assert_eq!(west.ask(&format!("delete lock:{it}")), "DELETED"));
         east.connect().set("kept", "east");
         west.wait_until_sent(&east);
         assert_eq!(west.ask("flush_all"), "OK");
         west.wait_until_sent(&east);
         let values = east.connect().get_all(["lock:both", "lock:west", "kept"].map(String::from));
-        assert_eq!(values, [Some("me".into()), None, Some("east".into())], "{mode}");
+        assert_eq!(values, ["me", "plain", "east"].map(|it| Some(it.into())), "{mode}");
     }
 }
 
