@@ -195,6 +195,8 @@ def deployed(shape: Shape, options: argparse.Namespace) -> Iterator[tuple[Networ
     with tempfile.TemporaryDirectory() as name, contextlib.ExitStack() as cleanup:
         delay, loss = shape.delay_ms / 1000, shape.loss_percent / 100
         network = Network(shape.sites, delay, loss, shape.mtu, cleanup)
+        for host in network.hosts if options.congestion else []:
+            host.use_congestion_control(options.congestion)
         write_certificates(Path(name), network.hosts)
         sites = [Site(host, shape, options, Path(name)) for host in network.hosts]
         pairs = [(a.number, b.number) for a in sites for b in sites if a is not b]

@@ -42,6 +42,11 @@ class Host:
         ):
             subprocess.run(["ip", "-n", self.name, *command.split()], check=True)
 
+    def use_congestion_control(self, name: str) -> None:
+        """For new TCP connections to the other hosts."""
+        route = f"route replace 10.78.0.0/24 dev {self.name} congctl {name}"
+        subprocess.run(["ip", "-n", self.name, *route.split()], check=True)
+
     def connect(self, port: int) -> socket.socket:
         """Connects to a port on this host's loopback device."""
         with open("/proc/thread-self/ns/net") as home, open(f"/run/netns/{self.name}") as there:

@@ -34,6 +34,7 @@ def main() -> None:
     add("--programs", type=os.path.abspath, default="target/bridge", help="folder of the programs")
     add("--memtier", default="memtier_benchmark", help="its path")
     add("--transports", choices=["tls", "quic"], nargs="+", default=["tls", "quic"])
+    add("--congestion", help="of TCP, such as cubic or bbr; by default, that of this machine")
     add("--runs", type=int, default=50, help="of converge")
     add("--outage", type=int, default=600, help="its seconds")
     add("--seconds", type=float, default=20, help="of each measurement of lag")

@@ -5,6 +5,7 @@
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -44,6 +45,10 @@ impl Checkpoint {
 pub(crate) struct CheckpointFile {
     path: PathBuf,
     _lock: File,
+    /// The newest checkpoint that has not been written.
+    staged: Mutex<Option<Checkpoint>>,
+    /// Locked during a write, so that no older checkpoint replaces a newer one.
+    writing: Mutex<()>,
 }
 
 impl CheckpointFile {
@@ -57,7 +62,7 @@ impl CheckpointFile {
             .or_stop(format!("cannot write to {} (set another `state`)", folder.display()))?;
         lock.try_lock()
             .or_stop(format_args!("another bridge runs this pipeline in {}", folder.display()))?;
-        Ok(Self { path, _lock: lock })
+        Ok(Self { path, _lock: lock, staged: Mutex::default(), writing: Mutex::default() })
     }
 
     /// Returns `None` if no checkpoint was saved.
@@ -78,13 +83,21 @@ impl CheckpointFile {
         }
     }
 
+    /// Sets what the next [`Self::save`] writes.
+    pub(crate) fn stage(&self, checkpoint: Checkpoint) {
+        *self.staged.lock().unwrap_or_else(PoisonError::into_inner) = Some(checkpoint);
+    }
+
     /// Replaces the file atomically. Cost: one disk flush, or two if it `is_binding`: the peers
     /// rely on it, so that an older checkpoint would not merely repeat changes.
-    pub(crate) fn save(&self, checkpoint: &Checkpoint, is_binding: bool) -> Result<()> {
+    pub(crate) fn save(&self, is_binding: bool) -> Result<()> {
+        let _writing = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        let staged = self.staged.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let Some(checkpoint) = staged else { return Ok(()) };
         let temporary = self.path.with_extension("new");
         let replace = || -> io::Result<()> {
             let mut file = File::create(&temporary)?;
-            file.write_all(&serde_json::to_vec(checkpoint)?)?;
+            file.write_all(&serde_json::to_vec(&checkpoint)?)?;
             file.sync_data()?;
             fs::rename(&temporary, &self.path)?;
             if is_binding {

@@ -13,7 +13,7 @@ use crate::change::{Batch, Change, Rejection};
 use crate::config::{ErrorPolicy, PipelineConfig};
 use crate::error::{Error, ErrorContext, Result, with_timeout};
 use crate::json;
-use crate::pipeline::{PipelineContext, Source, Target, WriteOutcome};
+use crate::pipeline::{LaterStep, PipelineContext, Source, Target, WriteOutcome};
 
 /// The maximum number of times that keys with conflicts are read again. Then they stay deleted.
 const REREADS_MAX: usize = 3;
@@ -52,7 +52,7 @@ impl<'a> Delivery<'a> {
         target.finish().await
     }
 
-    /// Writes a batch, and resolves its conflicts. Its position may be saved afterwards.
+    /// Writes a batch, and resolves its conflicts.
     pub(crate) async fn deliver(&mut self, batch: &Batch, source: &mut dyn Source) -> Result<()> {
         let mut conflicts = self.write_batch(batch, source).await?;
         for _ in 0..REREADS_MAX {
@@ -61,8 +61,12 @@ impl<'a> Delivery<'a> {
                 conflicts = self.write_batch(&again, source).await?;
             }
         }
-        let target = self.target.as_mut().filter(|_| batch.position.is_some());
-        target.map_or(Ok(()), |target| target.sync())
+        Ok(())
+    }
+
+    /// See [`Target::syncer`].
+    pub(crate) fn syncer(&self) -> Option<LaterStep> {
+        self.target.as_ref()?.syncer()
     }
 
     async fn open_target(&self) -> Result<Box<dyn Target>> {

@@ -13,6 +13,9 @@ use crate::error::{Error, ErrorContext, Result};
 use crate::gap::{Gap, OnGap, Repair};
 use crate::progress::Progress;
 
+/// Work that is done after the call that has returned it.
+pub(crate) type LaterStep = Box<dyn FnOnce() -> Result<()> + Send>;
+
 /// The settings and counters of a pipeline, which its source and target share.
 #[derive(Clone)]
 pub(crate) struct PipelineContext {
@@ -81,6 +84,11 @@ pub(crate) trait Source {
         Ok(())
     }
 
+    /// Like [`Source::commit`] for the batches so far, but takes effect only when it is called.
+    fn committer(&self) -> Option<LaterStep> {
+        None
+    }
+
     /// Whether the last commit was progress. A source that repeats its work after each failure
     /// says no, until it has passed the point of the failure.
     fn has_progressed(&self) -> bool {
@@ -112,9 +120,10 @@ pub(crate) trait Target {
         0
     }
 
-    /// Makes the written changes durable, before the position of the source is saved.
-    fn sync(&mut self) -> Result<()> {
-        Ok(())
+    /// The step that makes all written changes durable, if a write does not. It runs on another
+    /// thread before the source's position is saved, and the pipeline continues meanwhile.
+    fn syncer(&self) -> Option<LaterStep> {
+        None
     }
 
     /// State that is saved with the position of the source, and passed to the next `open`.

@@ -5,17 +5,19 @@
 //! orderly shutdown.
 
 use std::cell::RefCell;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
+use tokio::sync::Notify;
 
 use crate::backoff::Backoff;
 use crate::checkpoint::{Checkpoint, CheckpointFile};
 use crate::config::PipelineConfig;
 use crate::delivery::Delivery;
-use crate::error::{Result, with_timeout};
+use crate::error::{ErrorContext, Result, with_timeout};
 use crate::gap::{Gap, GapKind};
-use crate::pipeline::{PipelineContext, Source, TargetWatch};
+use crate::pipeline::{LaterStep, PipelineContext, Source, TargetWatch};
 
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -24,11 +26,19 @@ pub(crate) struct Runner<'a> {
     config: &'a PipelineConfig,
     cx: &'a PipelineContext,
     /// `None` in a dry run.
-    file: Option<CheckpointFile>,
+    file: Option<Arc<CheckpointFile>>,
     checkpoint: RefCell<Checkpoint>,
     /// The mark of the target after a gap. The checkpoint keeps the earlier one until it has the
     /// repair too, so that a crash finds the gap again.
     unsaved_mark: RefCell<Option<Value>>,
+}
+
+/// The newest position that waits for a [`Target::syncer`](crate::pipeline::Target::syncer), with
+/// that step and the source's commit.
+#[derive(Default)]
+struct UnsyncedPosition {
+    newest: RefCell<Option<(Value, LaterStep, Option<LaterStep>)>>,
+    changed: Notify,
 }
 
 /// Why a transfer has ended without an error.
@@ -44,6 +54,7 @@ impl<'a> Runner<'a> {
         file: Option<CheckpointFile>,
         checkpoint: Checkpoint,
     ) -> Self {
+        let file = file.map(Arc::new);
         Self { config, cx, file, checkpoint: checkpoint.into(), unsaved_mark: None.into() }
     }
 
@@ -105,8 +116,11 @@ impl<'a> Runner<'a> {
             counts.is_up = true;
             counts.is_incomplete = source.is_finite();
         });
+        let unsynced = UnsyncedPosition::default();
+        let moving = self.move_batches(source.as_mut(), &mut delivery, &unsynced, backoff);
         tokio::select! {
-            result = self.move_batches(source.as_mut(), &mut delivery, backoff) => result?,
+            result = moving => result?,
+            result = self.save_in_background(&unsynced) => result?,
             result = self.wait_for_gap(watch) => return result.map(|()| TransferEnd::GapInTarget),
         }
         if let Some(file) = &self.file {
@@ -157,6 +171,7 @@ impl<'a> Runner<'a> {
         &self,
         source: &mut dyn Source,
         delivery: &mut Delivery<'_>,
+        unsynced: &UnsyncedPosition,
         backoff: &mut Backoff,
     ) -> Result<()> {
         let cx = self.cx;
@@ -179,13 +194,20 @@ impl<'a> Runner<'a> {
             // A finite source makes durable progress only when it reports a position. Other sources
             // may store their position at the peer.
             let is_durable = batch.position.is_some() || !source.is_finite();
-            if is_durable {
-                let new_mark = batch.position.as_ref().and_then(|_| self.unsaved_mark.take());
-                let target = delivery.take_position().or(new_mark);
-                self.save(batch.position, target)?;
-            }
-            if !cx.dry_run {
-                with_timeout(cx.timeout, "the source", source.commit()).await?;
+            if let Some(sync) = delivery.syncer() {
+                if let Some(position) = batch.position {
+                    unsynced.newest.replace(Some((position, sync, source.committer())));
+                    unsynced.changed.notify_one();
+                }
+            } else {
+                if is_durable {
+                    let new_mark = batch.position.as_ref().and_then(|_| self.unsaved_mark.take());
+                    let target = delivery.take_position().or(new_mark);
+                    self.save(batch.position, target)?;
+                }
+                if !cx.dry_run {
+                    with_timeout(cx.timeout, "the source", source.commit()).await?;
+                }
             }
             if is_durable && source.has_progressed() {
                 note_progress();
@@ -193,18 +215,38 @@ impl<'a> Runner<'a> {
         }
     }
 
+    /// Syncs the target, saves the position and commits it, without delaying the next batches.
+    /// Returns only after an error.
+    async fn save_in_background(&self, unsynced: &UnsyncedPosition) -> Result<()> {
+        let run = async |step| tokio::task::spawn_blocking(step).await.or_stop("cannot save")?;
+        loop {
+            unsynced.changed.notified().await;
+            let Some((position, sync, commit)) = unsynced.newest.take() else { continue };
+            run(sync).await?;
+            if let Some(write) = self.stage(Some(position), self.unsaved_mark.take()) {
+                run(write).await?;
+            }
+            commit.map_or(Ok(()), |commit| commit())?;
+        }
+    }
+
     /// `None` keeps the saved state of that end.
     fn save(&self, source: Option<Value>, target: Option<Value>) -> Result<()> {
+        self.stage(source, target).map_or(Ok(()), |write| write())
+    }
+
+    /// Like [`Self::save`], but returns the write to the disk, if one is needed.
+    fn stage(&self, source: Option<Value>, target: Option<Value>) -> Option<LaterStep> {
         let mut saved = self.checkpoint.borrow_mut();
         let checkpoint = Checkpoint {
             fingerprint: saved.fingerprint,
             source: source.or_else(|| saved.source.clone()),
             target: target.or_else(|| saved.target.clone()),
         };
-        if let Some(file) = self.file.as_ref().filter(|_| checkpoint != *saved) {
-            file.save(&checkpoint, checkpoint.target.is_some() || !self.config.from.is_finite())?;
-        }
-        *saved = checkpoint;
-        Ok(())
+        let is_binding = checkpoint.target.is_some() || !self.config.from.is_finite();
+        let is_new = std::mem::replace(&mut *saved, checkpoint) != *saved;
+        let file = self.file.clone().filter(|_| is_new)?;
+        file.stage(saved.clone());
+        Some(Box::new(move || file.save(is_binding)))
     }
 }

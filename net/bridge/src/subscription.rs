@@ -32,7 +32,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::change::{Action, Batch, Change, Condition};
 use crate::error::{Error, ErrorContext, Result};
 use crate::gap::{Gap, OnGap, Repair};
-use crate::pipeline::{PipelineContext, Source};
+use crate::pipeline::{LaterStep, PipelineContext, Source};
 use crate::tls::TlsConfig;
 use bookmark::Bookmark;
 pub(crate) use connection::{NodeConnection, NodeDialler};
@@ -280,6 +280,14 @@ impl Source for CacheSource {
     async fn commit(&mut self) -> Result<()> {
         self.committed.send_replace(self.reported.clone());
         Ok(())
+    }
+
+    fn committer(&self) -> Option<LaterStep> {
+        let (committed, reported) = (self.committed.clone(), self.reported.clone());
+        Some(Box::new(move || {
+            committed.send_replace(reported);
+            Ok(())
+        }))
     }
 
     fn is_finite(&self) -> bool {

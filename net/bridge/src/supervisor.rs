@@ -174,7 +174,8 @@ fn restart(file: &CheckpointFile, pipeline: &PipelineConfig) -> Result<Option<Ch
         return file.remove().map(|()| None);
     }
     let checkpoint = Checkpoint { fingerprint: pipeline.fingerprint, source, target: None };
-    file.save(&checkpoint, true).map(|()| Some(checkpoint))
+    file.stage(checkpoint.clone());
+    file.save(true).map(|()| Some(checkpoint))
 }
 
 async fn join(mut threads: Threads) -> Result<()> {

@@ -1,5 +1,5 @@
-//! The files in which changes wait for another site. One thread appends blocks, one reads them, and
-//! one removes old files. None of them holds the lock while it waits for the disk.
+//! The files in which changes wait for another site. Different threads append blocks, read them,
+//! sync them and remove old files. None of them locks the state while it waits for the disk.
 
 mod format;
 mod reader;
@@ -32,6 +32,8 @@ pub(super) struct Spool {
     /// Locked while it is written, so that no older head replaces a newer one.
     head_file: Mutex<File>,
     directory: File,
+    /// Locked during a sync, so that a second one waits for the files of the first.
+    sync_has_failed: Mutex<bool>,
     state: Mutex<SpoolState>,
 }
 
@@ -116,8 +118,13 @@ impl Spool {
         Self::recover(folder, &mut state)?;
         head_file.set_len(HEAD_BYTES as u64)?;
         let (head_file, directory) = (Mutex::new(head_file), File::open(folder)?);
-        let spool =
-            Self { folder: folder.to_owned(), head_file, directory, state: Mutex::new(state) };
+        let spool = Self {
+            folder: folder.to_owned(),
+            head_file,
+            directory,
+            sync_has_failed: Mutex::new(false),
+            state: Mutex::new(state),
+        };
         spool.sync()?;
         spool.write_head(true)?;
         File::open(folder.join(".."))?.sync_all()?;
@@ -221,18 +228,27 @@ impl Spool {
         Ok((start, file))
     }
 
-    /// Makes all blocks durable. Call this on the thread that appends.
+    /// Makes the blocks durable that have been appended so far. After an error it always fails,
+    /// because the kernel reports lost writes only once.
     pub fn sync(&self) -> io::Result<()> {
+        let mut has_failed = self.sync_has_failed.lock().unwrap_or_else(PoisonError::into_inner);
+        if std::mem::replace(&mut *has_failed, true) {
+            return Err(io::Error::other("an earlier write has failed"));
+        }
         let (files, has_new_file, end) = {
-            let state = self.state();
-            (state.unsynced.clone(), state.has_new_file, state.end)
+            let mut state = self.state();
+            (
+                std::mem::take(&mut state.unsynced),
+                std::mem::take(&mut state.has_new_file),
+                state.end,
+            )
         };
         files.iter().try_for_each(|(_, file)| file.sync_data())?;
         if has_new_file {
             self.directory.sync_all()?;
         }
+        *has_failed = false;
         let mut state = self.state();
-        (state.unsynced, state.has_new_file) = (Vec::new(), false);
         let has_grown = std::mem::replace(&mut state.head.synced, end) != end;
         drop(state);
         // An older head only makes the next start check more blocks.

@@ -15,7 +15,7 @@ use super::spool::new_block;
 use crate::change::{COPIED, Change, FIRST_COPY, unix_time};
 use crate::error::{ErrorContext, Result};
 use crate::gap::{Gap, GapKind};
-use crate::pipeline::{Target, TargetWatch, WriteOutcome};
+use crate::pipeline::{LaterStep, Target, TargetWatch, WriteOutcome};
 
 /// The length at which a block ends. Damage loses a whole block.
 const BLOCK_BYTES: usize = 128 << 10;
@@ -123,9 +123,13 @@ impl Target for SiteTarget {
         Ok(WriteOutcome::default())
     }
 
-    fn sync(&mut self) -> Result<()> {
-        let spool = &self.link.spool;
-        spool.sync().or_stop(format_args!("cannot write to {}", spool.folder().display()))
+    fn syncer(&self) -> Option<LaterStep> {
+        let link = Arc::clone(&self.link);
+        Some(Box::new(move || {
+            link.spool
+                .sync()
+                .or_stop(format_args!("cannot write to {}", link.spool.folder().display()))
+        }))
     }
 }
 
