@@ -73,6 +73,15 @@ impl Shard {
         owner.review_site(shared, false, now);
     }
 
+    /// Records that the site has lost changes up to this version without a trace. Values of other
+    /// sites up to it are then refused for absent keys, because a newer change may be among those.
+    pub fn note_site_loss(&mut self, version: Version) {
+        let untracked = &self.shared.untracked_before;
+        if untracked.load(Ordering::Relaxed) < version.0 {
+            untracked.fetch_max(version.0, Ordering::Relaxed);
+        }
+    }
+
     /// The number of this shard's site.
     pub fn site(&self) -> Option<u8> {
         self.owner.site.as_ref().map(|site| site.number)

@@ -85,7 +85,7 @@ async fn compare(
     check_numbers(site, remote.number)?;
     let rules = SiteRules { site, mode: to.send, relays: to.relay };
     let findings = Findings::new(options.repair, remote.evicts);
-    let mut comparison = SiteComparison { remote, rules, began, findings };
+    let mut comparison = SiteComparison { remote, rules, refills: to.refill, began, findings };
     let mut keys = options.prune.then(KeySets::new).transpose().or_stop(FILE_ERROR)?;
     while let Some(mut batch) = source.read().await? {
         batch.changes.retain(|change| is_valid_key(&change.key));
@@ -106,6 +106,7 @@ async fn compare(
 struct SiteComparison {
     remote: RemoteSite,
     rules: SiteRules,
+    refills: bool,
     /// Later changes may be on their way.
     began: Version,
     findings: Findings,
@@ -161,7 +162,7 @@ impl SiteComparison {
             let is_sent = rules.mode == SendMode::Values && self.remote.accepts(&entry);
             let entry = if is_sent { entry } else { entry.as_removal(SiteAction::Invalidate) };
             if self.findings.repairs && matches!(verdict, KeyVerdict::Older | KeyVerdict::Missing) {
-                repairs.push((entry.as_repair(), verdict));
+                repairs.push((entry.as_repair(self.refills), verdict));
             }
         }
         self.repair(repairs).await

@@ -133,9 +133,10 @@ impl Config {
 impl PipelineConfig {
     /// Errors: the source does not fit a site as the target, or only fits one.
     fn adapt_to_site(&mut self) -> Result<(), String> {
-        match (&mut self.from, &self.to) {
+        match (&mut self.from, &mut self.to) {
             (SourceConfig::Cache(from), TargetConfig::Site(site)) if !from.is_finite() => {
                 from.keep_target_after_gaps();
+                site.flushes = from.on_gap() == OnGap::Flush;
                 site.validate()
             }
             (_, TargetConfig::Site(_)) => {

@@ -41,6 +41,9 @@ pub(crate) struct Gap {
 #[derive(Clone, Copy, Debug, PartialEq, Deserialize, Serialize)]
 pub(crate) struct Repair {
     pub(crate) deletes_keys: bool,
+    /// The target has only lost records, so another site accepts them like those of a first copy.
+    #[serde(skip)]
+    pub(crate) refills: bool,
 }
 
 impl Gap {
@@ -78,15 +81,15 @@ impl Gap {
             ))),
             OnGap::Keep if may_be_old => {
                 tracing::warn!("{name}: {gap}: continuing; the target may keep old values");
-                Ok(Repair { deletes_keys: false })
+                Ok(Repair { deletes_keys: false, refills: false })
             }
             OnGap::Flush if may_be_old => {
                 tracing::warn!("{name}: {gap}: flushing the other site");
-                Ok(Repair { deletes_keys: true })
+                Ok(Repair { deletes_keys: true, refills: false })
             }
             OnGap::Copy | OnGap::Keep | OnGap::Flush => {
                 tracing::warn!("{name}: {gap}: repairing the target with what the source has");
-                Ok(Repair { deletes_keys: may_be_old })
+                Ok(Repair { deletes_keys: may_be_old, refills: !may_be_old })
             }
         }
     }

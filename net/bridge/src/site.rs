@@ -50,6 +50,12 @@ pub(crate) struct SiteConfig {
     pub(crate) send: SendMode,
     #[serde(default)]
     pub(crate) relay: bool,
+    /// Whether values are copied again that the other site has lost.
+    #[serde(default)]
+    pub(crate) refill: bool,
+    /// Whether a gap flushes the other site.
+    #[serde(skip)]
+    pub(crate) flushes: bool,
     /// Seconds after which each delete is sent again; 0: never.
     #[serde(default)]
     repeat_after: u32,
@@ -108,6 +114,9 @@ impl SiteConfig {
             _ if self.servers.is_empty() => {
                 Err("`servers` is empty: add \"HOST:PORT\" of a node".into())
             }
+            _ if self.refill && self.send != SendMode::Values => {
+                Err("`refill` needs send = \"values\"".into())
+            }
             1.. if self.send != SendMode::Deletes => {
                 Err("`repeat_after` needs send = \"deletes\"".into())
             }
@@ -140,8 +149,9 @@ impl SiteConfig {
     /// checks that site.
     pub(crate) async fn open(&self, cx: &PipelineContext) -> Result<Box<dyn Target>> {
         if cx.dry_run {
-            let number = RemoteSite::connect_patiently(&self.cache()).await?.number;
-            self.other.get_or_init(|| number);
+            let remote = RemoteSite::connect_patiently(&self.cache()).await?;
+            remote.check_flush(self.flushes)?;
+            self.other.get_or_init(|| remote.number);
             return Ok(Box::new(target::NoTarget));
         }
         if self.link.get().is_none() {
@@ -149,7 +159,7 @@ impl SiteConfig {
             let owner = LinkOwner(SiteLink::open(&self.folder, bytes_max, cx)?);
             let repeat_after =
                 (self.repeat_after > 0).then(|| Duration::from_secs(self.repeat_after.into()));
-            sender::start(&owner, self.cache(), repeat_after)?;
+            sender::start(&owner, self.cache(), repeat_after, self.flushes)?;
             self.link.get_or_init(|| owner);
         }
         Ok(Box::new(target::SiteTarget::new(self.link(), self.send)))
@@ -157,7 +167,7 @@ impl SiteConfig {
 
     /// Call [`Self::open`] first.
     pub(crate) fn watch(&self) -> Box<dyn TargetWatch> {
-        Box::new(target::SiteWatch { link: self.link(), mode: self.send })
+        Box::new(target::SiteWatch { link: self.link(), mode: self.send, refills: self.refill })
     }
 
     fn link(&self) -> Arc<SiteLink> {

@@ -10,6 +10,7 @@
 
 mod bookmark;
 mod connection;
+mod consumer;
 mod lag;
 mod link;
 mod site;
@@ -22,7 +23,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use ringcache_replication::site::{SendMode, SiteRules};
+use ringcache_replication::site::SiteRules;
 use serde::Deserialize;
 use serde_json::Value;
 use tokio::sync::{Semaphore, mpsc, watch};
@@ -36,6 +37,7 @@ use crate::pipeline::{LaterStep, PipelineContext, Source};
 use crate::tls::TlsConfig;
 use bookmark::Bookmark;
 pub(crate) use connection::{NodeConnection, NodeDialler};
+pub(crate) use consumer::Consumer;
 use lag::LinkLag;
 use link::{GroupLinks, LinkEvent};
 pub(crate) use site::SiteReading;
@@ -75,17 +77,6 @@ pub(crate) struct CacheSourceConfig {
 
 fn default_true() -> bool {
     true
-}
-
-/// The kind of target, which decides what a flush of the source means.
-#[derive(Clone, Copy, PartialEq)]
-pub(crate) enum Consumer {
-    /// It is cleared too.
-    Mirror,
-    /// It ignores a clear, so it needs even the changes that a flush has removed from the cache.
-    Table,
-    /// A flush must not reach it.
-    Site(SiteReading),
 }
 
 /// The bookmark of each group, by group ID.
@@ -274,7 +265,7 @@ impl Source for CacheSource {
             Consumer::Site(_) => repair.clear("").into_iter().collect(),
         };
         self.is_repairing = true;
-        self.copy_again(None);
+        self.copy_again(None, repair.refills && self.rules.is_some());
     }
 
     async fn commit(&mut self) -> Result<()> {
@@ -349,8 +340,7 @@ impl CacheSource {
         if layout.site != Some(rules.site) {
             self.gap = Some(Error::transient("the cluster is no longer the same site"));
         } else if layout.cluster == self.layout.cluster && layout.takeover > self.layout.takeover {
-            let gap = Gap::in_source("this site has had a failover without semi-sync");
-            gap.report(&self.cx.name, &self.cx.progress);
+            self.gap = self.handle_gap("this site has had a failover without semi-sync").err();
         }
         let since = self.bookmarks.values().filter_map(Bookmark::read_up_to).min();
         for group in layout.groups.keys() {
@@ -389,10 +379,10 @@ impl CacheSource {
 
     /// Copies all groups except `spared` again. The clear for one group deletes the keys of every
     /// group in the target, including those written after their own group's flush.
-    fn copy_again(&mut self, spared: Option<u64>) {
+    fn copy_again(&mut self, spared: Option<u64>, is_first_copy: bool) {
         for (group, primary) in self.layout.groups.clone() {
             if Some(group) != spared {
-                self.bookmarks.entry(group).or_default().rewind();
+                self.bookmarks.entry(group).or_default().rewind(is_first_copy);
                 self.subscribe(group, primary, 0);
             }
         }
@@ -436,13 +426,13 @@ impl CacheSource {
             }
             // The node does not report whether a flush has dropped any unread change.
             LinkEvent::Records(frame)
-                if self.consumer == Consumer::Table
+                if self.consumer.misses_flushed_changes()
                     && self.config.on_gap() == OnGap::Stop
                     && Some(frame.flushed) > bookmark.flushed() =>
             {
                 let node = links.primary.addresses.join(" or ");
                 self.gap = Some(Error::fatal(format!(
-                    "{node} was flushed, so the table may lack the last writes before the flush: \
+                    "{node} was flushed, so the target may lack the last writes before the flush: \
                      {CONTINUE_AFTER_GAP}"
                 )));
             }
@@ -470,8 +460,9 @@ impl CacheSource {
                     links.errors = 0;
                 }
                 if clears {
-                    self.copy_again(Some(group));
-                } else if is_flush && self.rules.is_some_and(|it| it.mode != SendMode::Deletes) {
+                    self.copy_again(Some(group), false);
+                } else if is_flush && self.consumer.misses_flushed_changes() {
+                    // Never a flush of the other site: that one's bridge would return it.
                     Gap::in_source("this site was flushed")
                         .report(&self.cx.name, &self.cx.progress);
                 }

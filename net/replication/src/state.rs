@@ -60,6 +60,8 @@ pub struct Replication {
     exchanged: AtomicU64,
     /// Zero without a site.
     site: AtomicU8,
+    /// The last version at whose time the site lost records.
+    site_loss: AtomicU64,
 }
 
 impl Replication {
@@ -102,6 +104,7 @@ impl Replication {
             floor: AtomicU64::new(0),
             exchanged: AtomicU64::new(0),
             site: AtomicU8::new(0),
+            site_loss: AtomicU64::new(0),
         }
     }
 
@@ -193,11 +196,19 @@ impl Replication {
         self.site.store(number, Ordering::Relaxed);
     }
 
+    /// Records that slots of the site have lost their records. See [`Shard::note_site_loss`].
+    pub fn note_site_loss(&self, unix_millis: u64) {
+        self.site_loss.fetch_max(Version::last_of(unix_millis).0, Ordering::Relaxed);
+    }
+
     /// Tells a shard which other nodes accept writes: peers, or other sites.
     pub fn announce_writers(&self, shard: &mut Shard, now: Now) {
         match self.site.load(Ordering::Relaxed) {
             0 => shard.set_exchanged(self.exchanged()),
-            number => shard.set_site(number, now),
+            number => {
+                shard.set_site(number, now);
+                shard.note_site_loss(Version(self.site_loss.load(Ordering::Relaxed)));
+            }
         }
     }
 

@@ -113,8 +113,8 @@ impl Findings {
             (
                 left_out > 0,
                 format!(
-                    "{left_out} values were left out: site {other} has no room for them, or may \
-                     have deleted them."
+                    "{left_out} values were left out: site {other} has no room for them, was \
+                     flushed, or may have lost newer ones: see `refill` in docs/sites.md."
                 ),
             ),
             (

@@ -94,9 +94,9 @@ impl<'a> Entry<'a> {
         Self { change, is_first_copy: false, value: &[], flags: 0, expires: 0, ..self }
     }
 
-    /// The same change, which must not bring back a value that the other site may have deleted.
-    pub(crate) fn as_repair(self) -> Self {
-        Self { is_first_copy: false, ..self }
+    /// The same change. Unless it `refills`, it brings back no value that the other site has lost.
+    pub(crate) fn as_repair(self, refills: bool) -> Self {
+        Self { is_first_copy: refills && self.has_value(), ..self }
     }
 
     pub(crate) fn has_value(&self) -> bool {

@@ -19,6 +19,7 @@ pub(crate) struct RemoteSite {
     pub(crate) evicts: bool,
     pub(super) marks: SiteMarks,
     item_bytes_max: u64,
+    allows_flush: bool,
 }
 
 /// The statistics that change when a site loses what it has confirmed.
@@ -83,6 +84,7 @@ impl RemoteSite {
             evicts: stats.number("evictions") > Some(0),
             marks: SiteMarks::of(&stats),
             item_bytes_max: settings.number("item_size_max").unwrap_or(u64::MAX),
+            allows_flush: settings.text("flush_enabled") != Some("no"),
         })
     }
 
@@ -93,6 +95,12 @@ impl RemoteSite {
             result => return result,
         }
         Self::connect(config).await
+    }
+
+    /// Errors: a gap `flushes` this site, which does not allow that.
+    pub(super) fn check_flush(&self, flushes: bool) -> Result<()> {
+        let reason = "the other site refuses flush_all (-F): remove on_gap = \"flush\"";
+        if flushes && !self.allows_flush { Err(Error::fatal(reason)) } else { Ok(()) }
     }
 
     /// Whether the value of an entry is within `-I`.

@@ -39,9 +39,10 @@ pub(super) fn start(
     link: &Arc<SiteLink>,
     config: CacheConfig,
     repeat_after: Option<Duration>,
+    flushes: bool,
 ) -> Result<()> {
     let window = Window::new(link.spool.released(), repeat_after);
-    let mut sender = Sender { link: Arc::clone(link), config, window, failure: None };
+    let mut sender = Sender { link: Arc::clone(link), config, flushes, window, failure: None };
     spawn_thread("sender", move || {
         let failure = block_on(sender.run()).err();
         sender.link.news().failure = failure;
@@ -51,16 +52,18 @@ pub(super) fn start(
 struct Sender {
     link: Arc<SiteLink>,
     config: CacheConfig,
+    /// Whether `on_gap` allows the flushes that the spool may have.
+    flushes: bool,
     window: Window,
     /// The last error that was logged, and when, until the other site has confirmed something.
     failure: Option<(String, Instant)>,
 }
 
 impl Sender {
-    /// Errors: the first server that answers is not the right site. Later it may be a site that is
-    /// being rebuilt, for which the changes must be kept.
+    /// Errors: the first server that answers for this spool is not the right site. Later it may be
+    /// a site that is being rebuilt, for which the changes must be kept.
     async fn run(&mut self) -> Result<()> {
-        let (mut pause, mut has_worked) = (PAUSES[0], false);
+        let (mut pause, mut has_worked) = (PAUSES[0], self.link.spool.released() > 0);
         while !self.link.is_closed() {
             let (began, mut is_checked) = (Instant::now(), false);
             let Err(error) = self.connect_and_send(&mut is_checked).await else { break };
@@ -90,6 +93,7 @@ impl Sender {
         let (link, limit) = (&*self.link, self.link.cx.timeout.min(CONNECT_TIME_MAX));
         let connecting = RemoteSite::connect_patiently(&self.config);
         let remote = with_timeout(limit, "the other site", connecting).await?;
+        remote.check_flush(self.flushes)?;
         self.window.rewind();
         if note_marks(link, remote.marks.clone()) {
             let (name, seconds) = (&link.cx.name, REPLAY_TIME.as_secs());
@@ -97,8 +101,9 @@ impl Sender {
                 "{name}: the other site may have lost writes: repeating the last {seconds} s"
             );
             self.window.replay(link.spool.released());
+            link.spool.set_flushed(0);
         }
-        let mut transfer = Transfer::new(link, remote, &mut self.window);
+        let mut transfer = Transfer::new(link, remote, &mut self.window, self.flushes);
         while !link.is_closed() {
             // A new spool stays empty until the source has told its number.
             if let Some(own) = link.spool.site() {
@@ -150,6 +155,7 @@ struct Transfer<'a> {
     link: &'a SiteLink,
     remote: RemoteSite,
     window: &'a mut Window,
+    flushes: bool,
     /// One for each pass.
     readers: [SpoolReader; 2],
     flights: VecDeque<Flight>,
@@ -166,12 +172,13 @@ struct Transfer<'a> {
 }
 
 impl<'a> Transfer<'a> {
-    fn new(link: &'a SiteLink, remote: RemoteSite, window: &'a mut Window) -> Self {
+    fn new(link: &'a SiteLink, remote: RemoteSite, window: &'a mut Window, flushes: bool) -> Self {
         Self {
             readers: [link.spool.reader(), link.spool.reader()],
             link,
             remote,
             window,
+            flushes,
             flights: VecDeque::new(),
             bytes_in_flight: 0,
             unsent: Vec::new(),
@@ -211,10 +218,15 @@ impl<'a> Transfer<'a> {
         let (now, mut rest, mut unanswered) =
             (unix_time().as_secs() as u32, &block[..], VecDeque::new());
         while let (at, Some(mut entry)) = (block.len() - rest.len(), Entry::decode(&mut rest)) {
-            if !entry.change.is_for(self.remote.number) || is_repeat && entry.key.is_empty() {
+            let is_flush = entry.key.is_empty();
+            if !entry.change.is_for(self.remote.number)
+                || is_flush && (is_repeat || start < self.link.spool.flushed())
+            {
                 continue;
             }
-            if !entry.key.is_empty() && !is_valid_key(entry.key) {
+            if is_flush && !self.flushes {
+                self.skip(b"*", "a flush, because `on_gap` has changed: old values may remain");
+            } else if !is_flush && !is_valid_key(entry.key) {
                 self.skip(entry.key, INVALID_KEY);
             } else if self.remote.connection.locks.cover(entry.key) {
                 self.skip(entry.key, RESERVED_FOR_LOCKS);
@@ -324,12 +336,13 @@ impl<'a> Transfer<'a> {
         };
         let (at, block) = (sent.unanswered[0], sent.block.clone());
         let entry = Entry::decode(&mut &block[at..]).expect("it was decoded before");
-        if let Reply::Other(line) = &reply
-            && !(entry.key.is_empty() && line.starts_with(b"CLIENT_ERROR"))
-        {
+        if let Reply::Other(line) = &reply {
             return Err(unexpected(line));
         }
         let (start, is_repeat) = (sent.start, sent.is_repeat);
+        if entry.key.is_empty() {
+            self.link.spool.set_flushed(start + 1);
+        }
         sent.unanswered.pop_front();
         if sent.unanswered.is_empty() {
             self.bytes_in_flight -= sent.bytes;
@@ -353,7 +366,7 @@ impl<'a> Transfer<'a> {
     fn count_reply<'e>(&self, entry: Entry<'e>, reply: &Reply) -> Option<Entry<'e>> {
         let progress = &self.link.cx.progress;
         match reply {
-            Reply::Applied => {}
+            Reply::Applied | Reply::Other(_) => {}
             Reply::Superseded => progress.update(|counts| counts.superseded += 1),
             Reply::Refused => {
                 progress.update(|counts| counts.refused += 1);
@@ -373,7 +386,6 @@ impl<'a> Transfer<'a> {
                 );
                 return Some(entry.as_removal(SiteAction::DeleteAny));
             }
-            Reply::Other(line) => self.skip(b"*", &format!("the flush: {}", line.escape_ascii())),
         }
         None
     }

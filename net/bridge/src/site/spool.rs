@@ -9,7 +9,7 @@ use std::fs::{self, DirBuilder, File};
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, ErrorKind, Read};
 use std::os::fd::AsFd;
-use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -31,6 +31,7 @@ pub(super) struct Spool {
     folder: PathBuf,
     /// Locked while it is written, so that no older head replaces a newer one.
     head_file: Mutex<File>,
+    /// Only for the free space.
     directory: File,
     /// Locked during a sync, so that a second one waits for the files of the first.
     sync_has_failed: Mutex<bool>,
@@ -186,6 +187,18 @@ impl Spool {
         self.state().head.site = site;
     }
 
+    /// The flushes in the blocks that begin before this offset must not be sent again.
+    pub fn flushed(&self) -> u64 {
+        self.state().head.flushed
+    }
+
+    pub fn set_flushed(&self, offset: u64) {
+        if std::mem::replace(&mut self.state().head.flushed, offset) != offset {
+            // After an error, the next head has it.
+            let _ = self.write_head(false);
+        }
+    }
+
     /// Whether the disk can take `bytes` more.
     pub fn has_space(&self, bytes: u64) -> bool {
         let free = sys::free_bytes(self.directory.as_fd()).ok().flatten();
@@ -218,14 +231,23 @@ impl Spool {
         };
         let (start, file) = match active {
             Some(active) => active,
-            None => (
-                end,
-                Arc::new(private_file().truncate(true).open(segment_path(&self.folder, end))?),
-            ),
+            None => (end, Arc::new(self.create_segment(end)?)),
         };
         format::seal(block, end, unix_millis);
         file.write_all_at(block, end - start)?;
         Ok((start, file))
+    }
+
+    /// Also creates the folder and its head again if they have been removed.
+    fn create_segment(&self, start: u64) -> io::Result<File> {
+        let mut head_file = self.head_file.lock().unwrap_or_else(PoisonError::into_inner);
+        if head_file.metadata()?.nlink() == 0 {
+            if !self.folder.exists() {
+                DirBuilder::new().mode(0o700).create(&self.folder)?;
+            }
+            *head_file = private_file().open(self.folder.join("head"))?;
+        }
+        private_file().truncate(true).open(segment_path(&self.folder, start))
     }
 
     /// Makes the blocks durable that have been appended so far. After an error it always fails,
@@ -245,7 +267,11 @@ impl Spool {
         };
         files.iter().try_for_each(|(_, file)| file.sync_data())?;
         if has_new_file {
-            self.directory.sync_all()?;
+            match File::open(&self.folder) {
+                // The loss is reported when the blocks are read.
+                Err(error) if error.kind() == ErrorKind::NotFound => {}
+                folder => folder?.sync_all()?,
+            }
         }
         *has_failed = false;
         let mut state = self.state();
@@ -278,6 +304,8 @@ impl Spool {
             return Ok(SpoolRead::Block(block));
         }
         let (next, mut state) = (reader.find_block(segment, offset)?, self.state());
+        // The file may have been removed, so the next block begins another one.
+        state.active.take_if(|(start, _)| *start == segment.start);
         // Released blocks may be gone, and need not be sent again.
         if next > state.damaged_until.max(state.head.released) {
             (state.damaged_until, state.head.damages) = (next, state.head.damages + 1);

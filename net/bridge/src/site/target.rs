@@ -147,6 +147,7 @@ impl Target for NoTarget {
 pub(super) struct SiteWatch {
     pub link: Arc<SiteLink>,
     pub mode: SendMode,
+    pub refills: bool,
 }
 
 #[derive(Deserialize, Serialize)]
@@ -175,7 +176,14 @@ impl TargetWatch for SiteWatch {
         } else {
             let gap =
                 || Gap::new(GapKind::LostRecords, "the other site has lost a group or is new");
-            (has_lost && self.mode == SendMode::Values).then(gap)
+            if has_lost && self.mode == SendMode::Values && !self.refills {
+                tracing::warn!(
+                    "{}: the other site has lost a group or is new, and misses those keys until \
+                     they change. With `refill = true` in `to`, they would be copied again",
+                    self.link.cx.name
+                );
+            }
+            (has_lost && self.refills).then(gap)
         };
         Ok((serde_json::json!(mark), gap))
     }

@@ -128,8 +128,8 @@ impl Bookmark {
     }
 
     /// Discards all positions, so that the next links begin with a full copy.
-    pub fn rewind(&mut self) {
-        *self = Self { flushed: self.flushed, ..Self::default() };
+    pub fn rewind(&mut self, is_first_copy: bool) {
+        *self = Self { flushed: self.flushed, is_first_copy, ..Self::default() };
     }
 
     /// All records up to this version are flushed.

@@ -230,7 +230,7 @@ fn a_flush_is_a_gap_for_a_table_but_not_for_a_file() {
     wait_for_position(&folder);
     node.connect().ask("flush_all");
     node.connect().set("after", "1");
-    bridge.fails_with("was flushed, so the table may lack");
+    bridge.fails_with("was flushed, so the target may lack");
     Bridge::start(&folder, &to_table).fails_with("set on_gap = \"copy\"");
     wait_for_event(&folder, "set", "after");
     let _bridge =

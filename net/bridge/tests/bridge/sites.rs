@@ -1,5 +1,5 @@
 //! Clusters that exchange their changes. `tests/simulation/sites.rs` tries the orders of events,
-//! and `bench/sites.py` adds delay, loss and load.
+//! and `bench/sites` adds delay, loss and load.
 
 mod bad_input;
 mod commands;
@@ -84,6 +84,19 @@ impl Site {
             keys().for_each(|key| _ = self.ask(&format!("delete {key}")));
             other.connect().get_all(keys()).iter().all(Option::is_none)
         });
+    }
+
+    /// Waits until the bridge has saved a position in each shard, and has seen the other site.
+    fn wait_for_checkpoint(&self) {
+        let path = self.folder.path().join("state/other.json");
+        let read = || std::fs::read_to_string(&path).unwrap_or_default();
+        for _ in 0..2 {
+            let before = read();
+            wait_for("a checkpoint", || {
+                (0..16).for_each(|at| _ = self.ask(&format!("delete both:{at}")));
+                read() != before && read().contains("takeover")
+            });
+        }
     }
 
     fn store(&self, prefix: &str, count: usize, value: &str) {

@@ -59,6 +59,13 @@ pub struct FormatTooOld {
     pub nodes: Option<NodeFormats>,
 }
 
+impl FormatTooOld {
+    /// Whether no node is known to hold the format back.
+    pub fn is_about_to_rise(&self) -> bool {
+        self.nodes.as_ref().is_some_and(|nodes| nodes.values().all(|it| *it >= Some(self.needed)))
+    }
+}
+
 impl fmt::Display for FormatTooOld {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { needed, current, .. } = *self;

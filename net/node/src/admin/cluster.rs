@@ -157,7 +157,12 @@ fn change(
         if requested.replace(topology.settings_term) != Some(topology.settings_term) {
             let request = SettingsRequest::of(wanted);
             let sent = cluster.call(|node, now| node.request_settings(request, now))?;
-            sent.map_err(|refusal| formats::explain(refusal, &topology, context.members))?;
+            match sent.map_err(|refusal| formats::explain(refusal, &topology, context.members)) {
+                Ok(()) => {}
+                // A new cluster begins in the oldest format.
+                Err(refusal) if refusal.is_about_to_rise() => requested = None,
+                Err(refusal) => return Err(AdminError::new(refusal.to_string())),
+            }
         }
         Ok(None)
     });

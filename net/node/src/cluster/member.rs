@@ -196,6 +196,9 @@ impl Member {
         log_topology(topology);
         self.cluster.holdings.review(topology);
         self.cluster.former_lag.review(topology);
+        if topology.slots.count(None) > 0 {
+            self.replication.note_site_loss(sys::unix_millis());
+        }
         // The voter file may have been as old as the records, so that the start found no fault.
         let open_claim = self.node.open_claim();
         if let Some(Err(wrong)) = open_claim.and_then(|it| claim::check(&self.node, it)) {

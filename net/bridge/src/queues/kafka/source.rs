@@ -348,7 +348,7 @@ impl KafkaSource {
 impl Source for KafkaSource {
     /// Reading again restores lost changes too, so no key is deleted.
     fn repair(&mut self, _: Repair) {
-        self.position.repair.get_or_insert(Repair { deletes_keys: false });
+        self.position.repair.get_or_insert(Repair { deletes_keys: false, refills: false });
     }
 
     async fn activate(&mut self) -> Result<()> {
@@ -383,7 +383,7 @@ impl Source for KafkaSource {
                     continue;
                 }
                 self.position.repair =
-                    repair.deletes_keys.then_some(Repair { deletes_keys: false });
+                    repair.deletes_keys.then_some(Repair { deletes_keys: false, refills: false });
                 self.claim.take_if(|_| repair.deletes_keys);
                 let changes = Vec::from_iter(repair.clear(self.config.prefix()));
                 return Ok(Some(Batch {

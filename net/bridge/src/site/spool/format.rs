@@ -6,7 +6,7 @@ use xxhash_rust::xxh3::xxh3_64;
 const FORMAT: u64 = 1;
 pub(super) const BLOCK_MAGIC: &[u8; 4] = b"RCSB";
 pub(super) const HEADER_BYTES: usize = 32;
-pub(super) const HEAD_BYTES: usize = 56;
+pub(super) const HEAD_BYTES: usize = 64;
 
 /// The file `head`. Offsets count all bytes that were ever appended.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -19,13 +19,16 @@ pub(super) struct Head {
     pub synced: u64,
     /// How often damaged blocks were skipped.
     pub damages: u64,
+    /// The other site has executed the flushes in the blocks that begin before this offset.
+    pub flushed: u64,
     /// The number of the sending site, or 0 until it is known.
     pub site: u8,
 }
 
 impl Head {
     pub fn encode(&self) -> Vec<u8> {
-        let fields = [FORMAT, self.id, self.released, self.synced, self.damages, self.site.into()];
+        let Self { id, released, synced, damages, flushed, site } = *self;
+        let fields = [FORMAT, id, released, synced, damages, flushed, site.into()];
         let mut bytes = fields.map(u64::to_le_bytes).concat();
         bytes.put_u64_le(xxh3_64(&bytes));
         bytes
@@ -40,7 +43,14 @@ impl Head {
         match next() {
             FORMAT => {
                 let (id, released, synced, damages) = (next(), next(), next(), next());
-                Ok(Some(Self { id, released, synced, damages, site: next() as u8 }))
+                Ok(Some(Self {
+                    id,
+                    released,
+                    synced,
+                    damages,
+                    flushed: next(),
+                    site: next() as u8,
+                }))
             }
             format => Err(format),
         }

@@ -9,15 +9,20 @@ use crate::harness::{Bridge, Node, wait_for};
 fn a_wrong_target_or_source_is_named() {
     let [west, twin] = [1, 1].map(|number| Site::start(number, &[]));
     let (plain, single) = (Site::without_number(1, &[]), Node::start(&west.folder, &[]));
+    let guarded = Site::start(2, &["-F"]);
     twin.connect().set("k", "kept");
     west.ask("delete k");
     let to_single =
         west.pipeline("single", &[single.address().to_string()], "", ", send = 'values'");
+    let to_guarded = west.config(&guarded, "values", ", on_gap = 'flush'", "");
+    let to_guarded = to_guarded.replace("pipeline.other", "pipeline.guarded");
     for (site, config, error) in [
         (&west, west.config(&twin, "deletes", "", ""), "are both site 1"),
         (&twin, twin.config(&plain, "deletes", "", ""), "its cluster has no site"),
         (&west, to_single, "belongs to no cluster, or its release has no sites"),
         (&plain, plain.config(&west, "values", "", ""), "`from` is no site"),
+        (&west, to_guarded, "refuses flush_all"),
+        (&west, west.config(&twin, "deletes", "", ", refill = true"), "needs send = \"values\""),
         (&west, west.config(&twin, "all", "", ""), "unknown variant `all`"),
         (&west, west.config(&twin, "values", "", ", repeat_after = 5"), "needs send = \"deletes\""),
         (&west, west.config(&twin, "values", "", ", spool_max = 9"), "at least 64KiB"),
@@ -78,5 +83,30 @@ fn damage_is_a_gap_and_a_spool_has_one_bridge() {
         wait_for("the gap", || monitor.metric("gaps_total") == Some(1.0));
         wait_for("the deletes that the nodes still have", || east.count("k", 1000, "old") == 0);
         assert_eq!(east.count("kept", 100, "east"), 100);
+    }
+}
+
+#[test]
+fn a_running_bridge_replaces_a_removed_spool() {
+    let (west, east) = (Site::start(1, &[]), Site::start(2, &[]));
+    let (_bridge, monitor) = west.watched_bridge(&west.config(&east, "deletes", "", ""));
+    west.wait_until_sent(&east);
+    let spool = west.folder.path().join("state/other.spool");
+    wait_for("the removal", || std::fs::remove_dir_all(&spool).is_ok());
+    // The sender closes its file once per second, and only then misses it.
+    wait_for("a new spool", || {
+        west.wait_until_sent(&east);
+        spool.join("head").exists()
+    });
+    west.wait_until_sent(&east);
+    wait_for("the gap", || monitor.metric("gaps_total") >= Some(1.0));
+}
+
+#[test]
+fn a_new_cluster_accepts_its_number_at_once() {
+    for _ in 0..5 {
+        let site = Site::without_number(1, &[]);
+        let output = site.ringctl(&["cluster", "set", "site", "1"]);
+        assert!(output.status.success(), "{output:?}");
     }
 }

@@ -131,13 +131,49 @@ fn a_gap_is_reported_and_empties_at_most_the_target() {
 }
 
 #[test]
-fn a_site_that_restarts_empty_is_filled_again() {
-    let (west, mut east) = (Site::start(1, &[]), Site::start(2, &[]));
-    let _bridge = west.bridge(&west.config(&east, "values", "", ""));
-    west.store("k", 1000, "west");
-    wait_for("the values", || east.count("k", 1000, "west") == 1000);
-    east.nodes[0].restart();
-    wait_for("the copy", || east.stat_number("curr_items") == 1000);
+fn a_restarted_bridge_does_not_flush_again() {
+    let (mut west, east) = (Site::start(1, &[]), Site::start(2, &[]));
+    let config = west.config(&east, "deletes", ", on_gap = 'flush'", "");
+    let bridge = west.bridge(&config);
+    west.wait_until_sent(&east);
+    west.wait_for_checkpoint();
+    east.connect().set("k", "old");
+    west.nodes[0].restart();
+    east.wait_for_value("k", None);
+    west.wait_until_sent(&east);
+    west.wait_for_checkpoint();
+    east.connect().set("k", "new");
+    bridge.stop();
+    let _bridge = west.bridge(&config);
+    west.wait_until_sent(&east);
+    assert_eq!(east.connect().get("k").as_deref(), Some("new"));
+}
+
+#[test]
+fn a_flush_of_the_source_can_stop_the_pipeline() {
+    let (west, east) = (Site::start(1, &[]), Site::start(2, &[]));
+    let bridge = west.bridge(&west.config(&east, "values", ", on_gap = 'stop'", ""));
+    west.wait_until_sent(&east);
+    west.ask("flush_all");
+    bridge.fails_with("was flushed");
+}
+
+#[test]
+fn a_site_that_restarts_empty_is_filled_again_only_on_request() {
+    for (to, filled) in [(", refill = true", 1000), ("", 0)] {
+        let (west, mut east) = (Site::start(1, &[]), Site::start(2, &[]));
+        let mut bridge = west.bridge(&west.config(&east, "values", "", to));
+        // The keys must not belong to the first copy, which the bridge may repeat.
+        west.wait_until_sent(&east);
+        west.store("k", 1000, "west");
+        wait_for("the values", || east.count("k", 1000, "west") == 1000);
+        west.wait_for_checkpoint();
+        east.nodes[0].restart();
+        bridge.process.wait_for_log("has lost a group or is new");
+        wait_for("the restart", || east.ask("md none") == "NF");
+        west.wait_until_sent(&east);
+        wait_for("the copy", || east.count("k", 1000, "west") == filled);
+    }
 }
 
 struct SiteScenario {

@@ -5,21 +5,20 @@ use std::time::Duration;
 use ringcache_cluster::status::ClusterStatus;
 use ringcache_cluster::{FormatTooOld, NodeFormats, Topology};
 
-use crate::admin::AdminError;
 use crate::admin::client::ClusterQuery;
 use crate::admin::members::MemberDialler;
 
 const REPLY_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// The error for an operator. Only voters receive heartbeats, so other nodes ask them.
+/// Adds the formats of the nodes. Only voters receive heartbeats, so other nodes ask them.
 pub(super) fn explain(
     refusal: FormatTooOld,
     topology: &Topology,
     members: &MemberDialler,
-) -> AdminError {
+) -> FormatTooOld {
     let status_of = |address: &str| members.ask(address, &ClusterQuery, REPLY_TIME_MAX).ok();
     let nodes = refusal.nodes.clone().unwrap_or_else(|| ask_voters(topology, status_of));
-    AdminError::new(FormatTooOld { nodes: Some(nodes), ..refusal }.to_string())
+    FormatTooOld { nodes: Some(nodes), ..refusal }
 }
 
 /// The formats that the first voter with a list reports. If there is none, all voters hold the
