@@ -41,7 +41,7 @@ fn a_clock_that_is_hours_ahead_leaves_no_old_value() {
     let (mut west, east) = (Site::start(1, &flags), Site::start(2, &[]));
     west.nodes[0].launch.clock_ahead = 3 * 3600;
     west.nodes[0].restart();
-    wait_for("the restart", || west.ask("md k0") == "NF");
+    wait_for("the restart", || west.ask("incr k0 1") == "NOT_FOUND");
     let (mut bridge, monitor) = west.watched_bridge(&west.config(&east, "values", "", ""));
     east.store("k", 2, "old");
     west.connect().set("k0", "new");
