@@ -178,18 +178,33 @@ fn a_primary_whose_replica_hangs_in_a_burst_exits_with_an_error() {
     assert_eq!(nodes.nodes[primary].wait().code(), Some(71));
 }
 
+/// The name and the nice value of each thread of a node.
+fn threads_of(nodes: &Cluster, node: usize) -> Vec<(String, String)> {
+    let threads = std::fs::read_dir(format!("/proc/{}/task", nodes.node(node).pid()));
+    let stats = (threads.expect("the node is running").flatten())
+        .filter_map(|thread| std::fs::read_to_string(thread.path().join("stat")).ok());
+    // These are the fields 2 and 19: see proc_pid_stat(5).
+    let field = |stat: &str, at| stat.split(' ').nth(at).expect("a whole line").to_owned();
+    stats.map(|stat| (field(&stat, 1), field(&stat, 18))).collect()
+}
+
 /// Goal: on a busy machine, heartbeats and changes of role do not wait for other processes.
 #[test]
 fn threads_that_detect_failures_keep_their_priority() {
     let nodes = Cluster::formed(2, &[]);
-    let threads = std::fs::read_dir(format!("/proc/{}/task", nodes.node(0).pid()));
-    let stats: Vec<String> = (threads.expect("the node is running").flatten())
-        .filter_map(|thread| std::fs::read_to_string(thread.path().join("stat")).ok())
-        .collect();
-    // The nice value is field 19: see proc_pid_stat(5).
-    let nice = |name| stats.iter().find(|stat| stat.contains(name))?.split(' ').nth(18);
+    let nice = |name| threads_of(&nodes, 0).into_iter().find(|it| it.0 == name).map(|it| it.1);
     let normal = nice("(cluster)").expect("the node has a cluster thread");
-    for name in ["(greeting)", "(to-member)", "(replication)", "(roles)"] {
-        assert_eq!(nice(name), Some(normal), "{name}");
+    let _silent = std::net::TcpStream::connect(nodes.address(0)).expect("it listens");
+    for name in ["(greeting)", "(peers)", "(replication)", "(roles)"] {
+        await_that(name, || nice(name).as_ref() == Some(&normal));
     }
+}
+
+#[test]
+fn more_nodes_need_no_more_threads() {
+    let count = |nodes: &Cluster| threads_of(nodes, 0).len();
+    let alone = count(&Cluster::formed(1, &[]));
+    let nodes = Cluster::formed(7, &[]);
+    // Handshakes have threads for a moment.
+    await_that("the threads are as few as those of a single node", || count(&nodes) <= alone);
 }

@@ -3,7 +3,8 @@
 //!
 //! ```text
 //! TCP ---> TLS handshake ---> greeting ---> a link: the socket moves to a worker's ring
-//!          (certificates)     (secret)      anything else stays with the thread
+//!          (certificates)     (secret)      messages of a cluster: it moves to their thread
+//!                                           anything else stays with the thread
 //! ```
 
 use std::collections::VecDeque;
@@ -248,7 +249,7 @@ impl PeerStream {
         while matches!(self.receive(&mut [0; 512]), Ok(1..)) {}
     }
 
-    /// Returns the socket, the TLS keys and the unread bytes, to continue on a worker's ring.
+    /// Returns the socket, the TLS keys and the unread bytes, to continue on another thread.
     pub fn into_parts(self) -> (TcpStream, Option<Box<dyn EstablishedChannel>>, Vec<u8>) {
         (self.socket, self.channel, self.received.into())
     }

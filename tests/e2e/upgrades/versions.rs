@@ -112,10 +112,10 @@ fn a_node_whose_messages_are_refused_logs_that_once() {
     nodes.start(0);
     let credentials = Credentials::read(None, None).expect("it reads no file");
     for socket in listener.incoming().flatten().take(4) {
-        let (mut stream, _) =
+        let (stream, _) =
             PeerStream::accept(socket, cluster_hello(), &credentials).expect("a node");
-        let refused = peers::receive(&mut stream, FormatRange { oldest: 3, newest: 4 }, |_| true);
-        assert!(refused.is_err());
+        let receiving = peers::receive(stream, FormatRange { oldest: 3, newest: 4 }, |_| true);
+        assert!(peers::new_runtime().expect("descriptors").block_on(receiving).is_err());
     }
     let log = nodes.node(0).stderr();
     let expected = "writes cluster format 2, but the other node reads only formats 3 to 4: first";

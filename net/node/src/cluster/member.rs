@@ -232,7 +232,10 @@ impl Member {
                 Effect::SendToStore(request) => self.outboxes.requests.put(request),
                 Effect::Send(to, message) => {
                     let from = self.node.address().clone();
-                    self.peers.send(&to, &Envelope::new(self.node.format(), from, message));
+                    let mut voters = self.node.topology().into_iter().flat_map(|it| &it.voters);
+                    let is_voter = voters.any(|voter| voter.address == to);
+                    let envelope = Envelope::new(self.node.format(), from, message);
+                    self.peers.send(&to, &envelope, is_voter);
                 }
                 Effect::Applied(topology) => self.apply(&topology),
                 Effect::SameDirectory(other) => self.handle_same_directory(other),

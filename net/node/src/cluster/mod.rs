@@ -2,9 +2,9 @@
 //! [`ClusterNode`], which decides everything.
 //!
 //! ```text
-//! other nodes --> accept threads --> events --> cluster thread --> mailboxes --> other nodes
-//!                                      ^             |
-//!                                      +-- voter thread (fdatasync), or etcd thread
+//! other nodes <--> peers thread --> events --> cluster thread --> mailboxes --> peers thread
+//!                                     ^             |
+//!                                     +-- voter thread (fdatasync), or etcd thread
 //! ```
 //!
 //! - `voter_disk`: the voter file.
@@ -68,6 +68,7 @@ use ringcache_cluster::{
 use ringcache_monitor::admin::SaveOutcome;
 use ringcache_worker::routing::Routing;
 use ringcache_worker::tasks::{self, TaskSender};
+use tokio::runtime::Handle;
 
 use crate::peer::PeerStream;
 pub use addressing::DialMember;
@@ -198,6 +199,8 @@ impl From<tasks::Stopped> for ClusterStopped {
 pub struct Cluster {
     address: Mutex<Address>,
     events: SyncSender<Event>,
+    /// The thread of the connections to other nodes.
+    peers: Handle,
     /// The routes and the lease, which the cluster thread publishes for the workers.
     pub routing: Arc<Routing>,
     /// The slots that backups are reading.
@@ -218,11 +221,12 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    fn new(address: Address, events: SyncSender<Event>) -> Self {
+    fn new(address: Address, events: SyncSender<Event>, peers: Handle) -> Self {
         let address = Mutex::new(address);
         Self {
             address,
             events,
+            peers,
             routing: Arc::default(),
             holdings: Holdings::default(),
             former_lag: FormerLag::default(),
@@ -382,15 +386,20 @@ impl Cluster {
         self.failure.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Receives the messages of another node until it closes the connection.
-    ///
-    /// Errors: the connection breaks, or the other node sends something else.
-    pub fn receive(&self, mut stream: PeerStream) -> io::Result<()> {
-        peers::receive(&mut stream, FormatRange::RELEASED, |envelope| {
-            match self.events.try_send(Event::Received(envelope)) {
-                Ok(()) | Err(TrySendError::Full(_)) => true,
-                Err(TrySendError::Disconnected(_)) => false,
-            }
-        })
+    /// Begins to receive the messages of another node. `on_end` must not block. It gets an error if
+    /// the connection has broken, or if the other node has sent something else.
+    pub fn receive(
+        &self,
+        stream: PeerStream,
+        on_end: impl FnOnce(io::Result<()>) + Send + 'static,
+    ) {
+        let events = self.events.clone();
+        let receiving = peers::receive(stream, FormatRange::RELEASED, move |envelope| match events
+            .try_send(Event::Received(envelope))
+        {
+            Ok(()) | Err(TrySendError::Full(_)) => true,
+            Err(TrySendError::Disconnected(_)) => false,
+        });
+        self.peers.spawn(async { on_end(receiving.await) });
     }
 }

@@ -1,146 +1,135 @@
 //! Connections to the other nodes of the cluster. Each node connects to those that it has messages
 //! for, and only sends on these connections.
 //!
+//! One thread has all these connections, and the accepted ones. Only a handshake gets a thread of
+//! its own, because looking up a name blocks.
+//!
 //! Messages may be lost. Queues are therefore bounded, and messages for a broken connection are
 //! dropped: nodes retransmit everything that still matters.
 
 mod connection;
+mod mailbox;
+mod stream;
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::HashMap;
 use std::io::{self, ErrorKind};
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
-use std::thread;
+use std::sync::Arc;
 use std::time::Duration;
 
+use futures_lite::FutureExt;
 use ringcache_cluster::limits::NODES_MAX;
 use ringcache_cluster::{Address, Envelope};
 use ringcache_replication::wire::greeting::GreetingError;
+use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::sync::{Semaphore, oneshot};
 
 use crate::peer::PeerStream;
 use crate::threads;
 pub use connection::{FormatConflict, receive};
 use connection::{MessageFrame, MessageSender};
+use mailbox::{Mailbox, PAUSE_MIN};
 
 /// Connects to the replication port of another node.
 pub type Dial = Arc<dyn Fn(&str) -> io::Result<PeerStream> + Send + Sync>;
 
-/// Maximum number of queued messages for one node.
-const QUEUED_MAX: usize = 64;
 /// Nodes that this one may send to at the same time: old and new addresses of all nodes.
 const PEERS_MAX: usize = 3 * NODES_MAX;
+/// Concurrent attempts to connect in each queue of a [`DialQueues`].
+const DIALS_MAX: usize = 16;
 /// A connection without messages is closed after this time.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(30);
-/// First pause after a failure; it doubles each time.
-const PAUSE_MIN: Duration = Duration::from_millis(20);
-/// Longest such pause.
+/// Longest pause after a failure.
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 
-/// Sends messages to other nodes, with one thread for each of them.
+/// Creates the runtime for all connections. It starts no thread.
+///
+/// Errors: the process has no free file descriptors.
+pub fn new_runtime() -> io::Result<Runtime> {
+    Builder::new_current_thread().enable_all().build()
+}
+
+/// Sends messages to other nodes, with one task for each of them.
 pub struct Peers {
-    dial: Dial,
+    runtime: Handle,
+    dials: Arc<DialQueues>,
     mailboxes: HashMap<Address, Arc<Mailbox>>,
 }
 
 impl Peers {
-    /// Creates the state without connections.
-    pub fn new(dial: Dial) -> Self {
-        Self { dial, mailboxes: HashMap::new() }
+    /// Starts the thread of `runtime`, which runs until the process ends.
+    ///
+    /// Errors: the thread cannot be started.
+    pub fn start(runtime: Runtime, dial: Dial) -> io::Result<Self> {
+        let handle = runtime.handle().clone();
+        threads::spawn("peers", move || runtime.block_on(std::future::pending()))?;
+        let [ordinary, silent] = [DIALS_MAX; 2].map(Semaphore::new);
+        let dials = Arc::new(DialQueues { dial, ordinary, silent });
+        Ok(Self { runtime: handle, dials, mailboxes: HashMap::new() })
     }
 
     /// Records that a message from `node` has arrived, which ends the backoff before the next
     /// connection to it. A restarted node counts as down unless its heartbeats are answered within
     /// the failure timeout.
     pub fn mark_alive(&self, node: &Address) {
-        let Some(mailbox) = self.mailboxes.get(node) else { return };
-        if !std::mem::replace(&mut mailbox.lock().is_alive, true) {
-            mailbox.changed.notify_one();
-        }
+        self.mailboxes.get(node).inspect(|mailbox| mailbox.mark_alive());
     }
 
     /// Sends a message to the node at `to`. Never blocks.
-    pub fn send(&mut self, to: &Address, envelope: &Envelope) {
+    pub fn send(&mut self, to: &Address, envelope: &Envelope, is_voter: bool) {
         let frame = MessageFrame { format: envelope.format, bytes: envelope.encode() };
         let frame = match self.mailboxes.get(to) {
-            Some(mailbox) => match mailbox.put(frame) {
+            Some(mailbox) => match mailbox.put(frame, is_voter) {
                 Ok(()) => return,
                 Err(frame) => frame,
             },
             None => frame,
         };
-        self.mailboxes.retain(|_, mailbox| !mailbox.lock().is_closed);
         if self.mailboxes.len() >= PEERS_MAX {
-            return;
+            self.mailboxes.retain(|_, mailbox| !mailbox.is_closed());
         }
-        let mailbox = Arc::new(Mailbox::default());
-        let (dial, address, inbox) = (Arc::clone(&self.dial), to.clone(), Arc::clone(&mailbox));
-        let started = threads::spawn("to-member", move || deliver(&inbox, &address, &*dial));
-        match started {
-            Ok(_) => {
-                // It is new, so it accepts the message.
-                let _ = mailbox.put(frame);
-                self.mailboxes.insert(to.clone(), mailbox);
-            }
-            Err(error) => tracing::warn!(node = %to, "cannot start a thread for messages: {error}"),
+        if self.mailboxes.len() < PEERS_MAX {
+            let mailbox = Arc::new(Mailbox::default());
+            // It is new, so it accepts the message.
+            let _ = mailbox.put(frame, is_voter);
+            self.mailboxes.insert(to.clone(), Arc::clone(&mailbox));
+            self.runtime.spawn(deliver(mailbox, to.clone(), Arc::clone(&self.dials)));
         }
     }
 }
 
-/// The messages for one node.
-#[derive(Default)]
-struct Mailbox {
-    state: Mutex<MailboxState>,
-    changed: Condvar,
+/// Limits the concurrent attempts to connect. One to a dead machine takes seconds, so those have a
+/// queue of their own, and a voter waits in none.
+struct DialQueues {
+    dial: Dial,
+    ordinary: Semaphore,
+    /// For nodes that have sent nothing since an attempt has failed.
+    silent: Semaphore,
 }
 
-#[derive(Default)]
-struct MailboxState {
-    frames: VecDeque<MessageFrame>,
-    /// The node has sent a message since the last pause.
-    is_alive: bool,
-    /// The thread has ended.
-    is_closed: bool,
-}
-
-impl Mailbox {
-    fn lock(&self) -> std::sync::MutexGuard<'_, MailboxState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Adds a message, and drops the oldest one if there are too many. Returns the message if the
-    /// thread has ended.
-    fn put(&self, frame: MessageFrame) -> Result<(), MessageFrame> {
-        let mut state = self.lock();
-        if state.is_closed {
-            return Err(frame);
+impl DialQueues {
+    async fn dial(
+        &self,
+        to: &Address,
+        mailbox: &Mailbox,
+        is_silent: bool,
+    ) -> io::Result<PeerStream> {
+        let wait_in = async |queue, or_alive| {
+            let urgent = async {
+                mailbox.until_urgent(or_alive).await;
+                None
+            };
+            urgent.or(async { Semaphore::acquire(queue).await.ok() }).await
+        };
+        let mut permit = if is_silent { wait_in(&self.silent, true).await } else { None };
+        if permit.is_none() {
+            permit = wait_in(&self.ordinary, false).await;
         }
-        if state.frames.len() >= QUEUED_MAX {
-            state.frames.pop_front();
-        }
-        state.frames.push_back(frame);
-        drop(state);
-        self.changed.notify_one();
-        Ok(())
-    }
-
-    /// Removes the oldest message. If none arrives in time, the mailbox is closed.
-    fn take(&self, time: Duration) -> Option<MessageFrame> {
-        let is_empty = |state: &mut MailboxState| state.frames.is_empty();
-        let waited = self.changed.wait_timeout_while(self.lock(), time, is_empty);
-        let (mut state, _) = waited.unwrap_or_else(PoisonError::into_inner);
-        let frame = state.frames.pop_front();
-        state.is_closed = frame.is_none();
-        frame
-    }
-
-    /// Waits for `time`, or until a message from the node arrives, but at least for [`PAUSE_MIN`].
-    /// Then drops the waiting messages.
-    fn pause(&self, time: Duration) {
-        thread::sleep(PAUSE_MIN);
-        let is_silent = |state: &mut MailboxState| !state.is_alive;
-        let waited = self.changed.wait_timeout_while(self.lock(), time - PAUSE_MIN, is_silent);
-        let (mut state, _) = waited.unwrap_or_else(PoisonError::into_inner);
-        state.is_alive = false;
-        state.frames.clear();
+        let (dial, to, (result, dialled)) =
+            (Arc::clone(&self.dial), to.clone(), oneshot::channel());
+        threads::spawn("dial", move || _ = result.send(dial(&to)))?;
+        let dialled = dialled.await.map_err(io::Error::other)?;
+        drop(permit);
+        dialled
     }
 }
 
@@ -151,12 +140,12 @@ pub(super) fn is_itself(error: &io::Error) -> bool {
 
 /// Sends the messages of a mailbox until it has been empty for [`IDLE_TIME_MAX`]. Connects when
 /// necessary.
-fn deliver(mailbox: &Mailbox, address: &Address, dial: &dyn Fn(&str) -> io::Result<PeerStream>) {
+async fn deliver(mailbox: Arc<Mailbox>, address: Address, dials: Arc<DialQueues>) {
     let (mut sender, mut pause, mut failure) = (MessageSender::default(), PAUSE_MIN, String::new());
     // A node that refuses the format still accepts the first messages of each connection.
-    let mut is_refused = false;
-    while let Some(frame) = mailbox.take(IDLE_TIME_MAX) {
-        match sender.send(&frame, || dial(address)) {
+    let (mut is_refused, mut is_silent) = (false, false);
+    while let Some(frame) = mailbox.take(IDLE_TIME_MAX).await {
+        match sender.send(&frame, dials.dial(&address, &mailbox, is_silent)).await {
             Ok(()) if is_refused && !sender.has_passed_trial() => {}
             Ok(()) => {
                 if !std::mem::take(&mut failure).is_empty() {
@@ -165,7 +154,7 @@ fn deliver(mailbox: &Mailbox, address: &Address, dial: &dyn Fn(&str) -> io::Resu
                 (pause, is_refused) = (PAUSE_MIN, false);
             }
             // The list or the topology may have another name for this node.
-            Err(error) if is_itself(&error) => mailbox.pause(PAUSE_MAX),
+            Err(error) if is_itself(&error) => _ = mailbox.pause(PAUSE_MAX).await,
             Err(error) => {
                 is_refused = error.get_ref().is_some_and(|cause| cause.is::<FormatConflict>());
                 // A wrong secret, certificate or version needs an operator.
@@ -186,7 +175,7 @@ fn deliver(mailbox: &Mailbox, address: &Address, dial: &dyn Fn(&str) -> io::Resu
                     );
                 }
                 failure = error;
-                mailbox.pause(pause);
+                is_silent = !mailbox.pause(pause).await;
                 pause = (2 * pause).min(PAUSE_MAX);
             }
         }
@@ -195,39 +184,50 @@ fn deliver(mailbox: &Mailbox, address: &Address, dial: &dyn Fn(&str) -> io::Resu
 
 #[cfg(test)]
 mod tests {
-    use std::sync::{Arc, mpsc};
-    use std::time::Duration;
+    use std::collections::BTreeSet;
+    use std::sync::{Mutex, RwLock, mpsc};
 
-    use super::{Address, Mailbox, MessageFrame, Peers, QUEUED_MAX};
+    use ringcache_cluster::ClusterMessage;
 
+    use super::*;
+
+    /// Goal: attempts to reach many dead machines take few threads, and delay neither a voter, nor
+    /// a new node, nor one that has returned.
     #[test]
-    fn a_message_from_a_node_ends_the_pause_before_connecting_to_it() {
-        let (node, mailbox) = (Address::from("b:1"), Arc::new(Mailbox::default()));
-        let mut peers = Peers::new(Arc::new(|_| unreachable!("nothing is sent")));
-        peers.mailboxes.insert(node.clone(), Arc::clone(&mailbox));
-        let (resume, resumed) = mpsc::channel();
-        std::thread::spawn(move || {
-            for _ in 0..2 {
-                mailbox.pause(Duration::from_secs(3600));
-                resume.send(()).unwrap();
+    fn dead_nodes_delay_no_other_connection() {
+        // Each first attempt fails at once, and each further one hangs until the end.
+        let (gate, tried) = (Arc::new(RwLock::new(())), Mutex::new(BTreeSet::new()));
+        let (_closed, waited, (report, hanging)) =
+            (gate.write(), Arc::clone(&gate), mpsc::channel());
+        let dial = move |address: &str| {
+            if !address.starts_with("dead") || !tried.lock().unwrap().insert(address.to_owned()) {
+                let _ = report.send(address.to_owned());
+                drop(waited.read());
             }
+            Err(ErrorKind::TimedOut.into())
+        };
+        let mut peers = Peers::start(new_runtime().unwrap(), Arc::new(dial)).unwrap();
+        let message = Envelope::new(2, "a:1".into(), ClusterMessage::Activities(vec![]));
+        let names = |kind| (0..3 * DIALS_MAX).map(move |it| Address::from(format!("{kind}{it}:1")));
+        let next = || hanging.recv_timeout(Duration::from_secs(60)).expect("another attempt");
+        let mut dialled = BTreeSet::new();
+        let mut quiet_rounds = 0;
+        while quiet_rounds < 20 {
+            names("dead").for_each(|to| peers.send(&to, &message, false));
+            dialled.extend(hanging.recv_timeout(PAUSE_MIN));
+            quiet_rounds += usize::from(dialled.len() >= DIALS_MAX);
+        }
+        assert_eq!(dialled.len(), DIALS_MAX);
+        let returned = names("dead").find(|it| !dialled.contains(&**it)).expect("most wait");
+        let mut attempts = (0..3000).filter_map(|_| {
+            peers.mark_alive(&returned);
+            peers.send(&returned, &message, false);
+            hanging.recv_timeout(PAUSE_MIN).ok()
         });
-        for _ in 0..2 {
-            assert!(resumed.recv_timeout(Duration::from_millis(100)).is_err());
-            peers.mark_alive(&node);
-            resumed.recv_timeout(Duration::from_secs(60)).expect("the pause ends");
-        }
-    }
-
-    #[test]
-    fn a_full_mailbox_loses_its_oldest_messages() {
-        let mailbox = Mailbox::default();
-        let frame = |number| MessageFrame { format: 2, bytes: vec![number] };
-        for number in 0..QUEUED_MAX as u8 + 3 {
-            mailbox.put(frame(number)).expect("it is open");
-        }
-        assert_eq!(mailbox.take(Duration::ZERO), Some(frame(3)));
-        while mailbox.take(Duration::ZERO).is_some() {}
-        assert_eq!(mailbox.put(frame(1)), Err(frame(1)), "its thread has ended");
+        assert_eq!(attempts.next().as_deref(), Some(&*returned));
+        names("new").for_each(|to| peers.send(&to, &message, false));
+        (1..DIALS_MAX).for_each(|_| assert!(next().starts_with("new")));
+        peers.send(&"voter:1".into(), &message, true);
+        assert_eq!(next(), "voter:1");
     }
 }

@@ -16,6 +16,7 @@ use ringcache_replication::state::Replication;
 use ringcache_uring::sys;
 use ringcache_worker::identity::random_word;
 use ringcache_worker::routing::DialForwarding;
+use tokio::runtime::Runtime;
 
 use super::addressing::{self, Addressing, DialMember};
 use super::etcd::Etcd;
@@ -23,7 +24,7 @@ use super::latest::Latest;
 use super::member::{Member, Outboxes};
 use super::moves::{self, MoveContext};
 use super::own_address::ListKind;
-use super::peers::Peers;
+use super::peers::{self, Peers};
 use super::roles::{RoleManager, RoleTask};
 use super::voter_disk::VoterDisk;
 use super::{Cluster, ClusterError, ClusterOptions, Event, claim, group, load, node_list};
@@ -43,6 +44,7 @@ pub struct OpenedCluster {
     saved: Option<VoterState>,
     storage: Storage,
     received_events: mpsc::Receiver<Event>,
+    runtime: Runtime,
 }
 
 /// A member that votes and sends heartbeats, but takes no role before [`JoinedCluster::start`].
@@ -94,8 +96,10 @@ impl OpenedCluster {
             seed: random_word(),
         };
         let (events, received_events) = mpsc::sync_channel(EVENTS_MAX);
-        let cluster = Arc::new(Cluster::new(options.address.clone(), events));
-        Ok(Self { cluster, options, addressing, saved, storage, received_events })
+        let runtime = peers::new_runtime()?;
+        let cluster =
+            Cluster::new(options.address.clone(), events, runtime.handle().clone()).into();
+        Ok(Self { cluster, options, addressing, saved, storage, received_events, runtime })
     }
 
     /// Starts the threads that need no workers. They run until the process ends. `dial` opens
@@ -111,7 +115,8 @@ impl OpenedCluster {
         has_memory_file: bool,
         saved_claim: Option<Claim>,
     ) -> Result<JoinedCluster, ClusterError> {
-        let Self { cluster, mut options, mut addressing, saved, storage, received_events } = self;
+        let Self { cluster, mut options, mut addressing, saved, storage, received_events, runtime } =
+            self;
         addressing.resolve()?;
         options.address = addressing.address.clone();
         cluster.set_address(addressing.address.clone());
@@ -140,7 +145,7 @@ impl OpenedCluster {
             node,
             Arc::clone(&cluster),
             replication,
-            Peers::new(dial),
+            Peers::start(runtime, dial)?,
             outboxes,
             wanted_locks,
         );

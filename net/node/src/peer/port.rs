@@ -21,7 +21,7 @@ pub struct AcceptedPeer {
 }
 
 /// The services of the replication port. Each runs on the connection's own thread, and returns when
-/// the connection has ended or moved to a worker.
+/// the connection has ended or moved to another thread.
 pub trait PortServices {
     /// Sends a shard's log to a replica, a peer or a subscriber. `admitted` stays with the link.
     fn serve_follower(&self, peer: AcceptedPeer, admitted: AdmittedNode);
@@ -31,8 +31,8 @@ pub trait PortServices {
     fn serve_operator(&self, peer: AcceptedPeer);
     /// Answers the read-only requests of another node of the cluster.
     fn serve_monitor(&self, peer: AcceptedPeer);
-    /// Receives the messages of another node of the cluster.
-    fn serve_member(&self, peer: AcceptedPeer);
+    /// Receives the messages of another node of the cluster. `admitted` stays with them.
+    fn serve_member(&self, peer: AcceptedPeer, admitted: AdmittedNode);
     /// Executes the commands that another node's worker forwards.
     fn serve_proxy(&self, peer: AcceptedPeer);
     /// Answers a primary that takes over slots.
@@ -53,7 +53,7 @@ pub fn dispatch(services: &impl PortServices, mut peer: AcceptedPeer, admitted: 
         Purpose::Comparison => services.serve_comparison(peer),
         Purpose::Administration => services.serve_operator(peer),
         Purpose::Monitoring => services.serve_monitor(peer),
-        Purpose::Cluster => services.serve_member(peer),
+        Purpose::Cluster => services.serve_member(peer, admitted),
         Purpose::Forwarding => services.serve_proxy(peer),
         Purpose::Moving => services.serve_importer(peer),
     }

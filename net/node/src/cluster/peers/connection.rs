@@ -1,17 +1,16 @@
 //! Both ends of one connection for messages. They travel in one direction; the only answer is the
 //! refusal of a format, after which the connection ends.
 
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, ErrorKind};
 use std::time::{Duration, Instant};
 
 use ringcache_cluster::{DecodeError, Envelope, FormatRange, MESSAGE_HEAD_BYTES, REFUSAL_BYTES};
 
+use super::stream::MessageStream;
 use crate::peer::PeerStream;
 
 /// The receiver closes its connection after this time without a message.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
-/// Timeout of one send. After this time the connection counts as lost.
-const SEND_TIME_MAX: Duration = Duration::from_secs(2);
 /// A refusal precedes the end of its connection, so it has arrived when a send fails.
 const REFUSAL_TIME_MAX: Duration = Duration::from_millis(1);
 /// A receiver that refuses the first message of a connection closes it within this time.
@@ -37,27 +36,26 @@ pub(super) struct MessageFrame {
 #[derive(Default)]
 pub(super) struct MessageSender {
     /// The connection, and when it was opened.
-    open: Option<(PeerStream, Instant)>,
+    open: Option<(MessageStream, Instant)>,
     /// Connections in a row that have ended during their trial time.
     ended_early: u32,
 }
 
 impl MessageSender {
     /// Errors: there is no connection; it has broken; the other node has refused the format.
-    pub fn send(
+    pub async fn send(
         &mut self,
         frame: &MessageFrame,
-        dial: impl FnOnce() -> io::Result<PeerStream>,
+        dial: impl Future<Output = io::Result<PeerStream>>,
     ) -> io::Result<()> {
         let (mut stream, opened) = match self.open.take() {
             Some(open) => open,
             None => {
-                let stream = dial().inspect_err(|_| self.ended_early = 0)?;
-                stream.set_timeout(Some(SEND_TIME_MAX))?;
-                (stream, Instant::now())
+                let stream = dial.await.inspect_err(|_| self.ended_early = 0)?;
+                (MessageStream::new(stream)?, Instant::now())
             }
         };
-        let Err(error) = stream.write_all(&frame.bytes) else {
+        let Err(error) = stream.send(&frame.bytes).await else {
             self.open = Some((stream, opened));
             return Ok(());
         };
@@ -65,7 +63,7 @@ impl MessageSender {
         let is_early = is_closed && opened.elapsed() < TRIAL_TIME;
         self.ended_early = if is_early { self.ended_early.saturating_add(1) } else { 0 };
         let silent = FormatRange { oldest: SILENT_FORMAT, newest: SILENT_FORMAT };
-        let (readable, doubt) = match read_refusal(&mut stream) {
+        let (readable, doubt) = match read_refusal(&mut stream).await {
             Some(readable) => (readable, ""),
             None if self.ended_early >= SILENT_REFUSALS_MIN => {
                 (silent, "it closes every connection, probably because ")
@@ -83,11 +81,9 @@ impl MessageSender {
     }
 }
 
-fn read_refusal(stream: &mut PeerStream) -> Option<FormatRange> {
-    let mut refusal = [0; REFUSAL_BYTES];
-    stream.set_timeout(Some(REFUSAL_TIME_MAX)).ok()?;
-    stream.read_exact(&mut refusal).ok()?;
-    FormatRange::decode_refusal(&refusal).ok()
+async fn read_refusal(stream: &mut MessageStream) -> Option<FormatRange> {
+    let refusal = stream.peek(REFUSAL_BYTES, REFUSAL_TIME_MAX).await.ok()??;
+    FormatRange::decode_refusal(refusal.try_into().ok()?).ok()
 }
 
 fn conflict(text: String) -> io::Error {
@@ -99,27 +95,22 @@ fn conflict(text: String) -> io::Error {
 ///
 /// Errors: the connection breaks or is silent for too long; the bytes are not valid messages; their
 /// format is not one of `formats`, which the other node is told.
-pub fn receive(
-    stream: &mut PeerStream,
+pub async fn receive(
+    stream: PeerStream,
     formats: FormatRange,
     mut take: impl FnMut(Envelope) -> bool,
 ) -> io::Result<()> {
-    stream.set_timeout(Some(SILENCE_MAX))?;
-    let mut frame = vec![0; MESSAGE_HEAD_BYTES];
+    let mut stream = MessageStream::new(stream)?;
     let error = loop {
-        frame.truncate(MESSAGE_HEAD_BYTES);
-        match stream.read_exact(&mut frame) {
-            Err(error) if error.kind() == ErrorKind::UnexpectedEof => return Ok(()),
-            read => read?,
-        }
-        let head = frame.first_chunk().expect("it has the length of a head");
-        match Envelope::frame_bytes(head, formats) {
-            Ok(length) => frame.resize(length, 0),
+        let Some(head) = stream.peek(MESSAGE_HEAD_BYTES, SILENCE_MAX).await? else { return Ok(()) };
+        let head = head.first_chunk().expect("it has the length of a head");
+        let length = match Envelope::frame_bytes(head, formats) {
+            Ok(length) => length,
             Err(error) => break error,
-        }
-        stream.read_exact(&mut frame[MESSAGE_HEAD_BYTES..])?;
-        match Envelope::decode(&frame, formats).map(&mut take) {
-            Ok(true) => {}
+        };
+        let frame = stream.peek(length, SILENCE_MAX).await?.ok_or(ErrorKind::UnexpectedEof)?;
+        match Envelope::decode(frame, formats).map(&mut take) {
+            Ok(true) => stream.consume(length),
             Ok(false) => return Ok(()),
             Err(error) => break error,
         }
@@ -128,12 +119,13 @@ pub fn receive(
         return Err(io::Error::new(ErrorKind::InvalidData, error));
     };
     // If the other node has disconnected, it gets the refusal on its next connection.
-    let _ = stream.write_all(&formats.encode_refusal());
+    let _ = stream.send(&formats.encode_refusal()).await;
     Err(conflict(format!("the other node writes cluster {}", mismatch.explain("this node"))))
 }
 
 #[cfg(test)]
 mod tests {
+    use std::io::Read;
     use std::net::TcpListener;
     use std::sync::mpsc;
     use std::thread;
@@ -141,6 +133,7 @@ mod tests {
     use ringcache_cluster::ClusterMessage;
     use ringcache_replication::wire::greeting::{Hello, Purpose};
 
+    use super::super::new_runtime;
     use super::*;
     use crate::peer::credentials::Credentials;
 
@@ -163,10 +156,11 @@ mod tests {
         let bytes =
             Envelope::new(format, "a:1".into(), ClusterMessage::Activities(vec![])).encode();
         let (frame, mut sender) = (MessageFrame { format, bytes }, MessageSender::default());
-        let dial = || Ok(PeerStream::dial(&address, hello(2), &credentials())?.0);
+        let dial = async || Ok(PeerStream::dial(&address, hello(2), &credentials())?.0);
+        let runtime = new_runtime().expect("there are descriptors");
         let mut errors = (0..30_000).filter_map(|_| {
             thread::sleep(Duration::from_millis(1));
-            sender.send(&frame, dial).err()?.downcast::<FormatConflict>().ok()
+            runtime.block_on(sender.send(&frame, dial())).err()?.downcast::<FormatConflict>().ok()
         });
         errors.next().expect("the sender notices the conflict").0
     }
@@ -176,9 +170,10 @@ mod tests {
         for (written, read, step) in [(3, 2, "upgrade the other node"), (2, 3, "first upgrade all")]
         {
             let (report, reported) = mpsc::channel();
-            let sent = conflict_with(written, move |mut stream| {
+            let sent = conflict_with(written, move |stream| {
                 let formats = FormatRange { oldest: read, newest: read };
-                let _ = report.send(receive(&mut stream, formats, |_| true));
+                let runtime = new_runtime().expect("there are descriptors");
+                let _ = report.send(runtime.block_on(receive(stream, formats, |_| true)));
             });
             let received = reported.recv().expect("a connection").expect_err("a refusal");
             let both = |reader| format!("format {written}, but {reader} reads only format {read}");

@@ -75,7 +75,7 @@ impl PortAcceptor {
         };
         if peer.hello.purpose == Purpose::Cluster {
             admitted.finish_handshake();
-            return receive_messages(self.cluster.as_deref(), &self.refusal_log, peer);
+            return receive_messages(self.cluster.as_deref(), &self.refusal_log, peer, admitted);
         }
         // Without records to load, the services follow within milliseconds.
         let Ok(services) = retry::until_released(|| self.services.get().ok_or(()), |()| true)
@@ -117,17 +117,28 @@ fn is_probe(stream: &TcpStream) -> io::Result<bool> {
 }
 
 /// Passes the messages of another node to the cluster thread.
-fn receive_messages(cluster: Option<&Cluster>, log: &RefusalLog, peer: AcceptedPeer) {
+fn receive_messages(
+    cluster: Option<&Cluster>,
+    log: &Arc<RefusalLog>,
+    peer: AcceptedPeer,
+    admitted: AdmittedNode,
+) {
     let AcceptedPeer { stream, address, .. } = peer;
     let Some(cluster) = cluster else {
         return log.refusal(&address, &"it belongs to a cluster, and this node has no --cluster");
     };
-    match cluster.receive(stream) {
-        Ok(()) => {}
-        // Usually the other node runs an incompatible version, which the operator must know.
-        Err(error) if error.kind() == io::ErrorKind::InvalidData => log.failure(&address, &error),
-        Err(error) => tracing::info!(node = address, "cluster connection closed: {error}"),
-    }
+    let log = Arc::clone(log);
+    cluster.receive(stream, move |result| {
+        drop(admitted);
+        match result {
+            Ok(()) => {}
+            // Usually the other node runs an incompatible version, which the operator must know.
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                log.failure(&address, &error)
+            }
+            Err(error) => tracing::info!(node = address, "cluster connection closed: {error}"),
+        }
+    });
 }
 
 impl PortServices for ThreadContext {
@@ -166,8 +177,8 @@ impl PortServices for ThreadContext {
         }
     }
 
-    fn serve_member(&self, peer: AcceptedPeer) {
-        receive_messages(self.cluster.as_deref(), &self.refusal_log, peer);
+    fn serve_member(&self, peer: AcceptedPeer, admitted: AdmittedNode) {
+        receive_messages(self.cluster.as_deref(), &self.refusal_log, peer, admitted);
     }
 
     fn serve_monitor(&self, peer: AcceptedPeer) {
