@@ -29,7 +29,8 @@ pub(crate) struct Contacts {
 
 impl Contacts {
     pub fn learn(&mut self, topology: &Topology, now: Time) {
-        self.answers.retain(|address, _| topology.nodes.iter().any(|it| it.address == *address));
+        let addresses: BTreeSet<&Address> = topology.nodes.iter().map(|it| &it.address).collect();
+        self.answers.retain(|address, _| addresses.contains(address));
         for node in &topology.nodes {
             let (_, since) = self.answers.entry(node.address.clone()).or_insert((None, now));
             // A node that has just joined or returned may not have been asked yet.
@@ -75,9 +76,7 @@ impl Contacts {
         self.last_tick = now;
         self.foreign.take_if(|(.., at)| now >= *at + 5 * timing::LINK_TIMEOUT);
         // An answer may come from a successor. In format 2, not every node sends heartbeats.
-        let is_same_process = |node: NodeId| {
-            topology.format < format::WIDE || heard.recent_heartbeats(now).any(|it| it.node == node)
-        };
+        let is_same_process = |node| topology.format < format::WIDE || heard.is_recent(node, now);
         for node in topology.nodes.iter().filter(|node| node.is_up && node.id != me) {
             if self.answers.get(&node.address).is_some_and(|it| is_late(it, now))
                 || heard.has_successor(node)

@@ -100,8 +100,9 @@ pub use register::{
 pub use restart::{Claim, DropReason, NoClaim};
 pub use store::{Revision, StoreContent, StoreReply, StoreRequest};
 pub use topology::{
-    Balancing, ControlPlane, Group, Handover, HandoverToken, Member, MoveReason, Placement,
-    Settings, SlotMap, SlotPin, SlotRange, Topology, Transfer, VoterEntry, WithoutMajority, limits,
+    Balancing, ControlPlane, Group, Handover, HandoverToken, IndexedList, Member, MoveReason,
+    Placement, Settings, SlotMap, SlotPin, SlotRange, Topology, Transfer, VoterEntry,
+    WithoutMajority, limits,
 };
 pub use troubles::LinkTrouble;
 pub use warming::WarmingReport;

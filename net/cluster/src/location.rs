@@ -24,6 +24,13 @@ pub(crate) struct Location {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Closeness([i32; 3]);
 
+/// Counts the nodes in each zone, on each machine and with each host name, so that the closeness to
+/// all of them costs three lookups.
+pub(crate) struct Crowd(Vec<(Place, i32)>);
+
+/// A level of [`Closeness`], and a zone, machine or host name.
+type Place = (usize, u64);
+
 impl Location {
     pub fn of(address: &str, fields: &OptionalFields) -> Self {
         let host = digest(host(address));
@@ -48,6 +55,38 @@ impl Location {
             Closeness(same.map(i32::from))
         };
         others.into_iter().map(shared).sum()
+    }
+
+    fn places(self) -> [Place; 3] {
+        [(0, self.zone), (1, self.machine), (2, self.host)]
+    }
+}
+
+impl Crowd {
+    /// Equals [`Location::closeness`] to all nodes.
+    pub fn closeness(&self, location: Location) -> Closeness {
+        let find = |place| self.0.binary_search_by_key(&place, |(place, _)| *place);
+        Closeness(location.places().map(|place| find(place).map_or(0, |at| self.0[at].1)))
+    }
+
+    /// A lower bound for the closeness of any node of the crowd to a few `others`.
+    pub fn least_closeness(&self, others: impl Iterator<Item = Location> + Clone) -> Closeness {
+        Closeness([0, 1, 2].map(|level| {
+            let first = self.0.partition_point(|(place, _)| place.0 < level);
+            let places = self.0[first..].iter().take_while(|(place, _)| place.0 == level);
+            let count = |place| others.clone().filter(|it| it.places()[level] == place).count();
+            // Among this many places, one has none of the others.
+            let enough = places.take(others.clone().count() + 1);
+            enough.map(|(place, _)| count(*place) as i32).min().unwrap_or(0)
+        }))
+    }
+}
+
+impl FromIterator<Location> for Crowd {
+    fn from_iter<I: IntoIterator<Item = Location>>(all: I) -> Self {
+        let mut places: Vec<Place> = all.into_iter().flat_map(Location::places).collect();
+        places.sort_unstable();
+        Self(places.chunk_by(Place::eq).map(|same| (same[0], same.len() as i32)).collect())
     }
 }
 
@@ -84,4 +123,30 @@ impl Sum for Closeness {
 fn digest(text: &str) -> u64 {
     let step = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
     text.bytes().fold(0xcbf2_9ce4_8422_2325, step)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::random::Random;
+
+    #[test]
+    fn a_crowd_agrees_with_comparing_all_nodes() {
+        let mut random = Random::new(1);
+        for count in 4..100 {
+            let [zones, machines] = [3, 12].map(|most| 1 + random.below(most));
+            let locate = |_| {
+                let [zone, machine, host] = [zones, machines, 50].map(|most| random.below(most));
+                Location { zone, machine, host, size: 0 }
+            };
+            let all: Vec<Location> = (0..count).map(locate).collect();
+            let crowd: Crowd = all.iter().copied().collect();
+            assert!(all.iter().all(|it| crowd.closeness(*it) == it.closeness(all.clone())));
+            let others = all[..count % 4].iter().copied();
+            let least = |level: usize| {
+                all.iter().map(|it| it.closeness(others.clone()).0[level]).min().expect("nodes")
+            };
+            assert_eq!(crowd.least_closeness(others.clone()), Closeness([0, 1, 2].map(least)));
+        }
+    }
 }

@@ -3,11 +3,11 @@
 //!
 //! Every node keeps this, so a new leader can act at once.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::heartbeat::{CopyProgress, Heartbeat, NodeActivity, NodeReport, Silence};
-use crate::ids::{Epoch, GroupId, NodeId, Time, VoterId};
+use crate::ids::{Address, Epoch, GroupId, NodeId, Time, VoterId};
 use crate::location::Location;
 use crate::timing;
 use crate::topology::{Member, Topology, Transfer};
@@ -17,6 +17,9 @@ use crate::topology::{Member, Topology, Transfer};
 #[derive(Clone, Debug)]
 pub struct Observations {
     nodes: BTreeMap<NodeId, LastHeartbeat>,
+    /// Each address and each voter that a node in `nodes` has had in its newest heartbeat.
+    addresses: BTreeSet<(Address, NodeId)>,
+    votes: BTreeSet<(VoterId, NodeId)>,
     voters: BTreeMap<VoterId, Time>,
     /// Term of each node in the newest topology, and when this node learned it.
     terms: BTreeMap<NodeId, (Epoch, Time)>,
@@ -83,6 +86,8 @@ impl Observations {
     pub fn new(now: Time) -> Self {
         Self {
             nodes: BTreeMap::new(),
+            addresses: BTreeSet::new(),
+            votes: BTreeSet::new(),
             voters: BTreeMap::new(),
             terms: BTreeMap::new(),
             locations: BTreeMap::new(),
@@ -126,6 +131,14 @@ impl Observations {
             return false;
         }
         let needs_plan = last.is_none_or(|last| urgent_fields(last) != urgent_fields(heartbeat));
+        if last.is_none_or(|it| it.address != heartbeat.address || it.voter != heartbeat.voter) {
+            if let Some(last) = last {
+                self.addresses.remove(&(last.address.clone(), last.node));
+                last.voter.inspect(|voter| _ = self.votes.remove(&(*voter, last.node)));
+            }
+            self.addresses.insert((heartbeat.address.clone(), heartbeat.node));
+            self.votes.extend(heartbeat.voter.map(|voter| (voter, heartbeat.node)));
+        }
         (heard.heartbeat, heard.received_at) = (Some(heartbeat.clone()), now);
         self.activities.insert(heartbeat.node, heartbeat.report.activity);
         needs_plan
@@ -219,7 +232,12 @@ impl Observations {
         self.last_tick = now;
         self.watch_quiet(topology, now);
         let is_recent = |at: Time| now.saturating_sub(at) < timing::GIVE_UP_AFTER;
+        let count = self.nodes.len();
         self.nodes.retain(|id, heard| is_recent(heard.received_at) || topology.node(*id).is_some());
+        if self.nodes.len() < count {
+            self.addresses.retain(|(_, id)| self.nodes.contains_key(id));
+            self.votes.retain(|(_, id)| self.nodes.contains_key(id));
+        }
         self.voters.retain(|id, at| is_recent(*at) || topology.voter(*id).is_some());
         if self.activities.len() > self.nodes.len() {
             self.activities.retain(|id, _| self.nodes.contains_key(id));
@@ -288,6 +306,12 @@ impl Observations {
         recent.filter_map(|heard| heard.heartbeat.as_ref())
     }
 
+    /// Whether the node is among [`Self::recent_heartbeats`].
+    pub(crate) fn is_recent(&self, node: NodeId, now: Time) -> bool {
+        let heard = self.nodes.get(&node).filter(|heard| heard.heartbeat.is_some());
+        heard.is_some_and(|heard| now < heard.received_at + timing::LINK_TIMEOUT)
+    }
+
     /// The newest heartbeat of each member, and of each other node that was heard in the last
     /// [`timing::GIVE_UP_AFTER`].
     pub(crate) fn all_heartbeats(&self) -> impl Iterator<Item = &Heartbeat> {
@@ -302,10 +326,19 @@ impl Observations {
 
     /// The newest live heartbeat with the id of a voter.
     pub(crate) fn of_voter(&self, voter: VoterId, now: Time) -> Option<&Heartbeat> {
-        let is_own = |heard: &&LastHeartbeat| {
-            heard.live(timing::FAILURE_TIMEOUT, now).is_some_and(|it| it.voter == Some(voter))
-        };
-        self.nodes.values().filter(is_own).max_by_key(|heard| heard.received_at)?.heartbeat.as_ref()
+        let senders = self.senders(&self.votes, voter);
+        let live = senders.filter(|heard| heard.live(timing::FAILURE_TIMEOUT, now).is_some());
+        live.max_by_key(|heard| heard.received_at)?.heartbeat.as_ref()
+    }
+
+    /// The nodes that have `key` in one of the indexes.
+    fn senders<'a, K: Ord + Clone>(
+        &'a self,
+        index: &'a BTreeSet<(K, NodeId)>,
+        key: K,
+    ) -> impl Iterator<Item = &'a LastHeartbeat> {
+        let entries = index.range((key.clone(), NodeId(0))..=(key, NodeId(u64::MAX)));
+        entries.filter_map(|(_, node)| self.nodes.get(node))
     }
 
     /// Whether another process has been heard at the address of a member since this one. A late
@@ -313,10 +346,8 @@ impl Observations {
     pub(crate) fn has_successor(&self, member: &Member) -> bool {
         let Some(own) = self.nodes.get(&member.id) else { return false };
         let own_address = own.heartbeat.as_ref().map_or(&member.address, |own| &own.address);
-        self.nodes.values().any(|other| {
-            other.received_at > own.received_at + timing::FAILURE_TIMEOUT
-                && other.heartbeat.as_ref().is_some_and(|it| it.address == *own_address)
-        })
+        let mut others = self.senders(&self.addresses, own_address.clone());
+        others.any(|other| other.received_at > own.received_at + timing::FAILURE_TIMEOUT)
     }
 
     /// Where a member of the newest topology runs.

@@ -28,9 +28,9 @@ pub(crate) use locks::distrust_all as distrust_locks;
 use view::View;
 
 use crate::heartbeat::{SettingsRequest, Silence};
-use crate::ids::{Epoch, GroupId, Time, VoterId};
+use crate::ids::{Epoch, Time, VoterId};
 use crate::observations::Observations;
-use crate::topology::{Member, Topology, Transfer};
+use crate::topology::{Group, Member, Topology, Transfer};
 
 /// Changes `next`, whose epoch is already the new one. Returns `false` if there is nothing to
 /// change.
@@ -84,8 +84,7 @@ pub fn plan(
     leader: VoterId,
     now: Time,
 ) -> Option<Topology> {
-    let view =
-        View { topology, observations, silence: observations.agreed_silence(topology, now), now };
+    let view = View::new(topology, observations, observations.agreed_silence(topology, now), now);
     let mut next = Topology { epoch: topology.epoch + 1, leader, ..topology.clone() };
     let skipped = if restarts::is_stopped(&view) { UnlessStopped } else { OnlyIfStopped };
     let mut rules = RULES.iter().filter(|(_, applies)| *applies != skipped);
@@ -103,24 +102,35 @@ pub fn plan(
 
 /// The hand-overs that are in progress and those that will follow, if no node fails or joins.
 pub fn forecast(topology: &Topology, observations: &Observations) -> Vec<Transfer> {
-    // With `Time::MAX`, all delays and retry timers have expired.
-    let view = View { topology, observations, silence: Silence::default(), now: Time::MAX };
-    let (mut next, mut transfers) = (topology.clone(), vec![]);
-    drop_obsolete(&mut next);
-    while handovers::begin(&view, &mut next) || !next.handovers.is_empty() {
-        for handover in std::mem::take(&mut next.handovers) {
-            handovers::complete(&handover.transfer, &mut next);
-            transfers.push(handover.transfer);
-        }
-    }
-    transfers
+    future_transfers(topology, observations).collect()
 }
 
-/// The groups whose nodes a repair could spread better.
-pub(crate) fn improvable_groups(topology: &Topology, observations: &Observations) -> Vec<GroupId> {
-    let view = View { topology, observations, silence: Silence::default(), now: Time::MAX };
-    let groups = topology.groups.iter().filter(|group| spreading::can_improve(&view, group));
-    groups.map(|group| group.id).collect()
+/// Like [`forecast`], but plans only as far as the caller reads.
+pub(crate) fn future_transfers<'a>(
+    topology: &'a Topology,
+    observations: &'a Observations,
+) -> impl Iterator<Item = Transfer> {
+    // With `Time::MAX`, all delays and retry timers have expired.
+    let view = View::new(topology, observations, Silence::default(), Time::MAX);
+    let mut next = topology.clone();
+    drop_obsolete(&mut next);
+    let rounds = std::iter::repeat_with(move || {
+        handovers::begin(&view, &mut next);
+        let round = std::mem::take(&mut next.handovers);
+        round.iter().for_each(|handover| handovers::complete(&handover.transfer, &mut next));
+        round
+    });
+    rounds.take_while(|round| !round.is_empty()).flatten().map(|handover| handover.transfer)
+}
+
+/// Whether a repair could spread the nodes of one of these groups better.
+pub(crate) fn can_improve_any<'a>(
+    topology: &Topology,
+    observations: &Observations,
+    groups: impl IntoIterator<Item = &'a Group>,
+) -> bool {
+    let view = View::new(topology, observations, Silence::default(), Time::MAX);
+    groups.into_iter().any(|group| spreading::can_improve(&view, group))
 }
 
 /// Removes the drains, pins and hand-overs that refer to a node or a group that is gone or leaving.

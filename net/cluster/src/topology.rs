@@ -1,12 +1,15 @@
 //! The topology record: which node serves which slots (section 4 of docs/internals/cluster.md). It
 //! changes only as a whole, by compare-and-set.
 
+mod indexed;
 mod placement;
 mod slots;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+pub use indexed::IndexedList;
+use indexed::{ListEntry, ListKey};
 pub use placement::{Placement, SlotPin};
 pub use slots::{SlotMap, SlotRange};
 
@@ -60,9 +63,9 @@ pub struct Topology {
     /// The voter that plans changes.
     pub leader: VoterId,
     /// All nodes, also those that are down.
-    pub nodes: Vec<Member>,
+    pub nodes: IndexedList<Member>,
     /// All groups. A node belongs to one at most; a node without a group is a spare.
-    pub groups: Vec<Group>,
+    pub groups: IndexedList<Group>,
     /// The group of each slot.
     pub slots: SlotMap,
     /// Transfers that have begun and have neither been committed nor cancelled.
@@ -195,6 +198,12 @@ pub struct Member {
     pub fields: OptionalFields,
 }
 
+impl ListEntry for Member {
+    fn keys(&self) -> impl Iterator<Item = ListKey> {
+        [ListKey::Node(self.id)].into_iter()
+    }
+}
+
 /// A primary and its replicas.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Group {
@@ -219,6 +228,12 @@ impl Group {
     /// The primary and the replicas.
     pub fn members(&self) -> impl Iterator<Item = NodeId> + Clone {
         [self.primary].into_iter().chain(self.replicas.iter().copied())
+    }
+}
+
+impl ListEntry for Group {
+    fn keys(&self) -> impl Iterator<Item = ListKey> {
+        self.members().map(ListKey::Node).chain([ListKey::Group(Some(self.id))])
     }
 }
 
@@ -287,7 +302,12 @@ impl Topology {
 
     /// The entry of a node.
     pub fn node(&self, id: NodeId) -> Option<&Member> {
-        self.nodes.iter().find(|node| node.id == id)
+        self.nodes.find(ListKey::Node(id))
+    }
+
+    /// The position of a node in `nodes`.
+    pub(crate) fn position(&self, id: NodeId) -> Option<usize> {
+        self.nodes.positions(ListKey::Node(id)).next()
     }
 
     /// Whether the node is known and marked as up.
@@ -338,17 +358,17 @@ impl Topology {
 
     /// The group with this number.
     pub fn group(&self, id: GroupId) -> Option<&Group> {
-        self.groups.iter().find(|group| group.id == id)
+        self.groups.find(ListKey::Group(Some(id)))
     }
 
     /// The group that a node belongs to.
     pub fn group_of(&self, node: NodeId) -> Option<&Group> {
-        self.groups.iter().find(|group| group.contains(node))
+        self.groups.find(ListKey::Node(node))
     }
 
     /// The group whose primary the node is.
     pub fn led_by(&self, node: NodeId) -> Option<&Group> {
-        self.groups.iter().find(|group| group.primary == node)
+        self.group_of(node).filter(|group| group.primary == node)
     }
 
     /// The group that owns a slot.

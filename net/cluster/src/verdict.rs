@@ -26,6 +26,7 @@ pub(crate) use sight::Sight;
 
 use crate::ids::{GroupId, NodeId, Time};
 use crate::node::ClusterNode;
+use crate::plan::future_transfers;
 use crate::topology::limits::SLOTS;
 use crate::topology::{Group, Member, Topology, Transfer};
 
@@ -260,7 +261,7 @@ fn unfinished_work(node: &ClusterNode, topology: &Topology) -> Option<&'static s
         Some("a primary hands its role over")
     } else if topology.groups.iter().any(|group| group.replicas.len() > wanted) {
         Some("a group exchanges a replica")
-    } else if wanted == 0 && !crate::plan::forecast(topology, node.observations()).is_empty() {
+    } else if wanted == 0 && future_transfers(topology, node.observations()).next().is_some() {
         Some("slots have yet to move, and there are no replicas")
     } else {
         None

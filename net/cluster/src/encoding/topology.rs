@@ -77,8 +77,8 @@ impl Topology {
                 let (id, address) = (VoterId(input.u64()?), input.address()?);
                 Ok(VoterEntry { id, address, fields: input.fields()? })
             })?,
-            nodes: input.list(NODES_MAX, Member::decode)?,
-            groups: input.list(NODES_MAX, Group::decode)?,
+            nodes: input.list(NODES_MAX, Member::decode)?.into(),
+            groups: input.list(NODES_MAX, Group::decode)?.into(),
             handovers: input.list(NODES_MAX, Handover::decode)?,
             slots: SlotMap::decode(&mut input)?,
             fields: input.fields()?,

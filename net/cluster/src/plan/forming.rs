@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use crate::format::OptionalFields;
 use crate::ids::{Address, ClusterId, GroupId, NodeId, VoterId};
-use crate::location::Location;
+use crate::location::{Crowd, Location};
 use crate::topology::limits::{NODES_MAX, SLOTS};
 use crate::topology::{
     ControlPlane, Group, Member, Placement, Settings, SlotMap, SlotRange, Topology, VoterEntry,
@@ -58,7 +58,7 @@ pub(crate) fn form(
             .enumerate()
             .map(|(number, (founder, _))| founder.to_member(number as u16))
             .collect(),
-        groups: form_groups(founders, settings.replicas),
+        groups: form_groups(founders, settings.replicas).into(),
         slots: SlotMap::default(),
         handovers: vec![],
         fields: OptionalFields::default(),
@@ -151,10 +151,11 @@ pub(super) fn choose_group(
 /// Removes the spare that shares least with `others`. Ties go to the place with the most spares, so
 /// that the last group does not end up in a single one.
 fn take_farthest(spares: &mut Vec<Spare>, others: &[Location], by_size: bool) -> Option<Spare> {
+    let all: Crowd = spares.iter().map(|(_, location)| *location).collect();
+    let others: Crowd = others.iter().copied().collect();
     let rank = |at: &usize| {
         let (_, location) = spares[*at];
-        let among_spares = location.closeness(spares.iter().map(|(_, other)| *other));
-        let near = location.closeness(others.iter().copied());
+        let (near, among_spares) = (others.closeness(location), all.closeness(location));
         let size = if by_size { location.size } else { 0 };
         (near, Reverse(among_spares), Reverse(size))
     };

@@ -1,10 +1,12 @@
 //! Planning rules for groups: which nodes form one, and which replicas are in sync.
 
+use std::cell::LazyCell;
 use std::cmp::Reverse;
 
 use super::failures::remove_group;
 use super::{View, forming, handovers, restarts, spreading};
 use crate::ids::{Epoch, GroupId, NodeId};
+use crate::location::Crowd;
 use crate::topology::{Balancing, Group, Member, Topology};
 
 /// A primary removes a replica that doesn't acknowledge, and adds one that has caught up. The
@@ -86,17 +88,25 @@ pub(super) fn add_replica(view: &View<'_>, next: &mut Topology) -> bool {
         |group: &Group| group.replicas.iter().filter(|id| !view.topology.is_drained(**id)).count();
     let lacking = view.topology.groups.iter().enumerate();
     let lacking = lacking.filter(|(_, it)| staying(it) < wanted && view.topology.is_up(it.primary));
-    let pairs = lacking.flat_map(|(at, group)| view.spares().map(move |it| (at, group, it.id)));
-    let is_linked =
-        |(_, group, spare): &(usize, &Group, NodeId)| view.are_linked(*spare, group.primary);
-    let rank = |(_, group, spare): &(usize, &Group, NodeId)| {
+    let spares = LazyCell::new(|| {
+        let crowd: Crowd = view.spares().map(|spare| view.location(spare.id)).collect();
+        let located = view.spares().map(|spare| (spare.id, view.location(spare.id)));
+        located.map(|(id, at)| (id, at, crowd.closeness(at))).collect::<Vec<_>>()
+    });
+    let mut best: Option<(_, usize, NodeId)> = None;
+    for (at, group) in lacking {
         let members = group.members().filter(|id| !view.topology.is_drained(*id));
-        let near = view.location(*spare).closeness(members.map(|id| view.location(id)));
-        let spares = view.location(*spare).closeness(view.spares().map(|it| view.location(it.id)));
-        let misfit = view.location(*spare).misfit(view.location(group.primary));
-        (staying(group), near, misfit, Reverse(spares))
-    };
-    let Some((at, _, spare)) = pairs.filter(is_linked).min_by_key(rank) else { return false };
+        let members: Vec<_> = members.map(|id| view.location(id)).collect();
+        let (count, primary) = (staying(group), view.location(group.primary));
+        for (spare, location, among_spares) in &*spares {
+            let near = location.closeness(members.iter().copied());
+            let rank = (count, near, location.misfit(primary), Reverse(*among_spares));
+            if best.is_none_or(|(best, ..)| rank < best) && view.are_linked(*spare, group.primary) {
+                best = Some((rank, at, *spare));
+            }
+        }
+    }
+    let Some((_, at, spare)) = best else { return false };
     next.groups[at].replicas.insert(spare);
     true
 }
@@ -155,17 +165,19 @@ fn are_spares_needed(view: &View<'_>) -> bool {
 
 /// Removes a group without slots whose nodes are leaving, or are needed as replicas.
 pub(super) fn dissolve(view: &View<'_>, next: &mut Topology) -> bool {
+    let are_replicas_scarce = LazyCell::new(|| are_replicas_scarce(view));
+    // A group that is already receiving records stays.
+    let is_needed = |group: &Group| *are_replicas_scarce && handovers::is_idle(view, next, group);
     let is_done = |group: &&Group| {
-        next.slots.count(Some(group.id)) == 0 && (next.is_leaving(group) || is_needed(view, group))
+        next.slots.count(Some(group.id)) == 0 && (next.is_leaving(group) || is_needed(group))
     };
     let Some(id) = next.groups.iter().find(is_done).map(|group| group.id) else { return false };
     remove_group(next, id);
     true
 }
 
-/// Whether the groups lack more replicas than there are spares, and one of them has slots. A group
-/// that is already receiving records stays.
-fn is_needed(view: &View<'_>, empty: &Group) -> bool {
+/// Whether the groups lack more replicas than there are spares, and one of them has slots.
+fn are_replicas_scarce(view: &View<'_>) -> bool {
     let topology = view.topology;
     let active = || {
         let groups = topology.groups.iter();
@@ -174,7 +186,6 @@ fn is_needed(view: &View<'_>, empty: &Group) -> bool {
     let replicas = active().flat_map(|group| &group.replicas).filter(|id| topology.is_up(**id));
     let wanted = active().count() * usize::from(topology.settings.replicas);
     replicas.count() + view.spares().count() < wanted
-        && handovers::idle_groups(view, topology).any(|idle| idle.id == empty.id)
         && active().any(|group| topology.slots.count(Some(group.id)) > 0)
 }
 
@@ -182,8 +193,7 @@ fn is_needed(view: &View<'_>, empty: &Group) -> bool {
 /// writes to them. It also waits for a replica that another group is about to release.
 pub(super) fn may_receive(view: &View<'_>, group: &Group) -> bool {
     let wanted = usize::from(view.topology.settings.replicas);
-    let awaits_replica = group.replicas.len() < wanted
-        && view.topology.groups.iter().any(|other| other.replicas.len() > wanted);
+    let awaits_replica = group.replicas.len() < wanted && view.replica_counts().1 > wanted;
     !awaits_replica
         && view.topology.is_up(group.primary)
         && view.is_staying(group.primary)

@@ -1,9 +1,14 @@
 //! Planned transfers of slots and of the primary's role (section 7 of docs/internals/cluster.md).
 
+use std::cell::LazyCell;
+use std::collections::BTreeSet;
+
 use super::failures::change_primary;
-use super::{View, groups, shares};
+use super::shares::Shares;
+use super::{View, groups};
 use crate::heartbeat::Intent;
 use crate::ids::{GroupId, NodeId};
+use crate::location::Crowd;
 use crate::topology::limits::NODES_MAX;
 use crate::topology::{Balancing, Group, Handover, MoveReason, SlotRange, Topology, Transfer};
 
@@ -49,11 +54,10 @@ pub(super) fn cancel(view: &View<'_>, next: &mut Topology) -> bool {
         }
         _ => true,
     };
+    let nodes = next.nodes.iter().take_while(|_| !next.handovers.is_empty());
+    let fenced: BTreeSet<_> = nodes.filter_map(|node| view.report(node.id)?.stalled).collect();
     let is_stalled = |handover: &Handover| {
-        let token = view.topology.token(handover);
-        let mut reports = next.nodes.iter().filter_map(|node| view.report(node.id));
-        let is_fenced = reports.any(|report| report.stalled.is_some() && report.stalled == token);
-        is_fenced
+        view.topology.token(handover).is_some_and(|token| fenced.contains(&token))
             || !is_wanted(&handover.transfer)
             || view.observations.time_without_progress(handover.number, view.now)
                 >= view.topology.settings.copy_timeout
@@ -104,51 +108,52 @@ pub(super) fn begin(view: &View<'_>, next: &mut Topology) -> bool {
 
 /// Begins only the hand-overs of slots without a group.
 pub(super) fn begin_for_free_slots(view: &View<'_>, next: &mut Topology) -> bool {
-    begin_each(view, next, shares::assign_free_slots)
+    begin_each(view, next, |view, shares, begun| shares.assign_free_slots(view, begun))
 }
 
 fn begin_each(
     view: &View<'_>,
     next: &mut Topology,
-    choose: fn(&View<'_>, &Topology) -> Option<Transfer>,
+    choose: fn(&View<'_>, &Shares<'_>, &[Handover]) -> Option<Transfer>,
 ) -> bool {
-    let count = next.handovers.len();
-    while next.handovers.len() < NODES_MAX
-        && let Some(transfer) = choose(view, next)
+    let (mut begun, mut shares) = (next.handovers.clone(), Shares::of(view, next));
+    while begun.len() < NODES_MAX
+        && let Some(transfer) = choose(view, &shares, &begun)
     {
+        shares.occupy(|group| involves(&transfer, group));
         // Unique, because an epoch begins fewer hand-overs than this factor.
-        let number = next.epoch * NODES_MAX as u64 + next.handovers.len() as u64;
-        next.handovers.push(Handover { number, transfer });
+        let number = next.epoch * NODES_MAX as u64 + begun.len() as u64;
+        begun.push(Handover { number, transfer });
     }
-    next.handovers.len() > count
+    std::mem::replace(&mut next.handovers, begun).len() < next.handovers.len()
 }
 
-fn choose(view: &View<'_>, next: &Topology) -> Option<Transfer> {
-    shares::assign_free_slots(view, next)
-        .or_else(|| replace_leaving_primary(view, next))
-        .or_else(|| move_pinned_slots(view, next))
-        .or_else(|| shares::balance_slots(view, next))
-        .or_else(|| balance_hosts(view, next))
+fn choose(view: &View<'_>, shares: &Shares<'_>, begun: &[Handover]) -> Option<Transfer> {
+    shares
+        .assign_free_slots(view, begun)
+        .or_else(|| replace_leaving_primary(view, shares))
+        .or_else(|| move_pinned_slots(view, shares))
+        .or_else(|| shares.balance_slots(view))
+        .or_else(|| begun.is_empty().then(|| balance_hosts(view, shares))?)
 }
 
-/// Groups that can take part in a hand-over: their primary is up, and no other hand-over involves
-/// them.
-pub(super) fn idle_groups<'a>(
-    view: &'a View<'_>,
-    next: &'a Topology,
-) -> impl Iterator<Item = &'a Group> {
-    let is_busy = |id: GroupId| {
-        next.handovers.iter().any(|handover| match handover.transfer {
-            Transfer::Slots { source, target, .. } => source == Some(id) || target == id,
-            Transfer::Role { group, .. } => group == id,
-        })
-    };
-    next.groups.iter().filter(move |group| view.topology.is_up(group.primary) && !is_busy(group.id))
+/// Whether a group can take part in a hand-over: its primary is up, and no other hand-over involves
+/// it.
+pub(super) fn is_idle(view: &View<'_>, next: &Topology, group: &Group) -> bool {
+    view.topology.is_up(group.primary)
+        && !next.handovers.iter().any(|handover| involves(&handover.transfer, group.id))
 }
 
-fn move_pinned_slots(view: &View<'_>, next: &Topology) -> Option<Transfer> {
-    let idle = |id| idle_groups(view, next).find(|group| group.id == id);
-    next.misplaced().find_map(|(range, pin, source)| {
+fn involves(transfer: &Transfer, id: GroupId) -> bool {
+    match *transfer {
+        Transfer::Slots { source, target, .. } => source == Some(id) || target == id,
+        Transfer::Role { group, .. } => group == id,
+    }
+}
+
+fn move_pinned_slots(view: &View<'_>, shares: &Shares<'_>) -> Option<Transfer> {
+    let idle = |id| shares.idle_groups().find(|group| group.id == id);
+    shares.next.misplaced().find_map(|(range, pin, source)| {
         let target = idle(pin.group).filter(|target| groups::may_receive(view, target))?.id;
         let transfer =
             Transfer::Slots { range, source: Some(source), target, reason: MoveReason::Pin };
@@ -158,8 +163,8 @@ fn move_pinned_slots(view: &View<'_>, next: &Topology) -> Option<Transfer> {
 }
 
 /// Transfers the role of a primary that is about to leave to one of its replicas.
-fn replace_leaving_primary(view: &View<'_>, next: &Topology) -> Option<Transfer> {
-    idle_groups(view, next).filter(|group| !view.is_staying(group.primary)).find_map(|group| {
+fn replace_leaving_primary(view: &View<'_>, shares: &Shares<'_>) -> Option<Transfer> {
+    shares.idle_groups().filter(|group| !view.is_staying(group.primary)).find_map(|group| {
         let target = successors(view, group).next()?;
         Some(Transfer::Role { group: group.id, target })
     })
@@ -182,13 +187,15 @@ fn successors<'a>(view: &'a View<'_>, group: &'a Group) -> impl Iterator<Item = 
 
 /// Spreads the primaries evenly over zones and machines, so that a failure affects as few slots as
 /// possible. Only one role moves at a time, because each move changes the benefit of the others.
-fn balance_hosts(view: &View<'_>, next: &Topology) -> Option<Transfer> {
-    let primaries = |without: GroupId| {
-        let others = next.groups.iter().filter(move |group| group.id != without);
-        others.map(|group| view.location(group.primary))
+fn balance_hosts(view: &View<'_>, shares: &Shares<'_>) -> Option<Transfer> {
+    let primaries = LazyCell::new(|| {
+        Crowd::from_iter(shares.next.groups.iter().map(|it| view.location(it.primary)))
+    });
+    let load = |group: &Group, node| {
+        let location = view.location(node);
+        primaries.closeness(location) - location.closeness([view.location(group.primary)])
     };
-    let load = |group: &Group, node| view.location(node).closeness(primaries(group.id));
-    let moves = idle_groups(view, next).filter(|_| next.handovers.is_empty()).flat_map(|group| {
+    let moves = shares.idle_groups().flat_map(|group| {
         let targets = successors(view, group).filter(|node| view.has_settled(*node));
         let better =
             targets.filter(move |target| load(group, *target) < load(group, group.primary));

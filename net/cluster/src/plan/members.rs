@@ -1,7 +1,10 @@
 //! Planning rules for the list of nodes: who is added, whose address changes, and who is removed.
 
+use std::collections::BTreeSet;
+
 use super::View;
 use super::restarts::claims_older_stop;
+use super::view::Legacy;
 use crate::format::{self, OptionalFields};
 use crate::heartbeat::{Heartbeat, Intent};
 use crate::ids::NodeId;
@@ -22,15 +25,21 @@ pub(super) fn add(view: &View<'_>, next: &mut Topology) -> bool {
             && !has_copied_directory(view, heartbeat)
             && !claims_older_stop(view, heartbeat)
     };
-    for heartbeat in view.live().filter(is_new) {
+    let mut newcomers = view.live().filter(is_new).peekable();
+    if newcomers.peek().is_none() {
+        return false;
+    }
+    let mut free: BTreeSet<u16> = (0..NODES_MAX as u16).collect();
+    next.nodes.iter().for_each(|node| _ = free.remove(&node.number));
+    for heartbeat in newcomers {
         if next.nodes.len() >= NODES_MAX {
             let unused = next.nodes.iter().filter(|it| !it.is_up && next.group_of(it.id).is_none());
             let oldest = unused.min_by_key(|node| (!view.was_restarted(node), node.term));
+            free.extend(oldest.map(|node| node.number));
             let oldest = oldest.map(|node| node.id);
             next.nodes.retain(|node| Some(node.id) != oldest);
         }
-        let is_free = |number: &u16| next.nodes.iter().all(|node| node.number != *number);
-        let Some(number) = (0..NODES_MAX as u16).find(is_free) else { break };
+        let Some(number) = free.pop_first() else { break };
         let member = new_member(heartbeat, number, next);
         next.nodes.push(member);
         has_changed = true;
@@ -58,12 +67,9 @@ pub(super) fn new_member(heartbeat: &Heartbeat, number: u16, next: &Topology) ->
 /// Whether a node at another address has the same voter file. If that one is the predecessor, it is
 /// marked as down within the failure timeout.
 fn has_copied_directory(view: &View<'_>, heartbeat: &Heartbeat) -> bool {
-    let is_original = |node: &Member| {
-        node.is_up
-            && node.address != heartbeat.address
-            && node.fields.directory() == heartbeat.fields.directory()
-    };
-    heartbeat.fields.directory().is_some() && view.topology.nodes.iter().any(is_original)
+    heartbeat.fields.directory().is_some_and(|directory| {
+        view.holders(&Legacy::Directory(directory)).iter().any(|it| it.address != heartbeat.address)
+    })
 }
 
 /// Gives members the address and the profile that their heartbeats have.
@@ -94,7 +100,7 @@ pub(super) fn remove(view: &View<'_>, next: &mut Topology) -> bool {
         let has_left = next.is_drained(node.id) && view.intent(node.id) == Intent::Exit;
         (is_old || has_left || view.was_restarted(node)) && next.group_of(node.id).is_none()
     };
-    let gone: Vec<NodeId> =
+    let gone: BTreeSet<NodeId> =
         next.nodes.iter().filter(|node| is_gone(node)).map(|node| node.id).collect();
     next.nodes.retain(|node| !gone.contains(&node.id));
     next.nodes.len() < count

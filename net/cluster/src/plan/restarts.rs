@@ -6,6 +6,7 @@
 //! had only been cut off. This removes the former id, so a claim matches only once.
 
 use super::failures::{change_primary, is_lost, note_takeover};
+use super::view::Legacy;
 use super::{View, members};
 use crate::fields::StopMark;
 use crate::heartbeat::{Heartbeat, Intent};
@@ -74,15 +75,16 @@ pub(super) fn could_serve(view: &View<'_>, group: &Group, member: &Member) -> bo
 /// count, because no claim could be accepted in it.
 pub(super) fn is_expected(view: &View<'_>, member: &Member) -> bool {
     // When many nodes restart, they may exchange their addresses.
-    let is_successor = |other: &Member| match member.fields.directory() {
-        Some(directory) => other.fields.directory() == Some(directory),
-        None => {
-            other.address == member.address && !other.is_witness && other.fields.claimed().is_none()
+    let has_successor = match member.fields.directory() {
+        Some(directory) => {
+            view.holders(&Legacy::Directory(directory)).iter().any(|other| other.id != member.id)
         }
+        None => view.holders(&Legacy::Address(member.address.clone())).iter().any(|other| {
+            other.id != member.id && !other.is_witness && other.fields.claimed().is_none()
+        }),
     };
     let waited = view.time_in_state(member.id).min(view.observations.time_as_judge(view.now));
-    let mut others = view.topology.nodes.iter().filter(|it| it.is_up && it.id != member.id);
-    waited < view.topology.settings.fields.restart_wait() && !others.any(is_successor)
+    waited < view.topology.settings.fields.restart_wait() && !has_successor
 }
 
 /// Whether a node has the records of an unknown process, while a group waits for those of its

@@ -2,10 +2,15 @@
 //!
 //! Keys are hashed with a secret seed, so all slots need about the same memory.
 
+use std::borrow::Cow;
+
 use super::View;
 use super::groups::may_receive;
-use super::handovers::idle_groups;
-use crate::topology::{Balancing, Group, MoveReason, SlotMap, SlotRange, Topology, Transfer};
+use super::handovers::is_idle;
+use crate::ids::GroupId;
+use crate::topology::{
+    Balancing, Group, Handover, MoveReason, SlotMap, SlotRange, Topology, Transfer,
+};
 
 /// The number of slots that a group has, and that it should have.
 struct Share<'a> {
@@ -14,6 +19,8 @@ struct Share<'a> {
     min: u16,
     /// At most one more than `min`.
     max: u16,
+    /// The group may receive slots with records, and its primary has settled.
+    is_target: bool,
 }
 
 impl Share<'_> {
@@ -31,14 +38,22 @@ impl Share<'_> {
 }
 
 /// The shares of all groups whose primary is up. Those of leaving groups are zero.
-struct Shares<'a> {
-    all: Vec<Share<'a>>,
+pub(super) struct Shares<'a> {
+    pub next: &'a Topology,
+    /// The shares of the groups that can take part in another hand-over.
+    idle: Vec<Share<'a>>,
+    /// The owners of the slots that are not pinned.
+    unpinned: Cow<'a, SlotMap>,
     /// The memory of at least one group is unknown, so all groups count as equal.
     is_guess: bool,
+    has_low: bool,
+    has_high: bool,
+    /// Some group may receive more slots.
+    has_room: bool,
 }
 
 impl<'a> Shares<'a> {
-    fn of(view: &View<'_>, next: &'a Topology) -> Self {
+    pub fn of(view: &View<'_>, next: &'a Topology) -> Self {
         let homes = next.homes();
         let live = || next.groups.iter().filter(|group| view.topology.is_up(group.primary));
         let is_guess = live().any(|group| view.load(group).memory_bytes == 0);
@@ -55,13 +70,30 @@ impl<'a> Shares<'a> {
             current: homes.count(Some(group.id)),
             min: (slots * weight(group) / total) as u16,
             max: (slots * weight(group)).div_ceil(total) as u16,
+            is_target: may_receive(view, group) && view.has_settled(group.primary),
         };
-        Self { all: live().map(share).collect(), is_guess }
+        let all: Vec<Share<'a>> = live().map(share).collect();
+        let mut unpinned = Cow::Borrowed(&next.slots);
+        next.placement.pins.iter().for_each(|pin| unpinned.to_mut().assign(pin.range, None));
+        Self {
+            next,
+            unpinned,
+            is_guess,
+            has_low: all.iter().any(Share::is_low),
+            has_high: all.iter().any(Share::is_high),
+            has_room: all.iter().any(|it| it.room() > 0 && may_receive(view, it.group)),
+            idle: all.into_iter().filter(|share| is_idle(view, next, share.group)).collect(),
+        }
     }
 
-    fn idle(&self, view: &View<'_>, next: &Topology) -> Vec<&Share<'a>> {
-        let share = |group: &Group| self.all.iter().find(|share| share.group.id == group.id);
-        idle_groups(view, next).filter_map(share).collect()
+    /// The groups that can take part in another hand-over.
+    pub fn idle_groups(&self) -> impl Iterator<Item = &'a Group> {
+        self.idle.iter().map(|share| share.group)
+    }
+
+    /// Records that a hand-over has begun.
+    pub fn occupy(&mut self, is_involved: impl Fn(GroupId) -> bool) {
+        self.idle.retain(|share| !is_involved(share.group.id));
     }
 
     /// How many slots to move between two groups, so that no slot has to move twice. A group that
@@ -69,84 +101,75 @@ impl<'a> Shares<'a> {
     fn excess(&self, source: &Share<'_>, target: &Share<'_>) -> u16 {
         let is_useful = match (source.is_high(), target.is_low()) {
             (true, true) => true,
-            (true, false) => !self.all.iter().any(Share::is_low),
-            (false, true) => !self.all.iter().any(Share::is_high),
+            (true, false) => !self.has_low,
+            (false, true) => !self.has_high,
             (false, false) => false,
         };
         if is_useful { source.current.saturating_sub(source.min).min(target.room()) } else { 0 }
     }
-}
 
-/// Assigns slots without a group to the group that is furthest below its share.
-pub(super) fn assign_free_slots(view: &View<'_>, next: &Topology) -> Option<Transfer> {
-    next.slots.ranges().find(|(_, owner)| owner.is_none())?;
-    let mut slots = next.slots.clone();
-    for handover in &next.handovers {
-        if let Transfer::Slots { range, target, .. } = handover.transfer {
-            slots.assign(range, Some(target));
+    /// Assigns slots without a group to the group that is furthest below its share.
+    pub fn assign_free_slots(&self, view: &View<'_>, begun: &[Handover]) -> Option<Transfer> {
+        if self.next.slots.count(None) == 0 {
+            return None;
         }
-    }
-    let (free, _) = slots.ranges().find(|(_, owner)| owner.is_none())?;
-    let shares = Shares::of(view, next);
-    let idle = shares.idle(view, next).into_iter();
-    let staying = idle.filter(|share| view.is_staying(share.group.primary));
-    let target = staying.max_by_key(|share| share.room())?;
-    // Clients get errors for these slots, so they do not wait for a group with more room.
-    let count = match next.placement.pin_of(free.first) {
-        // Pinned slots already count towards a share, so they need no room.
-        Some(pin) => pin.range.overlap(free)?.count,
-        None if target.is_low() => target.room().min(free.count),
-        None => free.count,
-    };
-    let (range, target) = (SlotRange { count, ..free }, target.group.id);
-    Some(Transfer::Slots { range, source: None, target, reason: MoveReason::Share })
-}
-
-/// Moves slots until each group has its share. Those of leaving groups come first.
-pub(super) fn balance_slots(view: &View<'_>, next: &Topology) -> Option<Transfer> {
-    let shares = &Shares::of(view, next);
-    let (idle, unpinned) = (shares.idle(view, next), unpinned(next));
-    let balances = next.settings.balance != Balancing::Off && !shares.is_guess;
-    let has_room = |share: &Share<'_>| share.room() > 0 && may_receive(view, share.group);
-    let (mut best, mut best_rank) = (None, (false, 0));
-    for source in idle.iter().filter(|source| source.current > source.min) {
-        let is_leaving = next.is_leaving(source.group);
-        let Some(longest) = longest_range(&unpinned, source.group) else { continue };
-        for target in &idle {
-            let count = match is_leaving {
-                // The shares of groups that cannot receive slots must not delay a drain.
-                true if !shares.all.iter().any(has_room) => source.current,
-                true => target.room(),
-                false if balances => shares.excess(source, target),
-                false => 0,
-            };
-            let rank = (is_leaving, count);
-            if count > 0 && rank >= best_rank && may_move(view, source.group, target.group) {
-                (best, best_rank) = (Some((longest, source.group.id, target.group.id)), rank);
+        let mut slots = self.next.slots.clone();
+        for handover in begun {
+            if let Transfer::Slots { range, target, .. } = handover.transfer {
+                slots.assign(range, Some(target));
             }
         }
+        let (free, _) = slots.ranges().find(|(_, owner)| owner.is_none())?;
+        let staying = self.idle.iter().filter(|share| view.is_staying(share.group.primary));
+        let target = staying.max_by_key(|share| share.room())?;
+        // Clients get errors for these slots, so they do not wait for a group with more room.
+        let count = match self.next.placement.pin_of(free.first) {
+            // Pinned slots already count towards a share, so they need no room.
+            Some(pin) => pin.range.overlap(free)?.count,
+            None if target.is_low() => target.room().min(free.count),
+            None => free.count,
+        };
+        let (range, target) = (SlotRange { count, ..free }, target.group.id);
+        Some(Transfer::Slots { range, source: None, target, reason: MoveReason::Share })
     }
-    let ((longest, source, target), (is_leaving, count)) = (best?, best_rank);
-    let range = SlotRange::between(longest.end() - count.min(longest.count), longest.end())?;
-    let reason = if is_leaving { MoveReason::Drain } else { MoveReason::Share };
-    Some(Transfer::Slots { range, source: Some(source), target, reason })
-}
 
-fn may_move(view: &View<'_>, source: &Group, target: &Group) -> bool {
-    source.id != target.id
-        && may_receive(view, target)
-        && view.has_settled(target.primary)
-        && view.observations.may_hand_over(source.id, target.id, view.now)
-}
-
-/// The owners of the slots that are not pinned.
-fn unpinned(topology: &Topology) -> SlotMap {
-    let mut slots = topology.slots.clone();
-    topology.placement.pins.iter().for_each(|pin| slots.assign(pin.range, None));
-    slots
-}
-
-fn longest_range(slots: &SlotMap, group: &Group) -> Option<SlotRange> {
-    let ranges = slots.ranges().filter(|(_, owner)| *owner == Some(group.id));
-    ranges.map(|(range, _)| range).max_by_key(|range| range.count)
+    /// Moves slots until each group has its share. Those of leaving groups come first. Among equal
+    /// moves, that of the last groups is chosen.
+    pub fn balance_slots(&self, view: &View<'_>) -> Option<Transfer> {
+        let balances = self.next.settings.balance != Balancing::Off && !self.is_guess;
+        let targets = || self.idle.iter().rev().filter(|share| share.is_target);
+        // No target can take more from any source than one of these.
+        let roomiest = [true, false]
+            .map(|is_low| targets().filter(|it| it.is_low() == is_low).max_by_key(|it| it.room()));
+        let (mut best, mut best_rank) = (None, (false, 0));
+        for source in self.idle.iter().rev().filter(|source| source.current > source.min) {
+            let is_leaving = self.next.is_leaving(source.group);
+            let rank = |target: &Share<'_>| match is_leaving {
+                // The shares of groups that cannot receive slots must not delay a drain.
+                true if !self.has_room => (true, source.current),
+                true => (true, target.room()),
+                false if balances => (false, self.excess(source, target)),
+                false => (false, 0),
+            };
+            let is_better = |target, best_rank| rank(target).1 > 0 && rank(target) > best_rank;
+            if !roomiest.iter().flatten().any(|target| is_better(target, best_rank)) {
+                continue;
+            }
+            let ranges = self.unpinned.of_group(source.group.id);
+            let Some(longest) = ranges.max_by_key(|range| range.count) else { continue };
+            for target in targets() {
+                let (from, to) = (source.group.id, target.group.id);
+                if is_better(target, best_rank)
+                    && from != to
+                    && view.observations.may_hand_over(from, to, view.now)
+                {
+                    (best, best_rank) = (Some((longest, from, to)), rank(target));
+                }
+            }
+        }
+        let ((longest, source, target), (is_leaving, count)) = (best?, best_rank);
+        let range = SlotRange::between(longest.end() - count.min(longest.count), longest.end())?;
+        let reason = if is_leaving { MoveReason::Drain } else { MoveReason::Share };
+        Some(Transfer::Slots { range, source: Some(source), target, reason })
+    }
 }

@@ -33,8 +33,7 @@ pub(super) fn separate(view: &View<'_>, next: &mut Topology) -> bool {
     };
     let is_ready = next.groups.iter().all(is_whole) && (is_ordered || view.is_calm());
     let repairs = next.groups.iter().filter_map(|group| {
-        let is_new =
-            is_empty(view, group) && handovers::idle_groups(view, next).any(|it| it == group);
+        let is_new = is_empty(view, group) && handovers::is_idle(view, next, group);
         (is_new || is_ready).then(|| best_repair(view, group, is_new || may_exchange))?
     });
     // Only the best repair is safe: `surplus` could undo any other one.
@@ -69,7 +68,7 @@ fn is_empty(view: &View<'_>, group: &Group) -> bool {
 /// Whether no repair is in progress, and no group needs a replica that a repair would release.
 fn is_complete(view: &View<'_>) -> bool {
     let wanted = usize::from(view.topology.settings.replicas);
-    view.topology.groups.iter().all(|group| group.replicas.len() == wanted)
+    view.replica_counts() == (wanted, wanted)
 }
 
 /// How the closeness of a group changes if `new` replaces `old`.
@@ -80,7 +79,7 @@ fn change(view: &View<'_>, group: &Group, old: NodeId, new: NodeId) -> Closeness
 fn best_repair(view: &View<'_>, group: &Group, may_exchange: bool) -> Option<Repair> {
     let stays = |node: NodeId| view.topology.is_up(node) && view.is_staying(node);
     let none = Closeness::default();
-    let mut misplaced = group.replicas.iter().filter(|it| view.closeness(**it, group, **it) > none);
+    let mut misplaced = group.replicas.iter().filter(|it| view.may_be_misplaced(**it, group));
     if misplaced.next().is_none() || !is_complete(view) || !group.members().all(stays) {
         return None;
     }

@@ -1,11 +1,13 @@
 //! The inputs of the planning rules, and the questions that several of them ask.
 
+use std::cell::OnceCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::format;
 use crate::heartbeat::{Heartbeat, Intent, NodeLoad, NodeReport, Silence};
-use crate::ids::{NodeId, Time};
-use crate::location::{Closeness, Location};
+use crate::ids::{Address, NodeId, Time, VoterId};
+use crate::location::{Closeness, Crowd, Location};
 use crate::observations::Observations;
 use crate::timing;
 use crate::topology::{Group, Member, Topology, WithoutMajority};
@@ -15,9 +17,47 @@ pub(super) struct View<'a> {
     pub observations: &'a Observations,
     pub silence: Silence,
     pub now: Time,
+    answers: SavedAnswers<'a>,
+}
+
+/// The answers that depend on all nodes. Each is computed at most once in a plan.
+#[derive(Default)]
+struct SavedAnswers<'a> {
+    is_calm: OnceCell<bool>,
+    /// The fewest and the most replicas of any group.
+    replica_counts: OnceCell<(usize, usize)>,
+    crowd: OnceCell<Crowd>,
+    claimed: OnceCell<BTreeSet<NodeId>>,
+    holders: OnceCell<BTreeMap<Legacy, Vec<&'a Member>>>,
+    spares: OnceCell<Vec<&'a Member>>,
+}
+
+/// Something that a restarted process has in common with its predecessor.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Legacy {
+    Address(Address),
+    Directory(VoterId),
+    /// The memory file of this process.
+    Records(NodeId),
+}
+
+impl Legacy {
+    fn all_of(node: &Member, records: Option<NodeId>) -> impl Iterator<Item = Self> {
+        let files = [node.fields.directory().map(Self::Directory), records.map(Self::Records)];
+        files.into_iter().flatten().chain([Self::Address(node.address.clone())])
+    }
 }
 
 impl<'a> View<'a> {
+    pub fn new(
+        topology: &'a Topology,
+        observations: &'a Observations,
+        silence: Silence,
+        now: Time,
+    ) -> Self {
+        Self { topology, observations, silence, now, answers: SavedAnswers::default() }
+    }
+
     pub fn is_silent(&self, node: NodeId) -> bool {
         self.silence.nodes.contains(&node)
     }
@@ -68,7 +108,17 @@ impl<'a> View<'a> {
 
     /// Whether no node has joined or failed for the settling time, so that repairs may begin.
     pub fn is_calm(&self) -> bool {
-        self.topology.nodes.iter().all(|node| self.has_settled(node.id))
+        let is_calm = || self.topology.nodes.iter().all(|node| self.has_settled(node.id));
+        *self.answers.is_calm.get_or_init(is_calm)
+    }
+
+    /// The fewest and the most replicas of any group. Without groups, both are the wanted number.
+    pub fn replica_counts(&self) -> (usize, usize) {
+        *self.answers.replica_counts.get_or_init(|| {
+            let counts = self.topology.groups.iter().map(|group| group.replicas.len());
+            let wanted = usize::from(self.topology.settings.replicas);
+            counts.clone().min().zip(counts.max()).unwrap_or((wanted, wanted))
+        })
     }
 
     pub fn load(&self, group: &Group) -> NodeLoad {
@@ -89,6 +139,15 @@ impl<'a> View<'a> {
         self.location(node).closeness(others.map(|other| self.location(other)))
     }
 
+    /// Whether a replica shares more with its group than the best placed node could.
+    pub fn may_be_misplaced(&self, replica: NodeId, group: &Group) -> bool {
+        let others = group.members().filter(|it| *it != replica).map(|it| self.location(it));
+        let all = || self.topology.nodes.iter().map(|node| self.location(node.id)).collect();
+        let closeness = self.closeness(replica, group, replica);
+        closeness > Closeness::default()
+            && closeness > self.answers.crowd.get_or_init(all).least_closeness(others)
+    }
+
     pub fn time_in_state(&self, node: NodeId) -> Duration {
         self.observations.time_in_state(node, self.now)
     }
@@ -104,24 +163,33 @@ impl<'a> View<'a> {
 
     /// Whether another process has the records of this member, and waits for its place.
     pub fn is_claimed(&self, node: NodeId) -> bool {
-        let mut claimed = self.observations.all_heartbeats().map(|it| self.topology.claimed_by(it));
-        claimed.any(|former| former.is_some_and(|former| former.id == node))
+        let claimed = self.answers.claimed.get_or_init(|| {
+            let heartbeats = self.observations.all_heartbeats();
+            heartbeats.filter_map(|it| Some(self.topology.claimed_by(it)?.id)).collect()
+        });
+        claimed.contains(&node)
+    }
+
+    /// The members that are up and have this address or file.
+    pub fn holders(&self, legacy: &Legacy) -> &[&'a Member] {
+        let holders = self.answers.holders.get_or_init(|| {
+            let mut holders = BTreeMap::<_, Vec<_>>::new();
+            for node in self.topology.nodes.iter().filter(|node| node.is_up) {
+                let all = Legacy::all_of(node, node.fields.claimed());
+                all.for_each(|legacy| holders.entry(legacy).or_default().push(node));
+            }
+            holders
+        });
+        holders.get(legacy).map_or(&[], Vec::as_slice)
     }
 
     /// Whether the node is down, another process has its address, its directory or its memory file,
     /// and no claim is open. Recent heartbeats disprove that, unless the last announced the exit.
     pub fn was_restarted(&self, node: &Member) -> bool {
-        let is_successor = |other: &Member| {
-            let directory = node.fields.directory();
-            other.is_up
-                && (other.address == node.address
-                    || other.fields.claimed() == Some(node.id)
-                    || directory.is_some() && other.fields.directory() == directory)
-        };
         !node.is_up
             && (!self.is_live(node.id) || self.intent(node.id) == Intent::Exit)
             && !self.is_claimed(node.id)
-            && (self.topology.nodes.iter().any(is_successor)
+            && (Legacy::all_of(node, Some(node.id)).any(|it| !self.holders(&it).is_empty())
                 || self.observations.has_successor(node))
     }
 
@@ -135,6 +203,10 @@ impl<'a> View<'a> {
                 && (self.topology.format < format::WIDE || node.fields.machine().is_some())
                 && !self.is_dropping_records(node.id)
         };
-        self.topology.nodes.iter().filter(is_free).filter(|node| self.is_staying(node.id))
+        let spares = self.answers.spares.get_or_init(|| {
+            let free = self.topology.nodes.iter().filter(is_free);
+            free.filter(|node| self.is_staying(node.id)).collect()
+        });
+        spares.iter().copied()
     }
 }

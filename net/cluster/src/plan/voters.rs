@@ -149,14 +149,12 @@ fn incumbent(view: &View<'_>, voter: &VoterEntry) -> Option<Choice> {
 
 /// Adds the live nodes that can vote but are not voters yet.
 fn add_candidates(view: &View<'_>, pool: &mut Vec<Choice>) {
+    // A restarted node has the voter file of its predecessor, which may still seem to be live.
+    let mut known: BTreeSet<VoterId> = view.topology.voters.iter().map(|it| it.id).collect();
     for heartbeat in view.live().filter(|heartbeat| heartbeat.report.intent == Intent::Stay) {
         let node = heartbeat.node;
-        // A restarted node has the voter file of its predecessor, which may still seem to be live.
-        let is_new = |id: &VoterId| {
-            view.topology.voter(*id).is_none() && pool.iter().all(|choice| choice.entry.id != *id)
-        };
-        let id = heartbeat.voter.filter(is_new);
-        if let Some(id) = id.filter(|_| view.topology.is_up(node) && view.is_staying(node)) {
+        let id = heartbeat.voter.filter(|_| view.topology.is_up(node) && view.is_staying(node));
+        if let Some(id) = id.filter(|id| known.insert(*id)) {
             pool.push(Choice {
                 entry: VoterEntry::new(id, heartbeat.address.clone()),
                 fitness: Fitness::Candidate,

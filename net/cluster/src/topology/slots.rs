@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use super::indexed::{IndexedList, ListEntry, ListKey};
 use super::limits::SLOTS;
 use crate::ids::GroupId;
 
@@ -71,20 +72,35 @@ impl fmt::Display for SlotRange {
 pub struct SlotMap {
     /// First slot and owner of each range of slots with the same owner: in order, as few as
     /// possible, beginning with slot 0.
-    ranges: Vec<(u16, Option<GroupId>)>,
+    ranges: IndexedList<(u16, Option<GroupId>)>,
+}
+
+impl ListEntry for (u16, Option<GroupId>) {
+    fn keys(&self) -> impl Iterator<Item = ListKey> {
+        [ListKey::Group(self.1)].into_iter()
+    }
 }
 
 impl Default for SlotMap {
     fn default() -> Self {
-        Self { ranges: vec![(0, None)] }
+        Self { ranges: vec![(0, None)].into() }
     }
 }
 
 impl SlotMap {
     /// The group that owns a slot.
     pub fn owner(&self, slot: u16) -> Option<GroupId> {
-        let after = self.ranges.partition_point(|(first, _)| *first <= slot);
-        self.ranges[after - 1].1
+        self.ranges[self.position_of(slot)].1
+    }
+
+    fn position_of(&self, slot: u16) -> usize {
+        self.ranges.partition_point(|(first, _)| *first <= slot) - 1
+    }
+
+    fn range_at(&self, at: usize) -> (SlotRange, Option<GroupId>) {
+        let (first, owner) = self.ranges[at];
+        let end = self.ranges.get(at + 1).map_or(SLOTS, |(first, _)| *first);
+        (SlotRange { first, count: end - first }, owner)
     }
 
     /// Changes the owner of a range. The range must lie within the key space.
@@ -108,7 +124,7 @@ impl SlotMap {
 
     /// Creates a map from the owners of consecutive ranges, given with their first slots.
     pub(crate) fn from_ranges(ranges: Vec<(u16, Option<GroupId>)>) -> Self {
-        let mut slots = Self { ranges };
+        let mut slots = Self { ranges: ranges.into() };
         slots.normalize();
         slots
     }
@@ -120,26 +136,23 @@ impl SlotMap {
 
     /// Number of slots that a group owns, or that nobody owns.
     pub fn count(&self, owner: Option<GroupId>) -> u16 {
-        self.ranges().filter(|(_, other)| *other == owner).map(|(range, _)| range.count).sum()
+        self.ranges.positions(ListKey::Group(owner)).map(|at| self.range_at(at).0.count).sum()
     }
 
     /// The slots of a group, in order.
     pub fn of_group(&self, group: GroupId) -> impl Iterator<Item = SlotRange> {
-        self.ranges().filter(move |(_, owner)| *owner == Some(group)).map(|(range, _)| range)
+        self.ranges.positions(ListKey::Group(Some(group))).map(|at| self.range_at(at).0)
     }
 
     /// The parts of `slots` with one owner each, in order.
     pub fn within(&self, slots: SlotRange) -> impl Iterator<Item = (SlotRange, Option<GroupId>)> {
-        self.ranges().filter_map(move |(range, owner)| Some((range.overlap(slots)?, owner)))
+        let rest = (self.position_of(slots.first)..self.ranges.len()).map(|at| self.range_at(at));
+        rest.map_while(move |(range, owner)| Some((range.overlap(slots)?, owner)))
     }
 
     /// The shortest list of ranges with one owner each, in order.
     pub fn ranges(&self) -> impl Iterator<Item = (SlotRange, Option<GroupId>)> {
-        let ends = self.ranges.iter().skip(1).map(|(first, _)| *first).chain([SLOTS]);
-        self.ranges
-            .iter()
-            .zip(ends)
-            .map(|((first, owner), end)| (SlotRange { first: *first, count: end - first }, *owner))
+        (0..self.ranges.len()).map(|at| self.range_at(at))
     }
 }
 

@@ -1,5 +1,7 @@
 //! Counts the slots for which commands fail.
 
+use std::collections::BTreeSet;
+
 use super::Sight;
 use crate::ids::NodeId;
 use crate::topology::{Group, HandoverToken, Transfer};
@@ -16,17 +18,16 @@ pub(super) fn failing(sight: &Sight<'_>) -> FailingSlots {
     let (topology, me) = (sight.topology, sight.node.id());
     let free = topology.slots.count(None);
     let mut failing = FailingSlots { anywhere: free, here: free, everywhere: free };
+    let cut_from = |from| sight.missed_by(from).chain(sight.troubled(LinkTrouble::Commands, from));
+    let proxies = topology.nodes.iter().filter(|it| sight.is_alive(it.id) && it.client_port > 0);
+    let cut_here: BTreeSet<NodeId> = cut_from(me).collect();
+    let mut cut_anywhere = BTreeSet::new();
+    cut_anywhere.extend(proxies.flat_map(|proxy| cut_from(proxy.id)));
     for group in &topology.groups {
         let all = topology.slots.count(Some(group.id));
         let everywhere = if is_serving(sight, group) { fenced(sight, group) } else { all };
-        let is_cut = |from: NodeId| {
-            sight.misses(from, group.primary)
-                || sight.has_trouble(LinkTrouble::Commands, from, group.primary)
-        };
-        let proxies =
-            topology.nodes.iter().filter(|it| sight.is_alive(it.id) && it.client_port > 0);
-        let fails_here = is_cut(me) || sight.is_blocked(me);
-        let fails_anywhere = fails_here || proxies.map(|it| it.id).any(is_cut);
+        let fails_here = cut_here.contains(&group.primary) || sight.is_blocked(me);
+        let fails_anywhere = fails_here || cut_anywhere.contains(&group.primary);
         failing.anywhere += if fails_anywhere { all } else { everywhere };
         failing.here += if fails_here { all } else { everywhere };
         failing.everywhere += everywhere;

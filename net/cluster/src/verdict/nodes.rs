@@ -1,5 +1,7 @@
 //! Problems of single nodes, of the links between them, and of their groups.
 
+use std::collections::BTreeSet;
+
 use super::ClusterHealth::{Degraded, Failing, Healthy};
 use super::{ClusterProblem, Sight, keys, list, restarts, share_of_keys};
 use crate::ids::NodeId;
@@ -28,11 +30,14 @@ fn blocked(sight: &Sight<'_>) -> Option<ClusterProblem> {
 
 /// Pairs of nodes that both run, but do not reach each other.
 fn broken_links(sight: &Sight<'_>) -> Option<ClusterProblem> {
-    let nodes = sight.topology.nodes.iter().filter(|node| sight.is_alive(node.id));
-    let alive: Vec<NodeId> = nodes.map(|node| node.id).collect();
-    let pairs = alive.iter().enumerate().flat_map(|(at, a)| alive[..at].iter().map(|b| (*b, *a)));
-    let broken: Vec<_> =
-        pairs.filter(|(a, b)| sight.misses(*a, *b) || sight.misses(*b, *a)).collect();
+    let nodes = &sight.topology.nodes;
+    let mut positions = BTreeSet::new();
+    for (at, from) in nodes.iter().enumerate().filter(|(_, node)| sight.is_alive(node.id)) {
+        let missed = sight.missed_by(from.id).filter(|to| *to != from.id && sight.is_alive(*to));
+        let others = missed.filter_map(|to| sight.topology.position(to));
+        positions.extend(others.map(|other| (at.max(other), at.min(other))));
+    }
+    let broken: Vec<_> = positions.into_iter().map(|(b, a)| (nodes[a].id, nodes[b].id)).collect();
     let has_slots = |node: NodeId| {
         let group = sight.topology.led_by(node);
         group.is_some_and(|group| sight.topology.slots.count(Some(group.id)) > 0)
@@ -145,13 +150,13 @@ fn outvoted(sight: &Sight<'_>) -> Option<ClusterProblem> {
 /// Nodes that do not run. Once marked as down, they do not lower the health.
 fn absent(sight: &Sight<'_>) -> Option<ClusterProblem> {
     let nodes = &sight.topology.nodes;
-    let has_returned =
-        |address| nodes.iter().any(|it| it.address == address && sight.is_alive(it.id));
+    let alive = nodes.iter().filter(|node| sight.is_alive(node.id));
+    let in_use: BTreeSet<_> = alive.map(|node| &node.address).collect();
     let absent = nodes.iter().filter(|node| {
         !sight.is_alive(node.id)
             && !sight.is_blocked(node.id)
             && !is_outvoted(sight, node)
-            && (node.is_up || !has_returned(node.address.clone()))
+            && (node.is_up || !in_use.contains(&node.address))
             && node.address != *sight.node.address()
     });
     let health = if absent.clone().any(|node| node.is_up) { Degraded } else { Healthy };

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::ClusterHealth::{Exposed, Healthy};
 use super::{ClusterProblem, FailureCost, FailureUnit, Sight, list, risk};
-use crate::plan::improvable_groups;
+use crate::plan::can_improve_any;
 use crate::topology::{Balancing, Group, Member};
 
 pub(super) fn problems(sight: &Sight<'_>, failures: &[FailureCost]) -> Vec<ClusterProblem> {
@@ -47,11 +47,12 @@ fn confined_groups<'a>(sight: &Sight<'a>, unit: FailureUnit) -> Vec<&'a Group> {
 
 fn confined(sight: &Sight<'_>, unit: FailureUnit) -> ClusterProblem {
     let (topology, groups, unit) = (sight.topology, confined_groups(sight, unit), unit.name());
-    let improvable = improvable_groups(topology, sight.node.observations());
+    let is_improvable =
+        can_improve_any(topology, sight.node.observations(), groups.iter().copied());
     let settings = &topology.settings;
     let is_automatic =
         settings.balance != Balancing::Off && settings.replicas > settings.min_replicas;
-    let advice = match (groups.iter().any(|group| improvable.contains(&group.id)), is_automatic) {
+    let advice = match (is_improvable, is_automatic) {
         (true, true) => {
             "replicas are exchanged soon; `ringctl cluster repair` begins at once".into()
         }

@@ -4,7 +4,7 @@ use super::{ClusterVerdict, Sight, list, placement};
 use crate::format;
 use crate::ids::Time;
 use crate::node::ClusterNode;
-use crate::plan::improvable_groups;
+use crate::plan::can_improve_any;
 use crate::topology::Group;
 
 /// The next step of `ringctl cluster repair`. The texts are for the operator.
@@ -38,7 +38,7 @@ impl RepairState {
         }
         let wanted = usize::from(topology.settings.replicas);
         let confined = placement::confined_unit(&sight, &verdict.next_failures);
-        let can_improve = !improvable_groups(topology, node.observations()).is_empty();
+        let can_improve = can_improve_any(topology, node.observations(), &topology.groups);
         let is_draining = |group: &Group| group.members().any(|it| topology.is_drained(it));
         if topology.settings.fields.orders_repair()
             || topology.groups.iter().any(|group| group.replicas.len() > wanted)

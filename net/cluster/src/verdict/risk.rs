@@ -1,10 +1,10 @@
 //! What the failure of one more node, machine or zone would cost.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use super::{Sight, keys, share_of_keys};
-use crate::ids::{NodeId, host};
-use crate::topology::{Group, Member, VoterEntry};
+use crate::ids::{NodeId, VoterId, host};
+use crate::topology::{Group, Member};
 
 /// Nodes that fail together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -97,60 +97,97 @@ pub(super) fn worst_failures(sight: &Sight<'_>) -> Vec<FailureCost> {
     let alive = || sight.topology.nodes.iter().filter(|node| sight.is_alive(node.id));
     let has_zones = alive().any(|node| node.fields.zone().is_some());
     let units = [FailureUnit::Node, FailureUnit::Machine, FailureUnit::Zone];
+    let baseline = Baseline::of(sight);
     let worst = |unit: FailureUnit| {
-        let domain = |node| unit.of(sight, node);
-        let mut seen = BTreeSet::new();
-        let firsts = alive().filter(|node| seen.insert(domain(node.id)));
-        let costs = firsts.map(|it| cost(sight, unit, it, &|node| domain(node) == domain(it.id)));
+        let mut hit = BTreeMap::<u64, Vec<&Group>>::new();
+        for group in &sight.topology.groups {
+            for node in group.members() {
+                let groups = hit.entry(unit.of(sight, node)).or_default();
+                groups
+                    .extend(groups.last().is_none_or(|last| last.id != group.id).then_some(group));
+            }
+        }
+        alive().for_each(|node| _ = hit.entry(unit.of(sight, node.id)).or_default());
+        // Only the first node of each unit finds its entry.
+        let costs = alive()
+            .filter_map(|it| Some(baseline.cost(unit, it, &hit.remove(&unit.of(sight, it.id))?)));
         costs.min_by_key(|cost| std::cmp::Reverse((cost.harm(), cost.stops_failover)))
     };
     units.into_iter().take(if has_zones { 3 } else { 2 }).filter_map(worst).collect()
 }
 
-/// `sample` is one of the nodes that `fails` selects.
-fn cost(
+/// The part of the cost that is the same for all failures.
+struct Baseline<'a> {
+    sight: &'a Sight<'a>,
+    /// The voters that can vote, with their nodes.
+    voters: Vec<(VoterId, NodeId)>,
+    /// The slots that would fail if no group lost a node: with a majority, and without one.
+    failing_slots: [u16; 2],
+}
+
+impl<'a> Baseline<'a> {
+    fn of(sight: &'a Sight<'a>) -> Self {
+        let able = sight.topology.voters.iter().filter(|voter| sight.can_vote(voter));
+        let voters = able.filter_map(|voter| Some((voter.id, sight.member_of(voter)?.id)));
+        let failing = |stops_failover| {
+            let groups = sight.topology.groups.iter();
+            groups.map(|group| failing_slots(sight, group, &|_| false, stops_failover)).sum()
+        };
+        Self { sight, voters: voters.collect(), failing_slots: [false, true].map(failing) }
+    }
+
+    /// The cost of losing the unit of `sample`. `groups` are those with a node in that unit.
+    fn cost(&self, unit: FailureUnit, sample: &Member, groups: &[&Group]) -> FailureCost {
+        let (sight, topology) = (self.sight, self.sight.topology);
+        let fails = &|node| unit.of(sight, node) == unit.of(sight, sample.id);
+        let voters = self.voters.iter().filter(|(_, node)| !fails(*node)).map(|(id, _)| *id);
+        // With an external store, any node can replace the voters.
+        let stops_failover =
+            !sight.has_majority() || !sight.has_store() && !topology.is_majority(&voters.collect());
+        let lost = |group: &&Group| {
+            if copies(sight, group, &|it| !fails(it)) == 0 && copies(sight, group, fails) > 0 {
+                return topology.slots.count(Some(group.id));
+            }
+            let heirs = group.in_sync.iter().filter(|it| sight.is_working(**it) && !fails(**it));
+            let heirs = heirs.filter(|_| fails(group.primary));
+            heirs.map(|heir| slots_without_room(sight, group, *heir)).max().unwrap_or(0)
+        };
+        let failing = |fails: &dyn Fn(NodeId) -> bool| -> u16 {
+            groups.iter().map(|group| failing_slots(sight, group, fails, stops_failover)).sum()
+        };
+        let elsewhere = self.failing_slots[usize::from(stops_failover)] - failing(&|_| false);
+        let name = match unit {
+            FailureUnit::Node => &sample.address,
+            FailureUnit::Machine => host(&sample.address),
+            FailureUnit::Zone => sample.fields.zone().unwrap_or("(none)"),
+        };
+        let (lost_slots, failing_slots) =
+            (groups.iter().map(lost).sum(), elsewhere + failing(fails));
+        FailureCost { unit, name: name.to_owned(), lost_slots, stops_failover, failing_slots }
+    }
+}
+
+/// The number of working nodes that have a group's records, among those that `counts` selects.
+fn copies(sight: &Sight<'_>, group: &Group, counts: &dyn Fn(NodeId) -> bool) -> usize {
+    let holders = group.in_sync.iter().chain([&group.primary]);
+    holders.filter(|node| sight.is_working(**node) && counts(**node)).count()
+}
+
+/// The slots of a group that are served now, and would fail with the nodes that `fails` selects.
+fn failing_slots(
     sight: &Sight<'_>,
-    unit: FailureUnit,
-    sample: &Member,
+    group: &Group,
     fails: &dyn Fn(NodeId) -> bool,
-) -> FailureCost {
-    let (topology, settings) = (sight.topology, &sight.topology.settings);
-    let remains = |voter: &&VoterEntry| {
-        sight.can_vote(voter) && sight.member_of(voter).is_some_and(|member| !fails(member.id))
-    };
-    let voters = topology.voters.iter().filter(remains).map(|voter| voter.id).collect();
-    // With an external store, any node can replace the voters.
-    let stops_failover =
-        !sight.has_majority() || !sight.has_store() && !topology.is_majority(&voters);
-    let copies = |group: &Group, counts: &dyn Fn(NodeId) -> bool| {
-        let holders = group.in_sync.iter().chain([&group.primary]);
-        holders.filter(|node| sight.is_working(**node) && counts(**node)).count()
-    };
-    let is_lost = |group: &&Group| copies(group, &|it| !fails(it)) == 0 && copies(group, fails) > 0;
-    let would_fail = |group: &&Group| {
-        let is_stuck = fails(group.primary)
-            || settings.is_semi_sync && group.in_sync.iter().any(|replica| fails(*replica));
-        let is_refusing = copies(group, &|it| !fails(it)) <= usize::from(settings.min_replicas);
-        keys::is_serving(sight, group)
-            && (stops_failover && (is_stuck || sight.needs_lease())
-                || settings.min_replicas > 0 && is_refusing)
-    };
-    let slots = |is_hit: &dyn Fn(&&Group) -> bool| {
-        topology.groups.iter().filter(is_hit).map(|it| topology.slots.count(Some(it.id))).sum()
-    };
-    let name = match unit {
-        FailureUnit::Node => &sample.address,
-        FailureUnit::Machine => host(&sample.address),
-        FailureUnit::Zone => sample.fields.zone().unwrap_or("(none)"),
-    };
-    let replaced = topology.groups.iter().filter(|group| fails(group.primary) && !is_lost(group));
-    let overflow = |group: &Group| {
-        let heirs = group.in_sync.iter().filter(|it| sight.is_working(**it) && !fails(**it));
-        heirs.map(|heir| slots_without_room(sight, group, *heir)).max().unwrap_or(0)
-    };
-    let lost_slots: u16 = slots(&is_lost) + replaced.map(overflow).sum::<u16>();
-    let failing_slots = slots(&would_fail);
-    FailureCost { unit, name: name.to_owned(), lost_slots, stops_failover, failing_slots }
+    stops_failover: bool,
+) -> u16 {
+    let settings = &sight.topology.settings;
+    let is_stuck = fails(group.primary)
+        || settings.is_semi_sync && group.in_sync.iter().any(|replica| fails(*replica));
+    let is_refusing = || copies(sight, group, &|it| !fails(it)) <= settings.min_replicas.into();
+    let would_fail = (stops_failover && (is_stuck || sight.needs_lease())
+        || settings.min_replicas > 0 && is_refusing())
+        && keys::is_serving(sight, group);
+    if would_fail { sight.topology.slots.count(Some(group.id)) } else { 0 }
 }
 
 /// The share of a group's records, in slots, for which a smaller replica has no room.

@@ -1,6 +1,7 @@
 //! What one node knows of the others right now. The topology alone may be outdated: without a
 //! majority, it shows dead nodes as up.
 
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::fields::Condition;
@@ -20,6 +21,8 @@ pub(crate) struct Sight<'a> {
     /// For each node that can tell: the members that do not answer it.
     unreachable: BTreeMap<NodeId, BTreeSet<NodeId>>,
     alive: BTreeSet<NodeId>,
+    has_majority: OnceCell<bool>,
+    is_store_read_only: OnceCell<bool>,
 }
 
 impl<'a> Sight<'a> {
@@ -37,7 +40,16 @@ impl<'a> Sight<'a> {
         });
         let own = (node.id(), node.contacts().unreachable().clone());
         let unreachable = reports.chain([own]).collect();
-        let sight = Self { node, topology, now, heard, unreachable, alive: BTreeSet::new() };
+        let sight = Self {
+            node,
+            topology,
+            now,
+            heard,
+            unreachable,
+            alive: BTreeSet::new(),
+            has_majority: OnceCell::new(),
+            is_store_read_only: OnceCell::new(),
+        };
         let alive = topology.nodes.iter().filter(|it| it.is_up && sight.answers_anyone(it));
         Self { alive: alive.map(|member| member.id).collect(), ..sight }
     }
@@ -63,14 +75,19 @@ impl<'a> Sight<'a> {
         self.unreachable.get(&from).is_some_and(|missing| missing.contains(&to))
     }
 
-    /// Whether the first node reports this trouble with the second one, which runs and answers it.
-    pub(super) fn has_trouble(&self, trouble: LinkTrouble, from: NodeId, to: NodeId) -> bool {
-        let is_reported = match self.heard.get(&from) {
-            Some(heartbeat) => heartbeat.fields.troubled(trouble).any(|node| node == to),
-            None if from != self.node.id() => false,
-            None => self.node.contacts().troubles.lasting(trouble).any(|node| node == to),
-        };
-        is_reported && self.is_alive(to) && !self.misses(from, to)
+    /// The nodes of which this one reports that they do not answer.
+    pub(super) fn missed_by(&self, from: NodeId) -> impl Iterator<Item = NodeId> {
+        self.unreachable.get(&from).into_iter().flatten().copied()
+    }
+
+    /// The nodes with which this one reports a trouble, although they run and answer it.
+    pub(super) fn troubled(&self, trouble: LinkTrouble, from: NodeId) -> Vec<NodeId> {
+        let is_trouble = |to: &NodeId| self.is_alive(*to) && !self.misses(from, *to);
+        match self.heard.get(&from) {
+            Some(heartbeat) => heartbeat.fields.troubled(trouble).filter(is_trouble).collect(),
+            None if from != self.node.id() => vec![],
+            None => self.node.contacts().troubles.lasting(trouble).filter(is_trouble).collect(),
+        }
     }
 
     /// Whether the node answers this one.
@@ -135,8 +152,10 @@ impl<'a> Sight<'a> {
     /// Whether the store answers this node, but refuses the writes of any.
     pub fn is_store_read_only(&self) -> bool {
         let mut nodes = self.heard.keys().copied().chain([self.node.id()]);
-        !self.node.lacks_store(self.now)
-            && nodes.any(|node| self.condition(node).is_refused_by_store)
+        *self.is_store_read_only.get_or_init(|| {
+            !self.node.lacks_store(self.now)
+                && nodes.any(|node| self.condition(node).is_refused_by_store)
+        })
     }
 
     pub(super) fn has_store(&self) -> bool {
@@ -146,10 +165,12 @@ impl<'a> Sight<'a> {
     /// Whether the topology can change.
     pub fn has_majority(&self) -> bool {
         let voters = self.topology.voters.iter().filter(|voter| self.can_vote(voter));
-        !self.node.is_deaf(self.now)
-            && !self.node.lacks_store(self.now)
-            && !self.is_store_read_only()
-            && self.topology.is_majority(&voters.map(|voter| voter.id).collect())
+        *self.has_majority.get_or_init(|| {
+            !self.node.is_deaf(self.now)
+                && !self.node.lacks_store(self.now)
+                && !self.is_store_read_only()
+                && self.topology.is_majority(&voters.map(|voter| voter.id).collect())
+        })
     }
 
     pub(super) fn address(&self, node: NodeId) -> &'a str {

@@ -1,5 +1,7 @@
 //! Problems that only real traffic shows.
 
+use std::collections::BTreeSet;
+
 use super::ClusterHealth::{Degraded, Failing};
 use super::{ClusterProblem, Sight, list};
 use crate::ids::NodeId;
@@ -29,9 +31,12 @@ pub(super) fn problems(sight: &Sight<'_>) -> Vec<ClusterProblem> {
 
 /// The pairs of nodes with this trouble, if there are any.
 fn links(sight: &Sight<'_>, trouble: LinkTrouble, to: impl Fn(NodeId) -> bool) -> Option<String> {
-    let alive = || sight.topology.nodes.iter().filter(|node| sight.is_alive(node.id));
-    let pairs = alive().flat_map(|from| alive().map(move |to| (from, to)));
-    let troubled = pairs.filter(|(a, b)| sight.has_trouble(trouble, a.id, b.id) && to(b.id));
+    let alive = sight.topology.nodes.iter().filter(|node| sight.is_alive(node.id));
+    let troubled = alive.flat_map(|from| {
+        let others = sight.troubled(trouble, from.id).into_iter().filter(|other| to(*other));
+        let positions: BTreeSet<_> = others.filter_map(|it| sight.topology.position(it)).collect();
+        positions.into_iter().map(move |at| (from, &sight.topology.nodes[at]))
+    });
     let names = list(troubled.map(|(from, to)| format!("{} -> {}", from.address, to.address)));
     (!names.is_empty()).then_some(names)
 }
