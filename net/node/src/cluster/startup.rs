@@ -115,8 +115,8 @@ impl OpenedCluster {
         has_memory_file: bool,
         saved_claim: Option<Claim>,
     ) -> Result<JoinedCluster, ClusterError> {
-        let Self { cluster, mut options, mut addressing, saved, storage, received_events, runtime } =
-            self;
+        let Self { cluster, mut options, mut addressing, saved, storage, .. } = self;
+        let Self { received_events, runtime, .. } = self;
         addressing.resolve()?;
         options.address = addressing.address.clone();
         cluster.set_address(addressing.address.clone());
