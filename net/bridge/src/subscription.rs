@@ -40,7 +40,7 @@ pub(crate) use connection::{NodeConnection, NodeDialler};
 pub(crate) use consumer::Consumer;
 use lag::LinkLag;
 use link::{GroupLinks, LinkEvent};
-pub(crate) use site::SiteReading;
+pub(crate) use site::{SETTING_TIME, SiteReading};
 use slots::SlotSet;
 pub(crate) use topology::TopologyQuery;
 use topology::{Layout, Primary};

@@ -1,16 +1,12 @@
 //! A connection to another site, and what that says about itself.
 
-use std::time::Duration;
-
 use ringcache_engine::limits::{ITEM_FIXED_BYTES, ITEM_FLAGS_BYTES};
 use serde::{Deserialize, Serialize};
 
 use super::Entry;
 use crate::cache::{CacheConfig, CacheConnection, ServerStats};
 use crate::error::{Error, Result};
-
-/// The time in which a new `site` setting reaches all nodes.
-const SETTING_TIME: Duration = Duration::from_secs(1);
+use crate::subscription::SETTING_TIME;
 
 pub(crate) struct RemoteSite {
     pub(crate) connection: CacheConnection,

@@ -13,7 +13,7 @@ use crate::change::{Action, COPIED, Change, Condition, DELETED, FIRST_COPY};
 use crate::error::{Error, Result};
 
 /// The time in which a new `site` setting reaches all nodes.
-const SETTING_TIME: Duration = Duration::from_secs(1);
+pub(crate) const SETTING_TIME: Duration = Duration::from_secs(1);
 
 /// The changes that another site receives.
 #[derive(Clone, Copy, PartialEq)]
