@@ -68,8 +68,8 @@ impl Shard {
         self.owner.clock.latest()
     }
 
-    /// The version of the last touch or write of another site. These records have earlier versions,
-    /// so a follower that has read some of them may already have part of the changes up to here.
+    /// The local version of the last touch, or of the last write from another site. Such a record
+    /// has a lower version itself, so a follower may already have some of the changes up to here.
     pub fn touched(&self) -> Version {
         self.owner.log.touched
     }

@@ -13,7 +13,7 @@ use crate::error::{Error, ErrorContext, Result};
 use crate::gap::{Gap, OnGap, Repair};
 use crate::progress::Progress;
 
-/// Work that is done after the call that has returned it.
+/// A step that the caller runs later, possibly on another thread.
 pub(crate) type LaterStep = Box<dyn FnOnce() -> Result<()> + Send>;
 
 /// The settings and counters of a pipeline, which its source and target share.

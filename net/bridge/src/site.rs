@@ -50,7 +50,7 @@ pub(crate) struct SiteConfig {
     pub(crate) send: SendMode,
     #[serde(default)]
     pub(crate) relay: bool,
-    /// Whether values are copied again that the other site has lost.
+    /// Whether to copy the values again when the other site has lost records.
     #[serde(default)]
     pub(crate) refill: bool,
     /// Whether a gap flushes the other site.

@@ -462,7 +462,7 @@ impl CacheSource {
                 if clears {
                     self.copy_again(Some(group), false);
                 } else if is_flush && self.consumer.misses_flushed_changes() {
-                    // Never a flush of the other site: that one's bridge would return it.
+                    // Only reported: otherwise two bridges could flush each other's site in turn.
                     Gap::in_source("this site was flushed")
                         .report(&self.cx.name, &self.cx.progress);
                 }

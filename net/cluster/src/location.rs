@@ -75,7 +75,7 @@ impl Crowd {
             let first = self.0.partition_point(|(place, _)| place.0 < level);
             let places = self.0[first..].iter().take_while(|(place, _)| place.0 == level);
             let count = |place| others.clone().filter(|it| it.places()[level] == place).count();
-            // Among this many places, one has none of the others.
+            // With one place more than there are others, at least one of the places is empty.
             let enough = places.take(others.clone().count() + 1);
             enough.map(|(place, _)| count(*place) as i32).min().unwrap_or(0)
         }))

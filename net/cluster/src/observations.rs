@@ -17,7 +17,7 @@ use crate::topology::{Member, Topology, Transfer};
 #[derive(Clone, Debug)]
 pub struct Observations {
     nodes: BTreeMap<NodeId, LastHeartbeat>,
-    /// Each address and each voter that a node in `nodes` has had in its newest heartbeat.
+    /// Indexes of `nodes`: by the address and by the voter in the newest heartbeat.
     addresses: BTreeSet<(Address, NodeId)>,
     votes: BTreeSet<(VoterId, NodeId)>,
     voters: BTreeMap<VoterId, Time>,

@@ -60,7 +60,7 @@ pub struct Replication {
     exchanged: AtomicU64,
     /// Zero without a site.
     site: AtomicU8,
-    /// The last version at whose time the site lost records.
+    /// The time of the site's last loss of records, as a version.
     site_loss: AtomicU64,
 }
 

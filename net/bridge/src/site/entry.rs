@@ -94,7 +94,7 @@ impl<'a> Entry<'a> {
         Self { change, is_first_copy: false, value: &[], flags: 0, expires: 0, ..self }
     }
 
-    /// The same change. Unless it `refills`, it brings back no value that the other site has lost.
+    /// The same change for `compare --repair`. With `refills`, it counts as part of a first copy.
     pub(crate) fn as_repair(self, refills: bool) -> Self {
         Self { is_first_copy: refills && self.has_value(), ..self }
     }

@@ -93,7 +93,7 @@ impl RemoteSite {
         Self::connect(config).await
     }
 
-    /// Errors: a gap `flushes` this site, which does not allow that.
+    /// Errors: the pipeline `flushes` this site after a gap, but the site runs with `-F`.
     pub(super) fn check_flush(&self, flushes: bool) -> Result<()> {
         let reason = "the other site refuses flush_all (-F): remove on_gap = \"flush\"";
         if flushes && !self.allows_flush { Err(Error::fatal(reason)) } else { Ok(()) }

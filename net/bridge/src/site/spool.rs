@@ -31,7 +31,7 @@ pub(super) struct Spool {
     folder: PathBuf,
     /// Locked while it is written, so that no older head replaces a newer one.
     head_file: Mutex<File>,
-    /// Only for the free space.
+    /// Used only to ask for the free space of the disk.
     directory: File,
     /// Locked during a sync, so that a second one waits for the files of the first.
     sync_has_failed: Mutex<bool>,
@@ -194,7 +194,7 @@ impl Spool {
 
     pub fn set_flushed(&self, offset: u64) {
         if std::mem::replace(&mut self.state().head.flushed, offset) != offset {
-            // After an error, the next head has it.
+            // If this fails, the next write of the head saves the offset.
             let _ = self.write_head(false);
         }
     }

@@ -134,11 +134,11 @@ impl<'a> Shares<'a> {
     }
 
     /// Moves slots until each group has its share. Those of leaving groups come first. Among equal
-    /// moves, that of the last groups is chosen.
+    /// moves, the one between the last groups in the list is chosen.
     pub fn balance_slots(&self, view: &View<'_>) -> Option<Transfer> {
         let balances = self.next.settings.balance != Balancing::Off && !self.is_guess;
         let targets = || self.idle.iter().rev().filter(|share| share.is_target);
-        // No target can take more from any source than one of these.
+        // These two targets bound what any source can move, so most sources are skipped.
         let roomiest = [true, false]
             .map(|is_low| targets().filter(|it| it.is_low() == is_low).max_by_key(|it| it.room()));
         let (mut best, mut best_rank) = (None, (false, 0));

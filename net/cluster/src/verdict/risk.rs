@@ -108,7 +108,7 @@ pub(super) fn worst_failures(sight: &Sight<'_>) -> Vec<FailureCost> {
             }
         }
         alive().for_each(|node| _ = hit.entry(unit.of(sight, node.id)).or_default());
-        // Only the first node of each unit finds its entry.
+        // The entry is removed, so each unit is evaluated once, for its first node.
         let costs = alive()
             .filter_map(|it| Some(baseline.cost(unit, it, &hit.remove(&unit.of(sight, it.id))?)));
         costs.min_by_key(|cost| std::cmp::Reverse((cost.harm(), cost.stops_failover)))

@@ -75,12 +75,12 @@ impl<'a> Sight<'a> {
         self.unreachable.get(&from).is_some_and(|missing| missing.contains(&to))
     }
 
-    /// The nodes of which this one reports that they do not answer.
+    /// The nodes that `from` reports as not answering.
     pub(super) fn missed_by(&self, from: NodeId) -> impl Iterator<Item = NodeId> {
         self.unreachable.get(&from).into_iter().flatten().copied()
     }
 
-    /// The nodes with which this one reports a trouble, although they run and answer it.
+    /// The nodes with which `from` reports this trouble, although they run and answer it.
     pub(super) fn troubled(&self, trouble: LinkTrouble, from: NodeId) -> Vec<NodeId> {
         let is_trouble = |to: &NodeId| self.is_alive(*to) && !self.misses(from, *to);
         match self.heard.get(&from) {

@@ -97,8 +97,8 @@ impl Peers {
     }
 }
 
-/// Limits the concurrent attempts to connect. One to a dead machine takes seconds, so those have a
-/// queue of their own, and a voter waits in none.
+/// Limits the concurrent attempts to connect. An attempt to reach a dead machine takes seconds, so
+/// such attempts have their own queue. Attempts to reach a voter are never queued.
 struct DialQueues {
     dial: Dial,
     ordinary: Semaphore,
