@@ -14,4 +14,7 @@ export PATH="$directory:$PATH"
 MEMCACHED_PORT_FILENAME="$directory/ports" memcached -t 2 -l '127.0.0.1:11211,[::1]:11211,127.0.0.1:5000' &
 memcached -t 2 -s /tmp/memcached.sock &
 until [ -s "$directory/ports" ] && [ -S /tmp/memcached.sock ]; do sleep 0.02; done
+# As in memcached, records expire at whole seconds. gomemcache touches a record with 2 s to live after 1 s, which is
+# too late if it was written at the end of a second. So the command begins early in one.
+until [ "$(date +%1N)" = 0 ]; do sleep 0.02; done
 exec "$@"
