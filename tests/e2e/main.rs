@@ -53,6 +53,8 @@ mod http;
 mod inspection;
 /// The writers of the test kit, which must notice wrong records.
 mod kit;
+/// Clusters of more than 64 nodes.
+mod large;
 /// Writes to the shards of sleeping workers.
 mod lent_shards;
 /// Many connections, too many, idle ones, and ones that never read.

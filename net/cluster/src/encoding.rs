@@ -5,6 +5,7 @@
 //! Every list and text has a limit, so untrusted input is safe to decode. There is one encoding for
 //! each value in each format. [`Writer`] and [`Reader`] hide the differences between the formats.
 
+mod large;
 mod message;
 mod moves;
 mod topology;
@@ -21,7 +22,7 @@ pub use voter_file::{VOTER_FILE_BYTES, VOTER_FILE_BYTES_MAX, VoterFile, VoterFil
 use crate::format::{self, FormatMismatch, FormatRange, OptionalFields};
 use crate::ids::Address;
 use crate::topology::Topology;
-use crate::topology::limits::ADDRESS_BYTES_MAX;
+use crate::topology::limits::{ADDRESS_BYTES_MAX, entries_max};
 
 /// Bytes of a frame before its payload: the length of the payload and its checksum (CRC-32C).
 pub const FRAME_HEADER_BYTES: usize = 8;
@@ -65,15 +66,23 @@ fn open_frame(bytes: &[u8], payload_bytes_max: usize) -> Result<&[u8], DecodeErr
     }
 }
 
+#[derive(Default)]
 struct Writer {
     bytes: Vec<u8>,
     format: u16,
+    /// Where a piece begins that can change on its own. `None`: nobody needs to know.
+    cuts: Option<Vec<usize>>,
 }
 
 impl Writer {
     /// Begins a frame. [`Writer::into_frame`] completes it.
     fn frame(format: u16) -> Self {
-        Self { bytes: vec![0; FRAME_HEADER_BYTES], format }
+        Self { bytes: vec![0; FRAME_HEADER_BYTES], format, cuts: None }
+    }
+
+    fn cut(&mut self) -> &mut Self {
+        self.cuts.iter_mut().for_each(|cuts| cuts.push(self.bytes.len()));
+        self
     }
 
     fn into_frame(mut self) -> Vec<u8> {
@@ -93,6 +102,11 @@ impl Writer {
     }
 
     pub fn u16(&mut self, value: u16) -> &mut Self {
+        self.bytes.extend(value.to_le_bytes());
+        self
+    }
+
+    fn u32(&mut self, value: u32) -> &mut Self {
         self.bytes.extend(value.to_le_bytes());
         self
     }
@@ -148,9 +162,11 @@ impl Writer {
     }
 
     fn topology(&mut self, topology: &Topology) -> &mut Self {
-        let bytes = topology.encode();
-        self.bytes.extend((bytes.len() as u32).to_le_bytes());
-        self.bytes.extend(bytes);
+        self.blob(&topology.encode())
+    }
+
+    fn blob(&mut self, bytes: &[u8]) -> &mut Self {
+        self.u32(bytes.len() as u32).bytes.extend(bytes);
         self
     }
 }
@@ -192,6 +208,10 @@ impl<'a> Reader<'a> {
 
     pub fn u16(&mut self) -> Result<u16, DecodeError> {
         self.bytes().map(u16::from_le_bytes)
+    }
+
+    fn u32(&mut self) -> Result<u32, DecodeError> {
+        self.bytes().map(u32::from_le_bytes)
     }
 
     pub fn u64(&mut self) -> Result<u64, DecodeError> {
@@ -276,8 +296,16 @@ impl<'a> Reader<'a> {
     }
 
     fn topology(&mut self) -> Result<Arc<Topology>, DecodeError> {
-        let length = u32::from_le_bytes(self.bytes()?) as usize;
-        Topology::decode(self.take(length)?, self.formats).map(Arc::new)
+        Topology::decode(self.blob()?, self.formats).map(Arc::new)
+    }
+
+    fn blob(&mut self) -> Result<&'a [u8], DecodeError> {
+        let length = self.u32()?;
+        self.take(length as usize)
+    }
+
+    fn entries_max(&self) -> usize {
+        entries_max(self.format)
     }
 
     /// Checks that nothing follows.

@@ -6,7 +6,7 @@
 //! |---|---|
 //! | 2 | counts and group ids of 8 bits; a topology has at most 64 KiB |
 //! | 3 | counts and group ids of 16 bits; at most 1 MiB; [`OptionalFields`] |
-//! | 4 | the bytes of format 3; all nodes know checks of copies, replica reads, proxies and sites |
+//! | 4 | the bytes of format 3; checks of copies, replica reads, proxies and sites; 1,024 nodes |
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -18,6 +18,8 @@ pub(crate) const FIRST: u16 = 2;
 pub(crate) const WIDE: u16 = 3;
 /// The first format whose nodes answer checks and proxies, and know sites.
 pub const READS: u16 = 4;
+/// The first format with more than 64 nodes, and with queries, surveys and changes of a topology.
+pub const LARGE: u16 = 4;
 
 /// Consecutive formats, including both ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

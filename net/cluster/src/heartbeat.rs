@@ -122,6 +122,14 @@ impl NodeLoad {
         let step = (limit / 16).max(1);
         reachable.filter(|bytes| *bytes < limit).map_or(limit, |bytes| (bytes / step).max(1) * step)
     }
+
+    /// The bytes of a primary with this load for which a smaller replica has no room.
+    pub(crate) fn excess_over(self, replica: Self) -> u64 {
+        let room = replica.memory_bytes;
+        // Zero is no report. Nodes of about the same size differ as two full caches always do.
+        let is_smaller = room > 0 && room < self.memory_bytes / 10 * 9;
+        if is_smaller { self.record_bytes.saturating_sub(room) } else { 0 }
+    }
 }
 
 /// Requests and their bytes per second, estimated from samples.

@@ -71,6 +71,11 @@ impl Lease {
         }
     }
 
+    /// Whether a majority has answered the newest heartbeat.
+    pub(crate) fn is_answered(&self) -> bool {
+        self.in_flight.back().is_some_and(|newest| Some(newest.sent_at) == self.heard_at)
+    }
+
     /// Renews the lease because an external store showed the node as up, in reply to a request that
     /// was sent at this time.
     pub(crate) fn renew(&mut self, sent_at: Time) {

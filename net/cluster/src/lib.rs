@@ -23,12 +23,14 @@
 //! troubles                        failures between nodes whose heartbeats arrive
 //! fields location                 the fields of format 3; which nodes fail together
 //! topology                        the record: nodes, groups, slots, hand-overs, settings
+//! change news flapping            differences between topologies, who gets them, and how often
 //! locks                           fencing tokens, and the slots that may grant a lock
 //! reads                           reads from copies and replicas, and the topology of a proxy
 //! heartbeat difference            the reports that nodes send to the voters
 //! register store                  where the topology is stored: Paxos, or an external store
 //! lease ownership observations    one node's lease, its slots, and its view of the other nodes
 //! contacts standing               the addresses that answer it, and whether it may vote
+//! probes survey                   whom it hears in a large cluster, and what voters pass on
 //! restart                         its claim on the role whose records it has saved
 //! warming                         the slots whose missing keys it may read from other servers
 //! plan command                    changes of the topology: by the leader, by an operator
@@ -42,12 +44,14 @@
 //! `docs/internals/cluster.md` explains the protocol. "Section N" in a comment refers to that page.
 #![forbid(unsafe_code)]
 
+mod change;
 mod command;
 mod contacts;
 mod difference;
 pub mod duties;
 mod encoding;
 mod fields;
+mod flapping;
 mod format;
 mod heartbeat;
 mod ids;
@@ -55,10 +59,12 @@ mod lease;
 mod location;
 pub mod locks;
 pub mod move_plan;
+mod news;
 mod node;
 mod observations;
 mod ownership;
 mod plan;
+mod probes;
 mod random;
 pub mod reads;
 mod register;
@@ -67,12 +73,14 @@ pub mod settings;
 mod standing;
 pub mod status;
 mod store;
+mod survey;
 pub mod timing;
 mod topology;
 mod troubles;
 pub mod verdict;
 mod warming;
 
+pub use change::TopologyChange;
 pub use command::{PlacementCommand, PlacementError};
 pub use difference::MoveDifference;
 pub use encoding::{
@@ -93,12 +101,14 @@ pub use node::{
 pub use observations::Observations;
 pub use ownership::{Assignment, ServedSlots};
 pub use plan::{FormatTooOld, Founder, NodeFormats, first_topology, forecast, plan};
+pub use probes::PROBES_PER_ROUND;
 pub use register::{
     AcceptedProposal, Ballot, Proposer, ProposerEvent, RegisterReply, RegisterRequest, VoteOutcome,
     Voter, VoterState, VoterWrite,
 };
 pub use restart::{Claim, DropReason, NoClaim};
 pub use store::{Revision, StoreContent, StoreReply, StoreRequest};
+pub use survey::{SurveyScope, VoterSurvey};
 pub use topology::{
     Balancing, ControlPlane, Group, Handover, HandoverToken, IndexedList, Member, MoveReason,
     Placement, Settings, SlotMap, SlotPin, SlotRange, Topology, Transfer, VoterEntry,

@@ -12,6 +12,8 @@ mod messages;
 mod options;
 mod recovering;
 mod restarts;
+mod surveys;
+mod topologies;
 mod warming;
 
 use std::collections::BTreeSet;
@@ -29,25 +31,28 @@ pub use restarts::StopError;
 use crate::contacts::Contacts;
 use crate::difference::MoveDifference;
 use crate::format::OptionalFields;
-use crate::heartbeat::{CopyProgress, Heartbeat, NodeReport, SettingsRequest, Silence};
+use crate::heartbeat::{CopyProgress, Heartbeat, NodeReport, Silence};
 use crate::ids::{Address, ClusterId, NodeId, Time, VoterId};
 use crate::lease::Lease;
-use crate::locks::{self, LockView, quiet};
+use crate::locks::{LockView, quiet};
+use crate::news::News;
 use crate::observations::Observations;
 use crate::ownership::{Ownership, ServedSlots};
+use crate::probes::Probes;
 use crate::random::Random;
 use crate::register::VoterState;
 use crate::restart::{Claim, Restart};
 use crate::standing::Standing;
+use crate::survey::{Surveyed, Surveyor};
 use crate::timing;
 use crate::topology::{HandoverToken, SlotRange, Topology, WithoutMajority};
 use crate::warming::WarmableSlots;
 
 /// The state machine of a node.
 ///
-/// Call [`tick`](Self::tick) every 10 ms, pass each message to [`receive`](Self::receive), and
-/// after every call execute the effects from [`take_effects`](Self::take_effects). All times are
-/// readings of this node's clock.
+/// Call [`tick`](Self::tick) at [`next_tick`](Self::next_tick), pass each message to
+/// [`receive`](Self::receive), and after every call execute the effects from
+/// [`take_effects`](Self::take_effects). All times are readings of this node's clock.
 ///
 /// Workers execute the commands for [`served_slots`](Self::served_slots) until
 /// [`serves_until`](Self::serves_until). The state machines in [`duties`](crate::duties) request
@@ -66,6 +71,10 @@ pub struct ClusterNode {
     backend: Backend,
     observations: Observations,
     contacts: Contacts,
+    probes: Probes,
+    news: News,
+    surveyor: Surveyor,
+    surveyed: Surveyed,
     standing: Standing,
     restart: Restart,
     profile_fields: OptionalFields,
@@ -74,9 +83,18 @@ pub struct ClusterNode {
     report: NodeReport,
     differences: Vec<MoveDifference>,
     heartbeat_number: u64,
+    /// What the nodes that do not vote got last.
+    last_heartbeat: Option<Heartbeat>,
+    /// Whether the next heartbeat is expedited.
+    has_news: bool,
     next_heartbeat: Time,
     /// When the nodes that do not vote get a heartbeat again.
     next_probe: Time,
+    /// When the leader may plan again.
+    next_plan: Time,
+    ticked_at: Time,
+    /// Since when the topology has this node as a voter.
+    votes_since: Option<Time>,
     /// When the node learned its first topology.
     joined_at: Time,
     /// When the node applied its newest topology.
@@ -124,10 +142,17 @@ impl ClusterNode {
             joining: Joining::new(options.introduction(backend.voter()), options.shared_name),
             profile_fields: options.fields(backend.voter()),
             contacts: Contacts::default(),
+            probes: Probes::default(),
+            news: News::default(),
+            surveyor: Surveyor::default(),
+            surveyed: Surveyed::default(),
             standing: Standing::default(),
             restart,
             is_blocked: false,
             next_probe: now,
+            next_plan: now,
+            ticked_at: Time::ZERO,
+            votes_since: None,
             unannounced: None,
             ownership: Ownership::new(options.node),
             warmable: WarmableSlots::default(),
@@ -138,6 +163,8 @@ impl ClusterNode {
             report: NodeReport::default(),
             differences: vec![],
             heartbeat_number: 0,
+            last_heartbeat: None,
+            has_news: false,
             next_heartbeat: now,
             joined_at: now,
             applied_at: now,
@@ -298,15 +325,31 @@ impl ClusterNode {
         reason.filter(|_| self.topology().is_none())
     }
 
+    /// When the timers must run again. Most nodes of a large cluster have only one: the heartbeat.
+    pub fn next_tick(&self) -> Time {
+        let has_store = matches!(self.backend, Backend::Store(_));
+        match self.topology().is_none_or(|known| has_store || self.probes_all(known)) {
+            true => self.ticked_at + timing::TICK,
+            false => self.next_heartbeat.min(self.ticked_at + timing::HEARTBEAT_INTERVAL),
+        }
+    }
+
     /// Runs the timers: failure detection, heartbeats and planning.
     pub fn tick(&mut self, now: Time) {
+        self.ticked_at = now;
         if let Some(topology) = self.topology().cloned() {
             if self.warmable.tick(&self.observations, now) {
                 self.effects.push(Effect::Publish);
             }
             self.standing.tick(now);
             self.observations.tick(&topology, now);
-            self.contacts.tick(self.options.node, &topology, &self.observations, now);
+            // In a large cluster, whatever visits all members runs less often.
+            let due = self.contacts.last_tick + timing::HEARTBEAT_INTERVAL / 2;
+            let is_due = self.is_full_mesh(&topology) || now >= due;
+            if is_due {
+                let reach = (self.probes_all(&topology), !self.lacks_majority(now));
+                self.contacts.tick(self.id(), reach, &topology, &self.observations, now);
+            }
             if !self.is_judge(&topology, now) || self.is_deaf(now) {
                 self.observations.suspend_judgement(now);
             }
@@ -314,7 +357,7 @@ impl ClusterNode {
             self.expedite_heartbeat(silence != self.silence, now);
             self.silence = silence;
             self.watch_store(&topology, now);
-            self.needs_plan = true;
+            self.needs_plan |= is_due || now < self.applied_at + timing::LINK_TIMEOUT;
         } else if now >= self.next_heartbeat {
             self.next_heartbeat = now + timing::HEARTBEAT_INTERVAL;
             self.look_for_cluster(now);
@@ -332,7 +375,8 @@ impl ClusterNode {
                 self.next_heartbeat = now + timing::HEARTBEAT_INTERVAL;
                 self.send_heartbeat(&topology, now);
                 self.share_activities(&topology);
-            } else if std::mem::take(&mut self.needs_plan) {
+            } else if now >= self.next_plan && std::mem::take(&mut self.needs_plan) {
+                self.next_plan = now + timing::spreading_time(topology.nodes.len());
                 self.lead(&topology, now);
             } else {
                 return;
@@ -361,7 +405,7 @@ impl ClusterNode {
     /// Makes the next heartbeat due at once if the report has changed.
     fn expedite_heartbeat(&mut self, has_changed: bool, now: Time) {
         if has_changed {
-            self.next_heartbeat = self.next_heartbeat.min(now);
+            (self.next_heartbeat, self.has_news) = (self.next_heartbeat.min(now), true);
         }
     }
 
@@ -402,18 +446,21 @@ impl ClusterNode {
     /// Whether a voter answers that has a majority itself. It passes this node's reports on and
     /// sends it each topology, which is enough for a node that needs no lease.
     fn has_informed_voter(&self, now: Time) -> bool {
-        let mut voters = self.informed_nodes(now).filter_map(|heard| heard.voter);
-        voters.any(|id| self.topology().is_some_and(|known| known.voter(id).is_some()))
+        let voters = self.topology().into_iter().flat_map(|known| &known.voters);
+        let mut heard = voters.flat_map(|voter| self.observations.recent_of_voter(voter.id, now));
+        heard.any(|heard| self.is_informed(heard, now))
     }
 
     /// The heartbeats of other nodes that answer this one, and that a majority of voters answers.
     fn informed_nodes(&self, now: Time) -> impl Iterator<Item = &Heartbeat> {
-        self.observations.recent_heartbeats(now).filter(move |heard| {
-            heard.node != self.id()
-                && heard.fields.machine().is_some()
-                && !heard.fields.condition().lacks_majority
-                && self.contacts.has_just_answered(&heard.address, now)
-        })
+        self.observations.recent_heartbeats(now).filter(move |heard| self.is_informed(heard, now))
+    }
+
+    fn is_informed(&self, heard: &Heartbeat, now: Time) -> bool {
+        heard.node != self.id()
+            && heard.fields.machine().is_some()
+            && !heard.fields.condition().lacks_majority
+            && self.contacts.has_just_answered(&heard.address, now)
     }
 
     /// Whether this node is a voter that a majority answers.
@@ -446,48 +493,5 @@ impl ClusterNode {
     /// older one. [`recover`](Self::recover) writes it again.
     pub fn has_lost_topology(&self) -> bool {
         matches!(&self.backend, Backend::Store(store) if store.lost().is_some())
-    }
-
-    /// Applies a topology that is committed, if it is newer.
-    fn apply(&mut self, topology: &Arc<Topology>, now: Time) {
-        let old = self.topology().cloned();
-        if old
-            .as_ref()
-            .is_some_and(|old| old.cluster != topology.cluster || old.epoch >= topology.epoch)
-        {
-            return;
-        }
-        if old.is_none() {
-            self.joined_at = now;
-        }
-        let has_lease = now < self.lease_ends_at();
-        if !has_lease && old.as_ref().is_some_and(|old| locks::delays_grants(old, self.id())) {
-            self.effects.push(Effect::DoubtWaitingWrites);
-        }
-        self.observations.learn(old.as_deref(), topology, now);
-        self.learn_warmable(old.as_deref(), topology, now);
-        self.contacts.learn(topology, now);
-        let own = topology.voter(self.voter()).filter(|_| !self.options.listed.is_empty());
-        let recorded = own.map(|own| &own.address).filter(|it| **it != self.options.address);
-        self.standing.learn(recorded, now);
-        self.applied_at = now;
-        let (node, seed) = (self.options.node, self.random.next());
-        let write = self.backend.learn(topology, node, seed, now);
-        self.effects.extend(write.map(Effect::Persist));
-        let is_done = |request: &SettingsRequest| request.term != topology.settings_term;
-        self.report.settings = self.report.settings.take().filter(|request| !is_done(request));
-        self.report.ready = self.report.ready.filter(|token| topology.handover(*token).is_some());
-        self.ownership.apply(topology.clone());
-        // Before the role changes, so that the first write already waits for the right replicas.
-        self.effects.extend([Effect::Applied(topology.clone()), Effect::Publish]);
-        self.follow_restart_orders(topology);
-        self.reassign();
-        self.needs_plan = true;
-        self.expedite_heartbeat(true, now);
-    }
-
-    fn reassign(&mut self) {
-        let role = self.restart.may_take_role().then(|| self.ownership.reassign()).flatten();
-        self.effects.extend(role.map(|(number, role)| Effect::SetRole(number, role)));
     }
 }

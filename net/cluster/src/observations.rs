@@ -1,11 +1,12 @@
 //! One node's view of all nodes: their latest heartbeats, and when it learned of each change of the
 //! topology. Failure detection and planning are based on this.
 //!
-//! Every node keeps this, so a new leader can act at once.
+//! Every voter hears all nodes, so a new leader can act at once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use crate::flapping::Flapping;
 use crate::heartbeat::{CopyProgress, Heartbeat, NodeActivity, NodeReport, Silence};
 use crate::ids::{Address, Epoch, GroupId, NodeId, Time, VoterId};
 use crate::location::Location;
@@ -37,6 +38,11 @@ pub struct Observations {
     learned_at: Time,
     /// The term of a quiet period, and since when all nodes that are up have known it.
     quiet: Option<(Epoch, Time)>,
+    /// The `oldest_epoch` of the last survey.
+    surveyed_epoch: Epoch,
+    /// When the nodes that have left are forgotten next.
+    next_pruning: Time,
+    pub(crate) flapping: Flapping,
     /// The wall clock of this node. It may be wrong.
     pub(crate) unix_seconds: u64,
     last_tick: Time,
@@ -98,6 +104,9 @@ impl Observations {
             hot_pins: BTreeMap::new(),
             learned_at: now,
             quiet: None,
+            surveyed_epoch: 0,
+            next_pruning: now,
+            flapping: Flapping::default(),
             unix_seconds: 0,
             last_tick: now,
         }
@@ -144,6 +153,11 @@ impl Observations {
         needs_plan
     }
 
+    /// Records that a voter has heard this epoch, or a newer one, from all nodes that are up.
+    pub(crate) fn record_oldest_epoch(&mut self, epoch: Epoch) {
+        self.surveyed_epoch = epoch;
+    }
+
     /// Gives every node the whole failure timeout again. Call this while this node does not vote or
     /// has no majority: then the others are deaf or quiet for the same reason.
     pub(crate) fn suspend_judgement(&mut self, now: Time) {
@@ -174,11 +188,12 @@ impl Observations {
         self.locations = new.nodes.iter().map(locate).collect();
         new.voters.iter().for_each(|voter| _ = self.voters.entry(voter.id).or_insert(now));
         old.into_iter().for_each(|old| self.note_ended_handovers(old, new, now));
+        old.into_iter().for_each(|old| self.flapping.learn(old, new, now));
         self.retries.retain(|(source, target), _| {
             new.group(*source).is_some() && new.group(*target).is_some()
         });
-        self.handovers
-            .retain(|number, _| new.handovers.iter().any(|handover| handover.number == *number));
+        let numbers: BTreeSet<u64> = new.handovers.iter().map(|it| it.number).collect();
+        self.handovers.retain(|number, _| numbers.contains(number));
         for handover in &new.handovers {
             self.handovers.entry(handover.number).or_insert(Progress {
                 highest_bytes: 0,
@@ -198,8 +213,8 @@ impl Observations {
         if old.settings_term != new.settings_term {
             return self.retries.clear();
         }
-        let ended = old.handovers.iter().filter(|old| !new.handovers.contains(old));
-        for handover in ended {
+        let kept: BTreeSet<u64> = new.handovers.iter().map(|it| it.number).collect();
+        for handover in old.handovers.iter().filter(|old| !kept.contains(&old.number)) {
             let (groups, is_done) = match handover.transfer {
                 Transfer::Slots { source: None, .. } => continue,
                 Transfer::Slots { range, source: Some(source), target, .. } => {
@@ -221,7 +236,7 @@ impl Observations {
         }
     }
 
-    /// Call this at least every 50 ms. A longer gap means that this node was suspended, so it does
+    /// Call this at least every 100 ms. A longer gap means that this node was suspended, so it does
     /// not count as silence of the others.
     pub fn tick(&mut self, topology: &Topology, now: Time) {
         let gap = now.saturating_sub(self.last_tick);
@@ -231,6 +246,22 @@ impl Observations {
         }
         self.last_tick = now;
         self.watch_quiet(topology, now);
+        if now >= self.next_pruning {
+            self.next_pruning = now + 20 * timing::spreading_time(topology.nodes.len());
+            self.prune(topology, now);
+        }
+        let activities = self.activities.values().take_while(|_| !topology.handovers.is_empty());
+        for copy in activities.filter_map(|activity| activity.copy) {
+            if let Some(progress) = self.handovers.get_mut(&copy.handover)
+                && copy.received_bytes > progress.highest_bytes
+            {
+                (progress.highest_bytes, progress.since) = (copy.received_bytes, now);
+            }
+        }
+    }
+
+    /// Forgets the nodes and voters that are not in the topology, and have long been silent.
+    fn prune(&mut self, topology: &Topology, now: Time) {
         let is_recent = |at: Time| now.saturating_sub(at) < timing::GIVE_UP_AFTER;
         let count = self.nodes.len();
         self.nodes.retain(|id, heard| is_recent(heard.received_at) || topology.node(*id).is_some());
@@ -242,24 +273,23 @@ impl Observations {
         if self.activities.len() > self.nodes.len() {
             self.activities.retain(|id, _| self.nodes.contains_key(id));
         }
-        for copy in self.activities.values().filter_map(|activity| activity.copy) {
-            if let Some(progress) = self.handovers.get_mut(&copy.handover)
-                && copy.received_bytes > progress.highest_bytes
-            {
-                (progress.highest_bytes, progress.since) = (copy.received_bytes, now);
-            }
-        }
     }
 
     /// A node that lacks the term still has a lease, and may grant locks until it learns of it.
     fn watch_quiet(&mut self, topology: &Topology, now: Time) {
         let Some(term) = topology.fields.quiet_period().map(|period| period.term) else { return };
-        let knows = |node: &Member| self.heartbeat(node.id).is_some_and(|it| it.epoch >= term);
         if self.quiet.is_none_or(|(known, _)| known != term)
-            && topology.nodes.iter().filter(|node| node.is_up).all(knows)
+            && self.surveyed_epoch.max(self.oldest_epoch(topology)) >= term
         {
             self.quiet = Some((term, now));
         }
+    }
+
+    /// The lowest epoch that this node has heard from the nodes that are up.
+    pub(crate) fn oldest_epoch(&self, topology: &Topology) -> Epoch {
+        let up = topology.nodes.iter().filter(|node| node.is_up);
+        let epochs = up.map(|node| self.heartbeat(node.id).map_or(0, |heard| heard.epoch));
+        epochs.fold(topology.epoch, Epoch::min)
     }
 
     /// How long all nodes that are up have known the quiet period with this term.
@@ -291,6 +321,11 @@ impl Observations {
     /// The newest heartbeat of a node.
     pub fn heartbeat(&self, node: NodeId) -> Option<&Heartbeat> {
         self.nodes.get(&node)?.heartbeat.as_ref()
+    }
+
+    /// The time since the newest heartbeat of a node has arrived.
+    pub(crate) fn age(&self, node: NodeId, now: Time) -> Duration {
+        self.nodes.get(&node).map_or(Duration::MAX, |it| now.saturating_sub(it.received_at))
     }
 
     /// All newest heartbeats that are not older than the failure timeout, except those of deaf
@@ -331,6 +366,17 @@ impl Observations {
         live.max_by_key(|heard| heard.received_at)?.heartbeat.as_ref()
     }
 
+    /// Those of [`Self::recent_heartbeats`] that have the id of a voter.
+    pub(crate) fn recent_of_voter(
+        &self,
+        voter: VoterId,
+        now: Time,
+    ) -> impl Iterator<Item = &Heartbeat> {
+        let senders = self.senders(&self.votes, voter);
+        let recent = senders.filter(move |it| now < it.received_at + timing::LINK_TIMEOUT);
+        recent.filter_map(|heard| heard.heartbeat.as_ref())
+    }
+
     /// The nodes that have `key` in one of the indexes.
     fn senders<'a, K: Ord + Clone>(
         &'a self,
@@ -344,10 +390,20 @@ impl Observations {
     /// Whether another process has been heard at the address of a member since this one. A late
     /// heartbeat of a predecessor does not count.
     pub(crate) fn has_successor(&self, member: &Member) -> bool {
-        let Some(own) = self.nodes.get(&member.id) else { return false };
+        self.successor_heard_at(member).is_some()
+    }
+
+    /// Whether that process was heard within the last three seconds.
+    pub(crate) fn has_recent_successor(&self, member: &Member, now: Time) -> bool {
+        self.successor_heard_at(member).is_some_and(|at| now < at + 3 * timing::LINK_TIMEOUT)
+    }
+
+    fn successor_heard_at(&self, member: &Member) -> Option<Time> {
+        let own = self.nodes.get(&member.id)?;
         let own_address = own.heartbeat.as_ref().map_or(&member.address, |own| &own.address);
-        let mut others = self.senders(&self.addresses, own_address.clone());
-        others.any(|other| other.received_at > own.received_at + timing::FAILURE_TIMEOUT)
+        let others = self.senders(&self.addresses, own_address.clone());
+        let last = others.map(|other| other.received_at).max();
+        last.filter(|at| *at > own.received_at + timing::FAILURE_TIMEOUT)
     }
 
     /// Where a member of the newest topology runs.

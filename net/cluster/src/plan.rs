@@ -36,6 +36,10 @@ use crate::topology::{Group, Member, Topology, Transfer};
 /// change.
 type Rule = fn(&View<'_>, &mut Topology) -> bool;
 
+/// A rule whose cases are costly handles at most this number in one plan. The numbers of hand-overs
+/// depend on it, so it can never change.
+const CASES_MAX: usize = 64;
+
 /// When a rule applies.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Applies {
@@ -47,9 +51,8 @@ enum Applies {
 }
 
 /// The most urgent changes come first. Each rule terminates: it makes its own precondition false.
-const RULES: [(Rule, Applies); 27] = [
-    (failures::mark_down, Always),
-    (failures::mark_up, Always),
+const RULES: [(Rule, Applies); 26] = [
+    (failures::change_states, Always),
     (failures::promote, Always),
     (groups::change_in_sync, Always),
     (handovers::commit, Always),
@@ -77,6 +80,10 @@ const RULES: [(Rule, Applies); 27] = [
     (load::pin_hot_slots, UnlessStopped),
 ];
 
+/// The rules up to `voters::change`. In a large cluster the others wait until most nodes have the
+/// present topology, so that a series of changes cannot outrun slow nodes.
+const URGENT_RULES: usize = 14;
+
 /// The topology that `leader` should propose now, if any. It names `leader` as the leader.
 pub fn plan(
     topology: &Topology,
@@ -87,7 +94,8 @@ pub fn plan(
     let view = View::new(topology, observations, observations.agreed_silence(topology, now), now);
     let mut next = Topology { epoch: topology.epoch + 1, leader, ..topology.clone() };
     let skipped = if restarts::is_stopped(&view) { UnlessStopped } else { OnlyIfStopped };
-    let mut rules = RULES.iter().filter(|(_, applies)| *applies != skipped);
+    let count = if view.is_spreading() { URGENT_RULES } else { RULES.len() };
+    let mut rules = RULES[..count].iter().filter(|(_, applies)| *applies != skipped);
     let has_changed = rules.any(|(rule, _)| rule(&view, &mut next));
     if !has_changed && topology.leader == leader {
         return None;

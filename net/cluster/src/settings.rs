@@ -12,7 +12,7 @@ use crate::fields::SITE_MAX;
 use crate::ids::Address;
 use crate::locks::{FLOOR_MAX, floor_at};
 use crate::timing::READ_WAIT_MAX;
-use crate::topology::limits::{ADDRESS_BYTES_MAX, NODES_MAX};
+use crate::topology::limits::{ADDRESS_BYTES_MAX, FOUNDERS_MAX};
 use crate::topology::{Balancing, Settings, WithoutMajority};
 
 /// The settings that operators can change.
@@ -58,7 +58,7 @@ const LOCK_TTL_SECONDS_MAX: u32 = 3600;
 /// Errors: there is no such setting, or the value is not valid for it.
 pub fn set(settings: &mut Settings, name: &str, value: &str) -> Result<(), String> {
     let replicas = || {
-        let most = NODES_MAX as u8 - 1;
+        let most = FOUNDERS_MAX as u8 - 1;
         let replicas = value.parse().ok().filter(|replicas| *replicas <= most);
         replicas.ok_or_else(|| format!("{name} takes 0 to {most}, not {value}"))
     };

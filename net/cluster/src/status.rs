@@ -9,11 +9,10 @@ use crate::ids::{NodeId, Time};
 use crate::locks::quiet;
 use crate::node::ClusterNode;
 use crate::settings;
-use crate::topology::limits::NODES_MAX;
 use crate::topology::{
     ControlPlane, Group, Handover, Member, MoveReason, SlotPin, SlotRange, Topology, Transfer,
 };
-use crate::verdict::{ClusterVerdict, GroupVerdict, RestartStage, Sight};
+use crate::verdict::{ClusterVerdict, GroupVerdict, RestartStage, Sight, refusal};
 pub use results::{
     ClusterStatus, FormedCluster, GroupStatus, HandoverStatus, KeyOwner, LoadStatus, LockListing,
     MemberRole, MemberStatus, PinStatus, QuietSlots, SettingsChange, SlotsHandover,
@@ -57,7 +56,7 @@ pub fn describe(node: &ClusterNode, lags: &BTreeMap<NodeId, u64>, now: Time) -> 
         has_majority: verdict.has_majority,
         is_stopped: Some(topology.is_stopped()),
         etcd: etcd.map(str::to_owned),
-        rejected: rejection(node),
+        rejected: rejection(node, now),
         this_node: address(topology, node.id()).map(str::to_owned),
         settings: settings::describe(&topology.settings),
         warming: describe_warming(node, topology, &sight),
@@ -73,15 +72,9 @@ pub fn describe(node: &ClusterNode, lags: &BTreeMap<NodeId, u64>, now: Time) -> 
 }
 
 /// Why the cluster does not accept this node as a member, and what to do about it.
-pub fn rejection(node: &ClusterNode) -> Option<String> {
-    let topology = node.topology()?;
-    let up = topology.nodes.iter().filter(|member| member.is_up).count();
-    (up >= NODES_MAX && topology.node(node.id()).is_none()).then(|| {
-        format!(
-            "the cluster has the maximum of {NODES_MAX} nodes, so this node only forwards \
-             requests: drain and stop another node to let it join"
-        )
-    })
+pub fn rejection(node: &ClusterNode, now: Time) -> Option<String> {
+    let (text, advice) = refusal(node, node.topology()?, now)?;
+    Some(format!("{text} requests: {advice}"))
 }
 
 /// The slots that are still warmed, and those of them whose primaries cannot fetch at the moment.

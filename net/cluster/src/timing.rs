@@ -9,6 +9,12 @@ pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
 pub const FAILURE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Shortest time between two heartbeats to a node that does not vote.
 pub const PROBE_INTERVAL: Duration = Duration::from_millis(250);
+/// The usual time between them: they wait for the next heartbeat.
+pub const PROBE_ROUND: Duration = Duration::from_millis(300);
+/// Time between two ticks of a node.
+pub const TICK: Duration = Duration::from_millis(10);
+/// A duty that only a new topology can give work looks for it this often nevertheless.
+pub const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A link counts as broken when the other node has not answered for this time.
 pub const LINK_TIMEOUT: Duration = Duration::from_secs(1);
 /// A silent voter is replaced after this time, if another node can vote.
@@ -78,6 +84,12 @@ pub const READ_WAIT_MAX: Duration = Duration::from_millis(1500);
 pub const PROXY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A proxy that no node has answered for this time has lost its cluster.
 pub const PROXY_SILENCE_MAX: Duration = Duration::from_secs(3);
+
+/// How long a cluster of this size gets to learn a topology, and so the shortest time between
+/// two plans: none up to 64 nodes, and 96 ms for 1,024.
+pub fn spreading_time(nodes: usize) -> Duration {
+    Duration::from_micros(100) * nodes.saturating_sub(64) as u32
+}
 
 /// The length of a quiet period: the longest lock with a margin for clock drift, and a second for
 /// the lease with which a former primary may still grant one.

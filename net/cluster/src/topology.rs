@@ -20,8 +20,14 @@ use crate::ids::{Address, ClusterId, Epoch, GroupId, NodeId, VoterId};
 pub mod limits {
     /// Parts of the key space.
     pub const SLOTS: u16 = 16384;
-    /// Nodes of a cluster, including those that are down and not yet removed.
-    pub const NODES_MAX: usize = 64;
+    /// Nodes of a cluster that are up.
+    pub const NODES_MAX: usize = 1024;
+    /// The same with an external store, which every node may read ten times a second.
+    pub const STORE_NODES_MAX: usize = 256;
+    /// Nodes that form a cluster, and nodes of a cluster before format 4.
+    pub const FOUNDERS_MAX: usize = 64;
+    /// From this size on, voting is too much work for a node that also has clients.
+    pub const WITNESSES_ADVISED_FROM: usize = 257;
     /// Voters of a cluster.
     pub const VOTERS_MAX: usize = 5;
     /// Ranges of pinned slots. Half of them are reserved for operators.
@@ -32,6 +38,11 @@ pub mod limits {
     pub const ADDRESS_BYTES_MAX: usize = 259;
     /// Highest valid epoch. It is never reached, and low enough that arithmetic cannot overflow.
     pub const EPOCH_MAX: u64 = 1 << 48;
+
+    /// Entries in each list of a topology. A restarted node is listed twice for a while.
+    pub const fn entries_max(format: u16) -> usize {
+        if format < crate::format::LARGE { FOUNDERS_MAX } else { 2 * NODES_MAX }
+    }
 
     /// Bytes of an encoded topology in a format.
     pub const fn topology_bytes_max(format: u16) -> usize {
@@ -298,6 +309,20 @@ impl Topology {
     pub fn last_loss(&self) -> Option<Epoch> {
         let is_recorded = self.nodes.iter().all(|node| node.fields.memory_bytes().is_some());
         is_recorded.then(|| self.fields.last_loss().unwrap_or(0))
+    }
+
+    /// How many nodes may be up in a format.
+    pub fn nodes_max_in(&self, format: u16) -> usize {
+        match self.control_plane {
+            _ if format < crate::format::LARGE => limits::FOUNDERS_MAX,
+            ControlPlane::Register => limits::NODES_MAX,
+            ControlPlane::Store => limits::STORE_NODES_MAX,
+        }
+    }
+
+    /// The number of nodes that are up.
+    pub fn up_count(&self) -> usize {
+        self.nodes.iter().filter(|node| node.is_up).count()
     }
 
     /// The entry of a node.

@@ -17,6 +17,7 @@ mod traffic;
 
 use serde::{Deserialize, Serialize};
 
+pub(crate) use control::refusal;
 pub use local::LocalVerdict;
 pub use repair::RepairState;
 pub(crate) use restarts::RestartStage;
@@ -27,6 +28,7 @@ pub(crate) use sight::Sight;
 use crate::ids::{GroupId, NodeId, Time};
 use crate::node::ClusterNode;
 use crate::plan::future_transfers;
+use crate::survey::SurveyScope;
 use crate::topology::limits::SLOTS;
 use crate::topology::{Group, Member, Topology, Transfer};
 
@@ -176,12 +178,15 @@ impl ClusterVerdict {
         problems.extend(moves::problems(&sight));
         problems.extend(locks::problems(&sight));
         problems.extend(placement::problems(&sight, &next_failures));
-        problems.sort_by_key(|it| std::cmp::Reverse((control::stops_changes(it), it.health)));
+        // A partial view is the effect of another problem, if there is one.
+        problems.sort_by_key(|it| {
+            std::cmp::Reverse((control::stops_changes(it), it.health, it.kind != "partial_view"))
+        });
         let worst = problems.iter().map(|it| it.health).max().unwrap_or(ClusterHealth::Healthy);
         let health = if failing.anywhere > 0 { ClusterHealth::Failing } else { worst };
         let restart_waits_for = main_problem(&problems)
             .map(|problem| problem.text.clone())
-            .or_else(|| unfinished_work(node, topology).map(str::to_owned));
+            .or_else(|| unfinished_work(node, topology, now).map(str::to_owned));
         Self {
             health,
             failing_slots: failing.anywhere,
@@ -254,13 +259,15 @@ fn main_problem(problems: &[ClusterProblem]) -> Option<&ClusterProblem> {
 }
 
 /// Changes in progress that a restart would interrupt or make lossy.
-fn unfinished_work(node: &ClusterNode, topology: &Topology) -> Option<&'static str> {
+fn unfinished_work(node: &ClusterNode, topology: &Topology, now: Time) -> Option<&'static str> {
     let wanted = usize::from(topology.settings.replicas);
     let is_role = |transfer: &Transfer| matches!(transfer, Transfer::Role { .. });
     if topology.handovers.iter().any(|handover| is_role(&handover.transfer)) {
         Some("a primary hands its role over")
     } else if topology.groups.iter().any(|group| group.replicas.len() > wanted) {
         Some("a group exchanges a replica")
+    } else if !node.has_surveyed(SurveyScope::All, now) {
+        Some("no voter has passed on the state of all nodes")
     } else if wanted == 0 && future_transfers(topology, node.observations()).next().is_some() {
         Some("slots have yet to move, and there are no replicas")
     } else {

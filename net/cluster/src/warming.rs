@@ -16,7 +16,7 @@ use std::time::Duration;
 use crate::format::OptionalFields;
 use crate::ids::{Address, NodeId, Time};
 use crate::observations::Observations;
-use crate::topology::limits::NODES_MAX;
+use crate::topology::limits::FOUNDERS_MAX;
 use crate::topology::{HandoverToken, SlotRange, Topology, Transfer};
 
 /// How long a source names a hand-over, and how long its target waits for that.
@@ -97,7 +97,7 @@ impl WarmableSlots {
                 && covers(&self.slots, &slots)
                 && intersection(&owned, &slots).is_empty()
         });
-        if self.unwritten.len() < NODES_MAX {
+        if self.unwritten.len() < FOUNDERS_MAX {
             self.unwritten.extend(unwritten.map(|token| (token, now)));
         }
         self.slots = intersection(&self.slots, &owned);

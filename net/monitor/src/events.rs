@@ -1,6 +1,6 @@
 //! Turns the changes of a cluster's topology into sentences for operators.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -52,13 +52,19 @@ pub(crate) struct Event {
     pub notice: Notice,
 }
 
+type MembersById<'a> = BTreeMap<u64, &'a MemberLayout>;
+
 /// Describes the differences between two topologies, causes first.
 pub(crate) fn changes(before: &ClusterLayout, after: &ClusterLayout) -> Vec<Notice> {
+    let [old, new]: [MembersById<'_>; 2] =
+        [before, after].map(|layout| layout.members.iter().map(|it| (it.id, it)).collect());
+    let (members, primaries) = (after.members.iter(), before.primaries());
     let mut notices: Vec<Notice> =
-        after.members.iter().filter_map(|member| change_of_state(before, member)).collect();
-    notices.extend(after.members.iter().filter_map(|member| change_of_role(before, after, member)));
+        members.clone().filter_map(|member| change_of_state(&old, member)).collect();
+    notices.extend(members.clone().filter_map(|it| change_of_role((&old, &primaries), &new, it)));
+    let addresses: BTreeSet<&String> = members.map(|member| &member.address).collect();
     for gone in &before.members {
-        if after.members.iter().all(|member| member.address != gone.address) {
+        if !addresses.contains(&gone.address) {
             notices.push(Severity::Normal.notice(format!("{} was removed.", gone.address)));
         }
     }
@@ -67,8 +73,8 @@ pub(crate) fn changes(before: &ClusterLayout, after: &ClusterLayout) -> Vec<Noti
     notices
 }
 
-fn change_of_state(before: &ClusterLayout, member: &MemberLayout) -> Option<Notice> {
-    let (severity, what) = match (before.member(member.id).map(|old| old.is_up), member.is_up) {
+fn change_of_state(before: &MembersById<'_>, member: &MemberLayout) -> Option<Notice> {
+    let (severity, what) = match (before.get(&member.id).map(|old| old.is_up), member.is_up) {
         (None, true) => (Severity::Normal, "joined the cluster"),
         (Some(true), false) => (Severity::Warning, "went down"),
         (Some(false), true) => (Severity::Normal, "is up again"),
@@ -78,13 +84,13 @@ fn change_of_state(before: &ClusterLayout, member: &MemberLayout) -> Option<Noti
 }
 
 fn change_of_role(
-    before: &ClusterLayout,
-    after: &ClusterLayout,
+    (before, primaries): (&MembersById<'_>, &BTreeMap<u16, &MemberLayout>),
+    after: &MembersById<'_>,
     member: &MemberLayout,
 ) -> Option<Notice> {
     let (name, group) = (&member.address, member.group.filter(|_| member.is_up)?);
     if member.role == ShownRole::Replica {
-        let was_in_sync = before.member(member.id).is_some_and(|old| old.is_in_sync);
+        let was_in_sync = before.get(&member.id).is_some_and(|old| old.is_in_sync);
         return match (was_in_sync, member.is_in_sync) {
             (false, true) => {
                 Some(Severity::Normal.notice(format!("{name} is in sync with group {group}.")))
@@ -96,12 +102,12 @@ fn change_of_role(
             _ => None,
         };
     }
-    let Some(former) = before.primaries().remove(&group) else {
+    let Some(former) = primaries.get(&group) else {
         return Some(Severity::Normal.notice(format!("{name} formed group {group}.")));
     };
     let text = format!("{name} took over group {group} from {}", former.address);
     // Only a primary that hands its role over stays in sync.
-    let was_planned = after.member(former.id).is_some_and(|former| former.is_in_sync);
+    let was_planned = after.get(&former.id).is_some_and(|former| former.is_in_sync);
     (former.id != member.id).then(|| match was_planned {
         true => Severity::Normal.notice(format!("{text}, as planned.")),
         false => Severity::Warning.notice(format!("Failover: {text}.")),

@@ -36,7 +36,7 @@ pub struct MemberLayout {
     /// Its role.
     pub role: ShownRole,
     /// Its group, if it is a primary or a replica.
-    pub group: Option<u8>,
+    pub group: Option<u16>,
     /// Its `--zone`.
     pub zone: Option<String>,
     /// Whether the topology has it as up. Events follow this.
@@ -45,6 +45,10 @@ pub struct MemberLayout {
     pub condition: MemberCondition,
     /// Whether it is a replica that may take over.
     pub is_in_sync: bool,
+    /// The requests per second in its last heartbeat.
+    pub requests: u64,
+    /// The size of its records in that heartbeat.
+    pub record_bytes: u64,
 }
 
 /// What the verdict says about a node.
@@ -94,7 +98,7 @@ pub struct OwnedSlots {
     /// The number of slots.
     pub count: u16,
     /// Their group, if they have one.
-    pub group: Option<u8>,
+    pub group: Option<u16>,
 }
 
 /// Slots whose records are being copied to another group.
@@ -107,9 +111,9 @@ pub struct SlotMove {
     /// The number of slots.
     pub count: u16,
     /// The group that owns them.
-    pub from: u8,
+    pub from: u16,
     /// The group that receives them.
-    pub to: u8,
+    pub to: u16,
     /// The progress of the copy. Only voters know it.
     pub progress: Option<MoveProgress>,
 }
@@ -145,18 +149,18 @@ impl ClusterLayout {
     }
 
     /// The primary of each group.
-    pub fn primaries(&self) -> BTreeMap<u8, &MemberLayout> {
+    pub fn primaries(&self) -> BTreeMap<u16, &MemberLayout> {
         let primaries = self.members.iter().filter(|member| member.role == ShownRole::Primary);
         primaries.filter_map(|member| Some((member.group?, member))).collect()
     }
 
     /// The number of slots of a group, or of those without one.
-    pub fn slots_of(&self, group: Option<u8>) -> u16 {
+    pub fn slots_of(&self, group: Option<u16>) -> u16 {
         self.ranges.iter().filter(|range| range.group == group).map(|range| range.count).sum()
     }
 
     /// The owner of each slot.
-    pub(crate) fn owners(&self) -> impl Iterator<Item = Option<u8>> {
+    pub(crate) fn owners(&self) -> impl Iterator<Item = Option<u16>> {
         self.ranges.iter().flat_map(|range| std::iter::repeat_n(range.group, range.count.into()))
     }
 }

@@ -2,12 +2,13 @@
 
 mod charts;
 mod hot;
+mod large;
 mod reports;
 #[cfg(test)]
 mod tests;
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -21,6 +22,7 @@ pub(crate) use charts::Charts;
 use hot::HotPrefix;
 pub(crate) use hot::HotRow;
 pub use hot::{HOT_ROWS, REPORTED_PREFIXES};
+pub use large::{SELECTED_NODES_MAX, SHOWN_NODES_MAX};
 pub use reports::CollectedReports;
 
 /// Nodes learn of a change of the topology within this time of each other.
@@ -77,7 +79,7 @@ pub struct ShownVerdict {
 pub(crate) struct NodeRow {
     pub address: String,
     pub role: ShownRole,
-    pub group: Option<u8>,
+    pub group: Option<u16>,
     pub zone: Option<String>,
     /// One or two words.
     pub state: Notice,
@@ -124,10 +126,13 @@ impl CollectedReports {
         latest.for_each(|sample| totals.add(sample, 1.0));
         let primaries = nodes.iter().filter(|row| row.role == ShownRole::Primary);
         let shows_keys = own.is_some_and(|own| own.hot.keys.is_some());
+        let mut problems = self.problems(verdict.as_ref(), &nodes);
+        let large = cluster.iter().filter(|cluster| cluster.is_large());
+        problems.extend(large.flat_map(|cluster| cluster.summary(self.answering().count())));
         Overview {
             time: own.map_or(0, |own| second(own.millis)),
             this_node: this_node.to_owned(),
-            problems: self.problems(verdict.as_ref(), &nodes),
+            problems,
             totals: charts::figures(&totals),
             records: self.records(cluster.as_ref(), &nodes),
             locks: primaries.filter_map(|row| Some(row.facts.as_ref()?.locks)).sum(),
@@ -154,8 +159,12 @@ impl CollectedReports {
                 ..MemberLayout::default()
             })];
         };
-        let mut rows: Vec<NodeRow> =
-            cluster.members.iter().map(|member| self.row(member)).collect();
+        let troubled: BTreeSet<u64> = cluster.troubled().map(|member| member.id).collect();
+        let is_shown = |it: &&MemberLayout| {
+            !cluster.is_large() || troubled.contains(&it.id) || self.0.contains_key(&it.address)
+        };
+        let mut rows: Vec<_> =
+            cluster.members.iter().filter(is_shown).map(|it| self.row(it)).collect();
         rows.sort_by_key(|row| (row.group.is_none(), row.group, row.role));
         rows
     }

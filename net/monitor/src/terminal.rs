@@ -201,7 +201,7 @@ fn slot_lines(cluster: &ClusterLayout, width: usize) -> Vec<String> {
         let name = range.group.map_or("|none".to_owned(), |group| format!("|{group}"));
         let name = if name.len() <= width { &name } else { "" };
         // Color 1 is red, 2 to 6 are the other basic ones.
-        let color = range.group.map_or(1, |group| 2 + group % 5);
+        let color = range.group.map_or(1, |group| 2 + (group % 5) as u8);
         style(format!("{name:━<width$}")).color256(color).to_string()
     });
     let lines = [heading("SLOTS BY GROUP"), parts.collect()];

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use ringcache_cluster::status::MemberRole;
 use ringcache_cluster::verdict::{ClusterHealth, ClusterProblem, ClusterVerdict};
-use ringcache_cluster::{ClusterNode, GroupId, Handover, Member, Time, Topology, Transfer};
+use ringcache_cluster::{ClusterNode, Handover, Member, Time, Topology, Transfer};
 use ringcache_monitor::events::Severity;
 use ringcache_monitor::latency::LatencySums;
 use ringcache_monitor::layout::{
@@ -124,7 +124,7 @@ pub fn read_cluster(cluster: &Cluster) -> Option<(ClusterVerdict, Option<Cluster
                 MemberCondition::Blocked
             } else if !node.is_working {
                 MemberCondition::Down
-            } else if is_primary && failing.any(|it| member.group == Some(group_number(it.id))) {
+            } else if is_primary && failing.any(|it| member.group == Some(it.id.0)) {
                 MemberCondition::NotServing
             } else {
                 MemberCondition::Working
@@ -176,14 +176,18 @@ fn layout(node: &ClusterNode, now: Time) -> Option<ClusterLayout> {
     let ranges = topology.slots.ranges().map(|(range, group)| OwnedSlots {
         first: range.first,
         count: range.count,
-        group: group.map(group_number),
+        group: group.map(|group| group.0),
     });
     Some(ClusterLayout {
         id: format!("{:016x}", topology.cluster.0),
         epoch: topology.epoch,
         has_majority: false,
         replicas: topology.settings.replicas,
-        members: topology.nodes.iter().map(|member| member_layout(topology, member)).collect(),
+        members: topology
+            .nodes
+            .iter()
+            .map(|member| member_layout(node, topology, member))
+            .collect(),
         ranges: ranges.collect(),
         moves: topology
             .handovers
@@ -194,7 +198,8 @@ fn layout(node: &ClusterNode, now: Time) -> Option<ClusterLayout> {
     })
 }
 
-fn member_layout(topology: &Topology, member: &Member) -> MemberLayout {
+fn member_layout(node: &ClusterNode, topology: &Topology, member: &Member) -> MemberLayout {
+    let load = node.observations().activity(member.id).load;
     let group = topology.group_of(member.id);
     MemberLayout {
         id: member.id.0,
@@ -206,11 +211,13 @@ fn member_layout(topology: &Topology, member: &Member) -> MemberLayout {
             MemberRole::Witness => ShownRole::Witness,
             MemberRole::Unknown => ShownRole::Unknown,
         },
-        group: group.map(|group| group_number(group.id)),
+        group: group.map(|group| group.id.0),
         zone: member.fields.zone().map(str::to_owned),
         is_up: member.is_up,
         condition: MemberCondition::default(),
         is_in_sync: group.is_some_and(|group| group.in_sync.contains(&member.id)),
+        requests: load.rate.requests,
+        record_bytes: load.record_bytes,
     }
 }
 
@@ -224,15 +231,9 @@ fn slot_move(node: &ClusterNode, handover: &Handover, now: Time) -> Option<SlotM
         number: handover.number,
         first: range.first,
         count: range.count,
-        from: group_number((*source)?),
-        to: group_number(*target),
+        from: (*source)?.0,
+        to: target.0,
         progress: copy
             .map(|copy| MoveProgress::new(copy.received_bytes, copy.expected_bytes, seconds)),
     })
-}
-
-/// The monitor numbers groups with 8 bits, which is enough for the largest cluster.
-fn group_number(group: GroupId) -> u8 {
-    const { assert!(ringcache_cluster::limits::NODES_MAX <= 256) };
-    group.0 as u8
 }

@@ -162,6 +162,8 @@ pub const FORWARD_TIME_MAX: Duration = Duration::from_millis(1500);
 pub const FORWARD_SLOW_TIME_MAX: Duration = Duration::from_secs(60);
 /// Pause between two checks of such a command.
 pub const FORWARD_OVERDUE_PAUSE: Duration = Duration::from_millis(50);
+/// An owner that has commands and is silent for this time is probed by the cluster thread.
+pub const FORWARD_SUSPECT_TIME: Duration = Duration::from_millis(250);
 /// A node that receives a long command tells the sender so this often.
 pub const FORWARD_NOTICE_PAUSE: Duration = Duration::from_millis(250);
 /// Bytes of large replies that a worker requests from one node at a time.

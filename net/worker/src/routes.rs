@@ -1,5 +1,6 @@
 //! The routing table of a cluster: an immutable snapshot that workers read without a lock.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use ringcache_cluster::locks::LockView;
@@ -9,11 +10,11 @@ use ringcache_engine::limits::SLOTS;
 use ringcache_engine::{Slot, SlotSet};
 
 /// Marks a slot of this node.
-const HERE: u8 = u8::MAX;
+const HERE: u16 = u16::MAX;
 /// Marks a slot that no node serves at the moment.
-const UNKNOWN: u8 = u8::MAX - 1;
+const UNKNOWN: u16 = u16::MAX - 1;
 /// Marks a slot whose primary has failed and has no replica in sync.
-const LOST: u8 = u8::MAX - 2;
+const LOST: u16 = u16::MAX - 2;
 
 /// Maps each slot to the node that serves it.
 #[derive(PartialEq, Eq)]
@@ -45,14 +46,16 @@ pub struct Routes {
     pub topology: Option<Arc<Topology>>,
     /// Other nodes that serve slots, and the replicas from which this node reads.
     pub owners: Vec<SlotOwner>,
+    /// The index of each of them.
+    owner_indexes: BTreeMap<NodeId, u16>,
     /// All nodes that are up.
-    pub live: Vec<NodeId>,
+    pub live: BTreeSet<NodeId>,
     /// One slot of each group that owns any, whether or not a node serves it at the moment.
     pub group_slots: Vec<Slot>,
     /// By slot: index of its owner, or one of the marks.
-    destinations: Box<[u8]>,
+    destinations: Box<[u16]>,
     /// By slot: index of the owner that answers reads that may lag. Empty without a lag.
-    near: Box<[u8]>,
+    near: Box<[u16]>,
     /// The reply to `config get cluster`.
     pub node_list: Vec<u8>,
 }
@@ -112,7 +115,8 @@ impl Default for Routes {
             followed: None,
             topology: None,
             owners: Vec::new(),
-            live: Vec::new(),
+            owner_indexes: BTreeMap::new(),
+            live: BTreeSet::new(),
             group_slots: Vec::new(),
             destinations,
             near: Box::default(),
@@ -144,11 +148,10 @@ impl Routes {
         routes.hides_losses = topology.settings.replicas == 0
             && topology.settings.without_majority == WithoutMajority::Serve
             && !topology.groups.iter().any(is_awaited);
-        let mut groups = Vec::new();
+        let mut groups = BTreeSet::new();
         for (range, group) in topology.slots.ranges() {
             let group = group.and_then(|group| topology.group(group));
-            if let Some(group) = group.filter(|group| !groups.contains(&group.id)) {
-                groups.push(group.id);
+            if group.is_some_and(|group| groups.insert(group.id)) {
                 routes.group_slots.extend(range.slots().next().map(Slot));
             }
             let primary = group.and_then(|group| topology.node(group.primary));
@@ -196,7 +199,7 @@ impl Routes {
                 continue;
             }
             let owners = members.iter().map(|member| SlotOwner::of(member, group, zone));
-            let indexes: Vec<u8> = owners.map(|owner| self.add(owner)).collect();
+            let indexes: Vec<u16> = owners.map(|owner| self.add(owner)).collect();
             for slot in range.slots().map(usize::from).filter(|_| !indexes.is_empty()) {
                 self.near[slot] = indexes[(slot + (me.0 >> 8) as u16 as usize) % indexes.len()];
             }
@@ -230,13 +233,16 @@ impl Routes {
         }
     }
 
-    fn add(&mut self, owner: SlotOwner) -> u8 {
-        let known = self.owners.iter().position(|known| *known == owner);
-        let index = known.unwrap_or_else(|| {
+    fn add(&mut self, owner: SlotOwner) -> u16 {
+        *self.owner_indexes.entry(owner.node).or_insert_with(|| {
             self.owners.push(owner);
-            self.owners.len() - 1
-        });
-        index as u8
+            self.owners.len() as u16 - 1
+        })
+    }
+
+    /// The index of a node in `owners`.
+    pub fn index_of(&self, node: NodeId) -> Option<usize> {
+        self.owner_indexes.get(&node).map(|index| usize::from(*index))
     }
 
     /// Where a command for this slot must be executed.
@@ -253,20 +259,46 @@ impl Routes {
 
 #[cfg(test)]
 mod tests {
-    use ringcache_cluster::{ClusterId, Founder, NodeId, Settings, VoterId, first_topology};
+    use ringcache_cluster::{
+        ClusterId, Founder, Group, GroupId, Member, NodeId, Settings, SlotRange, VoterId,
+        first_topology,
+    };
     use ringcache_engine::Slot;
 
-    use super::{Destination, Routes};
+    use super::{Destination, Routes, SlotOwner};
 
-    #[test]
-    fn every_slot_has_a_destination() {
-        let founder = |node: u64| Founder {
+    fn founder(node: u64) -> Founder {
+        Founder {
             node: NodeId(node),
             voter: VoterId(node),
             address: format!("host{node}:1").into(),
             client_port: 0,
             is_witness: false,
-        };
+        }
+    }
+
+    #[test]
+    fn each_of_a_thousand_primaries_gets_its_slots() {
+        let mut topology = first_topology(ClusterId(1), &[founder(0)], Settings::default());
+        for number in 1..1024 {
+            let (id, primary) = (GroupId(number), NodeId(number.into()));
+            let (member, group) = (topology.nodes[0].clone(), topology.groups[0].clone());
+            topology.nodes.push(Member { id: primary, number, ..member });
+            topology.groups.push(Group { id, primary, ..group });
+            topology.slots.assign(SlotRange { first: 16 * number, count: 16 }, Some(id));
+        }
+        let routes = Routes::of(&topology, NodeId(0), |_| true);
+        for slot in 16..16384 {
+            let is_right = |owner: &SlotOwner| owner.node.0 == u64::from(slot / 16);
+            assert!(
+                matches!(routes.destination(Slot(slot)), Destination::Node(it) if is_right(it))
+            );
+        }
+        assert_eq!(routes.group_slots.len(), 1024);
+    }
+
+    #[test]
+    fn every_slot_has_a_destination() {
         let founders: Vec<Founder> = (1..=4).map(founder).collect();
         let settings = Settings { replicas: 1, ..Settings::default() };
         let mut topology = first_topology(ClusterId(1), &founders, settings);

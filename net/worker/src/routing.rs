@@ -1,6 +1,6 @@
 //! The interface between the cluster thread and the workers: routes, the lease, and connections.
 
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
@@ -36,32 +36,40 @@ pub struct Routing {
     pub upstream: Arc<UpstreamState>,
     /// What they report about forwarded commands.
     pub failures: FailedOwners,
+    /// The owners for which commands wait, and from which nothing has arrived for a while.
+    pub suspects: FailedOwners,
     /// Number of open connections on which other nodes forward commands to this one.
     pub proxy_links: AtomicUsize,
 }
 
-/// The nodes to which commands have failed, each at its index in [`Routes::owners`]; zero for none.
-/// A report can be overwritten when the routes change, which only delays the verdict.
-pub struct FailedOwners([AtomicU64; NODES_MAX]);
+/// A set of primaries, each at its index in [`Routes::owners`]; zero for none. A report can be
+/// overwritten when the routes change, or be taken only with the next one. That delays the verdict.
+pub struct FailedOwners {
+    places: Box<[AtomicU64]>,
+    has_any: AtomicBool,
+}
 
 impl Default for FailedOwners {
     fn default() -> Self {
-        Self([const { AtomicU64::new(0) }; NODES_MAX])
+        let places = (0..NODES_MAX).map(|_| AtomicU64::new(0)).collect();
+        Self { places, has_any: AtomicBool::new(false) }
     }
 }
 
 impl FailedOwners {
-    /// Records that a command to this owner has failed.
+    /// Adds a node, if it is a primary.
     pub fn note(&self, routes: &Routes, node: NodeId) {
-        let mut places = routes.owners.iter().zip(&self.0);
-        if let Some((_, place)) = places.find(|(owner, _)| owner.node == node && owner.is_primary) {
-            place.store(node.0, Ordering::Relaxed);
+        if let Some(index) = routes.index_of(node).filter(|at| routes.owners[*at].is_primary) {
+            self.places[index % NODES_MAX].store(node.0, Ordering::Relaxed);
+            self.has_any.store(true, Ordering::Release);
         }
     }
 
     /// Removes and returns the recorded nodes.
     pub fn take(&self) -> impl Iterator<Item = NodeId> {
-        let used = self.0.iter().filter(|place| place.load(Ordering::Relaxed) != 0);
+        let has_any = self.has_any.swap(false, Ordering::Acquire);
+        let places = self.places.iter().take_while(move |_| has_any);
+        let used = places.filter(|place| place.load(Ordering::Relaxed) != 0);
         used.map(|place| NodeId(place.swap(0, Ordering::Relaxed)))
     }
 }

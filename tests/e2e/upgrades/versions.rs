@@ -114,7 +114,8 @@ fn a_node_whose_messages_are_refused_logs_that_once() {
     for socket in listener.incoming().flatten().take(4) {
         let (stream, _) =
             PeerStream::accept(socket, cluster_hello(), &credentials).expect("a node");
-        let receiving = peers::receive(stream, FormatRange { oldest: 3, newest: 4 }, |_| true);
+        let formats = FormatRange { oldest: 3, newest: 4 };
+        let receiving = peers::receive(stream, formats, |_| async { true });
         assert!(peers::new_runtime().expect("descriptors").block_on(receiving).is_err());
     }
     let log = nodes.node(0).stderr();

@@ -22,8 +22,8 @@ pub(crate) const INVALID_KEY: &str =
 /// The protocol reads expiry times up to this one as relative.
 pub(crate) const RELATIVE_SECONDS_MAX: u32 = 30 * 24 * 3600;
 const LINE_BYTES_MAX: usize = 1 << 20;
-/// The number of keys that `primaries` reads: enough to reach each of 64 equally large groups.
-const PROBES: u16 = 1024;
+/// The keys that `primaries` reads for every 64 groups: enough to reach each, if they are equal.
+const PROBES: usize = 1024;
 
 /// The primaries of a cache, which together hold all of its records.
 #[derive(Default, PartialEq)]
@@ -277,8 +277,20 @@ impl CacheConnection {
     pub(crate) async fn primaries(&mut self) -> Result<Primaries> {
         // A primary that has restarted empty stays listed until the failover. The probe reads block
         // until that failover has happened.
-        let probe = |number: u16| [MARKER_PREFIX, number.to_string().as_bytes()].concat().into();
-        self.cas_uniques(&(0..PROBES).map(probe).collect::<Vec<_>>()).await?;
+        let probe = |number: usize| [MARKER_PREFIX, number.to_string().as_bytes()].concat().into();
+        let mut rounds = 0;
+        loop {
+            let keys: Vec<_> = (rounds * PROBES..).take(PROBES).map(probe).collect();
+            self.cas_uniques(&keys).await?;
+            rounds += 1;
+            let primaries = self.listed_primaries().await?;
+            if primaries.addresses.len() <= 64 * rounds {
+                return Ok(primaries);
+            }
+        }
+    }
+
+    async fn listed_primaries(&mut self) -> Result<Primaries> {
         match &self.request(b"config get cluster\r\n").await?[..] {
             b"ERROR" => {
                 return Ok(Primaries {

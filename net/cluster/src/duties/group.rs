@@ -100,7 +100,7 @@ impl GroupKeeper {
             let handover = self.hand_over(node, topology, group, followers, now);
             handover.or(has_new_candidate.then_some(GroupStep::NotePositions))
         });
-        let step = step.unwrap_or_else(|| self.idle_step());
+        let step = step.unwrap_or_else(|| self.idle_step(node));
         *self.last_step.insert(step)
     }
 
@@ -134,11 +134,32 @@ impl GroupKeeper {
 
     /// Lag only counts while the workers of this node run. Otherwise a blocked primary
     /// would remove the replicas that must take over from it.
-    fn idle_step(&self) -> GroupStep {
+    fn idle_step(&self, node: &ClusterNode) -> GroupStep {
         let has_suspect = self.watches.values().any(|watch| !watch.behind.is_zero());
         match has_suspect && self.last_step != Some(GroupStep::AwaitWorkers) {
             true => GroupStep::AwaitWorkers,
-            false => GroupStep::Wait(POLL_INTERVAL),
+            false if has_suspect => GroupStep::Wait(POLL_INTERVAL),
+            false => GroupStep::Wait(Self::pause(node)),
+        }
+    }
+
+    /// The position of a replica matters only if there are several. In a large cluster, a primary
+    /// whose replicas keep up looks at them less often.
+    fn pause(node: &ClusterNode) -> Duration {
+        let Some(topology) = node.topology() else { return POLL_INTERVAL };
+        let is_settled = |group: &Group| {
+            !node.is_full_mesh(topology)
+                && group.in_sync == group.replicas
+                && topology.handovers.is_empty()
+        };
+        match topology.group_of(node.id()) {
+            Some(group) if group.primary == node.id() && is_settled(group) => {
+                timing::REPORT_AGE_MAX
+            }
+            Some(group) if group.replicas.len() > usize::from(group.primary != node.id()) => {
+                POLL_INTERVAL
+            }
+            _ => timing::IDLE_POLL_INTERVAL,
         }
     }
 

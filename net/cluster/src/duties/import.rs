@@ -10,6 +10,7 @@ use super::validation::ComparisonState;
 use crate::difference::MoveDifference;
 use crate::ids::{Epoch, Time};
 use crate::node::ClusterNode;
+use crate::timing;
 use crate::topology::SlotRange;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -73,7 +74,12 @@ impl SlotImporter {
         }
         let Some((incoming, _)) = IncomingMove::of(node).filter(|_| !is_refused) else {
             self.retry = None;
-            return ImportStep::Wait(POLL_INTERVAL);
+            let is_idle = !self.leftovers.has_surplus;
+            return ImportStep::Wait(if is_idle {
+                timing::IDLE_POLL_INTERVAL
+            } else {
+                POLL_INTERVAL
+            });
         };
         if let Some((_, end, _)) = self.retry.filter(|(_, end, next)| now < *end && epoch < *next) {
             return ImportStep::Wait(end - now);

@@ -14,6 +14,8 @@ const PRIMARY_CLEARS_WITHIN: Duration = Duration::from_secs(10);
 #[derive(Debug, Default)]
 pub(super) struct Leftovers {
     stored: Vec<SlotRange>,
+    /// Whether some of them wait to be cleared.
+    pub has_surplus: bool,
     was_replica: bool,
     /// Whether the records that the node has kept across a restart are among `stored`.
     knows_kept_records: bool,
@@ -55,6 +57,7 @@ impl Leftovers {
             && awaited.into_iter().flatten().copied().all(follows)
             && node.counted_replicas().into_iter().all(follows);
         let next = if may_clear { surplus.pop() } else { None };
+        self.has_surplus = !surplus.is_empty();
         self.stored = [surplus, needed].concat();
         next
     }

@@ -66,7 +66,7 @@ fn a_proposal_to_rise_is_sent_in_the_new_format() {
 fn optional_fields_are_bounded() {
     let largest = OptionalFields::default().with(1, &[7; OptionalFields::BYTES_MAX - 4]);
     let largest = largest.expect("it just fits");
-    let mut out = Writer { bytes: vec![], format: 3 };
+    let mut out = Writer { format: 3, ..Writer::default() };
     out.fields(&largest);
     assert!(Reader { format: 3, ..Reader::new(&out.bytes) }.fields().as_ref() == Ok(&largest));
     assert!(largest.with(2, b"").is_none());

@@ -1,7 +1,8 @@
 //! Encodes and decodes the messages between the nodes of a cluster.
 
 use super::{DecodeError, FRAME_HEADER_BYTES, Reader, Writer, open_frame, read_header};
-use crate::format::FormatRange;
+use crate::change::TopologyChange;
+use crate::format::{self, FormatRange};
 use crate::heartbeat::{
     CopyProgress, Heartbeat, HeartbeatAnswer, InSyncRequest, Intent, NodeActivity, NodeLoad,
     NodeReport, RequestRate, SettingsRequest, Silence,
@@ -10,7 +11,8 @@ use crate::ids::{Address, ClusterId, GroupId, NodeId, VoterId};
 use crate::node::{ClusterMessage, Introduction};
 use crate::plan::Founder;
 use crate::register::{AcceptedProposal, Ballot, RegisterReply, RegisterRequest, VoteOutcome};
-use crate::topology::limits::{HOT_SLOTS_MAX, NODES_MAX, SLOTS, VOTERS_MAX, topology_bytes_max};
+use crate::survey::{SurveyScope, VoterSurvey};
+use crate::topology::limits::{FOUNDERS_MAX, HOT_SLOTS_MAX, SLOTS, VOTERS_MAX, topology_bytes_max};
 use crate::topology::{HandoverToken, Placement, Settings};
 
 /// The first bytes of a message, which all formats share: the frame's header and the format.
@@ -129,10 +131,16 @@ fn write_message(out: &mut Writer, message: &ClusterMessage) {
         ClusterMessage::Activities(all) => {
             out.u8(7).list(all, |out, (node, activity)| write_activity(out.u64(node.0), activity));
         }
+        ClusterMessage::Change(change) => change.encode(out.u8(8)),
+        ClusterMessage::Newer(cluster, epoch) => _ = out.u8(9).u64(cluster.0).u64(*epoch),
+        ClusterMessage::ChangeQuery(epoch) => _ = out.u8(10).u64(*epoch),
+        ClusterMessage::SurveyQuery(scope) => _ = out.u8(11).u8(*scope as u8),
+        ClusterMessage::Survey(survey) => survey.encode(out.u8(12)),
     }
 }
 
 fn read_message(input: &mut Reader<'_>) -> Result<ClusterMessage, DecodeError> {
+    let is_large = input.format >= format::LARGE;
     Ok(match input.u8()? {
         0 => ClusterMessage::Inquiry(read_introduction(input)?),
         1 => ClusterMessage::NoCluster {
@@ -159,8 +167,13 @@ fn read_message(input: &mut Reader<'_>) -> Result<ClusterMessage, DecodeError> {
             outcome: read_outcome(input)?,
         }),
         7 => ClusterMessage::Activities(
-            input.list(NODES_MAX, |input| Ok((NodeId(input.u64()?), read_activity(input)?)))?,
+            input.list(FOUNDERS_MAX, |input| Ok((NodeId(input.u64()?), read_activity(input)?)))?,
         ),
+        8 if is_large => ClusterMessage::Change(TopologyChange::decode(input)?.into()),
+        9 if is_large => ClusterMessage::Newer(ClusterId(input.u64()?), input.u64()?),
+        10 if is_large => ClusterMessage::ChangeQuery(input.u64()?),
+        11 if is_large => ClusterMessage::SurveyQuery(SurveyScope::decode(input)?),
+        12 if is_large => ClusterMessage::Survey(VoterSurvey::decode(input)?.into()),
         _ => return Err(DecodeError::Invalid("unknown kind of message")),
     })
 }
@@ -227,12 +240,12 @@ fn read_introduction(input: &mut Reader<'_>) -> Result<Introduction, DecodeError
     };
     Ok(Introduction {
         founder,
-        listed: input.list(NODES_MAX, Reader::address)?,
+        listed: input.list(FOUNDERS_MAX, Reader::address)?,
         fields: input.fields()?,
     })
 }
 
-fn write_heartbeat(out: &mut Writer, heartbeat: &Heartbeat) {
+pub(super) fn write_heartbeat(out: &mut Writer, heartbeat: &Heartbeat) {
     out.u64(heartbeat.cluster.0)
         .u64(heartbeat.node.0)
         .address(&heartbeat.address)
@@ -247,7 +260,7 @@ fn write_heartbeat(out: &mut Writer, heartbeat: &Heartbeat) {
     out.fields(&heartbeat.fields);
 }
 
-fn read_heartbeat(input: &mut Reader<'_>) -> Result<Heartbeat, DecodeError> {
+pub(super) fn read_heartbeat(input: &mut Reader<'_>) -> Result<Heartbeat, DecodeError> {
     Ok(Heartbeat {
         cluster: ClusterId(input.u64()?),
         node: NodeId(input.u64()?),
@@ -263,7 +276,7 @@ fn read_heartbeat(input: &mut Reader<'_>) -> Result<Heartbeat, DecodeError> {
         is_deaf: input.flag()?,
         report: read_report(input)?,
         silence: Silence {
-            nodes: input.set(NODES_MAX, |input| input.u64().map(NodeId))?,
+            nodes: input.set(input.entries_max(), |input| input.u64().map(NodeId))?,
             voters: input.set(VOTERS_MAX, |input| input.u64().map(VoterId))?,
         },
         fields: input.fields()?,
@@ -291,7 +304,7 @@ fn read_report(input: &mut Reader<'_>) -> Result<NodeReport, DecodeError> {
         position: input.u64()?,
         in_sync: input.option(|input| {
             let (group, term) = (GroupId(input.small()?), input.u64()?);
-            let replicas = input.set(NODES_MAX, |input| input.u64().map(NodeId))?;
+            let replicas = input.set(input.entries_max(), |input| input.u64().map(NodeId))?;
             Ok(InSyncRequest { group, term, replicas })
         })?,
         ready: input.token()?,

@@ -65,7 +65,7 @@ impl MoveReply {
 }
 
 fn encode(kind: u16, words: &[u64]) -> Vec<u8> {
-    let mut out = Writer { bytes: vec![], format: format::FIRST };
+    let mut out = Writer { format: format::FIRST, ..Writer::default() };
     out.u16(kind).u16(words.len() as u16).u16(0).u16(0);
     words.iter().for_each(|word| _ = out.u64(*word));
     let checksum = crc_fast::crc32_iscsi(&out.bytes);

@@ -6,13 +6,14 @@ use std::sync::Arc;
 use super::message::message_bytes_max;
 use super::voter_file::read_state;
 use super::*;
-use crate::limits::{NODES_MAX, VOTERS_MAX};
+use crate::limits::{FOUNDERS_MAX, VOTERS_MAX};
 use crate::random::Random;
 use crate::{
     AcceptedProposal, Ballot, ClusterId, ClusterMessage, CopyProgress, Founder, GroupId,
     HandoverToken, Heartbeat, HeartbeatAnswer, InSyncRequest, Intent, Introduction, NodeActivity,
     NodeId, NodeLoad, NodeReport, Placement, RegisterReply, RegisterRequest, RequestRate, Settings,
-    SettingsRequest, Silence, VoteOutcome, VoterId, VoterState, first_topology,
+    SettingsRequest, Silence, SurveyScope, TopologyChange, VoteOutcome, VoterId, VoterState,
+    VoterSurvey, first_topology,
 };
 
 const FORMATS: FormatRange = FormatRange::KNOWN;
@@ -34,7 +35,7 @@ impl Source {
 
     /// A message in any format.
     fn envelope(&mut self) -> Envelope {
-        self.1 = FORMATS.oldest + self.0.below(2) as u16;
+        self.1 = FORMATS.oldest + self.0.below(3) as u16;
         Envelope::new(self.1, self.address(), self.message())
     }
 
@@ -65,7 +66,7 @@ impl Source {
     }
 
     fn introduction(&mut self) -> Introduction {
-        let (founder, listed) = (self.founder(), self.list(NODES_MAX, Self::address));
+        let (founder, listed) = (self.founder(), self.list(FOUNDERS_MAX, Self::address));
         Introduction { founder, listed, fields: self.fields() }
     }
 
@@ -139,7 +140,7 @@ impl Source {
                     ),
                     term: source.number(),
                     replicas: source
-                        .list(NODES_MAX, |source| NodeId(source.number()))
+                        .list(FOUNDERS_MAX, |source| NodeId(source.number()))
                         .into_iter()
                         .collect(),
                 }),
@@ -157,7 +158,10 @@ impl Source {
                 }),
             },
             silence: Silence {
-                nodes: self.list(NODES_MAX, |source| NodeId(source.number())).into_iter().collect(),
+                nodes: self
+                    .list(FOUNDERS_MAX, |source| NodeId(source.number()))
+                    .into_iter()
+                    .collect(),
                 voters: self
                     .list(VOTERS_MAX, |source| VoterId(source.number()))
                     .into_iter()
@@ -176,7 +180,21 @@ impl Source {
     }
 
     fn message(&mut self) -> ClusterMessage {
-        match self.0.below(8) {
+        match self.0.below(if self.1 < format::LARGE { 8 } else { 13 }) {
+            8 => {
+                let (base, next) = (self.topology(), self.topology());
+                ClusterMessage::Change(TopologyChange::between(&base, &next).into())
+            }
+            9 => ClusterMessage::Newer(ClusterId(self.number()), self.number()),
+            10 => ClusterMessage::ChangeQuery(self.number()),
+            11 => ClusterMessage::SurveyQuery(SurveyScope::All),
+            12 => ClusterMessage::Survey(Arc::new(VoterSurvey {
+                cluster: ClusterId(self.number()),
+                scope: SurveyScope::Remarkable,
+                is_complete: self.0.below(2) == 0,
+                oldest_epoch: self.number(),
+                heartbeats: self.list(3, |it| (it.heartbeat(), Duration::from_millis(70))),
+            })),
             7 => ClusterMessage::Activities(
                 self.list(9, |source| (NodeId(source.number()), source.activity())),
             ),
@@ -267,17 +285,35 @@ fn changed_bytes_are_refused_or_mean_something_else() {
     assert!(accepted > 1_000 && refused > 1_000, "{accepted} accepted, {refused} refused");
 }
 
+/// The topologies have fields that this version does not know.
+#[test]
+fn a_change_gives_its_result_only_with_its_base() {
+    let mut source = Source::new(5, format::LARGE);
+    for _ in 0..300 {
+        let (base, other) = (source.topology(), source.topology());
+        let mut next = Topology { epoch: base.epoch + 1, ..Topology::clone(&base) };
+        (next.nodes[0].term, next.nodes[0].fields) = (next.epoch, source.fields());
+        let change = TopologyChange::between(&base, &next);
+        assert!(change.apply(&base) == Some(next) && change.bytes() < 120, "{change:?}");
+        // After a recovery, another topology can have the same epoch.
+        let mut twin = Topology::clone(&base);
+        twin.nodes[0].client_port ^= 1;
+        assert_eq!(change.apply(&twin), None);
+        assert_eq!(TopologyChange::between(&base, &other).apply(&base).as_ref(), Some(&*other));
+    }
+}
+
 #[test]
 fn longest_messages_are_accepted() {
     let address: Address = "a".repeat(ADDRESS_BYTES_MAX).into();
     let mut source = Source::new(3, 2);
     let founder = Founder { address: address.clone(), ..source.founder() };
-    let listed = vec![address.clone(); NODES_MAX];
+    let listed = vec![address.clone(); FOUNDERS_MAX];
     let introduction = Introduction { founder, listed, fields: source.fields() };
     let envelope = Envelope::new(2, address, ClusterMessage::Inquiry(introduction));
     assert_eq!(Envelope::decode(&envelope.encode(), FORMATS), Ok(envelope));
     for format in [2, 3, 4] {
-        let mut too_long = Writer { bytes: vec![], format };
+        let mut too_long = Writer { format, ..Writer::default() };
         too_long.u64(message_bytes_max(format) as u64 + 1).u16(format);
         let head = too_long.bytes.first_chunk().expect("it is a head");
         assert_eq!(Envelope::frame_bytes(head, FORMATS), Err(DecodeError::Size));

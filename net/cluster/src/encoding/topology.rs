@@ -11,7 +11,7 @@ use crate::encoding::DecodeError;
 use crate::format::{self, FormatRange};
 use crate::ids::{ClusterId, GroupId, NodeId, VoterId};
 use crate::topology::limits::{
-    EPOCH_MAX, NODES_MAX, PINS_MAX, SLOTS, VOTERS_MAX, topology_bytes_max,
+    EPOCH_MAX, PINS_MAX, SLOTS, VOTERS_MAX, entries_max, topology_bytes_max,
 };
 use crate::topology::{
     Balancing, ControlPlane, Group, Handover, Member, MoveReason, Placement, Settings, SlotMap,
@@ -26,29 +26,41 @@ fn ranges_max(format: u16) -> usize {
 impl Topology {
     /// The bytes of this topology in its own format: usually about 1 KiB.
     pub fn encode(&self) -> Vec<u8> {
-        let mut out = Writer { bytes: Vec::with_capacity(1024), format: self.format };
+        self.write(None).bytes
+    }
+
+    /// The same bytes, and the positions between the pieces that can change on their own.
+    pub(crate) fn encode_in_pieces(&self) -> (Vec<u8>, Vec<usize>) {
+        let mut out = self.write(Some(vec![0]));
+        out.cut();
+        (out.bytes, out.cuts.unwrap_or_default())
+    }
+
+    fn write(&self, cuts: Option<Vec<usize>>) -> Writer {
+        let mut out = Writer { bytes: Vec::with_capacity(1024), format: self.format, cuts };
         out.u16(self.format).u64(self.epoch).u64(self.cluster.0).u16(self.format);
         out.flag(self.control_plane == ControlPlane::Store);
-        self.settings.encode(&mut out);
-        self.placement.encode(&mut out);
-        out.u64(self.settings_term).u64(self.voters_term).u64(self.leader.0);
+        self.settings.encode(out.cut());
+        self.placement.encode(out.cut());
+        out.cut().u64(self.settings_term).u64(self.voters_term).u64(self.leader.0);
         out.list(&self.voters, |out, voter| {
-            out.u64(voter.id.0).address(&voter.address).fields(&voter.fields);
+            out.cut().u64(voter.id.0).address(&voter.address).fields(&voter.fields);
         });
-        out.list(&self.nodes, |out, node| {
-            out.u64(node.id.0).address(&node.address).u16(node.client_port).small(node.number);
-            out.flag(node.is_witness).flag(node.is_up).u64(node.term).fields(&node.fields);
+        out.cut().list(&self.nodes, |out, node| {
+            out.cut().u64(node.id.0).address(&node.address).u16(node.client_port);
+            out.small(node.number).flag(node.is_witness);
+            out.cut().flag(node.is_up).u64(node.term).cut().fields(&node.fields);
         });
-        out.list(&self.groups, |out, group| {
-            out.small(group.id.0).u64(group.primary.0).u64(group.term);
+        out.cut().list(&self.groups, |out, group| {
+            out.cut().small(group.id.0).u64(group.primary.0).u64(group.term);
             out.list(&group.replicas, |out, node| {
                 _ = out.u64(node.0).flag(group.in_sync.contains(node))
             });
         });
-        out.list(&self.handovers, |out, handover| handover.encode(out));
-        self.slots.encode(&mut out);
-        out.fields(&self.fields);
-        out.bytes
+        out.cut().list(&self.handovers, |out, handover| handover.encode(out.cut()));
+        self.slots.encode(out.cut());
+        out.cut().fields(&self.fields);
+        out
     }
 
     /// Reads a topology. Everything that other code relies on is checked, so untrusted input is
@@ -77,9 +89,9 @@ impl Topology {
                 let (id, address) = (VoterId(input.u64()?), input.address()?);
                 Ok(VoterEntry { id, address, fields: input.fields()? })
             })?,
-            nodes: input.list(NODES_MAX, Member::decode)?.into(),
-            groups: input.list(NODES_MAX, Group::decode)?.into(),
-            handovers: input.list(NODES_MAX, Handover::decode)?,
+            nodes: input.list(input.entries_max(), Member::decode)?.into(),
+            groups: input.list(input.entries_max(), Group::decode)?.into(),
+            handovers: input.list(input.entries_max(), Handover::decode)?,
             slots: SlotMap::decode(&mut input)?,
             fields: input.fields()?,
         };
@@ -113,12 +125,12 @@ impl Topology {
                 "a node number is used twice",
             ),
             (
-                self.nodes.iter().all(|node| usize::from(node.number) < NODES_MAX),
+                self.nodes.iter().all(|node| usize::from(node.number) < entries_max(self.format)),
                 "a node number is too high",
             ),
             (is_unique(self.groups.iter().map(|group| group.id.0.into())), "a group exists twice"),
             (
-                self.groups.iter().all(|group| usize::from(group.id.0) < NODES_MAX),
+                self.groups.iter().all(|group| usize::from(group.id.0) < entries_max(self.format)),
                 "a group number is too high",
             ),
             (is_unique(members().map(|node| node.0)), "a node has two roles"),
@@ -187,7 +199,7 @@ impl Placement {
 
     pub(super) fn decode(input: &mut Reader<'_>) -> Result<Self, DecodeError> {
         let placement = Self {
-            drained: input.set(NODES_MAX, |input| input.u64().map(NodeId))?,
+            drained: input.set(input.entries_max(), |input| input.u64().map(NodeId))?,
             pins: input.list(PINS_MAX, |input| {
                 let (range, group, home) =
                     (input.range()?, GroupId(input.small()?), GroupId(input.small()?));
@@ -219,7 +231,8 @@ impl Member {
 impl Group {
     fn decode(input: &mut Reader<'_>) -> Result<Self, DecodeError> {
         let (id, primary, term) = (GroupId(input.small()?), NodeId(input.u64()?), input.u64()?);
-        let replicas = input.list(NODES_MAX, |input| Ok((NodeId(input.u64()?), input.flag()?)))?;
+        let replicas =
+            input.list(input.entries_max(), |input| Ok((NodeId(input.u64()?), input.flag()?)))?;
         if !replicas.is_sorted_by(|a, b| a.0 < b.0) {
             return Err(DecodeError::Invalid("replicas are not in order"));
         }
@@ -277,8 +290,9 @@ impl SlotMap {
         out.u16(if is_short { ranges as u16 } else { 0 });
         for (range, owner) in self.ranges() {
             if is_short {
-                out.u16(range.count).owner(owner);
+                out.cut().u16(range.count).owner(owner);
             } else {
+                out.cut();
                 range.slots().for_each(|_| _ = out.owner(owner));
             }
         }

@@ -40,6 +40,8 @@ impl ClusterNode {
     /// was committed later or never, so the lease is safe (section 5).
     fn learn_stored(&mut self, found: &Arc<Topology>, sent_at: Time, now: Time) {
         let is_new = self.topology().is_none_or(|known| known.epoch < found.epoch);
+        // A leader that gives its vote away must still announce that.
+        let has_led = self.topology().is_some_and(|known| known.leader == self.voter());
         // Before the lease is renewed, so that the node never has a lease for a role that it has
         // lost.
         self.receive_topology(None, found, now);
@@ -49,7 +51,7 @@ impl ClusterNode {
         if found.is_up(self.options.node) {
             self.lease.renew(sent_at);
         }
-        if is_new && found.leader == self.voter() {
+        if is_new && (has_led || found.leader == self.voter()) {
             self.send_to_all(found);
         }
     }
@@ -119,7 +121,7 @@ impl ClusterNode {
         let is_free = |number: &u16| next.nodes.iter().all(|node| node.number != *number);
         let id = self.stand_in(topology);
         if next.node(id).is_none() {
-            let number = (0..limits::NODES_MAX as u16).find(is_free)?;
+            let number = (0..limits::entries_max(next.format) as u16).find(is_free)?;
             next.nodes.push(self.joining.introduction().founder.to_member(number));
         }
         let own = next.nodes.iter_mut().find(|node| node.id == id)?;

@@ -8,11 +8,15 @@ use super::backend::Backend;
 use super::{ClusterMessage, ClusterNode, Effect};
 use crate::fields::Condition;
 use crate::format::{self, OptionalFields};
-use crate::heartbeat::{Heartbeat, HeartbeatAnswer, Intent, NodeReport};
+use crate::heartbeat::{Heartbeat, HeartbeatAnswer, Intent, NodeReport, Silence};
 use crate::ids::{Address, Time};
+use crate::survey::SurveyScope;
 use crate::timing;
 use crate::topology::Topology;
 use crate::troubles::LinkTrouble;
+
+/// A heartbeat names at most this number of nodes for each kind of failure.
+const NAMED_NODES_MAX: usize = 64;
 
 impl ClusterNode {
     pub(super) fn send_heartbeat(&mut self, topology: &Arc<Topology>, now: Time) {
@@ -48,20 +52,56 @@ impl ClusterNode {
             silence: self.silence.clone(),
             fields: if has_fields { self.own_fields(now) } else { OptionalFields::default() },
         };
+        let voters = self.voter_targets(topology, now);
         self.lease.sent(heartbeat.number, topology, now);
-        for address in self.heartbeat_targets(topology, now) {
-            self.send(&address, ClusterMessage::Heartbeat(Box::new(heartbeat.clone())));
+        let is_probing = now >= self.next_probe;
+        let others = self.other_targets(topology, is_probing, now);
+        // In a large cluster, the list of silent nodes can be longer than all the rest.
+        let is_whole = self.is_full_mesh(topology);
+        let silence = if is_whole { self.silence.clone() } else { Silence::default() };
+        let short = Heartbeat { silence, ..heartbeat.clone() };
+        let others = others.difference(&voters).map(|address| (address, &short));
+        for (address, sent) in voters.iter().map(|address| (address, &heartbeat)).chain(others) {
+            self.contacts.note_heartbeat(address, now);
+            self.send(address, ClusterMessage::Heartbeat(Box::new(sent.clone())));
         }
+        if is_probing {
+            self.next_probe = now + timing::PROBE_INTERVAL;
+            if self.surveyed.is_due(now) {
+                self.ask_for_survey(SurveyScope::Remarkable, |to| voters.contains(to), now);
+            }
+        }
+        self.last_heartbeat = Some(short);
+    }
+
+    /// Usually all voters. While all answer, the other nodes of a large cluster send a heartbeat
+    /// without news only to a majority: to the leader, and to half of the others in turn. A node
+    /// is silent to a majority exactly as late as if all had got it.
+    fn voter_targets(&mut self, topology: &Topology, now: Time) -> BTreeSet<Address> {
+        let voters = topology.voters.iter();
+        let answers = |it| self.contacts.has_just_answered(self.contacts.address_of(it), now);
+        let is_routine = !std::mem::take(&mut self.has_news)
+            && !self.probes_all(topology)
+            && self.lease.is_answered()
+            && voters.clone().all(answers)
+            && voters.len() % 2 == 1;
+        let (leader, others): (Vec<_>, Vec<_>) = voters.partition(|it| it.id == topology.leader);
+        let turn = self.heartbeat_number.wrapping_add(self.id().0) as usize % 2;
+        let others = others.into_iter().enumerate().filter(|(at, _)| !is_routine || at % 2 == turn);
+        let chosen = leader.into_iter().chain(others.map(|(_, voter)| voter));
+        chosen.flat_map(|it| [&it.address, self.contacts.address_of(it)]).cloned().collect()
     }
 
     fn own_fields(&self, now: Time) -> OptionalFields {
         let mut fields = self.profile_fields.clone();
         self.warmable.describe(&mut fields);
         fields.set_condition(self.condition(now));
-        fields.set_unreachable(self.contacts.unreachable().iter().copied());
+        // Others rely on the list of a voter to be complete.
+        let most = if self.votes_since.is_some() { usize::MAX } else { NAMED_NODES_MAX };
+        fields.set_unreachable(self.contacts.unreachable().iter().copied().take(most));
         fields.set_validation(&self.differences);
         for trouble in [LinkTrouble::Commands, LinkTrouble::Connections] {
-            fields.set_troubled(trouble, self.contacts.troubles.lasting(trouble));
+            fields.set_troubled(trouble, self.contacts.troubles.lasting(trouble).take(most));
         }
         fields
     }
@@ -75,20 +115,44 @@ impl ClusterNode {
         }
     }
 
-    /// Voters get every heartbeat, and so do nodes that wait for them before they exit. All other
-    /// nodes get one in three, so that each link is tested. So do listed nodes that are not up:
-    /// they may only know former voters or addresses, as this node may if no voter answers.
-    fn heartbeat_targets(&mut self, topology: &Topology, now: Time) -> BTreeSet<Address> {
-        let voters =
-            topology.voters.iter().flat_map(|it| [&it.address, self.contacts.address_of(it)]);
-        let mut targets: BTreeSet<Address> = voters.cloned().collect();
-        let is_probing = now >= self.next_probe;
-        let heard = self.observations.recent_heartbeats(now);
-        let wanted = heard.filter(|heard| is_probing || heard.report.intent == Intent::Restart);
-        targets.extend(wanted.map(|heard| heard.address.clone()));
+    /// The receivers of a heartbeat in addition to the voters. Nodes that wait for it before they
+    /// exit get each one. Other nodes get one in three, so that each link is tested. So do listed
+    /// nodes that are not up: they may only know former voters or addresses, as this node may if no
+    /// voter answers.
+    fn other_targets(
+        &mut self,
+        topology: &Topology,
+        is_probing: bool,
+        now: Time,
+    ) -> BTreeSet<Address> {
+        let mut targets = BTreeSet::new();
+        if self.probes_all(topology) {
+            let heard = || self.observations.recent_heartbeats(now);
+            if is_probing {
+                let members = topology.nodes.iter().map(|node| &node.address);
+                let all = members.chain(heard().map(|heard| &heard.address));
+                let is_whole = self.is_full_mesh(topology);
+                let unreached = all.filter(|to| is_whole || !self.contacts.gets_replies(to, now));
+                targets.extend(unreached.cloned());
+            }
+            let waiting = heard().filter(|heard| heard.report.intent == Intent::Restart);
+            targets.extend(waiting.map(|heard| heard.address.clone()));
+        } else if is_probing {
+            let me = (self.id(), self.lacks_majority(now));
+            let wanted = (self.options.probes, self.contacts.suspects());
+            let round = self.probes.next_round(me, topology, wanted, now);
+            for member in round.into_iter().filter_map(|node| topology.node(node)) {
+                self.contacts.note_probe(member.id, now);
+                targets.insert(member.address.clone());
+            }
+            topology.voters.iter().for_each(|voter| _ = targets.remove(&voter.address));
+        }
         if is_probing {
-            self.next_probe = now + timing::PROBE_INTERVAL;
-            targets.extend(topology.nodes.iter().map(|node| node.address.clone()));
+            for address in self.probes.take_invited() {
+                let members = topology.nodes.iter().filter(|node| node.address == address);
+                members.for_each(|member| self.contacts.note_probe(member.id, now));
+                targets.insert(address);
+            }
             targets.insert(self.options.address.clone());
             targets.extend(self.joining.strangers(topology).cloned());
         }
@@ -104,7 +168,7 @@ impl ClusterNode {
         if topology.cluster != heartbeat.cluster || heartbeat.format < topology.format {
             // Tells the sender that it looks for its cluster at the wrong address, or that it is
             // too old. It must not become a member.
-            return self.send(from, ClusterMessage::Topology(topology));
+            return self.offer_topology(from, topology, now);
         }
         if let Some(voter) = heartbeat.voter.and_then(|id| topology.voter(id)) {
             self.contacts.note_voter(voter, &heartbeat.address, now);
@@ -115,14 +179,40 @@ impl ClusterNode {
         }
         self.needs_plan |= self.observations.record_heartbeat(heartbeat, now);
         if heartbeat.epoch < topology.epoch {
-            self.send(from, ClusterMessage::Topology(topology.clone()));
+            self.tell_of_newer(from, heartbeat.epoch, now);
+        }
+        // An answer does not name its process, so a node that may be in doubt gets a heartbeat.
+        // With an external store, a node without a majority must hear and reach the same other one.
+        let has_store = matches!(self.backend, Backend::Store(_));
+        if topology.node(self.id()).is_none_or(|own| heartbeat.epoch < own.term)
+            || heartbeat.fields.unreachable().any(|node| node == self.id())
+            || has_store
+                && (self.lacks_majority(now) || heartbeat.fields.condition().lacks_majority)
+        {
+            self.probes.invite(from);
         }
         self.relay(heartbeat, &topology, now);
-        if self.standing.may_vote(now) {
+        let is_from_voter = heartbeat.voter.is_some_and(|id| topology.voter(id).is_some());
+        let is_sparse = !self.is_full_mesh(&topology) && heartbeat.epoch == topology.epoch;
+        if is_sparse && !is_from_voter && self.votes_since.is_some() {
+            self.reply_with_heartbeat(heartbeat, now);
+        }
+        // The next heartbeat of this node tells a voter as much as an answer would.
+        let is_needless = is_sparse && is_from_voter && self.votes_since.is_none();
+        if self.standing.may_vote(now) && !is_needless {
             let (voter, node, number) = (self.voter(), heartbeat.node, heartbeat.number);
             let renews_lease = self.confirms(heartbeat);
             let answer = HeartbeatAnswer { voter, node, number, renews_lease };
             self.send(from, ClusterMessage::HeartbeatAnswer(answer));
+        }
+    }
+
+    /// In a large cluster, the heartbeats of a voter travel together with its answers. This also
+    /// spreads them over time. The other node reports if they do not arrive.
+    fn reply_with_heartbeat(&mut self, heard: &Heartbeat, now: Time) {
+        if self.contacts.note_request(&heard.address, now) {
+            let own = self.last_heartbeat.clone().map(Box::new).map(ClusterMessage::Heartbeat);
+            own.into_iter().for_each(|message| self.send(&heard.address, message));
         }
     }
 

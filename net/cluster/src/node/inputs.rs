@@ -40,6 +40,13 @@ impl ClusterNode {
         self.contacts.troubles.note_failure(trouble, to, now);
     }
 
+    /// Reports that a worker has not reached a member for a while, so that it is probed soon.
+    pub fn report_suspect(&mut self, node: NodeId) {
+        if let Some(member) = self.topology().and_then(|known| known.node(node)).cloned() {
+            self.probes.invite(&member.address);
+        }
+    }
+
     /// Reports that a trial of a new connection has succeeded.
     pub fn report_connected(&mut self, to: NodeId) {
         self.contacts.troubles.note_connected(to);

@@ -9,7 +9,7 @@ use crate::ids::{Address, NodeId, Time};
 use crate::plan::Founder;
 use crate::timing;
 use crate::topology::Topology;
-use crate::topology::limits::NODES_MAX;
+use crate::topology::limits::FOUNDERS_MAX;
 
 /// Older answers are ignored when a cluster is formed.
 const ANSWER_AGE_MAX: Duration = Duration::from_secs(1);
@@ -126,7 +126,7 @@ impl Joining {
     pub(crate) fn set_resolved(&mut self, mut addresses: Vec<Address>, now: Time) {
         addresses.sort();
         addresses.dedup();
-        addresses.truncate(NODES_MAX);
+        addresses.truncate(FOUNDERS_MAX);
         if let Some((_, changed_at)) = &mut self.shared
             && !addresses.is_empty()
             && (addresses != self.me.listed || *changed_at == Time::MAX)
@@ -136,7 +136,7 @@ impl Joining {
     }
 
     pub(crate) fn note_reached(&mut self, address: &Address, node: NodeId) {
-        if self.reached.len() >= 4 * NODES_MAX {
+        if self.reached.len() >= 4 * FOUNDERS_MAX {
             self.reached.retain(|address, _| self.me.listed.contains(address));
         }
         self.reached.insert(address.clone(), node);
@@ -160,9 +160,9 @@ impl Joining {
     /// The entries of the list that lead to no node that is up.
     pub(crate) fn strangers(&self, topology: &Topology) -> impl Iterator<Item = &Address> {
         self.others().filter(|entry| {
-            let reached = self.reached.get(*entry);
             let mut up = topology.nodes.iter().filter(|node| node.is_up);
-            !up.any(|node| node.address == **entry || Some(&node.id) == reached)
+            !self.reached.get(*entry).is_some_and(|node| topology.is_up(*node))
+                && !up.any(|node| node.address == **entry)
         })
     }
 

@@ -88,7 +88,7 @@ impl ClusterNode {
     /// [`timing::SUCCESSION_DELAY`] after the one before it.
     fn is_leading(&mut self, topology: &Topology, now: Time) -> bool {
         // Without a majority, its observations may be outdated by the time that they are accepted.
-        if !self.is_judge(topology, now) {
+        if !self.is_judge(topology, now) || !self.hears_all(topology, now) {
             self.succession.leader_silent_since = None;
             return false;
         }

@@ -4,12 +4,15 @@ use std::sync::Arc;
 
 use super::backend::Backend;
 use super::{ClusterNode, Introduction};
+use crate::change::TopologyChange;
+use crate::format;
 use crate::heartbeat::{Heartbeat, HeartbeatAnswer, NodeActivity};
-use crate::ids::{Address, ClusterId, NodeId, Time};
+use crate::ids::{Address, ClusterId, Epoch, NodeId, Time};
 use crate::ownership::Assignment;
 use crate::register::{ProposerEvent, RegisterReply, RegisterRequest, VoteOutcome, VoterWrite};
 use crate::restart::DropReason;
 use crate::store::StoreRequest;
+use crate::survey::{SurveyScope, VoterSurvey};
 use crate::topology::{ControlPlane, Topology};
 
 /// A message between two nodes. Messages may be lost, late and repeated.
@@ -26,7 +29,7 @@ pub enum ClusterMessage {
     },
     /// A committed topology.
     Topology(Arc<Topology>),
-    /// To all voters, and less often to all other nodes.
+    /// To all voters, and less often to other nodes.
     Heartbeat(Box<Heartbeat>),
     /// To the sender of a heartbeat.
     HeartbeatAnswer(HeartbeatAnswer),
@@ -36,6 +39,16 @@ pub enum ClusterMessage {
     Reply(RegisterReply),
     /// From the leader to the nodes that do not vote.
     Activities(Vec<(NodeId, NodeActivity)>),
+    /// A committed topology, for nodes that have an earlier one.
+    Change(Arc<TopologyChange>),
+    /// To the sender of a heartbeat with an older epoch.
+    Newer(ClusterId, Epoch),
+    /// A node with this epoch asks for a change, or else for the whole topology.
+    ChangeQuery(Epoch),
+    /// To a voter, from a node that does not hear all others.
+    SurveyQuery(SurveyScope),
+    /// The answer to that query.
+    Survey(Arc<VoterSurvey>),
 }
 
 impl ClusterMessage {
@@ -54,7 +67,12 @@ impl ClusterMessage {
                 VoteOutcome::Rejected { committed, .. } => committed,
                 _ => return None,
             },
-            _ => return None,
+            Self::HeartbeatAnswer(_) | Self::Activities(_) => return None,
+            Self::Change(_)
+            | Self::Newer(..)
+            | Self::ChangeQuery(_)
+            | Self::SurveyQuery(_)
+            | Self::Survey(_) => return Some(format::LARGE),
         };
         Some(topology.format)
     }
@@ -123,6 +141,11 @@ impl ClusterNode {
                 self.receive_answer(from, &answer, now);
             }
             ClusterMessage::Activities(all) => self.observations.record_activities(all),
+            ClusterMessage::Change(change) => self.receive_change(from, &change, now),
+            ClusterMessage::Newer(cluster, epoch) => self.catch_up(from, (cluster, epoch), now),
+            ClusterMessage::ChangeQuery(epoch) => self.answer_change_query(from, epoch, now),
+            ClusterMessage::SurveyQuery(scope) => self.answer_survey_query(from, scope, now),
+            ClusterMessage::Survey(survey) => self.receive_survey(&survey, now),
             ClusterMessage::Request(request) => self.receive_request(from, &request, now),
             ClusterMessage::Reply(reply) => {
                 let Backend::Register { proposer: Some(proposer), .. } = &mut self.backend else {
@@ -139,7 +162,7 @@ impl ClusterNode {
         let uses_store = introduction.listed.is_empty();
         let is_of_same_kind = uses_store == asker.listed.is_empty();
         if let Some(topology) = self.topology().cloned().filter(|_| is_of_same_kind) {
-            self.send(from, ClusterMessage::Topology(topology));
+            self.offer_topology(from, topology, now);
         } else if self.unannounced.is_none() && (uses_store || self.backend.can_vote(now)) {
             if uses_store {
                 self.joining.note_answer(asker.clone(), now);
@@ -237,14 +260,6 @@ impl ClusterNode {
             }
             None => {}
         }
-    }
-
-    pub(super) fn send_to_all(&mut self, topology: &Arc<Topology>) {
-        let others = topology.nodes.iter().filter(|node| node.id != self.options.node);
-        let messages = others.map(|node| {
-            Effect::Send(node.address.clone(), ClusterMessage::Topology(topology.clone()))
-        });
-        self.effects.extend(messages);
     }
 
     pub(super) fn send(&mut self, to: &Address, message: ClusterMessage) {

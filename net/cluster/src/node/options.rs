@@ -30,6 +30,8 @@ pub struct NodeOptions {
     /// The formats that the node accepts for its cluster: those that it reads, without those above
     /// `--cluster-format`.
     pub formats: FormatRange,
+    /// [`PROBES_PER_ROUND`](crate::PROBES_PER_ROUND). With 1, a small cluster acts as a large one.
+    pub probes: usize,
     /// A random number.
     pub seed: u64,
 }

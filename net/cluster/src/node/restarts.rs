@@ -8,6 +8,7 @@ use crate::heartbeat::Intent;
 use crate::ids::{Address, NodeId, Time};
 use crate::plan::FormatTooOld;
 use crate::restart::{Claim, NoClaim, Restart, SavedRecords};
+use crate::survey::SurveyScope;
 use crate::topology::{Member, Topology};
 
 /// Why a node refuses to stop its cluster.
@@ -22,6 +23,9 @@ pub enum StopError {
          each node with SIGUSR1"
     )]
     NoMajority,
+    /// This node has not heard whether all others can save their records.
+    #[error("no voter has passed on the state of all nodes: try again, or run this on a voter")]
+    PartialView,
     /// These nodes would ignore the order.
     #[error("{} cannot be stopped by this command: upgrade these nodes first", .0.join(", "))]
     OldNodes(Vec<Address>),
@@ -113,6 +117,9 @@ impl ClusterNode {
         is_forced: bool,
         now: Time,
     ) -> Result<(), StopError> {
+        if !is_forced && !self.has_surveyed(SurveyScope::All, now) {
+            return Err(StopError::PartialView);
+        }
         let (mut old, mut unsettled, mut volatile) = (vec![], vec![], vec![]);
         for member in topology.nodes.iter().filter(|member| member.is_up) {
             let report = match self.observations.heartbeat(member.id) {

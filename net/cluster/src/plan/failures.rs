@@ -7,11 +7,21 @@ use crate::format;
 use crate::heartbeat::Intent;
 use crate::ids::NodeId;
 use crate::timing;
+use crate::topology::limits::FOUNDERS_MAX;
 use crate::topology::{Group, Topology};
+
+/// In a large cluster these changes are rationed, so one plan makes both.
+pub(super) fn change_states(view: &View<'_>, next: &mut Topology) -> bool {
+    if !view.observations.flapping.allows_change(view.now) {
+        return false;
+    }
+    let has_failures = mark_down(view, next);
+    (!has_failures || next.nodes.len() > FOUNDERS_MAX) && mark_up(view, next) || has_failures
+}
 
 /// Marks nodes as down that a majority of voters reports as silent, that have shut down cleanly, or
 /// whose workers are blocked.
-pub(super) fn mark_down(view: &View<'_>, next: &mut Topology) -> bool {
+fn mark_down(view: &View<'_>, next: &mut Topology) -> bool {
     let epoch = next.epoch;
     let failed = next
         .nodes
@@ -28,11 +38,14 @@ fn has_stopped(view: &View<'_>, node: NodeId) -> bool {
 
 /// Marks a node as up that was only cut off and sends heartbeats again. It gets a new term, so it
 /// cannot renew its lease before it knows its current role.
-pub(super) fn mark_up(view: &View<'_>, next: &mut Topology) -> bool {
+fn mark_up(view: &View<'_>, next: &mut Topology) -> bool {
     let epoch = next.epoch;
-    let is_back = |id: NodeId| view.is_live(id) && !has_stopped(view, id) && !view.is_silent(id);
-    let returned = next.nodes.iter_mut().filter(|node| !node.is_up && is_back(node.id));
+    let returned = next.nodes.iter_mut().filter(|node| !node.is_up && is_back(view, node.id));
     returned.map(|node| set_state(node, true, epoch)).count() > 0
+}
+
+fn is_back(view: &View<'_>, node: NodeId) -> bool {
+    view.is_live(node) && !has_stopped(view, node) && !view.is_silent(node)
 }
 
 /// An in-sync replica takes over from a failed primary: the one whose slowest shard has the highest
@@ -98,7 +111,8 @@ pub(super) fn give_up(view: &View<'_>, next: &mut Topology) -> bool {
 
 /// Whether a group no longer waits for the records of its primary or of an in-sync replica.
 pub(super) fn is_lost(view: &View<'_>, group: &Group, node: NodeId) -> bool {
-    let Some(member) = view.topology.node(node).filter(|member| !member.is_up) else {
+    let Some(member) = view.topology.node(node).filter(|it| !it.is_up && !is_back(view, node))
+    else {
         return false;
     };
     let is_marked = member.fields.stop_mark() != StopMark::None;

@@ -20,10 +20,10 @@ pub type NodeFormats = BTreeMap<Address, Option<u16>>;
 pub(crate) fn of_nodes(topology: &Topology, observations: &Observations, now: Time) -> NodeFormats {
     let live = || observations.live_heartbeats(now);
     let format = |heartbeat: &Heartbeat| heartbeat.format;
-    let members = topology.nodes.iter().map(|node| {
-        let heartbeat = live().find(|heartbeat| node.is_up && heartbeat.node == node.id);
-        (&node.address, heartbeat.map(format))
-    });
+    let of_live: BTreeMap<_, _> = live().map(|heard| (heard.node, heard.format)).collect();
+    let members = topology.nodes.iter();
+    let members =
+        members.map(|node| (&node.address, of_live.get(&node.id).copied().filter(|_| node.is_up)));
     let voters = topology.voters.iter().map(|voter| {
         (&voter.address, live().find(|heartbeat| heartbeat.voter == Some(voter.id)).map(format))
     });

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use crate::format::OptionalFields;
 use crate::ids::{Address, ClusterId, GroupId, NodeId, VoterId};
 use crate::location::{Crowd, Location};
-use crate::topology::limits::{NODES_MAX, SLOTS};
+use crate::topology::limits::{FOUNDERS_MAX, SLOTS};
 use crate::topology::{
     ControlPlane, Group, Member, Placement, Settings, SlotMap, SlotRange, Topology, VoterEntry,
 };
@@ -42,7 +42,7 @@ pub(crate) fn form(
     settings: Settings,
 ) -> Topology {
     let located = founders.iter().map(|(it, fields)| (it, Location::of(&it.address, fields)));
-    let founders: &[(&Founder, Location)] = &located.take(NODES_MAX).collect::<Vec<_>>();
+    let founders: &[(&Founder, Location)] = &located.take(FOUNDERS_MAX).collect::<Vec<_>>();
     let mut topology = Topology {
         epoch: 1,
         cluster,

@@ -4,10 +4,14 @@ use std::cell::LazyCell;
 use std::cmp::Reverse;
 
 use super::failures::remove_group;
-use super::{View, forming, handovers, restarts, spreading};
+use super::{CASES_MAX, View, forming, handovers, restarts, spreading};
 use crate::ids::{Epoch, GroupId, NodeId};
-use crate::location::Crowd;
+use crate::location::{Crowd, Location};
+use crate::topology::limits::entries_max;
 use crate::topology::{Balancing, Group, Member, Topology};
+
+/// A spare goes to the best of this number of groups, so that the cost stays linear.
+const COMPARED_GROUPS_MAX: usize = 16;
 
 /// A primary removes a replica that doesn't acknowledge, and adds one that has caught up. The
 /// request is void in any other term: a late one must not add a replica that has missed writes
@@ -31,20 +35,23 @@ pub(super) fn change_in_sync(view: &View<'_>, next: &mut Topology) -> bool {
     has_changed
 }
 
-/// Removes a replica that is gone or leaving, or that the settings don't ask for.
+/// Removes one replica of each group if it is gone or leaving, or the settings don't ask for
+/// it.
 ///
 /// It is safe to remove one that is in sync: the primary waits for it until it learns of the
 /// change, and the others have the same acknowledged writes. But a leaving replica stays until
 /// another one is in sync, if there can be one.
 pub(super) fn remove_replicas(view: &View<'_>, next: &mut Topology) -> bool {
     let (epoch, wanted) = (next.epoch, usize::from(next.settings.replicas));
-    let has_spare = view.spares().next().is_some();
+    let (has_spare, mut removed, mut ranked) = (view.spares().next().is_some(), false, 0);
     for group in next.groups.iter_mut().filter(|group| view.topology.is_up(group.primary)) {
         let is_in_sync = |id: &NodeId| group.in_sync.contains(id);
         let (leaving, staying): (Vec<_>, Vec<_>) =
             group.replicas.iter().partition(|id| view.topology.is_drained(**id));
         let gone = staying.iter().find(|id| !is_in_sync(id) && is_gone(view, group, **id));
-        let surplus = (staying.len() > wanted).then(|| spreading::surplus(view, group, &staying));
+        let has_surplus = staying.len() > wanted && ranked < CASES_MAX;
+        let surplus = has_surplus.then(|| spreading::surplus(view, group, &staying));
+        ranked += usize::from(surplus.flatten().is_some());
         let is_replaced = staying.iter().any(is_in_sync) || staying.is_empty() && !has_spare;
         let left = leaving.iter().find(|id| is_replaced || !is_in_sync(id));
         // A down replica in sync may have the only copy, so only the primary removes it.
@@ -52,10 +59,10 @@ pub(super) fn remove_replicas(view: &View<'_>, next: &mut Topology) -> bool {
         let mut removable = [gone.copied(), surplus.flatten(), left.copied()].into_iter().flatten();
         if let Some(replica) = removable.find(is_free) {
             remove_replica(group, replica, epoch);
-            return true;
+            removed = true;
         }
     }
-    false
+    removed
 }
 
 pub(super) fn remove_replica(group: &mut Group, replica: NodeId, epoch: Epoch) {
@@ -80,38 +87,59 @@ fn is_gone(view: &View<'_>, group: &Group, replica: NodeId) -> bool {
     view.topology.node(replica).is_none_or(is_replaceable)
 }
 
-/// A spare becomes a replica of a group with the fewest. It is not in sync until the primary
-/// requests that. Ties go to a suitable size, and then to the place with the most spares.
+/// Spares become replicas of the groups with the fewest. They are not in sync until the primaries
+/// request that. Ties go to a suitable size, and then to the place with the most spares.
 pub(super) fn add_replica(view: &View<'_>, next: &mut Topology) -> bool {
     let wanted = usize::from(next.settings.replicas);
     let staying =
         |group: &Group| group.replicas.iter().filter(|id| !view.topology.is_drained(**id)).count();
-    let lacking = view.topology.groups.iter().enumerate();
-    let lacking = lacking.filter(|(_, it)| staying(it) < wanted && view.topology.is_up(it.primary));
-    let spares = LazyCell::new(|| {
-        let crowd: Crowd = view.spares().map(|spare| view.location(spare.id)).collect();
-        let located = view.spares().map(|spare| (spare.id, view.location(spare.id)));
-        located.map(|(id, at)| (id, at, crowd.closeness(at))).collect::<Vec<_>>()
-    });
-    let mut best: Option<(_, usize, NodeId)> = None;
-    for (at, group) in lacking {
+    let is_lacking =
+        |group: &&mut Group| staying(group) < wanted && view.topology.is_up(group.primary);
+    let mut lacking: Vec<&mut Group> = next.groups.iter_mut().filter(is_lacking).collect();
+    let spares = view.spares().take_while(|_| !lacking.is_empty());
+    let mut spares: Vec<_> = spares.map(|spare| (spare.id, view.location(spare.id))).collect();
+    let mut added = 0;
+    while added < CASES_MAX && !spares.is_empty() && !lacking.is_empty() {
+        lacking.sort_by_key(|group| staying(group));
+        let compared = lacking.len().min(COMPARED_GROUPS_MAX);
+        let groups = lacking[..compared].iter().map(|group| (&**group, staying(group)));
+        let Some((at, spare)) = best_replica(view, groups, &spares) else {
+            lacking.drain(..compared);
+            continue;
+        };
+        lacking[at].replicas.insert(spares.remove(spare).0);
+        lacking.retain(|group| staying(group) < wanted);
+        added += 1;
+    }
+    added > 0
+}
+
+/// The positions of the group and the spare that suit each other best. Each group comes with the
+/// number of its replicas.
+fn best_replica<'a>(
+    view: &View<'_>,
+    groups: impl Iterator<Item = (&'a Group, usize)>,
+    spares: &[(NodeId, Location)],
+) -> Option<(usize, usize)> {
+    let crowd: Crowd = spares.iter().map(|(_, location)| *location).collect();
+    let among_spares: Vec<_> = spares.iter().map(|(_, at)| crowd.closeness(*at)).collect();
+    let mut best: Option<(_, usize, usize)> = None;
+    for (at, (group, count)) in groups.enumerate() {
         let members = group.members().filter(|id| !view.topology.is_drained(*id));
         let members: Vec<_> = members.map(|id| view.location(id)).collect();
-        let (count, primary) = (staying(group), view.location(group.primary));
-        for (spare, location, among_spares) in &*spares {
+        let primary = view.location(group.primary);
+        for (index, (spare, location)) in spares.iter().enumerate() {
             let near = location.closeness(members.iter().copied());
-            let rank = (count, near, location.misfit(primary), Reverse(*among_spares));
+            let rank = (count, near, location.misfit(primary), Reverse(among_spares[index]));
             if best.is_none_or(|(best, ..)| rank < best) && view.are_linked(*spare, group.primary) {
-                best = Some((rank, at, *spare));
+                best = Some((rank, at, index));
             }
         }
     }
-    let Some((_, at, spare)) = best else { return false };
-    next.groups[at].replicas.insert(spare);
-    true
+    best.map(|(_, at, index)| (at, index))
 }
 
-/// Enough spares become a new group. It has no slots yet. With balancing off, a group is formed
+/// Enough spares become new groups. They have no slots yet. With balancing off, a group is formed
 /// only if some slots have no owner: otherwise it would stay empty, and the spares are more useful
 /// as replicas.
 pub(super) fn form_group(view: &View<'_>, next: &mut Topology) -> bool {
@@ -124,30 +152,32 @@ pub(super) fn form_group(view: &View<'_>, next: &mut Topology) -> bool {
         next.settings.replicas == 0 || heard.is_some_and(|heard| heard.epoch >= spare.term)
     };
     let spares = view.spares().filter(is_informed);
-    let spares: Vec<_> = spares.map(|node| (node.id, view.location(node.id))).collect();
-    if spares.is_empty() || are_spares_needed(view) {
+    let mut spares: Vec<_> = spares.map(|node| (node.id, view.location(node.id))).collect();
+    if spares.is_empty() {
         return false;
     }
-    let primaries: Vec<_> = next.groups.iter().map(|group| view.location(group.primary)).collect();
-    // A small group is better than none.
-    let fewest =
-        if next.groups.is_empty() { spares.len().saturating_sub(1) as u8 } else { u8::MAX };
-    let wanted = next.settings.replicas.min(fewest);
-    let Some((primary, replicas)) = forming::choose_group(&spares, &primaries, wanted) else {
-        return false;
-    };
-    let is_free = |id: &u16| next.group(GroupId(*id)).is_none();
-    let Some(id) = (0..crate::topology::limits::NODES_MAX as u16).find(is_free) else {
-        return false;
-    };
-    let group = Group { id: GroupId(id), primary, replicas, in_sync: [].into(), term: next.epoch };
-    next.groups.push(group);
-    true
+    let mut primaries: Vec<_> = next.groups.iter().map(|it| view.location(it.primary)).collect();
+    let (mut left, needed) = (view.spares().count(), needed_spares(view));
+    let ids = (0..entries_max(next.format) as u16).map(GroupId);
+    for id in ids.filter(|id| view.topology.group(*id).is_none()).take(CASES_MAX) {
+        // A small group is better than none.
+        let fewest =
+            if next.groups.is_empty() { spares.len().saturating_sub(1) } else { usize::MAX };
+        let wanted = fewest.min(next.settings.replicas.into()) as u8;
+        let chosen = forming::choose_group(&spares, &primaries, wanted).filter(|_| left > needed);
+        let Some((primary, replicas)) = chosen else { break };
+        let group = Group { id, primary, replicas, in_sync: [].into(), term: next.epoch };
+        spares.retain(|(node, _)| !group.contains(*node));
+        primaries.push(view.location(primary));
+        left -= group.members().count();
+        next.groups.push(group);
+    }
+    next.groups.len() > view.topology.groups.len()
 }
 
-/// Whether existing groups may need the spares. A node that has not confirmed the latest join may
-/// be dead, and a spare is often its restarted process.
-fn are_spares_needed(view: &View<'_>) -> bool {
+/// No group is formed from this number of spares, because existing groups may need them. A node that has
+/// not confirmed the latest join may be dead, and a spare is often its restarted process.
+fn needed_spares(view: &View<'_>) -> usize {
     let wanted = usize::from(view.topology.settings.replicas);
     let since = view.topology.nodes.iter().filter(|it| it.is_up).map(|it| it.term).max();
     let is_missing = |node: &NodeId| {
@@ -160,20 +190,23 @@ fn are_spares_needed(view: &View<'_>) -> bool {
     };
     let missing: usize = view.topology.groups.iter().map(missing).sum();
     let missing = missing + view.spares().filter(|spare| is_missing(&spare.id)).count();
-    wanted > 0 && missing > 0 && view.spares().count() <= missing + wanted
+    if wanted > 0 && missing > 0 { missing + wanted } else { 0 }
 }
 
-/// Removes a group without slots whose nodes are leaving, or are needed as replicas.
+/// Removes groups without slots whose nodes are leaving, or are needed as replicas.
 pub(super) fn dissolve(view: &View<'_>, next: &mut Topology) -> bool {
     let are_replicas_scarce = LazyCell::new(|| are_replicas_scarce(view));
     // A group that is already receiving records stays.
     let is_needed = |group: &Group| *are_replicas_scarce && handovers::is_idle(view, next, group);
-    let is_done = |group: &&Group| {
-        next.slots.count(Some(group.id)) == 0 && (next.is_leaving(group) || is_needed(group))
-    };
-    let Some(id) = next.groups.iter().find(is_done).map(|group| group.id) else { return false };
-    remove_group(next, id);
-    true
+    let empty = next.groups.iter().filter(|group| next.slots.count(Some(group.id)) == 0);
+    let leaving = empty.clone().filter(|group| next.is_leaving(group));
+    let mut done: Vec<GroupId> = leaving.map(|group| group.id).collect();
+    if done.is_empty() {
+        // The nodes of one group may be enough.
+        done.extend(empty.filter(|group| is_needed(group)).take(1).map(|group| group.id));
+    }
+    done.iter().for_each(|id| remove_group(next, *id));
+    !done.is_empty()
 }
 
 /// Whether the groups lack more replicas than there are spares, and one of them has slots.

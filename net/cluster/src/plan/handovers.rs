@@ -5,11 +5,10 @@ use std::collections::BTreeSet;
 
 use super::failures::change_primary;
 use super::shares::Shares;
-use super::{View, groups};
+use super::{CASES_MAX, View, groups};
 use crate::heartbeat::Intent;
 use crate::ids::{GroupId, NodeId};
 use crate::location::Crowd;
-use crate::topology::limits::NODES_MAX;
 use crate::topology::{Balancing, Group, Handover, MoveReason, SlotRange, Topology, Transfer};
 
 /// Commits the hand-overs whose receiver has reported that it has all data. The report must name
@@ -117,12 +116,11 @@ fn begin_each(
     choose: fn(&View<'_>, &Shares<'_>, &[Handover]) -> Option<Transfer>,
 ) -> bool {
     let (mut begun, mut shares) = (next.handovers.clone(), Shares::of(view, next));
-    while begun.len() < NODES_MAX
-        && let Some(transfer) = choose(view, &shares, &begun)
-    {
+    for index in 0..CASES_MAX as u64 {
+        let Some(transfer) = choose(view, &shares, &begun) else { break };
         shares.occupy(|group| involves(&transfer, group));
         // Unique, because an epoch begins fewer hand-overs than this factor.
-        let number = next.epoch * NODES_MAX as u64 + begun.len() as u64;
+        let number = next.epoch * CASES_MAX as u64 + index;
         begun.push(Handover { number, transfer });
     }
     std::mem::replace(&mut next.handovers, begun).len() < next.handovers.len()

@@ -8,16 +8,19 @@ use super::view::Legacy;
 use crate::format::{self, OptionalFields};
 use crate::heartbeat::{Heartbeat, Intent};
 use crate::ids::NodeId;
-use crate::topology::limits::NODES_MAX;
+use crate::topology::limits::{entries_max, topology_bytes_max};
 use crate::topology::{Member, Topology};
 
-/// Adds unknown nodes that send heartbeats. If the cluster is full, each takes the place of a node
+/// The part of the longest topology that members may have. It holds 1,024 with the longest names.
+const MEMBER_BYTES_MAX: usize = topology_bytes_max(format::LARGE) / 4 * 3;
+
+/// Adds unknown nodes that send heartbeats. If the list is full, each takes the place of a node
 /// that is down and has no role. A node with an open claim waits for `resume`.
 pub(super) fn add(view: &View<'_>, next: &mut Topology) -> bool {
     let mut has_changed = false;
     let is_new = |heartbeat: &&Heartbeat| {
         // A heartbeat with a term predates its sender's removal, so the sender may have exited.
-        heartbeat.report.intent != Intent::Exit
+        heartbeat.report.intent == Intent::Stay
             && heartbeat.node_term.is_none()
             && !heartbeat.fields.condition().is_blocked
             && view.topology.node(heartbeat.node).is_none()
@@ -29,22 +32,32 @@ pub(super) fn add(view: &View<'_>, next: &mut Topology) -> bool {
     if newcomers.peek().is_none() {
         return false;
     }
-    let mut free: BTreeSet<u16> = (0..NODES_MAX as u16).collect();
+    let mut free: BTreeSet<u16> = (0..entries_max(next.format) as u16).collect();
     next.nodes.iter().for_each(|node| _ = free.remove(&node.number));
-    for heartbeat in newcomers {
-        if next.nodes.len() >= NODES_MAX {
-            let unused = next.nodes.iter().filter(|it| !it.is_up && next.group_of(it.id).is_none());
-            let oldest = unused.min_by_key(|node| (!view.was_restarted(node), node.term));
-            free.extend(oldest.map(|node| node.number));
-            let oldest = oldest.map(|node| node.id);
-            next.nodes.retain(|node| Some(node.id) != oldest);
+    let is_unused = |node: &&Member| !node.is_up && view.topology.group_of(node.id).is_none();
+    let mut unused: Vec<&Member> = view.topology.nodes.iter().filter(is_unused).collect();
+    unused.sort_by_cached_key(|node| (!view.was_restarted(node), node.term));
+    let (mut unused, mut bytes) =
+        (unused.into_iter(), next.nodes.iter().map(bytes_of).sum::<usize>());
+    let room = next.nodes_max_in(next.format).saturating_sub(next.up_count());
+    for heartbeat in newcomers.take(room) {
+        while (free.is_empty() || bytes > MEMBER_BYTES_MAX)
+            && let Some(oldest) = unused.next()
+        {
+            next.nodes.retain(|node| node.id != oldest.id);
+            free.insert(oldest.number);
+            (bytes, has_changed) = (bytes - bytes_of(oldest), true);
         }
-        let Some(number) = free.pop_first() else { break };
+        let Some(number) = free.pop_first().filter(|_| bytes <= MEMBER_BYTES_MAX) else { break };
         let member = new_member(heartbeat, number, next);
+        (bytes, has_changed) = (bytes + bytes_of(&member), true);
         next.nodes.push(member);
-        has_changed = true;
     }
     has_changed
+}
+
+fn bytes_of(member: &Member) -> usize {
+    26 + member.address.len() + member.fields.bytes()
 }
 
 pub(super) fn new_member(heartbeat: &Heartbeat, number: u16, next: &Topology) -> Member {

@@ -10,6 +10,7 @@ use crate::ids::{Address, NodeId, Time, VoterId};
 use crate::location::{Closeness, Crowd, Location};
 use crate::observations::Observations;
 use crate::timing;
+use crate::topology::limits::FOUNDERS_MAX;
 use crate::topology::{Group, Member, Topology, WithoutMajority};
 
 pub(super) struct View<'a> {
@@ -110,6 +111,15 @@ impl<'a> View<'a> {
     pub fn is_calm(&self) -> bool {
         let is_calm = || self.topology.nodes.iter().all(|node| self.has_settled(node.id));
         *self.answers.is_calm.get_or_init(is_calm)
+    }
+
+    /// Whether the cluster is large, and more than an eighth of its nodes has an older topology.
+    pub fn is_spreading(&self) -> bool {
+        let (nodes, epoch) = (&self.topology.nodes, self.topology.epoch);
+        let live = nodes.iter().filter(|node| node.is_up && self.is_live(node.id));
+        let heard = live.filter_map(|node| self.observations.heartbeat(node.id));
+        nodes.len() > FOUNDERS_MAX
+            && 8 * heard.filter(|heartbeat| heartbeat.epoch < epoch).count() > nodes.len()
     }
 
     /// The fewest and the most replicas of any group. Without groups, both are the wanted number.

@@ -9,6 +9,7 @@ use crate::heartbeat::{Heartbeat, Intent};
 use crate::ids::VoterId;
 use crate::location::Location;
 use crate::timing;
+use crate::topology::limits::WITNESSES_ADVISED_FROM;
 use crate::topology::{Member, Topology, VoterEntry};
 
 /// Why a node should vote or not, best first.
@@ -28,6 +29,8 @@ struct Choice {
     location: Location,
     is_live: bool,
     is_primary: bool,
+    /// It has clients in a cluster so large that witnesses should vote.
+    is_burdened: bool,
     has_settled: bool,
     /// The node is a voter, or has sent a heartbeat since the voters last changed.
     has_answered: bool,
@@ -90,7 +93,8 @@ pub(super) fn change(view: &View<'_>, next: &mut Topology) -> bool {
     true
 }
 
-/// Exchanges one voter for a candidate that shares less with the other voters.
+/// Exchanges one voter for a candidate that shares less with the other voters, or that shares as
+/// much and relieves it.
 fn spread(chosen: &mut [Choice], pool: Vec<Choice>, leader: VoterId) {
     let settled = pool.into_iter().filter(|it| it.fitness == Fitness::Candidate && it.has_settled);
     for candidate in settled {
@@ -98,7 +102,8 @@ fn spread(chosen: &mut [Choice], pool: Vec<Choice>, leader: VoterId) {
             let others = || chosen.iter().enumerate().filter(|(other, _)| other != at);
             let closeness =
                 |it: &Choice| it.location.closeness(others().map(|(_, it)| it.location));
-            closeness(&candidate).of_failures() < closeness(&chosen[*at]).of_failures()
+            let rank = |it: &Choice| (closeness(it).of_failures(), it.is_burdened);
+            rank(&candidate) < rank(&chosen[*at])
         };
         let worse = (0..chosen.len()).filter(is_worse);
         if let Some(at) = worse.min_by_key(|at| chosen[*at].entry.id == leader) {
@@ -121,9 +126,19 @@ fn wanted_count(view: &View<'_>) -> usize {
     voter_count(nodes.map(|node| &node.address).collect::<BTreeSet<_>>().len())
 }
 
+fn is_large(view: &View<'_>) -> bool {
+    view.topology.nodes.len() >= WITNESSES_ADVISED_FROM
+}
+
 /// A voter of the current topology, unless it has left, is leaving, or has lost its file.
 fn incumbent(view: &View<'_>, voter: &VoterEntry) -> Option<Choice> {
-    let live = view.observations.of_voter(voter.id, view.now);
+    // A process that was restarted without its file still seems to be live for a moment.
+    let age = |heard: &Heartbeat| view.observations.age(heard.node, view.now);
+    let is_newest = |own: &&Heartbeat| {
+        let mut others = view.live().filter(|it| it.address == own.address);
+        !others.any(|it| it.voter.is_some_and(|id| id != voter.id) && age(it) < age(own))
+    };
+    let live = view.observations.of_voter(voter.id, view.now).filter(is_newest);
     let newest = view.topology.nodes.iter().rfind(|node| node.address == voter.address);
     let node = live.map(|heartbeat| heartbeat.node).or(newest.map(|node| node.id));
     let has_other_file = |it: &Heartbeat| it.address == voter.address && it.voter.is_some();
@@ -142,6 +157,7 @@ fn incumbent(view: &View<'_>, voter: &VoterEntry) -> Option<Choice> {
         location: node.and_then(|node| view.known_location(node)).or(location).unwrap_or_default(),
         is_live: live.is_some(),
         is_primary: node.is_some_and(|node| view.topology.led_by(node).is_some()),
+        is_burdened: is_large(view) && live.is_some_and(|heartbeat| !heartbeat.is_witness),
         has_settled: true,
         has_answered: true,
     })
@@ -161,6 +177,7 @@ fn add_candidates(view: &View<'_>, pool: &mut Vec<Choice>) {
                 location: view.location(node),
                 is_live: true,
                 is_primary: view.topology.led_by(node).is_some(),
+                is_burdened: is_large(view) && !heartbeat.is_witness,
                 has_settled: view.is_calm(),
                 has_answered: heartbeat.voters_term >= view.topology.voters_term,
             });

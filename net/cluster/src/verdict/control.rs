@@ -1,17 +1,22 @@
 //! Problems that keep the topology from changing, or this node from taking part.
 
-use super::ClusterHealth::Degraded;
+use super::ClusterHealth::{Degraded, Healthy};
 use super::{ClusterProblem, Sight, list};
+use crate::format;
+use crate::ids::Time;
+use crate::node::ClusterNode;
+use crate::plan::{FormatTooOld, formats_of_nodes};
 use crate::restart::SavedRecords;
-use crate::topology::VoterEntry;
-use crate::topology::limits::NODES_MAX;
+use crate::survey::SurveyScope;
+use crate::topology::limits::{WITNESSES_ADVISED_FROM, entries_max};
+use crate::topology::{Member, Topology, VoterEntry};
 
 const RECOVER: &str = "start these nodes again, or repair the network. If they are gone for good, \
                        run `ringctl cluster recover` on one node";
 
 pub(super) fn problems(sight: &Sight<'_>) -> Vec<ClusterProblem> {
     let all = [store(sight), voters(sight), membership(sight), twins(sight), foreign(sight)];
-    all.into_iter().flatten().collect()
+    all.into_iter().chain([partial_view(sight), busy_voters(sight)]).flatten().collect()
 }
 
 /// Whether nothing heals while this problem lasts.
@@ -75,22 +80,62 @@ fn voters(sight: &Sight<'_>) -> Option<ClusterProblem> {
 
 fn membership(sight: &Sight<'_>) -> Option<ClusterProblem> {
     let (topology, me) = (sight.topology, sight.node.id());
-    let has_room =
-        || topology.nodes.len() < NODES_MAX || topology.nodes.iter().any(|node| !node.is_up);
-    let (text, advice) = match topology.node(me) {
-        Some(member) if member.is_up || sight.is_blocked(me) => return None,
-        Some(_) => ("this node is marked as down".to_owned(), "check its network"),
-        None if matches!(sight.node.saved_records(), SavedRecords::Claimed { .. }) => return None,
-        None if has_room() => (
+    let (text, advice) = match (topology.node(me), refusal(sight.node, topology, sight.now)) {
+        (Some(member), _) if member.is_up || sight.is_blocked(me) => return None,
+        (Some(_), _) => ("this node is marked as down".to_owned(), "check its network".to_owned()),
+        _ if matches!(sight.node.saved_records(), SavedRecords::Claimed { .. }) => return None,
+        (None, Some(refusal)) => refusal,
+        (None, None) => (
             "this node has not joined yet".to_owned(),
-            "it joins when a majority of voters hears it",
-        ),
-        None => (
-            format!("the cluster has the maximum of {NODES_MAX} nodes, so this node only forwards"),
-            "drain and stop another node",
+            "it joins when a majority of voters hears it".to_owned(),
         ),
     };
     Some(ClusterProblem::new(Degraded, "not_member", text, advice))
+}
+
+/// Why a full cluster does not add this node, and what helps.
+pub(crate) fn refusal(
+    node: &ClusterNode,
+    topology: &Topology,
+    now: Time,
+) -> Option<(String, String)> {
+    let (current, most) = (topology.format, topology.nodes_max_in(topology.format));
+    let is_used = |it: &Member| it.is_up || topology.group_of(it.id).is_some();
+    let used = || topology.nodes.iter().filter(|it| is_used(it)).count();
+    if topology.node(node.id()).is_some()
+        || topology.up_count() < most && used() < entries_max(current)
+    {
+        return None;
+    }
+    let text = format!("the cluster has the maximum of {most} nodes, so this node only forwards");
+    // In these formats, every node hears all others.
+    let nodes =
+        (current < format::LARGE).then(|| formats_of_nodes(topology, node.observations(), now));
+    let advice = match nodes {
+        Some(_) => FormatTooOld { needed: format::LARGE, current, nodes }.to_string(),
+        None => "drain and stop another node to let it join".to_owned(),
+    };
+    Some((text, advice))
+}
+
+/// Without a survey, a node of a large cluster knows only a few of the others.
+fn partial_view(sight: &Sight<'_>) -> Option<ClusterProblem> {
+    let text = "this node's view is partial, so more may fail than it shows: no voter has passed \
+                on all reports of problems";
+    let advice = "run `ringctl cluster status`, on a voter if this lasts";
+    let is_partial = !sight.node.has_surveyed(SurveyScope::Remarkable, sight.now);
+    is_partial.then(|| ClusterProblem::new(Degraded, "partial_view", text, advice))
+}
+
+fn busy_voters(sight: &Sight<'_>) -> Option<ClusterProblem> {
+    let topology = sight.topology;
+    let voters =
+        topology.voters.iter().take_while(|_| topology.nodes.len() >= WITNESSES_ADVISED_FROM);
+    let busy = voters.filter_map(|voter| sight.member_of(voter)).filter(|it| !it.is_witness);
+    let names = list(busy.map(|member| &member.address));
+    let text = format!("these nodes hold records, and as voters also watch all others: {names}");
+    let advice = "start five nodes with --witness, spread over the zones: they take the votes over";
+    (!names.is_empty()).then(|| ClusterProblem::new(Healthy, "busy_voters", text, advice))
 }
 
 fn twins(sight: &Sight<'_>) -> Option<ClusterProblem> {

@@ -30,7 +30,7 @@ impl LocalVerdict {
             let up = sight.topology.nodes.iter().filter(|it| it.is_up);
             let mut others = up.filter(|it| unit.of(&sight, it.id) != own);
             let units: BTreeSet<_> = others.clone().map(|it| unit.of(&sight, it.id)).collect();
-            units.len() >= least && !others.any(|it| sight.is_alive(it.id))
+            units.len() >= least && !others.any(|it| sight.is_confirmed(it.id))
         };
         let is_cut_off = is_alone(FailureUnit::Node) || is_alone(FailureUnit::Machine);
         Some(Self { failing_slots, is_blocked: sight.is_blocked(node.id()), is_cut_off })

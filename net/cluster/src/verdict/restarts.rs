@@ -23,9 +23,7 @@ impl RestartStage {
             SavedRecords::Claimed { claim, is_loaded } if claim.node == node => Some(is_loaded),
             _ => None,
         };
-        let claims = sight.heard.values().filter(|it| sight.topology.claimed_by(it).is_some());
-        let mut claims = claims.filter_map(|heard| heard.fields.restart_report());
-        let heard = claims.find(|it| it.claimed == Some(node)).map(|it| it.is_loaded);
+        let heard = sight.claims.get(&node).copied();
         match (own.or(heard), sight.topology.node(node)?.fields.stop_mark()) {
             (Some(true), _) => Some(Self::Loaded),
             (Some(false), _) => Some(Self::Loading),

@@ -193,14 +193,8 @@ fn failing_slots(
 /// The share of a group's records, in slots, for which a smaller replica has no room.
 pub(super) fn slots_without_room(sight: &Sight<'_>, group: &Group, replica: NodeId) -> u16 {
     let load = |node| sight.node.observations().activity(node).load;
-    let (primary, room) = (load(group.primary), load(replica).memory_bytes);
-    // Zero is no report. Nodes of about the same size differ as two full caches always do.
-    let is_smaller = room > 0 && room < primary.memory_bytes / 10 * 9;
-    let excess = u128::from(primary.record_bytes.saturating_sub(room));
+    let primary = load(group.primary);
+    let excess = u128::from(primary.excess_over(load(replica)));
     let slots = u128::from(sight.topology.slots.count(Some(group.id)));
-    if is_smaller {
-        (slots * excess).div_ceil(primary.record_bytes.max(1).into()) as u16
-    } else {
-        0
-    }
+    (slots * excess).div_ceil(primary.record_bytes.max(1).into()) as u16
 }

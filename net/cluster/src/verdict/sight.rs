@@ -20,7 +20,12 @@ pub(crate) struct Sight<'a> {
     pub(super) heard: BTreeMap<NodeId, &'a Heartbeat>,
     /// For each node that can tell: the members that do not answer it.
     unreachable: BTreeMap<NodeId, BTreeSet<NodeId>>,
+    /// The nodes among these that probe all members.
+    observers: BTreeSet<NodeId>,
     alive: BTreeSet<NodeId>,
+    /// For each member whose records another node has claimed: whether they are loaded.
+    pub(super) claims: BTreeMap<NodeId, bool>,
+    voter_members: OnceCell<BTreeMap<VoterId, NodeId>>,
     has_majority: OnceCell<bool>,
     is_store_read_only: OnceCell<bool>,
 }
@@ -39,14 +44,27 @@ impl<'a> Sight<'a> {
             Some((heartbeat.node, missing))
         });
         let own = (node.id(), node.contacts().unreachable().clone());
-        let unreachable = reports.chain([own]).collect();
+        let unreachable: BTreeMap<_, _> = reports.chain([own]).collect();
+        let votes = |heard: &&Heartbeat| heard.voter.is_some_and(|id| topology.voter(id).is_some());
+        let probes_all = |from: &NodeId| match heard.get(from) {
+            Some(heartbeat) => node.is_full_mesh(topology) || votes(heartbeat),
+            None => node.probes_all(topology),
+        };
+        let observers = unreachable.keys().copied().filter(probes_all).collect();
+        let claims = heard.values().rev().filter_map(|heard| {
+            Some((topology.claimed_by(heard)?.id, heard.fields.restart_report()?.is_loaded))
+        });
+        let claims = claims.collect();
         let sight = Self {
             node,
             topology,
             now,
             heard,
             unreachable,
+            observers,
             alive: BTreeSet::new(),
+            claims,
+            voter_members: OnceCell::new(),
             has_majority: OnceCell::new(),
             is_store_read_only: OnceCell::new(),
         };
@@ -64,10 +82,20 @@ impl<'a> Sight<'a> {
         // A node that has just started has not tested its links yet.
         let is_informed = |heard: &&Heartbeat| heard.epoch >= term && heard.node_term.is_some();
         let knows = |from: &NodeId| self.heard.get(from).is_none_or(is_informed);
-        let mut others = self.unreachable.iter().filter(|(from, _)| **from != node && knows(from));
+        let others = self.observers.iter().filter(|from| **from != node && knows(from));
+        let mut others = others.peekable();
         node == self.node.id()
             || self.heard.contains_key(&node)
-            || others.any(|(_, missing)| !missing.contains(&node))
+            || match others.peek() {
+                Some(_) => others.any(|from| !self.misses(*from, node)),
+                // No voter can tell, so the topology holds until a probe fails.
+                None => !self.misses(self.node.id(), node),
+            }
+    }
+
+    /// Like [`Self::is_alive`], but without the nodes of which nothing is known.
+    pub(super) fn is_confirmed(&self, node: NodeId) -> bool {
+        self.is_alive(node) && (!self.observers.is_empty() || self.heard.contains_key(&node))
     }
 
     /// Whether the first node reports that the second one does not answer.
@@ -127,6 +155,14 @@ impl<'a> Sight<'a> {
 
     /// The member that runs a voter, or ran it last.
     pub fn member_of(&self, voter: &VoterEntry) -> Option<&'a Member> {
+        let members = self.voter_members.get_or_init(|| {
+            let voters = self.topology.voters.iter();
+            voters.filter_map(|voter| Some((voter.id, self.find_member(voter)?.id))).collect()
+        });
+        self.topology.node(*members.get(&voter.id)?)
+    }
+
+    fn find_member(&self, voter: &VoterEntry) -> Option<&'a Member> {
         let nodes = || self.topology.nodes.iter().rev();
         let may_have_file = |node: &&Member| {
             node.address == voter.address

@@ -49,6 +49,7 @@ fn a_node_resumes_the_stored_generation_and_quiet_period() {
         listed: vec![samples::SENDER.into()],
         settings: Settings::default(),
         formats: FormatRange::RELEASED,
+        probes: ringcache_cluster::PROBES_PER_ROUND,
         seed: 1,
     };
     let node = ClusterNode::new(options, Some(saved), Time::ZERO);

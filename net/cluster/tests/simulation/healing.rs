@@ -17,7 +17,12 @@ impl World {
     pub fn await_healing(&mut self) {
         let (began, noise) = (self.now, (self.options.loss, self.options.late));
         while let Err(damage) = self.check_whole() {
-            assert!(self.now < began + HEALING_TIME, "the cluster does not heal: {damage}");
+            if self.now >= began + HEALING_TIME {
+                for at in (0..self.machines.len()).filter(|at| self.machines[*at].id().is_some()) {
+                    self.trace(format_args!("{at} reports {:?}", self.verdict(at).problems));
+                }
+                panic!("the cluster does not heal: {damage}");
+            }
             if self.now > began + NOISE_TIME {
                 (self.options.loss, self.options.late) = (0, 0);
             }

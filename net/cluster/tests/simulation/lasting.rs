@@ -204,13 +204,13 @@ impl World {
         }
     }
 
-    /// Short-lived witnesses fill the topology, and then a node restarts.
+    /// Short-lived witnesses fill a topology of format 3, and then a node restarts.
     pub fn start_many_visitors(&mut self, at: usize) {
         let visitor = self.machines.len();
         let machine = Machine::new(format!("visitor:{visitor}").into(), &mut self.random);
         self.machines.push(machine);
         self.machines[visitor].is_witness = true;
-        for _ in visitor..limits::NODES_MAX {
+        for _ in visitor..limits::FOUNDERS_MAX {
             self.machines[visitor].disk = None;
             // It never votes, because its disk is too slow.
             self.machines[visitor].last_sync = self.now + 100 * MS;

@@ -29,7 +29,9 @@ impl World {
         };
         let ends = [machine.suspended_until, machine.blocked_until, machine.late_news_until];
         if ends.iter().any(|end| end.saturating_add(20 * MS) > self.now)
-            || self.machines.iter().any(|machine| machine.nameless_until > self.now)
+            || self.island.contains(&at)
+            || !self.is_large()
+                && self.machines.iter().any(|machine| machine.nameless_until > self.now)
             || self.cuts.iter().any(is_cut)
         {
             self.losses.unreachable_at.insert(at, self.now);

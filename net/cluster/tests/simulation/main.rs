@@ -11,6 +11,7 @@
 //! - `reads`: the age of reads from copies and replicas, at nodes and at proxies.
 //! - `locks`: owners and tokens of locks, under single faults and under random ones.
 //! - `store`: clusters with an external store instead of the register.
+//! - `large`: up to 1,024 nodes, whose `traffic` is counted and limited.
 //! - `formats`: upgrades and rollbacks, with the `programs` of different versions.
 //! - `cluster`: whole nodes under random faults: short `faults`, then `lasting` ones, and
 //!   `restart_faults` among both. The lasting ones include limits of `capacity`, and operators who
@@ -33,6 +34,8 @@
 //! `RINGCACHE_CLUSTER_SEED` runs a single one and prints each change of the topology (with
 //! `--nocapture`).
 //! `RINGCACHE_CLUSTER_FAILURES` is the number of failed seeds after which a test ends.
+//! `RINGCACHE_CLUSTER_PROBES` is the number of members that a node probes in turn. By default it is
+//! 1 in half of the worlds, so that small clusters take the paths of large ones.
 
 use std::panic::RefUnwindSafe;
 use std::sync::Mutex;
@@ -43,6 +46,7 @@ mod cluster;
 mod faults;
 mod formats;
 mod healing;
+mod large;
 mod lasting;
 mod locks;
 mod losses;
@@ -65,6 +69,7 @@ mod scenarios;
 mod store;
 mod threads;
 mod trace;
+mod traffic;
 mod truth;
 mod validation;
 mod warming;
@@ -73,6 +78,12 @@ mod zones;
 
 /// Variable with the only seed to run.
 const SINGLE_SEED: &str = "RINGCACHE_CLUSTER_SEED";
+/// Variable with the number of members that a node probes in turn.
+const PROBES: &str = "RINGCACHE_CLUSTER_PROBES";
+
+fn number(variable: &str) -> Option<u64> {
+    std::env::var(variable).ok().map(|text| text.parse().expect("a number"))
+}
 
 /// Runs a function once per seed, on all cores, and names the first seeds that fail.
 fn run_seeds(default: u64, run: impl Fn(u64) + Sync + RefUnwindSafe) {
@@ -81,7 +92,6 @@ fn run_seeds(default: u64, run: impl Fn(u64) + Sync + RefUnwindSafe) {
 
 /// As [`run_seeds`], with the number of seeds divided by `divisor`.
 fn run_share_of_seeds(default: u64, divisor: u64, run: impl Fn(u64) + Sync + RefUnwindSafe) {
-    let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().expect("a number"));
     if let Some(seed) = number(SINGLE_SEED) {
         return run(seed);
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use ringcache_cluster::{Address, ClusterMessage, Envelope, NodeId};
 
-use crate::machine::{MS, Micros};
+use crate::machine::{MS, Micros, Process};
 use crate::records::{DataMessage, DataPath};
 use crate::store::STORE;
 use crate::world::{Event, World};
@@ -51,11 +51,13 @@ impl World {
     }
 
     pub fn machine_of(&self, node: NodeId) -> Option<usize> {
-        self.machines.iter().position(|machine| machine.id() == Some(node))
+        let runs = |at: &usize| self.machines.get(*at).is_some_and(|it| it.id() == Some(node));
+        self.homes.get(&node).copied().filter(runs)
     }
 
     pub fn is_cut(&self, from: usize, to: usize) -> bool {
-        self.cuts.get(&(from, to)).is_some_and(|end| *end > self.now)
+        self.island.contains(&from) != self.island.contains(&to)
+            || self.cuts.get(&(from, to)).is_some_and(|end| *end > self.now)
     }
 
     pub fn cut(&mut self, from: usize, to: usize, time: Micros) {
@@ -93,14 +95,31 @@ impl World {
         let delay = 50 + self.random.next() % if is_late { 400 * MS } else { 2 * MS };
         let late_until = match &message {
             Message::Cluster(envelope) => match envelope.message {
-                ClusterMessage::Topology(_) => self.machines[to].late_news_until,
+                ClusterMessage::Topology(_) | ClusterMessage::Change(_) => {
+                    self.machines[to].late_news_until
+                }
                 ClusterMessage::Request(_) => self.machines[to].late_requests_until,
                 _ => 0,
             },
             Message::Data(..) => 0,
         };
         let delay = delay + self.distance(from, to) / 2 + late_until.saturating_sub(self.now);
+        let delay = delay + self.time_on_link(from, to, &message);
         self.schedule(delay, Event::Deliver { from, to, message });
+    }
+
+    /// Replaces a change that fits with its result, so that a thousand nodes share one copy.
+    fn share_topology(&self, to: usize, message: Message) -> Message {
+        let epoch = self.machines[to].process.as_ref().map(Process::epoch);
+        if let Message::Cluster(envelope) = &message
+            && let ClusterMessage::Change(change) = &envelope.message
+            && epoch == Some(change.base)
+            && let Some(result) = self.oracle.history().rfind(|it| it.epoch == change.epoch)
+        {
+            let message = ClusterMessage::Topology(result.clone());
+            return Message::Cluster(Envelope { message, ..envelope.clone() });
+        }
+        message
     }
 
     pub fn deliver(&mut self, from: usize, to: usize, message: Message) {
@@ -110,6 +129,7 @@ impl World {
         let round_trip = Duration::from_micros(self.distance(from, to) + 5 * MS);
         let path =
             DataPath { round_trip, entry_time: self.links.entry_time.map(Duration::from_micros) };
+        let message = if self.is_large() { self.share_topology(to, message) } else { message };
         let machine = &mut self.machines[to];
         if let (Message::Cluster(envelope), Some(program)) = (&message, &mut machine.program)
             && !program.can_read(envelope)

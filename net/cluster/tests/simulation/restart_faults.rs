@@ -1,7 +1,7 @@
 //! Random restarts with memory files: among other faults, where only the guarantees must hold, and
 //! in a whole cluster, where no write may be lost.
 
-use ringcache_cluster::ClusterId;
+use ringcache_cluster::{ClusterId, SurveyScope};
 
 use crate::machine::MS;
 use crate::operations::versions;
@@ -71,6 +71,9 @@ impl World {
             if self.machines.iter().all(|machine| machine.process.is_none()) {
                 return;
             }
+            let now = self.machines[at].clock(self.now);
+            let process = self.machines[at].process.as_mut();
+            process.into_iter().for_each(|it| _ = it.node.request_survey(SurveyScope::All, now));
             _ = self.request_stop(at, false);
             self.write_for(20);
         }

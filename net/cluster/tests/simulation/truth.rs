@@ -54,6 +54,11 @@ impl World {
             );
         }
         let process = self.machines[at].process.as_mut().expect("it has a tick");
+        // As its workers do.
+        let waiting = failure.filter(|_| self.now >= since + 250 * MS).and_then(|((key, _), _)| {
+            Some(process.node.topology()?.owner(SLOTS_WITH_KEY[key])?.primary)
+        });
+        waiting.into_iter().for_each(|owner| process.node.report_suspect(owner));
         process.failure = failure.map(|failure| (failure, since, self.now));
     }
 

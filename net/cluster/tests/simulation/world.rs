@@ -1,11 +1,11 @@
 //! One run: its machines, and the events that happen to them in the order of time.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use ringcache_cluster::{
     Effect, Envelope, FormatRange, Intent, MachineId, NodeId, NodeOptions, NodeProfile,
-    PlacementCommand, RecoveryError, Settings, SettingsRequest, SharedName, StoreReply,
-    StoreRequest, Topology, VoterState, VoterWrite,
+    PROBES_PER_ROUND, PlacementCommand, RecoveryError, Settings, SettingsRequest, SharedName,
+    StoreReply, StoreRequest, Topology, VoterState, VoterWrite,
 };
 
 use crate::locks::clients::LockClients;
@@ -18,6 +18,7 @@ use crate::programs::Program;
 use crate::random::Random;
 use crate::store::Store;
 use crate::threads::Recipient;
+use crate::traffic::Traffic;
 
 const TICK: Micros = 10 * MS;
 /// The watchdog of a node reports blocked workers after this time.
@@ -72,6 +73,14 @@ pub struct World {
     pub lock_oracle: LockOracle,
     pub has_lost_disk: bool,
     pub links: Links,
+    /// `None`: bytes are neither counted nor limited, which is faster.
+    pub traffic: Option<Traffic>,
+    /// The members that a node probes in turn. With 1, most clusters act as large ones.
+    pub probes: usize,
+    /// These machines reach only each other.
+    pub island: BTreeSet<usize>,
+    /// The machine on which each process has started.
+    pub homes: BTreeMap<NodeId, usize>,
     /// One-way cuts: no message from the first to the second machine arrives before this time.
     pub cuts: BTreeMap<(usize, usize), Micros>,
     /// The newest format that each process has accepted.
@@ -87,6 +96,7 @@ impl World {
         let machine = |at: usize| Machine::new(name(at), &mut random);
         let machines = (0..options.machines).map(machine).collect();
         let oracle = Oracle::new(&options.settings);
+        let by_seed = if seed % 2 == 1 { 1 } else { PROBES_PER_ROUND };
         Self {
             options,
             random,
@@ -100,6 +110,10 @@ impl World {
             lock_oracle: LockOracle::default(),
             has_lost_disk: false,
             links: Links::default(),
+            traffic: None,
+            probes: crate::number(crate::PROBES).map_or(by_seed, |probes| probes as usize),
+            island: BTreeSet::new(),
+            homes: BTreeMap::new(),
             accepted_formats: BTreeMap::new(),
             events: BTreeMap::new(),
             last_id: 0,
@@ -133,16 +147,30 @@ impl World {
     /// Starts the process of a machine, with what is on its disk.
     pub fn start(&mut self, at: usize) {
         let id = NodeId(self.new_id());
+        self.start_with_id(at, id);
+    }
+
+    pub fn profile(&self, at: usize) -> NodeProfile {
+        NodeProfile {
+            zone: self.zone_of(at).map(|zone| format!("zone{zone}")),
+            machine: MachineId(self.host_of(at) as u64),
+            ..NodeProfile::default()
+        }
+    }
+
+    /// Whether checks must not visit all machines in each tick.
+    pub fn is_large(&self) -> bool {
+        self.machines.len() > 20
+    }
+
+    pub fn start_with_id(&mut self, at: usize, id: NodeId) {
+        self.homes.insert(id, at);
         let seed = self.random.next();
         let listed = self.machines[..self.options.listed]
             .iter()
             .map(|machine| machine.name.clone())
             .collect();
-        let profile = NodeProfile {
-            zone: self.zone_of(at).map(|zone| format!("zone{zone}")),
-            machine: MachineId(self.host_of(at) as u64),
-            ..NodeProfile::default()
-        };
+        let profile = self.profile(at);
         let machine = &mut self.machines[at];
         if let Some(program) = machine.program.as_mut().filter(|_| self.options.listed > 0) {
             let Some(saved) = program.open_file(machine.disk.is_none()) else { return };
@@ -160,6 +188,7 @@ impl World {
             listed,
             settings: self.options.settings.clone(),
             formats,
+            probes: self.probes,
             seed,
         };
         machine.boot(options, self.now);
@@ -321,13 +350,17 @@ impl World {
         let worked_at = *process.worked_at.get_or_insert(self.now);
         process.node.set_blocked(self.now >= worked_at + BLOCKED_AFTER, now);
         process.report_load(machine.reachable_bytes);
-        process.node.tick(now);
+        if now >= process.node.next_tick() {
+            process.node.tick(now);
+        }
         if !is_blocked {
             process.threads.poll_links(&process.records);
             self.execute_queued(at);
             self.record_replicated(at);
         }
-        self.check_truth(at);
+        if !self.is_large() {
+            self.check_truth(at);
+        }
         self.work_on_file(at);
     }
 

@@ -6,8 +6,8 @@ use crate::events::Event;
 use crate::history::ChartPeriod;
 use crate::report::{MonitorReport, add_event, second};
 
-/// Nodes whose reports are kept: a full cluster, and as many nodes that have left it.
-const NODES_MAX: usize = 128;
+/// Nodes whose reports are kept: all that are shown, and as many that have left the cluster.
+const NODES_MAX: usize = 2 * super::SHOWN_NODES_MAX;
 /// A smaller difference between two clocks may be the delay of a report, and is not corrected.
 const CLOCK_TOLERANCE_MILLIS: u64 = 2500;
 /// Each report overlaps the previous one by this time, so that delays cause no gaps.
@@ -53,6 +53,11 @@ impl CollectedReports {
         if let Some(node) = self.0.get_mut(address) {
             node.error = Some("it was down a moment ago".to_owned());
         }
+    }
+
+    /// Removes the history of a node whose reports are no longer collected.
+    pub fn forget(&mut self, address: &str) {
+        self.0.remove(address);
     }
 
     /// The nodes whose last request has succeeded.

@@ -14,7 +14,7 @@ fn cluster() -> ClusterLayout {
         id,
         address: address.to_owned(),
         role: if id % 2 == 0 { ShownRole::Primary } else { ShownRole::Replica },
-        group: Some(id as u8 / 2),
+        group: Some(id as u16 / 2),
         is_up: true,
         is_in_sync: id % 2 == 1,
         ..MemberLayout::default()

@@ -54,7 +54,7 @@ pub(super) struct ClusterContext<'n> {
 /// Describes the cluster as this node sees it.
 pub(super) fn show(context: ClusterContext<'_>) -> Result<ClusterStatus, AdminError> {
     let (replicas, own) = lags(context);
-    Ok(context.cluster.call(move |node, now| {
+    Ok(context.cluster.call_surveyed(move |node, now| {
         let mut lags = replicas;
         lags.extend(own.map(|lag| (node.id(), lag)));
         status::describe(node, &lags, now)
@@ -120,8 +120,9 @@ fn effect_of(
 /// Copies the topology and this node's observations, so that long calculations do not delay the
 /// cluster thread.
 fn snapshot(cluster: &Cluster) -> Result<(Topology, Observations), AdminError> {
-    let known = cluster
-        .call(|node, _| Some((Topology::clone(node.topology()?), node.observations().clone())))?;
+    let known = cluster.call_surveyed(|node, _| {
+        Some((Topology::clone(node.topology()?), node.observations().clone()))
+    })?;
     known.ok_or_else(|| AdminError::new("the cluster is not formed yet"))
 }
 

@@ -7,7 +7,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use ringcache_cluster::limits::NODES_MAX;
+use ringcache_cluster::limits::FOUNDERS_MAX;
 use ringcache_monitor::admin::{AdminQuery, FailureCode, REPLY_BYTES_MAX};
 use ringcache_uring::sys;
 
@@ -17,9 +17,9 @@ use crate::cluster::peers::Dial;
 use crate::limits::ADMIN_IDLE_SECONDS;
 use crate::peer::PeerStream;
 
-/// Maximum number of connections from other nodes: for each node, one for its live page and one for
-/// commands.
-pub const CONNECTIONS_MAX: usize = 2 * NODES_MAX;
+/// Maximum number of connections from other nodes: for 64 nodes, one for the live page and one for
+/// commands. In a larger cluster, only nodes that an operator uses open any.
+pub const CONNECTIONS_MAX: usize = 2 * FOUNDERS_MAX;
 
 /// Connects to the other nodes. It holds `None` if this node does not replicate.
 #[derive(Clone, Default)]

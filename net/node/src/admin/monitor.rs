@@ -22,7 +22,7 @@ use std::time::{Duration, Instant, SystemTime};
 use ringcache_monitor::admin::{HotRanking, ReportQuery};
 use ringcache_monitor::layout::ClusterLayout;
 use ringcache_monitor::overview::{
-    ChartQuery, CollectedReports, HOT_ROWS, Overview, REPORTED_PREFIXES,
+    ChartQuery, CollectedReports, HOT_ROWS, Overview, REPORTED_PREFIXES, SHOWN_NODES_MAX,
 };
 use ringcache_monitor::report::{HotSpots, MonitorReport, NodeRecorder, ReadOrigins};
 use ringcache_uring::sys;
@@ -38,7 +38,7 @@ use crate::{machine, readings, threads};
 use density::RecordDensity;
 
 /// How often a node of a cluster checks for a new topology.
-const TOPOLOGY_EVERY_MILLIS: u64 = 100;
+const TOPOLOGY_INTERVAL: Duration = Duration::from_millis(100);
 /// How often reports are collected while nobody watches.
 const UNWATCHED_EVERY_MILLIS: u64 = 3000;
 /// Reports are requested this long after a full second, when the other node has its new sample.
@@ -47,6 +47,8 @@ const COLLECT_DELAY: Duration = Duration::from_millis(50);
 const HOT_EVERY_MILLIS: u64 = 2000;
 /// The page counts as watched for this time after the last request for an overview.
 const WATCH_TIME: Duration = Duration::from_secs(15);
+/// The busiest nodes of a large cluster are chosen again after this time.
+const CHOICE_TIME: Duration = Duration::from_secs(60);
 /// Timeout for the report of another node.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -80,8 +82,11 @@ struct MonitorState {
     recorder: NodeRecorder,
     reports: CollectedReports,
     watched_at: Option<Instant>,
-    /// The addresses of all other nodes that are up.
+    /// The addresses of all other nodes that are up, or of the busiest in a large cluster.
     others: HashSet<String>,
+    is_large: bool,
+    /// When the busiest were chosen.
+    chosen_at: Option<Instant>,
     collectors: HashMap<String, Thread>,
 }
 
@@ -106,6 +111,8 @@ impl Monitor {
             reports: CollectedReports::default(),
             watched_at: None,
             others: HashSet::new(),
+            is_large: false,
+            chosen_at: None,
             collectors: HashMap::new(),
         };
         Self {
@@ -156,7 +163,7 @@ impl Monitor {
     }
 
     fn collects(&self, state: &MonitorState) -> bool {
-        state.is_watched() || self.options.always_collects
+        state.is_watched() || self.options.always_collects && !state.is_large
     }
 
     /// Starts the thread that records the history. It ends when the node stops.
@@ -166,11 +173,11 @@ impl Monitor {
 
     fn record(self: &Arc<Self>, tasks: &TaskSender) {
         sys::set_nice(NICE);
-        let every = if self.cluster.is_some() { TOPOLOGY_EVERY_MILLIS } else { 1000 };
         let (mut second, mut routes_version) = (self.millis() / 1000, 0);
-        let (mut density, mut has_moves) = (RecordDensity::default(), false);
+        let (mut density, mut has_moves, mut unready) = (RecordDensity::default(), false, None);
         while !self.shared.stopping.load(Ordering::Relaxed) {
-            thread::sleep(self.until_multiple_of(every));
+            let every = self.cluster.as_ref().map(|cluster| cluster.pace(TOPOLOGY_INTERVAL));
+            thread::sleep(self.until_multiple_of(every.map_or(1000, |it| it.as_millis() as u64)));
             if let Some((version, _)) = self
                 .cluster
                 .as_ref()
@@ -189,8 +196,12 @@ impl Monitor {
             let millis = self.millis();
             if std::mem::replace(&mut second, millis / 1000) != second {
                 let mut reading = readings::read_node(&self.shared);
-                let unready = self.health.check_ready(ReadinessScope::Node).err();
-                reading.facts.unready = unready.map(|reason| reason.to_string());
+                // Its cost grows with the cluster.
+                let size = self.cluster.as_ref().map_or(0, |cluster| cluster.size());
+                if second.is_multiple_of(1 + (size / SHOWN_NODES_MAX) as u64) {
+                    unready = self.health.check_ready(ReadinessScope::Node).err();
+                }
+                reading.facts.unready = unready.as_ref().map(|reason| reason.to_string());
                 reading.facts.is_blocked = Some(unready == Some(Unready::Blocked));
                 self.lock().recorder.record(reading, millis);
                 readings::update_sizing(&self.shared);
@@ -203,7 +214,12 @@ impl Monitor {
         let others =
             layout.members.iter().filter(|member| member.is_up && member.address != self.name());
         let mut state = self.lock();
+        let others = others.filter(|it| !layout.is_large() || state.others.contains(&it.address));
         state.others = others.map(|member| member.address.clone()).collect();
+        if layout.is_large() && !state.is_large {
+            (state.others, state.chosen_at) = (HashSet::new(), None);
+        }
+        state.is_large = layout.is_large();
         state.recorder.record_layout(layout, self.millis());
     }
 
@@ -229,7 +245,10 @@ impl Monitor {
         loop {
             let mut state = self.lock();
             if !self.collects(&state) || !state.others.contains(address) {
-                state.reports.retire(address);
+                match state.is_large {
+                    true => state.reports.forget(address),
+                    false => state.reports.retire(address),
+                }
                 state.collectors.remove(address);
                 return;
             }
@@ -288,21 +307,31 @@ impl Monitor {
         spots.clone()
     }
 
-    /// Returns this node's current view of the cluster. Never waits for another node, so in the
-    /// first overview after a pause the figures of others are missing, or up to 3 seconds old.
+    /// Returns this node's current view of the cluster. Waits for no report, so in the first
+    /// overview after a pause the figures of others are missing, or up to 3 seconds old.
     pub fn overview(&self, query: &ChartQuery) -> Overview {
+        // If the node is stopping, there is no layout either.
+        self.cluster.iter().for_each(|cluster| _ = cluster.call_surveyed(|_, _| ()));
         let (verdict, layout) = self.cluster.as_deref().and_then(readings::read_cluster).unzip();
+        let layout = layout.flatten();
         let (verdict, hot) = (verdict.as_ref().map(readings::show_verdict), self.hot_spots());
         let mut state = self.lock();
         if !state.is_watched() {
             state.collectors.values().for_each(Thread::unpark);
         }
         state.watched_at = Some(Instant::now());
+        if let Some(layout) = layout.as_ref().filter(|layout| layout.is_large())
+            && state.chosen_at.is_none_or(|at| at.elapsed() >= CHOICE_TIME)
+        {
+            let busiest = layout.busiest().map(|member| member.address.clone());
+            state.others = busiest.filter(|address| *address != self.name()).collect();
+            state.chosen_at = state.watched_at;
+        }
         let millis = self.millis();
         let mut own =
             state.recorder.report(state.reports.missing_seconds(&self.name(), millis), millis);
         own.hot = hot;
         state.reports.add(&self.name(), Ok(own), millis);
-        state.reports.overview(&self.name(), layout.flatten(), verdict, query)
+        state.reports.overview(&self.name(), layout, verdict, query)
     }
 }

@@ -104,7 +104,7 @@ impl Addressing {
             self.update_address(cluster)?;
             let mut is_due = false;
             while !is_due {
-                thread::sleep(CHECK_INTERVAL);
+                thread::sleep(cluster.pace(CHECK_INTERVAL));
                 is_due = looked_up_at.elapsed() >= LOOKUP_INTERVAL
                     || self.is_lost()
                     || cluster.call(|node, now| node.topology().is_none() || node.is_deaf(now))?;

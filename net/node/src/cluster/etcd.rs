@@ -27,6 +27,9 @@ const KEY_PREFIX: &str = "ringcache/";
 /// no other program uses the key.
 const VALUE_PREFIX: &[u8] = b"ringcache cluster\n";
 
+/// A value of this length is read only if its revision has changed, which takes a second request.
+const LONG_VALUE_BYTES: usize = 4096;
+
 /// Why the topology could not be read or written.
 #[derive(Debug, thiserror::Error)]
 pub enum EtcdError {
@@ -54,6 +57,9 @@ pub struct Etcd {
     key: String,
     /// Whether the key has had a topology.
     has_cluster: bool,
+    /// The last content, if it is long. A failed request drops it: etcd may have been restored from
+    /// a backup meanwhile, and then uses revisions again.
+    known: Option<StoreContent>,
 }
 
 impl Etcd {
@@ -63,6 +69,7 @@ impl Etcd {
             gateway: Gateway::new(options),
             key: format!("{KEY_PREFIX}{}", options.name),
             has_cluster: false,
+            known: None,
         }
     }
 
@@ -107,6 +114,12 @@ impl Etcd {
     /// Errors: there is no valid answer. A write may have been executed nevertheless.
     pub fn execute(&mut self, request: &StoreRequest) -> Result<StoreContent, EtcdError> {
         let key = BASE64_STANDARD.encode(&self.key);
+        if let Some(known) = self.known.take().filter(|_| request.write.is_none()) {
+            let reply = self.gateway.post("kv/range", &json!({ "key": key, "keys_only": true }))?;
+            if read_revision(&reply["kvs"][0]["mod_revision"]).ok() == Some(known.revision) {
+                return Ok(self.known.insert(known).clone());
+            }
+        }
         // Reads in etcd are linearizable by default.
         let read = json!({ "key": key });
         let Some((revision, topology)) = &request.write else {
@@ -143,7 +156,9 @@ impl Etcd {
             .map_err(|source| EtcdError::Value { key: self.key.clone(), source })?;
         self.has_cluster = true;
         let revision = read_revision(&found["mod_revision"])?;
-        Ok(StoreContent { revision, topology: Some(Arc::new(topology)) })
+        let content = StoreContent { revision, topology: Some(Arc::new(topology)) };
+        self.known = (value.len() >= LONG_VALUE_BYTES).then(|| content.clone());
+        Ok(content)
     }
 }
 

@@ -30,9 +30,10 @@ impl HealthLog {
         if now < self.next_check || node.topology().is_none() {
             return;
         }
-        self.next_check = now + CHECK_INTERVAL;
         let verdict = ClusterVerdict::of(node, now);
         let problem = verdict.main_problem();
+        // The cost of a verdict grows with the cluster, and every node pays it.
+        self.next_check = now + CHECK_INTERVAL * (verdict.nodes.len() as u32 / 100 + 1);
         if !self.is_due(problem.map(|problem| (verdict.health, problem.kind)), now) {
             return;
         }

@@ -37,7 +37,7 @@ pub(super) fn report_load(context: &MoveContext) {
         if cluster.call(move |node, _| node.report_load(load, &hot)).is_err() {
             return;
         }
-        thread::sleep(REPORT_INTERVAL);
+        thread::sleep(cluster.pace(REPORT_INTERVAL));
     }
 }
 

@@ -1,11 +1,11 @@
-//! The cluster thread: runs a [`ClusterNode`] with the real clock and executes its effects.
+//! The task of the cluster thread that runs a [`ClusterNode`] with the real clock, and executes its
+//! effects.
 
-use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::Duration;
 
+use ringcache_cluster::limits::FOUNDERS_MAX;
 use ringcache_cluster::locks::LockRules;
 use ringcache_cluster::{
     Address, ClusterId, ClusterNode, Effect, Envelope, Intent, LinkTrouble, StoreRequest, Time,
@@ -15,16 +15,16 @@ use ringcache_replication::state::Replication;
 use ringcache_uring::sys::{self, Signal};
 use ringcache_worker::routes::Routes;
 use ringcache_worker::tasks::TaskSender;
+use tokio::sync::mpsc::Receiver;
+use tokio::time::timeout;
 
 use super::health_log::HealthLog;
 use super::latest::Latest;
-use super::node_list::{self, IpAddresses};
+use super::node_list::{self, ClientHosts, IpAddresses};
 use super::peers::Peers;
 use super::roles::RoleTask;
 use super::{Cluster, ClusterError, Event, claim};
 
-/// Time between two calls of [`ClusterNode::tick`].
-const TICK: Duration = Duration::from_millis(10);
 /// How often a node logs what it waits for, or that it has found another cluster.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 /// A node that finds another cluster or a copy of its directory within this time after its start
@@ -36,7 +36,7 @@ pub(super) struct Outboxes {
     pub writes: Arc<Latest<VoterWrite>>,
     pub requests: Arc<Latest<StoreRequest>>,
     pub roles: Arc<Latest<RoleTask>>,
-    pub host_names: Arc<Latest<HashSet<String>>>,
+    pub host_names: Arc<Latest<ClientHosts>>,
 }
 
 /// The state of the cluster thread.
@@ -52,7 +52,8 @@ pub(super) struct Member {
     /// The node whose message has caused the pending effects.
     sender: Option<Address>,
     started: Time,
-    next_tick: Time,
+    /// The size of a cluster that the limit of open files allows.
+    nodes_max: usize,
     next_report: Time,
     has_warned_of_format: bool,
     /// The rules in the flags, until they are compared with those of the cluster.
@@ -68,6 +69,7 @@ impl Member {
         peers: Peers,
         outboxes: Outboxes,
         wanted_locks: Option<LockRules>,
+        nodes_max: usize,
     ) -> Self {
         let now = sys::boot_time();
         Self {
@@ -80,7 +82,7 @@ impl Member {
             ip_addresses: IpAddresses::default(),
             sender: None,
             started: now,
-            next_tick: now,
+            nodes_max,
             next_report: now + REPORT_INTERVAL,
             has_warned_of_format: false,
             wanted_locks,
@@ -89,26 +91,27 @@ impl Member {
     }
 
     /// Runs until the process ends.
-    pub fn run(mut self, events: &Receiver<Event>) {
+    pub async fn run(mut self, mut events: Receiver<Event>) {
         loop {
             self.execute_effects();
             self.cluster.turns.fetch_add(1, Ordering::Relaxed);
-            let event = events.recv_timeout(self.next_tick.saturating_sub(sys::boot_time()));
+            let next_tick = self.node.next_tick();
+            let event = timeout(next_tick.saturating_sub(sys::boot_time()), events.recv()).await;
             let now = sys::boot_time();
             let workers = self.tasks.as_ref().map_or(0, TaskSender::workers);
             self.node.report_unix_seconds(sys::unix_millis() / 1000);
             self.node.report_warming(self.cluster.routing.upstream.report(workers));
             match event {
-                Ok(event) => self.handle(event, now),
-                Err(RecvTimeoutError::Timeout) => {}
-                Err(RecvTimeoutError::Disconnected) => return,
+                Ok(Some(event)) => self.handle(event, now),
+                Ok(None) => return,
+                Err(_) => {}
             }
-            if now >= self.next_tick {
-                self.next_tick = now + TICK;
+            if now >= next_tick {
                 self.node.report_scarce_tokens(self.cluster.routing.scarce_generation());
                 for owner in self.cluster.routing.failures.take() {
                     self.node.report_trouble(LinkTrouble::Commands, owner, now);
                 }
+                self.cluster.routing.suspects.take().for_each(|it| self.node.report_suspect(it));
                 self.node.tick(now);
                 self.report_problems(now);
             }
@@ -128,7 +131,8 @@ impl Member {
                  run `ringctl cluster recover` on one node"
             );
         }
-        if let Some(reason) = status::rejection(&self.node)
+        if now >= self.next_report
+            && let Some(reason) = status::rejection(&self.node, now)
             && self.may_report(now)
         {
             tracing::warn!("{reason}");
@@ -194,6 +198,8 @@ impl Member {
 
     fn apply(&mut self, topology: &Topology) {
         log_topology(topology);
+        self.cluster.size.store(topology.nodes.len(), Ordering::Relaxed);
+        self.check_open_files(topology.up_count());
         self.cluster.holdings.review(topology);
         self.cluster.former_lag.review(topology);
         if topology.slots.count(None) > 0 {
@@ -222,6 +228,18 @@ impl Member {
             );
         }
         self.outboxes.host_names.put(node_list::hosts(topology));
+    }
+
+    /// A newcomer to a large cluster exits, so that it gets no slots that others cannot reach.
+    fn check_open_files(&mut self, nodes: usize) {
+        let error = ClusterError::OpenFiles { nodes, room: self.nodes_max };
+        let error = match nodes > self.nodes_max {
+            true if nodes > FOUNDERS_MAX => self.exit_if_new(error),
+            is_short => is_short.then_some(error),
+        };
+        if let Some(error) = error.filter(|_| self.may_report(sys::boot_time())) {
+            tracing::warn!("{error}");
+        }
     }
 
     fn execute_effects(&mut self) {

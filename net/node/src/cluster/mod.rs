@@ -2,10 +2,12 @@
 //! [`ClusterNode`], which decides everything.
 //!
 //! ```text
-//! other nodes <--> peers thread --> events --> cluster thread --> mailboxes --> peers thread
-//!                                     ^             |
-//!                                     +-- voter thread (fdatasync), or etcd thread
+//! other nodes <--> connections --> events --> member --> mailboxes --> connections
+//!                                    ^          |
+//!                                    +-- voter thread (fdatasync), or etcd thread
 //! ```
+//!
+//! The first line is one thread, the cluster thread.
 //!
 //! - `voter_disk`: the voter file.
 //! - `etcd`: the topology in etcd, which replaces the voter files.
@@ -16,7 +18,7 @@
 //! - `peers`: connections to other nodes.
 //! - `trials`: tries whether new ones would succeed.
 //! - `startup`: opens the storage, and starts the threads.
-//! - `member`: the cluster thread.
+//! - `events`, `member`: its queue, and the task that runs the state machine.
 //! - `health_log`: logs lasting changes of the verdict.
 //! - `roles`: makes the node a primary or a replica.
 //! - `group`: executes the steps that keep replicas in sync and hand the role over.
@@ -33,6 +35,7 @@
 mod addressing;
 mod claim;
 mod etcd;
+mod events;
 mod former_lag;
 mod group;
 mod health_log;
@@ -55,29 +58,29 @@ mod voter_disk;
 
 use std::io;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::mpsc::{self, SyncSender, TrySendError};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use ringcache_cluster::limits::FOUNDERS_MAX;
 use ringcache_cluster::{
-    Address, Claim, ClusterNode, Envelope, FormatRange, Intent, Settings, SharedName, StoreReply,
-    Time, timing,
+    Address, Claim, ClusterNode, FormatRange, Intent, Settings, SharedName, SurveyScope, Time,
+    timing,
 };
 use ringcache_monitor::admin::SaveOutcome;
 use ringcache_worker::routing::Routing;
-use ringcache_worker::tasks::{self, TaskSender};
+use ringcache_worker::tasks;
 use tokio::runtime::Handle;
 
 use crate::peer::PeerStream;
 pub use addressing::DialMember;
 pub use claim::WrongClaim;
 pub use etcd::{Etcd, EtcdCredentials, EtcdError, EtcdOptions, GatewayError};
+use events::{Event, Events};
 pub use former_lag::FormerLag;
 pub use holding::{Holding, Holdings, NotHeld};
 pub use location::NodeLocation;
-use node_list::IpAddresses;
 pub use node_list::PORT_OFFSET;
 pub use save_report::{SaveReport, SaveWatch};
 pub use startup::{JoinedCluster, OpenedCluster};
@@ -88,6 +91,10 @@ pub use voter_disk::VoterDiskError;
 const SEND_DELAY: Duration = Duration::from_millis(20);
 /// How long a stopping node waits for other nodes to stop forwarding commands to it.
 const PROXIES_WAIT_MAX: Duration = Duration::from_secs(1);
+
+/// How often, and how many times, a command looks for the survey that it has asked for.
+const SURVEY_POLL_INTERVAL: Duration = Duration::from_millis(10);
+const SURVEY_POLLS_MAX: u32 = 100;
 
 /// `--cluster` and the flags that need it.
 #[derive(Clone, Debug, PartialEq)]
@@ -145,6 +152,17 @@ pub enum ClusterError {
     /// The topology in etcd cannot be used.
     #[error(transparent)]
     Etcd(#[from] EtcdError),
+    /// The node cannot have a connection to each other one.
+    #[error(
+        "the cluster has {nodes} nodes, but the limit of open files allows this node connections \
+         to only {room}: raise the limit (ulimit -n, LimitNOFILE=, --ulimit nofile=)"
+    )]
+    OpenFiles {
+        /// The nodes that are up.
+        nodes: usize,
+        /// The size that the limit allows.
+        room: usize,
+    },
     /// A thread could not be started.
     #[error("cannot start a thread: {0}")]
     Thread(#[from] io::Error),
@@ -164,26 +182,6 @@ pub enum ClusterError {
     },
 }
 
-/// An event for the cluster thread.
-enum Event {
-    /// A message of another node.
-    Received(Envelope),
-    /// The write with this number is on disk.
-    Persisted(u64),
-    /// The outcome of a request to etcd.
-    StoreReplied(StoreReply),
-    /// A function that another thread runs on this one.
-    Call(Call),
-    /// The workers run, and can forward commands.
-    WorkersStarted(TaskSender),
-    /// The node has the role of the assignment with this number.
-    RoleAssigned(u64),
-    /// The IP addresses of the cluster's hosts.
-    NamesResolved(IpAddresses),
-}
-
-type Call = Box<dyn FnOnce(&mut ClusterNode, Time) + Send>;
-
 /// The cluster thread has ended, because the node is stopping.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the node is stopping")]
@@ -198,8 +196,8 @@ impl From<tasks::Stopped> for ClusterStopped {
 /// The handle with which other threads reach the cluster thread.
 pub struct Cluster {
     address: Mutex<Address>,
-    events: SyncSender<Event>,
-    /// The thread of the connections to other nodes.
+    events: Events,
+    /// The runtime of the cluster thread.
     peers: Handle,
     /// The routes and the lease, which the cluster thread publishes for the workers.
     pub routing: Arc<Routing>,
@@ -211,6 +209,8 @@ pub struct Cluster {
     pub saves: Arc<SaveReport>,
     /// Counts the iterations of the cluster thread, which has at least one per tick.
     turns: AtomicU64,
+    /// The number of entries in the topology.
+    size: AtomicUsize,
     /// Since when that thread is stuck.
     stuck_since: Mutex<Option<Instant>>,
     has_memory_file: AtomicBool,
@@ -221,7 +221,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    fn new(address: Address, events: SyncSender<Event>, peers: Handle) -> Self {
+    fn new(address: Address, events: Events, peers: Handle) -> Self {
         let address = Mutex::new(address);
         Self {
             address,
@@ -232,6 +232,7 @@ impl Cluster {
             former_lag: FormerLag::default(),
             saves: Arc::default(),
             turns: AtomicU64::new(0),
+            size: AtomicUsize::new(0),
             stuck_since: Mutex::default(),
             has_memory_file: AtomicBool::new(false),
             is_retiring: AtomicBool::new(false),
@@ -258,18 +259,51 @@ impl Cluster {
         let (reply, result) = mpsc::sync_channel(1);
         // Fails only if the caller has ended.
         let call = move |node: &mut ClusterNode, now| drop(reply.send(run(node, now)));
-        self.events.send(Event::Call(Box::new(call))).map_err(|_| ClusterStopped)?;
+        self.events.send(Event::Call(Box::new(call)))?;
         result.recv().map_err(|_| ClusterStopped)
+    }
+
+    /// Like [`Cluster::call`], when the node has recent heartbeats of all others. In a large
+    /// cluster it first asks a voter for them. If none answers, the function runs without them.
+    pub fn call_surveyed<R: Send + 'static>(
+        &self,
+        mut run: impl FnOnce(&mut ClusterNode, Time) -> R + Send + 'static,
+    ) -> Result<R, ClusterStopped> {
+        let mut poll = 0;
+        loop {
+            let step = move |node: &mut ClusterNode, now| {
+                let waits = poll < SURVEY_POLLS_MAX
+                    && !node.has_surveyed(SurveyScope::All, now)
+                    && (poll % 20 != 0 || node.request_survey(SurveyScope::All, now));
+                if waits { Err(run) } else { Ok(run(node, now)) }
+            };
+            match self.call(step)? {
+                Ok(result) => return Ok(result),
+                Err(unused) => run = unused,
+            }
+            poll += 1;
+            thread::sleep(SURVEY_POLL_INTERVAL);
+        }
+    }
+
+    /// The number of nodes in the topology, also of those that are down.
+    pub fn size(&self) -> usize {
+        self.size.load(Ordering::Relaxed)
+    }
+
+    /// The interval of a periodic task that may run less often in a large cluster.
+    pub fn pace(&self, interval: Duration) -> Duration {
+        if self.size() > FOUNDERS_MAX { interval.max(Duration::from_secs(1)) } else { interval }
     }
 
     /// Tells the cluster whether a worker is blocked, without waiting. Returns false if the queue
     /// of the cluster thread is full.
     pub fn report_blocked(&self, is_blocked: bool) -> bool {
         let call = move |node: &mut ClusterNode, now| node.set_blocked(is_blocked, now);
-        self.events.try_send(Event::Call(Box::new(call))).is_ok()
+        self.events.try_send(Event::Call(Box::new(call)))
     }
 
-    /// A number that grows every few milliseconds, unless the cluster thread is stuck.
+    /// A number that grows at least every 100 ms, unless the cluster thread is stuck.
     pub fn turns(&self) -> u64 {
         self.turns.load(Ordering::Relaxed)
     }
@@ -394,12 +428,8 @@ impl Cluster {
         on_end: impl FnOnce(io::Result<()>) + Send + 'static,
     ) {
         let events = self.events.clone();
-        let receiving = peers::receive(stream, FormatRange::RELEASED, move |envelope| match events
-            .try_send(Event::Received(envelope))
-        {
-            Ok(()) | Err(TrySendError::Full(_)) => true,
-            Err(TrySendError::Disconnected(_)) => false,
-        });
+        let deliver = move |envelope| events.clone().deliver(envelope);
+        let receiving = peers::receive(stream, FormatRange::RELEASED, deliver);
         self.peers.spawn(async { on_end(receiving.await) });
     }
 }

@@ -1,18 +1,18 @@
 //! The list of nodes for clients that shard keys themselves: `config get cluster`.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use ringcache_cluster::reads::ReadRules;
-use ringcache_cluster::{Member, Topology, host};
+use ringcache_cluster::{Epoch, Member, Topology, host};
 
 use super::latest::Latest;
 use super::network::{is_loopback_host, literal_ip};
 use super::own_address::AddressRules;
 use crate::peer::names;
 
-/// DNS may learn a node's new address late. So after a change of the topology, names are looked up
+/// DNS may learn a node's new address late. So when a node joins or returns, its name is looked up
 /// again after this time, which doubles up to [`PAUSE_MAX`].
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(32);
@@ -27,22 +27,38 @@ pub struct IpAddresses {
     outer: Option<IpAddr>,
 }
 
-/// The hosts that clients may connect to.
-pub fn hosts(topology: &Topology) -> HashSet<String> {
-    topology.nodes.iter().filter_map(client_address).map(|(host, _)| host.to_owned()).collect()
+/// The hosts that clients may connect to, each with the highest term of its nodes.
+pub type ClientHosts = HashMap<String, Epoch>;
+
+/// The hosts of a topology.
+pub fn hosts(topology: &Topology) -> ClientHosts {
+    let mut hosts = ClientHosts::new();
+    for node in &topology.nodes {
+        let Some((host, _)) = client_address(node) else { continue };
+        let term = hosts.entry(host.to_owned()).or_default();
+        *term = node.term.max(*term);
+    }
+    hosts
 }
 
 /// Looks up the newest `hosts` repeatedly, and passes changes to `report` until that returns
 /// false.
 pub fn watch(
-    hosts: &Latest<HashSet<String>>,
+    hosts: &Latest<ClientHosts>,
     rules: &AddressRules,
     report: impl Fn(IpAddresses) -> bool,
 ) {
-    let (mut wanted, mut pause, mut last) = (hosts.take(), PAUSE_MIN, IpAddresses::default());
+    let (mut schedule, mut last) = (LookupSchedule::default(), IpAddresses::default());
+    schedule.replace(hosts.take(), Instant::now());
     loop {
-        let found = wanted.iter().filter_map(|host| Some((host.clone(), look_up(host)?)));
-        let of_hosts: HashMap<String, IpAddr> = found.collect();
+        let mut of_hosts = last.of_hosts.clone();
+        of_hosts.retain(|host, _| schedule.0.contains_key(host));
+        for host in schedule.take_due(Instant::now()) {
+            match look_up(&host) {
+                Some(ip) => of_hosts.insert(host, ip),
+                None => of_hosts.remove(&host),
+            };
+        }
         let mut others: Vec<IpAddr> = of_hosts.values().copied().collect();
         others.sort_unstable();
         let addresses = IpAddresses { outer: rules.outer_address(others.into_iter()), of_hosts };
@@ -50,10 +66,38 @@ pub fn watch(
             return;
         }
         last = addresses;
-        (wanted, pause) = match hosts.take_within(pause) {
-            Some(newer) => (newer, PAUSE_MIN),
-            None => (wanted, PAUSE_MAX.min(2 * pause)),
+        if let Some(newer) = hosts.take_within(schedule.pause(Instant::now())) {
+            schedule.replace(newer, Instant::now());
+        }
+    }
+}
+
+/// For each host: the term of its newest node, the time of its next lookup, and the pause after it.
+#[derive(Default)]
+struct LookupSchedule(HashMap<String, (Epoch, Instant, Duration)>);
+
+impl LookupSchedule {
+    /// Only the hosts whose nodes have changed are due at once.
+    fn replace(&mut self, hosts: ClientHosts, now: Instant) {
+        let entry = |(host, term): (String, Epoch)| {
+            let known = self.0.remove(&host).filter(|known| known.0 == term);
+            (host, known.unwrap_or((term, now, PAUSE_MIN)))
         };
+        self.0 = hosts.into_iter().map(entry).collect();
+    }
+
+    fn take_due(&mut self, now: Instant) -> Vec<String> {
+        let due = self.0.iter_mut().filter(|(_, (_, at, _))| *at <= now);
+        let postpone = |(host, (_, at, pause)): (&String, &mut (Epoch, Instant, Duration))| {
+            (*at, *pause) = (now + *pause, PAUSE_MAX.min(2 * *pause));
+            host.clone()
+        };
+        due.map(postpone).collect()
+    }
+
+    fn pause(&self, now: Instant) -> Duration {
+        let next = self.0.values().map(|(_, at, _)| at.saturating_duration_since(now)).min();
+        next.unwrap_or(PAUSE_MAX).max(PAUSE_MIN)
     }
 }
 
@@ -156,9 +200,21 @@ mod tests {
     }
 
     #[test]
+    fn a_change_is_followed_only_by_lookups_of_the_nodes_that_it_concerns() {
+        let (mut schedule, now) = (super::LookupSchedule::default(), std::time::Instant::now());
+        let mut topology = topology(["a:1", "b:2", "c:3"]);
+        schedule.replace(hosts(&topology), now);
+        assert_eq!(schedule.take_due(now).len(), 3);
+        topology.nodes[1].term += 1;
+        schedule.replace(hosts(&topology), now);
+        assert_eq!(schedule.take_due(now), ["b"]);
+        assert_eq!(schedule.take_due(now + super::PAUSE_MIN).len(), 3);
+    }
+
+    #[test]
     fn clients_get_every_primary() {
         let topology = topology(["localhost:1", "[::1]:2", "10.0.0.3:3"]);
-        assert!(hosts(&topology).contains("localhost"));
+        assert!(hosts(&topology).contains_key("localhost"));
         assert!(look_up("localhost").is_some_and(|ip| ip.is_loopback()));
         assert_eq!(
             list(&topology, "localhost", None),

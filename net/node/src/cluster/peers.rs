@@ -1,8 +1,8 @@
 //! Connections to the other nodes of the cluster. Each node connects to those that it has messages
 //! for, and only sends on these connections.
 //!
-//! One thread has all these connections, and the accepted ones. Only a handshake gets a thread of
-//! its own, because looking up a name blocks.
+//! The cluster thread has all these connections, and the accepted ones. Only a handshake gets a
+//! thread of its own, because looking up a name blocks.
 //!
 //! Messages may be lost. Queues are therefore bounded, and messages for a broken connection are
 //! dropped: nodes retransmit everything that still matters.
@@ -56,15 +56,11 @@ pub struct Peers {
 }
 
 impl Peers {
-    /// Starts the thread of `runtime`, which runs until the process ends.
-    ///
-    /// Errors: the thread cannot be started.
-    pub fn start(runtime: Runtime, dial: Dial) -> io::Result<Self> {
-        let handle = runtime.handle().clone();
-        threads::spawn("peers", move || runtime.block_on(std::future::pending()))?;
+    /// The tasks run on `runtime`.
+    pub fn new(runtime: Handle, dial: Dial) -> Self {
         let [ordinary, silent] = [DIALS_MAX; 2].map(Semaphore::new);
         let dials = Arc::new(DialQueues { dial, ordinary, silent });
-        Ok(Self { runtime: handle, dials, mailboxes: HashMap::new() })
+        Self { runtime, dials, mailboxes: HashMap::new() }
     }
 
     /// Records that a message from `node` has arrived, which ends the backoff before the next
@@ -206,7 +202,9 @@ mod tests {
             }
             Err(ErrorKind::TimedOut.into())
         };
-        let mut peers = Peers::start(new_runtime().unwrap(), Arc::new(dial)).unwrap();
+        let runtime = new_runtime().unwrap();
+        let mut peers = Peers::new(runtime.handle().clone(), Arc::new(dial));
+        std::thread::spawn(move || runtime.block_on(std::future::pending::<()>()));
         let message = Envelope::new(2, "a:1".into(), ClusterMessage::Activities(vec![]));
         let names = |kind| (0..3 * DIALS_MAX).map(move |it| Address::from(format!("{kind}{it}:1")));
         let next = || hanging.recv_timeout(Duration::from_secs(60)).expect("another attempt");

@@ -53,7 +53,7 @@ impl RoleManager {
                         continue;
                     }
                     let done = Event::RoleAssigned(*number);
-                    self.context.cluster.events.send(done).map_err(|_| ClusterStopped)?;
+                    self.context.cluster.events.send(done)?;
                 }
             }
             task = tasks.take();

@@ -3,13 +3,13 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, mpsc};
 
 use ringcache_cluster::locks::LockRules;
 use ringcache_cluster::{
-    Claim, ClusterNode, FormatRange, NodeId, NodeOptions, StoreRequest, VoterState, VoterWrite,
-    settings,
+    Claim, ClusterNode, FormatRange, NodeId, NodeOptions, PROBES_PER_ROUND, StoreRequest,
+    VoterState, VoterWrite, settings,
 };
 use ringcache_replication::history::ReplicationState;
 use ringcache_replication::state::Replication;
@@ -17,6 +17,7 @@ use ringcache_uring::sys;
 use ringcache_worker::identity::random_word;
 use ringcache_worker::routing::DialForwarding;
 use tokio::runtime::Runtime;
+use tokio::sync::mpsc::Receiver;
 
 use super::addressing::{self, Addressing, DialMember};
 use super::etcd::Etcd;
@@ -27,12 +28,8 @@ use super::own_address::ListKind;
 use super::peers::{self, Peers};
 use super::roles::{RoleManager, RoleTask};
 use super::voter_disk::VoterDisk;
-use super::{Cluster, ClusterError, ClusterOptions, Event, claim, group, load, node_list};
+use super::{Cluster, ClusterError, ClusterOptions, Event, Events, claim, group, load, node_list};
 use crate::threads;
-
-/// Capacity of the cluster thread's event queue. If it is full, messages are dropped; other nodes
-/// retransmit those that still matter.
-const EVENTS_MAX: usize = 1024;
 
 /// The resources of a cluster member that are opened before the process becomes a daemon, so that
 /// errors are reported. [`OpenedCluster::join`] starts the first threads.
@@ -43,7 +40,8 @@ pub struct OpenedCluster {
     addressing: Addressing,
     saved: Option<VoterState>,
     storage: Storage,
-    received_events: mpsc::Receiver<Event>,
+    received_events: Receiver<Event>,
+    nodes_max: usize,
     runtime: Runtime,
 }
 
@@ -62,14 +60,15 @@ enum Storage {
 
 impl OpenedCluster {
     /// Opens the voter file unless etcd stores the topology. `node` is the random ID of this node,
-    /// `listening` has the addresses of its replication port, and `for_clients` the others.
+    /// `listening` has the addresses of its replication port, and `for_clients` the others. The
+    /// limit of open files allows a cluster of `nodes_max`.
     ///
     /// Errors: the file is damaged, belongs to another user or is in use; no address is known.
     pub fn open(
         cluster: &ClusterOptions,
         node: NodeId,
-        listening: &[SocketAddr],
-        for_clients: &[SocketAddr],
+        (listening, for_clients): (&[SocketAddr], &[SocketAddr]),
+        nodes_max: usize,
     ) -> Result<Self, ClusterError> {
         let (storage, saved) = match &cluster.etcd {
             Some(options) => (Storage::Etcd(Box::new(Etcd::new(options))), None),
@@ -93,13 +92,23 @@ impl OpenedCluster {
             shared_name: cluster.shared_name.filter(|_| rules.kind == ListKind::SharedName),
             settings,
             formats: cluster.formats,
+            probes: PROBES_PER_ROUND,
             seed: random_word(),
         };
-        let (events, received_events) = mpsc::sync_channel(EVENTS_MAX);
+        let (events, received_events) = Events::new();
         let runtime = peers::new_runtime()?;
         let cluster =
             Cluster::new(options.address.clone(), events, runtime.handle().clone()).into();
-        Ok(Self { cluster, options, addressing, saved, storage, received_events, runtime })
+        Ok(Self {
+            cluster,
+            options,
+            addressing,
+            saved,
+            storage,
+            received_events,
+            nodes_max,
+            runtime,
+        })
     }
 
     /// Starts the threads that need no workers. They run until the process ends. `dial` opens
@@ -116,7 +125,7 @@ impl OpenedCluster {
         saved_claim: Option<Claim>,
     ) -> Result<JoinedCluster, ClusterError> {
         let Self { cluster, mut options, mut addressing, saved, storage, .. } = self;
-        let Self { received_events, runtime, .. } = self;
+        let Self { received_events, nodes_max, runtime, .. } = self;
         addressing.resolve()?;
         options.address = addressing.address.clone();
         cluster.set_address(addressing.address.clone());
@@ -145,11 +154,13 @@ impl OpenedCluster {
             node,
             Arc::clone(&cluster),
             replication,
-            Peers::start(runtime, dial)?,
+            Peers::new(runtime.handle().clone(), dial),
             outboxes,
             wanted_locks,
+            nodes_max,
         );
-        threads::spawn("cluster", move || member.run(&received_events))?;
+        let running = runtime.spawn(member.run(received_events));
+        threads::spawn("cluster", move || _ = runtime.block_on(running))?;
         Ok(JoinedCluster { cluster, role_tasks, has_claim: saved_claim.is_some() })
     }
 }

@@ -6,7 +6,7 @@ mod shared_name;
 
 use std::path::PathBuf;
 
-use ringcache_cluster::limits::{ADDRESS_BYTES_MAX, NODES_MAX};
+use ringcache_cluster::limits::{ADDRESS_BYTES_MAX, FOUNDERS_MAX};
 use ringcache_cluster::{Address, FormatRange, Settings, host, settings};
 use ringcache_replication::history::OnNewHistory;
 
@@ -200,9 +200,9 @@ fn read_list(text: &str) -> Result<Vec<Address>, ConfigError> {
         .split(',')
         .map(|one| read_address("--cluster", one.trim()))
         .collect::<Result<_, _>>()?;
-    if listed.len() > NODES_MAX {
+    if listed.len() > FOUNDERS_MAX {
         return Err(failure(format!(
-            "--cluster takes at most {NODES_MAX} addresses; a few are enough"
+            "--cluster takes at most {FOUNDERS_MAX} addresses; a few are enough"
         )));
     }
     Ok(listed)

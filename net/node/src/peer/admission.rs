@@ -1,5 +1,6 @@
 //! Limits the connections to the replication port.
 
+use std::collections::HashMap;
 use std::io;
 use std::net::{IpAddr, Ipv6Addr, Shutdown, TcpStream};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -44,23 +45,26 @@ impl Admission {
         Arc::new(Self { descriptors_max, state: Mutex::default() })
     }
 
-    /// Admits a connection that was just accepted. This may close the oldest handshake.
+    /// Admits a connection that was just accepted. This may close the oldest handshake. All
+    /// `members` of a cluster may connect at once, for example after a failover.
     ///
     /// Errors: the limit is reached and there is no handshake to close, or the connection has
     /// already ended.
-    pub fn admit(self: &Arc<Self>, socket: &TcpStream) -> io::Result<AdmittedNode> {
-        self.admit_from(network_of(socket.peer_addr()?.ip()), socket.try_clone()?)
+    pub fn admit(self: &Arc<Self>, socket: &TcpStream, members: usize) -> io::Result<AdmittedNode> {
+        let network = network_of(socket.peer_addr()?.ip());
+        self.admit_from(network, socket.try_clone()?, members.max(LINK_GREETINGS_MAX))
     }
 
     fn admit_from(
         self: &Arc<Self>,
         network: IpAddr,
         socket: TcpStream,
+        handshakes_max: usize,
     ) -> io::Result<AdmittedNode> {
         let mut state = self.lock();
         // Each handshake uses two descriptors.
         let is_full = state.open + state.handshakes.len() + 2 > self.descriptors_max;
-        if (is_full || state.handshakes.len() >= LINK_GREETINGS_MAX) && !state.close_oldest() {
+        if (is_full || state.handshakes.len() >= handshakes_max) && !state.close_oldest() {
             return Err(io::Error::other("too many nodes are connected"));
         }
         state.last_number += 1;
@@ -78,12 +82,12 @@ impl Admission {
 impl State {
     /// Closes the oldest handshake of the busiest network. Returns false if there is none.
     fn close_oldest(&mut self) -> bool {
-        let count =
-            |network: IpAddr| self.handshakes.iter().filter(|one| one.network == network).count();
+        let mut counts = HashMap::<IpAddr, usize>::new();
+        self.handshakes.iter().for_each(|one| *counts.entry(one.network).or_default() += 1);
         // `max_by_key` returns the last maximum. The iterator is reversed, so that this is the
         // oldest handshake.
         let Some(busiest) =
-            self.handshakes.iter().rev().map(|one| one.network).max_by_key(|one| count(*one))
+            self.handshakes.iter().rev().map(|one| one.network).max_by_key(|one| counts[one])
         else {
             return false;
         };
@@ -149,7 +153,7 @@ mod tests {
                 (Ipv4Addr::new(10, 0, 0, host).into(), server.try_clone().expect("descriptors"));
             Some(Self {
                 client,
-                admitted: admission.admit_from(network, socket).ok()?,
+                admitted: admission.admit_from(network, socket, LINK_GREETINGS_MAX).ok()?,
                 _server: server,
             })
         }

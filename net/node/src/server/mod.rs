@@ -120,7 +120,7 @@ pub fn serve(mut config: Config) -> Result<(), ServeError> {
         &config.sockets,
         config.workers,
         credentials,
-        descriptors.links,
+        descriptors,
         &for_clients,
     )?;
     parts.auth.load(ReloadCause::Requested)?;

@@ -4,6 +4,7 @@ use std::io;
 
 use ringcache_cluster::limits::NODES_MAX;
 use ringcache_cluster::settings::WARM_SERVERS_MAX;
+use ringcache_monitor::overview::SHOWN_NODES_MAX;
 use ringcache_replication::limits::REPLICAS_MAX;
 use ringcache_uring::sys::{self, Resource};
 
@@ -15,9 +16,10 @@ use crate::limits::{
     RESERVED_FILES_MAX,
 };
 
-/// Descriptors of `--http`: its connections, one connection to each other node of a cluster, and 8
+/// Descriptors of `--http`: its connections, one connection to each node that it shows, and 8
 /// for listeners and events.
-const HTTP_DESCRIPTORS: u64 = (ringcache_http::limits::CONNECTIONS_MAX + NODES_MAX + 8) as u64;
+const HTTP_DESCRIPTORS: u64 =
+    (ringcache_http::limits::CONNECTIONS_MAX + SHOWN_NODES_MAX + 8) as u64;
 /// Connections from proxies, each of which has one for each of its workers, and one more.
 const PROXY_DESCRIPTORS: u64 = 1 << 16;
 
@@ -42,6 +44,8 @@ pub(super) struct DescriptorShares {
     pub clients: u32,
     /// Connections to the replication port.
     pub links: usize,
+    /// The size of a cluster whose nodes could all be connected to this one, if it had no clients.
+    pub nodes: usize,
 }
 
 /// Raises the limit of open files as far as necessary and allowed. Warns if that is too low for
@@ -54,7 +58,9 @@ pub(super) fn raise_limit(needs: &DescriptorNeeds<'_>) -> Result<DescriptorShare
     let needed = needs.total(needs.links_min());
     // Only root can exceed the hard limit, and not even root the sysctl fs.nr_open.
     let allowed = raise_towards(needed)
-        .and_then(|_| raise_towards(needs.total(needs.links_max()) + needs.outgoing()))
+        .and_then(|_| {
+            raise_towards(needs.total(needs.links_max() + needs.members()) + needs.outgoing())
+        })
         .map_err(failed)?;
     let too_low = || ServeError::OpenFiles { allowed, needed: needs.at_start() + 1 };
     let shares = needs.divide(allowed).ok_or_else(too_low)?;
@@ -82,15 +88,29 @@ impl DescriptorNeeds<'_> {
     /// Divides `allowed` descriptors. Returns `None` if none is left for a client.
     fn divide(&self, allowed: u64) -> Option<DescriptorShares> {
         if allowed >= self.total(self.links_min()) {
-            let links = (allowed - self.total(0)).min(self.links_max());
-            return Some(DescriptorShares { clients: self.connections_max, links: links as usize });
+            let links = (allowed - self.total(0)).min(self.links_max() + self.members());
+            return Some(self.shares(self.connections_max.into(), links, allowed));
         }
         let room = allowed.checked_sub(self.at_start()).filter(|room| *room > 0)?;
         // Too few links would break a cluster, which is worse than the loss of further clients.
         let links = (room / 4).clamp(self.links_min(), self.links_max()).min(room / 2);
         let spare = self.spare().min((room - links) / 2);
         let clients = (room - links - spare).min(self.connections_max.into());
-        Some(DescriptorShares { clients: clients as u32, links: links as usize })
+        Some(self.shares(clients, links, allowed))
+    }
+
+    fn shares(&self, clients: u64, links: u64, allowed: u64) -> DescriptorShares {
+        // The cluster thread and each worker have a connection in both directions.
+        let nodes = (allowed - self.at_start()) / (2 + 2 * u64::from(self.workers));
+        // Replicas and handshakes need links too.
+        let nodes = nodes.min(links.saturating_sub(LINK_DESCRIPTORS_MIN / 2));
+        DescriptorShares { clients: clients as u32, links: links as usize, nodes: nodes as usize }
+    }
+
+    /// The connections on which the members of the largest cluster send messages. Handshakes with
+    /// all of them need twice as many descriptors.
+    fn members(&self) -> u64 {
+        if self.is_in_cluster && self.has_replication_port { 2 * NODES_MAX as u64 } else { 0 }
     }
 
     /// Descriptors for `-c` clients and `links` connections to the replication port.
@@ -121,13 +141,14 @@ impl DescriptorNeeds<'_> {
             + if self.has_http { HTTP_DESCRIPTORS } else { 0 }
     }
 
-    /// The most connections that the workers of a cluster open: to other primaries, and to the
-    /// servers of `warm-from`; and those from proxies. Most clusters need few of them, so a low
-    /// limit costs no clients.
+    /// The most connections that a node of a cluster opens: to other nodes, and to the servers of
+    /// `warm-from`; and those from proxies. Most clusters need few of them, so a low limit costs no
+    /// clients.
     fn outgoing(&self) -> u64 {
         let per_worker = if self.is_in_cluster { NODES_MAX + WARM_SERVERS_MAX } else { 0 };
         let has_proxies = self.is_in_cluster && self.has_replication_port;
-        u64::from(self.workers) * per_worker as u64 + u64::from(has_proxies) * PROXY_DESCRIPTORS
+        let of_workers = u64::from(self.workers) * per_worker as u64;
+        of_workers + self.members() + u64::from(has_proxies) * PROXY_DESCRIPTORS
     }
 
     fn links_min(&self) -> u64 {
@@ -165,17 +186,17 @@ mod tests {
     #[test]
     fn a_low_limit_costs_clients() {
         let sockets = SocketOptions::default();
-        for (is_in_cluster, allowed, clients, links) in [
-            (false, 65_536, 4096, 0),
-            (false, 4152, 4096, 0),
-            (false, 4151, 4095, 0),
-            (false, 4096, 4040, 0),
-            (true, 65_536, 4096, 416),
-            (true, 4384, 4096, 32),
-            (true, 4096, 3424, 416),
+        for (is_in_cluster, allowed, clients, links, nodes) in [
+            (false, 65_536, 4096, 0, 0),
+            (false, 4152, 4096, 0, 0),
+            (false, 4151, 4095, 0, 0),
+            (false, 4096, 4040, 0, 0),
+            (true, 65_536, 4096, 2464, 2448),
+            (true, 4384, 4096, 32, 16),
+            (true, 4096, 3424, 416, 400),
         ] {
             let shares = needs(&sockets, is_in_cluster).divide(allowed);
-            assert_eq!(shares, Some(DescriptorShares { clients, links }), "{allowed}");
+            assert_eq!(shares, Some(DescriptorShares { clients, links, nodes }), "{allowed}");
         }
     }
 

@@ -32,6 +32,7 @@ use ringcache_worker::worker::message::{LinkPermit, NewLink, RequestSender, Work
 use super::ServeError;
 use super::addresses::AddressGroup;
 use super::error::start_thread;
+use super::open_files::DescriptorShares;
 use super::records::Records;
 use super::saved_state::SavedState;
 use crate::admin::AdminContext;
@@ -92,7 +93,7 @@ struct ThreadContext {
 }
 
 /// Opens the listeners and reads the node file if this node replicates. Connections of other nodes
-/// use at most `descriptors_max` descriptors. Clients connect to `for_clients`.
+/// use their share of the `descriptors`. Clients connect to `for_clients`.
 ///
 /// Errors: the port is in use, or other machines could reach it without authentication; the node
 /// file cannot be read.
@@ -102,7 +103,7 @@ pub(super) fn open(
     sockets: &SocketOptions,
     workers: u16,
     credentials: Arc<Credentials>,
-    descriptors_max: usize,
+    descriptors: DescriptorShares,
     for_clients: &[std::net::SocketAddr],
 ) -> Result<Option<OpenedReplication>, ServeError> {
     if !options.is_enabled() {
@@ -136,13 +137,14 @@ pub(super) fn open(
             certificates.accept_shared_name(host(&cluster.listed[0]));
         }
         let listening: Vec<_> = listeners.iter().flat_map(TcpListener::local_addr).collect();
-        cluster::OpenedCluster::open(cluster, NodeId(node as u64), &listening, for_clients)
+        let (id, ports) = (NodeId(node as u64), (&listening[..], for_clients));
+        cluster::OpenedCluster::open(cluster, id, ports, descriptors.nodes)
     });
     let opened_cluster = cluster.transpose()?;
     let acceptor = Arc::new(PortAcceptor {
         dialler: Dialler { replication: Arc::clone(&replication), credentials, workers },
         cluster: opened_cluster.as_ref().map(|opened| Arc::clone(&opened.cluster)),
-        admission: Admission::new(descriptors_max),
+        admission: Admission::new(descriptors.links),
         refusal_log: Arc::default(),
         services: OnceLock::new(),
     });

@@ -7,8 +7,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use ringcache_cluster::Time;
 use ringcache_cluster::reads::{CheckAnswer, ReadRules, ReplicaChecks, TimedRead};
+use ringcache_cluster::{NodeId, Time};
 use ringcache_engine::{KeyHash, Seconds, Slot};
 use ringcache_protocol::forward::{
     ForwardedCommand, Forwarder, Nearby, RecordCopy, SharedRead, Target,
@@ -99,6 +99,16 @@ impl Forwarder for Router {
 }
 
 impl Router {
+    /// The owners whose links may be broken. Call this again after [`Router::next_review`].
+    pub fn suspects(&mut self) -> impl Iterator<Item = NodeId> {
+        self.proxy.lanes.suspects(self.proxy.at)
+    }
+
+    /// The time until [`Router::suspects`] may find some.
+    pub fn next_review(&self, at: Duration) -> Option<Duration> {
+        (self.proxy.requests.len() > 0).then(|| self.proxy.lanes.next_review.saturating_sub(at))
+    }
+
     /// Creates the state of a worker whose copies may use `copy_bytes`.
     pub fn new(routes: Arc<Routes>, copy_bytes: usize) -> Self {
         Self {

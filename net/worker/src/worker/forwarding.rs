@@ -79,8 +79,9 @@ impl Forwarding {
 
     /// The time until a forwarded command must be retried or times out, or a check is due.
     pub fn next_timeout(&self, at: Duration) -> Option<Duration> {
-        let of_commands = self.cluster.router.proxy.next_timeout(at);
-        of_commands.into_iter().chain(Positions::next_timeout(&self.cluster)).min()
+        let router = &self.cluster.router;
+        let of_commands = router.proxy.next_timeout(at).into_iter().chain(router.next_review(at));
+        of_commands.chain(Positions::next_timeout(&self.cluster)).min()
     }
 
     /// Whether a pending reply to another node needs a record in these slots.
@@ -162,6 +163,7 @@ impl Forwarding {
         let LocalCluster { routing, routes, router, .. } = &mut self.cluster;
         router.proxy.expire(|node, sent_at| self.links.close_if_silent(node, sent_at));
         router.proxy.late.drain(..).for_each(|node| routing.failures.note(routes, node));
+        router.suspects().for_each(|node| routing.suspects.note(routes, node));
         // A session that resumes may execute writes that the replication links must send.
         self.has_more |= self.replies.fail_commands(&mut self.cluster, host);
         let proxy = &mut self.cluster.router.proxy;

@@ -2,7 +2,7 @@
 //! its rules.
 
 use super::*;
-use crate::limits::ADDRESS_BYTES_MAX;
+use crate::limits::{ADDRESS_BYTES_MAX, FOUNDERS_MAX};
 use crate::{Address, FormatMismatch, OptionalFields};
 
 fn decode(bytes: &[u8]) -> Result<Topology, DecodeError> {
@@ -14,7 +14,7 @@ fn largest() -> Topology {
     let address =
         |node: usize| Address::from(format!("{node:0>width$}", width = ADDRESS_BYTES_MAX));
     let node = |n: usize| NodeId(n as u64 + 1);
-    let owner = |slot: u16| Some(GroupId(slot % NODES_MAX as u16));
+    let owner = |slot: u16| Some(GroupId(slot % FOUNDERS_MAX as u16));
     let slots = SlotMap::from_ranges((0..SLOTS).map(|slot| (slot, owner(slot))).collect());
     let group = |n: usize| Group {
         id: GroupId(n as u16),
@@ -28,7 +28,7 @@ fn largest() -> Topology {
         transfer: Transfer::Slots {
             range: SlotRange { first: n as u16, count: 1 },
             source: Some(GroupId(n as u16)),
-            target: GroupId((n as u16 + 1) % NODES_MAX as u16),
+            target: GroupId((n as u16 + 1) % FOUNDERS_MAX as u16),
             reason: [MoveReason::Share, MoveReason::Drain, MoveReason::Pin][n % 3],
         },
     };
@@ -45,14 +45,14 @@ fn largest() -> Topology {
         control_plane: ControlPlane::Store,
         settings: Settings { without_majority: WithoutMajority::Stop, ..Settings::default() },
         placement: Placement {
-            drained: (0..NODES_MAX).map(node).collect(),
+            drained: (0..FOUNDERS_MAX).map(node).collect(),
             pins: (0..PINS_MAX as u16).map(pin).collect(),
         },
         settings_term: 2,
         voters: (0..VOTERS_MAX).map(|n| VoterEntry::new(VoterId(n as u64), address(n))).collect(),
         voters_term: 3,
         leader: VoterId(2),
-        nodes: (0..NODES_MAX)
+        nodes: (0..FOUNDERS_MAX)
             .map(|n| Member {
                 id: node(n),
                 address: address(n),
@@ -64,9 +64,9 @@ fn largest() -> Topology {
                 fields: OptionalFields::default(),
             })
             .collect(),
-        groups: (0..NODES_MAX).map(group).collect(),
+        groups: (0..FOUNDERS_MAX).map(group).collect(),
         slots,
-        handovers: (0..NODES_MAX).map(handover).collect(),
+        handovers: (0..FOUNDERS_MAX).map(handover).collect(),
         fields: OptionalFields::default(),
     }
 }
@@ -107,6 +107,21 @@ fn largest_topology_fits() {
         assert!(bytes.len() <= topology_bytes_max(format), "{} bytes", bytes.len());
         assert!(decode(&bytes) == Ok(topology));
     }
+}
+
+#[test]
+fn only_format_4_has_more_than_64_nodes() {
+    let mut topology = Topology { format: 4, ..largest() };
+    for number in 64..entries_max(4) as u16 {
+        let id = NodeId(u64::from(number) + 1);
+        let member = Member { id, number, ..topology.nodes[0].clone() };
+        let group = Group { id: GroupId(number), primary: id, ..topology.groups[0].clone() };
+        topology.nodes.push(member);
+        topology.groups.push(group);
+    }
+    topology.slots.assign(SlotRange { first: 9000, count: 9 }, Some(GroupId(2047)));
+    assert!(decode(&topology.encode()) == Ok(topology.clone()));
+    assert_eq!(decode(&Topology { format: 3, ..topology }.encode()), Err(DecodeError::Size));
 }
 
 #[test]

@@ -26,25 +26,26 @@ pub fn repair(
     let (mut version, mut orders, mut was_ordered) = (0, 0, false);
     let (mut last, mut changed_at) = (String::new(), Instant::now());
     loop {
-        let (reason, timeout) = match cluster.call(|node, now| RepairState::of(node, now))? {
-            RepairState::Done(outcome) => {
-                let mut status = show(context)?;
-                if let ClusterStatus::Formed(formed) = &mut status {
-                    formed.repair = Some(outcome);
+        let (reason, timeout) =
+            match cluster.call_surveyed(|node, now| RepairState::of(node, now))? {
+                RepairState::Done(outcome) => {
+                    let mut status = show(context)?;
+                    if let ClusterStatus::Formed(formed) = &mut status {
+                        formed.repair = Some(outcome);
+                    }
+                    return Ok(status);
                 }
-                return Ok(status);
-            }
-            RepairState::NeedsOrder if was_ordered || orders == ORDERS_MAX => {
-                let reason = "the repair was cancelled, or has ended early: run it again";
-                return Err(AdminError::new(reason));
-            }
-            RepairState::NeedsOrder => {
-                (was_ordered, orders) = (order(context, sink)?, orders + 1);
-                continue;
-            }
-            RepairState::Copying(reason) => (reason, COPY_TIME_MAX),
-            RepairState::Waiting(reason) => (reason, PAUSE_MAX),
-        };
+                RepairState::NeedsOrder if was_ordered || orders == ORDERS_MAX => {
+                    let reason = "the repair was cancelled, or has ended early: run it again";
+                    return Err(AdminError::new(reason));
+                }
+                RepairState::NeedsOrder => {
+                    (was_ordered, orders) = (order(context, sink)?, orders + 1);
+                    continue;
+                }
+                RepairState::Copying(reason) => (reason, COPY_TIME_MAX),
+                RepairState::Waiting(reason) => (reason, PAUSE_MAX),
+            };
         sink.wait_for(&reason)?;
         if reason != last {
             (last, changed_at) = (reason, Instant::now());

@@ -76,7 +76,7 @@ pub(in crate::admin) fn stop(
     let cluster = context.cluster;
     let own_save = cluster.saves.watch_as_command();
     sink.delay_exit(cluster.saves.watch());
-    let (own, (before, _)) = (cluster.call(|node, _| node.id())?, snapshot(cluster)?);
+    let (own, (before, _)) = (cluster.call_surveyed(|node, _| node.id())?, snapshot(cluster)?);
     let mut watches = Watches::start(&before, own, context.members)?;
     while let Some(node) = watches.find(&before, &NodeState::Connecting) {
         sink.wait_for(&format!("connecting to {}", node.address))?;

@@ -25,7 +25,7 @@ const SILENT_REFUSALS_MIN: u32 = 3;
 #[error("{0}")]
 pub struct FormatConflict(String);
 
-/// An encoded message.
+/// Encoded messages, and their newest format.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct MessageFrame {
     pub format: u16,
@@ -95,10 +95,10 @@ fn conflict(text: String) -> io::Error {
 ///
 /// Errors: the connection breaks or is silent for too long; the bytes are not valid messages; their
 /// format is not one of `formats`, which the other node is told.
-pub async fn receive(
+pub async fn receive<F: Future<Output = bool>>(
     stream: PeerStream,
     formats: FormatRange,
-    mut take: impl FnMut(Envelope) -> bool,
+    mut take: impl FnMut(Envelope) -> F,
 ) -> io::Result<()> {
     let mut stream = MessageStream::new(stream)?;
     let error = loop {
@@ -109,10 +109,13 @@ pub async fn receive(
             Err(error) => break error,
         };
         let frame = stream.peek(length, SILENCE_MAX).await?.ok_or(ErrorKind::UnexpectedEof)?;
-        match Envelope::decode(frame, formats).map(&mut take) {
-            Ok(true) => stream.consume(length),
-            Ok(false) => return Ok(()),
+        let envelope = match Envelope::decode(frame, formats) {
+            Ok(envelope) => envelope,
             Err(error) => break error,
+        };
+        stream.consume(length);
+        if !take(envelope).await {
+            return Ok(());
         }
     };
     let DecodeError::Format(mismatch) = error else {
@@ -173,7 +176,7 @@ mod tests {
             let sent = conflict_with(written, move |stream| {
                 let formats = FormatRange { oldest: read, newest: read };
                 let runtime = new_runtime().expect("there are descriptors");
-                let _ = report.send(runtime.block_on(receive(stream, formats, |_| true)));
+                let _ = report.send(runtime.block_on(receive(stream, formats, |_| async { true })));
             });
             let received = reported.recv().expect("a connection").expect_err("a refusal");
             let both = |reader| format!("format {written}, but {reader} reads only format {read}");

@@ -65,11 +65,15 @@ impl Mailbox {
         self.lock().is_closed
     }
 
-    /// Removes the oldest message. If none arrives in time, the mailbox is closed.
+    /// Removes all messages, so that one system call sends them. If none arrives in time, the
+    /// mailbox is closed.
     pub async fn take(&self, time: Duration) -> Option<MessageFrame> {
         let _ = timeout(time, self.until(|state| !state.frames.is_empty())).await;
         let mut state = self.lock();
-        let frame = state.frames.pop_front();
+        let frame = state.frames.drain(..).reduce(|mut all, next| {
+            all.bytes.extend(next.bytes);
+            MessageFrame { format: all.format.max(next.format), ..all }
+        });
         state.is_closed = frame.is_none();
         frame
     }
@@ -123,8 +127,8 @@ mod tests {
             mailbox.put(frame(number), false).expect("it is open");
         }
         let take = || runtime.block_on(mailbox.take(Duration::ZERO));
-        assert_eq!(take(), Some(frame(3)));
-        while take().is_some() {}
+        assert_eq!(take().map(|all| all.bytes), Some((3..QUEUED_MAX as u8 + 3).collect()));
+        assert_eq!(take(), None);
         assert_eq!(mailbox.put(frame(1), false), Err(frame(1)), "its task has ended");
     }
 }

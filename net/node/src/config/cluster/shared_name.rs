@@ -1,6 +1,6 @@
 //! Recognises a `--cluster` that has one name for all nodes, and reads `--cluster-size`.
 
-use ringcache_cluster::limits::NODES_MAX;
+use ringcache_cluster::limits::FOUNDERS_MAX;
 use ringcache_cluster::{Address, SharedName, host};
 
 use super::{ConfigError, failure, usage};
@@ -20,8 +20,8 @@ pub(super) fn read(
     own: &OwnHosts<'_>,
 ) -> Result<Option<SharedName>, ConfigError> {
     let parse = |text: &str| {
-        text.parse().ok().filter(|size| (1..=NODES_MAX).contains(size)).ok_or_else(|| {
-            failure(format!("--cluster-size takes 1 to {NODES_MAX} nodes, not {text:?}"))
+        text.parse().ok().filter(|size| (1..=FOUNDERS_MAX).contains(size)).ok_or_else(|| {
+            failure(format!("--cluster-size takes 1 to {FOUNDERS_MAX} nodes, not {text:?}"))
         })
     };
     match (check(listed, own), size.map(parse).transpose()?) {

@@ -1,5 +1,6 @@
 //! The results of `ringctl cluster` as text for people.
 
+use std::collections::BTreeMap;
 use std::iter::once;
 
 use console::{Alignment, measure_text_width, pad_str};
@@ -12,10 +13,14 @@ use ringcache_cluster::verdict::{ClusterHealth, VerdictStatus};
 use ringcache_monitor::admin::{ClusterHotEntry, ClusterHotReport};
 use ringcache_monitor::key_text::printable;
 use ringcache_monitor::layout::MoveProgress;
+use ringcache_monitor::overview::{SELECTED_NODES_MAX, SHOWN_NODES_MAX};
 use ringcache_monitor::report::ReadOrigins;
 
 use crate::keys;
 use crate::result::TypedResult;
+
+/// The hand-overs that the status of a large cluster describes.
+const HANDOVERS_MAX: usize = 8;
 
 /// Formats a status, a plan or a list of hot keys. Returns `None` for other results.
 pub fn table(result: &TypedResult) -> Option<String> {
@@ -114,17 +119,24 @@ fn status(status: &FormedCluster) -> Vec<String> {
     paragraphs.extend(verdict(status.verdict.as_ref()));
     paragraphs.extend([
         format!("cluster {cluster}, epoch {epoch}, leader {leader}\n{}", settings.join(", ")),
-        node_table(&status.nodes),
+        if status.nodes.len() > SHOWN_NODES_MAX {
+            summary(&status.nodes)
+        } else {
+            node_table(&status.nodes)
+        },
         columns(["PINNED SLOTS", "GROUP", "REASON", "STATE"], pins),
     ]);
     paragraphs.extend(status.warming.iter().map(warming));
-    paragraphs.extend(status.handovers.iter().map(|handover| match handover {
+    let shown = if status.nodes.len() > SHOWN_NODES_MAX { HANDOVERS_MAX } else { usize::MAX };
+    paragraphs.extend(status.handovers.iter().take(shown).map(|handover| match handover {
         HandoverStatus::Slots(handover) => describe_move(handover),
         HandoverStatus::Role { role_of_group: group, .. } => {
             format!("Group {group} gets another primary.")
         }
         HandoverStatus::Unknown {} => "A hand-over of a newer version is in progress.".to_owned(),
     }));
+    let more = status.handovers.len().saturating_sub(shown);
+    paragraphs.extend((more > 0).then(|| format!("{more} more hand-overs are in progress.")));
     paragraphs
 }
 
@@ -147,6 +159,41 @@ pub fn warming(WarmingStatus { slots, paused_slots, paused_nodes }: &WarmingStat
         ));
     }
     lines.join("\n")
+}
+
+/// For a large cluster: the totals of each zone, the nodes that need attention, and the voters.
+fn summary(nodes: &[MemberStatus]) -> String {
+    let mut zones = BTreeMap::<_, Vec<&MemberStatus>>::new();
+    nodes.iter().for_each(|node| zones.entry(&node.zone).or_default().push(node));
+    let totals = zones.iter().map(|(zone, all)| {
+        let sum = |of: &dyn Fn(&MemberStatus) -> u64| all.iter().map(|node| of(node)).sum::<u64>();
+        [
+            optional(zone.as_ref()),
+            text(all.len()),
+            text(sum(&|node| node.is_up.into())),
+            text(sum(&|node| node.slots.is_some().into())),
+            text(sum(&|node| node.slots.unwrap_or(0).into())),
+            megabytes(sum(&|node| node.load.map_or(0, |load| load.record_bytes))),
+            text(sum(&|node| node.load.map_or(0, |load| load.requests_per_second))),
+        ]
+    });
+    let totals = columns(["ZONE", "NODES", "UP", "PRIMARIES", "SLOTS", "MB", "REQUESTS/S"], totals);
+    let needs_attention = |node: &&MemberStatus| {
+        !node.is_up
+            || node.is_drained
+            || [node.is_reachable, node.is_in_sync].contains(&Some(false))
+    };
+    let (mut troubled, others): (Vec<_>, Vec<_>) = nodes.iter().partition(needs_attention);
+    troubled.sort_by_key(|node| (node.slots.is_none(), node.group.is_none()));
+    let count = troubled.len();
+    let shown = troubled.into_iter().take(SELECTED_NODES_MAX);
+    let shown: Vec<_> = shown.chain(others.into_iter().filter(|it| it.is_voter)).cloned().collect();
+    let scope = match count {
+        0 => "No node needs attention. These are the voters".to_owned(),
+        1..=SELECTED_NODES_MAX => "These nodes need attention, or vote".to_owned(),
+        _ => format!("{count} nodes need attention. These are the first, and the voters"),
+    };
+    format!("{totals}\n\n{scope}; --json lists all {}.\n{}", nodes.len(), node_table(&shown))
 }
 
 fn node_table(nodes: &[MemberStatus]) -> String {

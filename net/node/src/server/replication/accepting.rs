@@ -51,7 +51,8 @@ impl PortAcceptor {
             };
             let address =
                 stream.peer_addr().map_or_else(|_| "unknown".to_owned(), |peer| peer.to_string());
-            let admitted = self.admission.admit(&stream).and_then(|admitted| {
+            let members = self.cluster.as_ref().map_or(0, |cluster| cluster.size());
+            let admitted = self.admission.admit(&stream, members).and_then(|admitted| {
                 let (port, address) = (Arc::clone(self), address.clone());
                 threads::spawn("greeting", move || port.serve_peer(stream, admitted, address))
             });

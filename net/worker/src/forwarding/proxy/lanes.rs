@@ -5,7 +5,7 @@
 //! other clients. Small commands never wait for the window.
 
 use std::cmp::Reverse;
-use std::collections::BinaryHeap;
+use std::collections::{BTreeMap, BinaryHeap};
 use std::ops::{Index, IndexMut};
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use ringcache_cluster::NodeId;
 use ringcache_engine::Slot;
 use ringcache_engine::limits::SLOTS;
 
-use crate::limits::{FORWARD_REPLY_BYTES_UNKNOWN, FORWARD_WINDOW_BYTES};
+use crate::limits::{FORWARD_REPLY_BYTES_UNKNOWN, FORWARD_SUSPECT_TIME, FORWARD_WINDOW_BYTES};
 use crate::routes::Routes;
 
 /// The index of a [`Lane`].
@@ -68,6 +68,10 @@ pub struct Lanes {
     all: Vec<Lane>,
     /// By the index in [`Routes::owners`].
     of_owners: Vec<LaneId>,
+    /// The lanes of present and former owners.
+    of_nodes: BTreeMap<NodeId, LaneId>,
+    /// When [`Lanes::suspects`] looks at the lanes again.
+    pub next_review: Duration,
     /// By slot, the length of its last reply in KiB, or zero. Unlike an estimate for each session,
     /// this knows a hot key on a new connection.
     reply_kib: Box<[u16]>,
@@ -77,23 +81,24 @@ impl Lanes {
     pub fn new(routes: &Routes) -> Self {
         let reply_kib = vec![0; SLOTS].into();
         let all = vec![Lane::default(), Lane::default()];
-        let mut lanes = Self { all, of_owners: Vec::new(), reply_kib };
+        let (of_owners, of_nodes, next_review) = Default::default();
+        let mut lanes = Self { all, of_owners, of_nodes, next_review, reply_kib };
         lanes.set_routes(routes);
         lanes
     }
 
     /// Gives each owner a lane. That of a former owner is reused when it has no commands.
     pub fn set_routes(&mut self, routes: &Routes) {
-        let is_unused =
-            |lane: &Lane| lane.commands == 0 && routes.owners.iter().all(|it| it.node != lane.node);
+        let is_unused = |lane: &Lane| lane.commands == 0 && routes.index_of(lane.node).is_none();
+        let mut unused = usize::from(STARVED) + 1..self.all.len();
         self.of_owners.clear();
         for owner in &routes.owners {
-            let own = self.all.iter().position(|lane| lane.node == owner.node);
+            let own = self.of_nodes.get(&owner.node).map(|lane| usize::from(*lane));
             let at = own.unwrap_or_else(|| {
-                let unused =
-                    (usize::from(STARVED) + 1..self.all.len()).find(|at| is_unused(&self.all[*at]));
-                let at = unused.unwrap_or(self.all.len());
+                let at = unused.find(|at| is_unused(&self.all[*at])).unwrap_or(self.all.len());
                 self.all.resize_with(self.all.len().max(at + 1), Lane::default);
+                self.of_nodes.remove(&self.all[at].node);
+                self.of_nodes.insert(owner.node, at as LaneId);
                 self.all[at] = Lane { node: owner.node, ..Lane::default() };
                 at
             });
@@ -117,7 +122,20 @@ impl Lanes {
     }
 
     pub fn note_heard(&mut self, node: NodeId, at: Duration) {
-        self.all.iter_mut().filter(|lane| lane.node == node).for_each(|lane| lane.heard_at = at);
+        if let Some(lane) = self.of_nodes.get(&node) {
+            self.all[usize::from(*lane)].heard_at = at;
+        }
+    }
+
+    /// The nodes that have unanswered commands and have been silent for [`FORWARD_SUSPECT_TIME`].
+    /// The lanes are searched only once in that time.
+    pub fn suspects(&mut self, at: Duration) -> impl Iterator<Item = NodeId> {
+        let is_due = at >= self.next_review;
+        if is_due {
+            self.next_review = at + FORWARD_SUSPECT_TIME;
+        }
+        let busy = self.all.iter().take_while(move |_| is_due).filter(|lane| lane.commands > 0);
+        busy.filter(move |lane| at >= lane.heard_at + FORWARD_SUSPECT_TIME).map(|lane| lane.node)
     }
 
     #[inline]

@@ -127,7 +127,7 @@ impl Outages {
 
     /// With new routes, slots get another chance. Silent nodes stay silent.
     pub fn note_routes(&mut self, routes: &Routes) {
-        self.silent.retain(|silent| routes.owners.iter().any(|owner| owner.node == silent.node));
+        self.silent.retain(|silent| routes.index_of(silent.node).is_some());
         self.refusing.clear();
         self.has_unrouted = false;
     }
@@ -155,7 +155,7 @@ impl Outages {
         mut send: impl FnMut(Destination<'_>, SendableCommand<'_>) -> bool,
     ) {
         for silent in self.silent.iter_mut().filter(|silent| silent.probed_at.is_none()) {
-            let owner = routes.owners.iter().find(|owner| owner.node == silent.node);
+            let owner = routes.index_of(silent.node).map(|index| &routes.owners[index]);
             if owner.is_some_and(|owner| send(Destination::Node(owner), PROBE)) {
                 silent.probed_at = Some(at);
             }

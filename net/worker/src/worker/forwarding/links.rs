@@ -12,6 +12,7 @@
 //!
 //! [`ForwardPeer::executor`]: crate::worker::message::ForwardPeer::executor
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
@@ -40,14 +41,15 @@ const ABANDONED: &str = "the other node has abandoned the connection";
 #[derive(Default)]
 pub struct ForwardLinks {
     pub table: Table<Box<ForwardLink>>,
-    /// The indexes of the connections to owners, and of others that may have work. A node can have
-    /// thousands of idle ones from proxies.
+    /// The indexes of the connections that may have work. A node can have thousands of idle ones.
     pub active: Vec<u32>,
     /// The connections to owners.
-    owners: Vec<(NodeId, u32)>,
+    owners: BTreeSet<(NodeId, u32)>,
+    /// The epoch of the routes with which these were last compared.
+    epoch: u64,
     /// For each node that was dialed: the earliest time for another attempt, or `None` while an
     /// attempt is in progress.
-    dials: Vec<(NodeId, Option<Duration>)>,
+    dials: BTreeMap<NodeId, Option<Duration>>,
 }
 
 /// A connection for forwarded commands, in either direction.
@@ -134,17 +136,21 @@ impl ForwardLinks {
         Some(link)
     }
 
+    fn activate(&mut self, index: u32) -> Option<&mut ForwardLink> {
+        self.find(Endpoint::Forward(index).id(self.table.generation(index)))
+    }
+
     /// All connections. They become active.
     fn links(&mut self) -> impl Iterator<Item = &mut ForwardLink> {
         for index in self.table.indexes() {
-            self.find(Endpoint::Forward(index).id(self.table.generation(index)));
+            self.activate(index);
         }
         self.table.values_mut().map(Box::as_mut)
     }
 
     /// The index of the open connection to a node that serves slots.
     fn owner_index(&mut self, node: NodeId) -> Option<u32> {
-        let mut indexes = self.owners.iter().filter(|it| it.0 == node).map(|(_, index)| *index);
+        let mut indexes = self.owners.range((node, 0)..=(node, u32::MAX)).map(|(_, index)| *index);
         indexes.find(|index| {
             self.table.value(*index).as_ref().is_some_and(|link| !link.connection.is_closing())
         })
@@ -162,29 +168,18 @@ impl ForwardLinks {
         if index.is_none() && self.begin_dial(owner.node, at) {
             routing.dial(worker, owner);
         }
-        self.table.value(index?).as_deref_mut()
+        self.activate(index?)
     }
 
     /// Records the start of an attempt to connect to `node`. Returns false if another one is in
     /// progress or has just failed.
     fn begin_dial(&mut self, node: NodeId, at: Duration) -> bool {
-        match self.dials.iter_mut().find(|(id, _)| *id == node) {
-            Some((_, Some(not_before))) if *not_before > at => false,
-            Some((_, None)) => false,
-            Some((_, state)) => {
-                *state = None;
-                true
-            }
-            None => {
-                self.dials.push((node, None));
-                true
-            }
-        }
+        let state = self.dials.entry(node).or_insert(Some(Duration::ZERO));
+        state.take_if(|not_before| *not_before <= at).is_some()
     }
 
     pub fn set_redial_time(&mut self, node: NodeId, not_before: Duration) {
-        let dial = self.dials.iter_mut().find(|(id, _)| *id == node);
-        dial.into_iter().for_each(|(_, state)| *state = Some(not_before));
+        self.dials.entry(node).and_modify(|state| *state = Some(not_before));
     }
 
     /// Starts to use a new connection.
@@ -197,7 +192,7 @@ impl ForwardLinks {
     ) {
         let NewForwardLink { socket, channel, early, end, peer, began } = new;
         if let Some(node) = end.owner() {
-            self.set_redial_time(node, Duration::ZERO);
+            self.dials.remove(&node);
         }
         let (index, generation) = self.table.reserve();
         let connection_id = Endpoint::Forward(index).id(generation);
@@ -219,7 +214,7 @@ impl ForwardLinks {
         });
         routing.proxy_links.fetch_add(link.brings_commands().into(), Ordering::Relaxed);
         match end.owner() {
-            Some(node) => self.owners.push((node, index)),
+            Some(node) => _ = self.owners.insert((node, index)),
             None => self.close_abandoned(&mut link),
         }
         self.active.push(index);
@@ -267,12 +262,19 @@ impl ForwardLinks {
         worker: u16,
         driver: &mut Driver,
     ) -> bool {
+        if std::mem::replace(&mut self.epoch, cluster.routes.epoch) != self.epoch {
+            let is_former = |(node, _): &&(NodeId, u32)| cluster.routes.index_of(*node).is_none();
+            let former: Vec<u32> = self.owners.iter().filter(is_former).map(|it| it.1).collect();
+            former.into_iter().for_each(|index| _ = self.activate(index));
+            self.dials.retain(|node, state| state.is_none() || cluster.routes.live.contains(node));
+        }
         let (mut active, mut has_lost) = (std::mem::take(&mut self.active), false);
         active.retain(|index| {
             has_lost |= self.poll(*index, cluster, worker, driver);
             // Everything else that a connection waits for is a completion, which finds it.
             self.table.value(*index).as_mut().is_some_and(|link| {
-                link.is_active = link.end != ForwardEnd::Proxy
+                let is_former = |node| cluster.routes.index_of(node).is_none();
+                link.is_active = link.end.owner().is_some_and(is_former)
                     || link.connection.is_closing()
                     || link.reader.has_frame();
                 link.is_active
@@ -294,7 +296,7 @@ impl ForwardLinks {
         let connection_id = Endpoint::Forward(index).id(self.table.generation(index));
         let Some(link) = self.table.value(index) else { return false };
         if let Some(node) = link.end.owner()
-            && !cluster.routes.owners.iter().any(|owner| owner.node == node)
+            && cluster.routes.index_of(node).is_none()
             // A live node that has handed its slots over still answers the pending commands.
             && !(cluster.routes.live.contains(&node) && cluster.router.proxy.is_waiting_for(node))
         {
@@ -312,10 +314,10 @@ impl ForwardLinks {
         }
         if link.connection.cancel_requests(connection_id, driver) {
             let link = self.table.release(index).expect("checked above");
-            if end.owner().is_some() {
+            if let Some(node) = end.owner() {
                 // Clients were told that these commands have failed.
                 link.connection.discard_unsent();
-                self.owners.retain(|(_, other)| *other != index);
+                self.owners.remove(&(node, index));
             }
             cluster.routing.proxy_links.fetch_sub(link.brings_commands().into(), Ordering::Relaxed);
             let reason = link.connection.close(driver);
@@ -345,7 +347,7 @@ impl ForwardLinks {
     /// Closes the connection to `node` after a command has timed out, if nothing has arrived since
     /// `sent_at`. A node that does not order commands across connections gets more time.
     pub fn close_if_silent(&mut self, node: NodeId, sent_at: Duration) {
-        let link = self.owner_index(node).and_then(|index| self.table.value(index).as_mut());
+        let link = self.owner_index(node).and_then(|index| self.activate(index));
         let Some(link) = link.filter(|link| link.received_at <= sent_at) else { return };
         let silence = sent_at.saturating_sub(*link.unanswered_since.get_or_insert(sent_at));
         if link.peer.worker.is_some() || silence >= FORWARD_UNORDERED_SILENCE_MAX {

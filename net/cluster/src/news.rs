@@ -1,0 +1,97 @@
+//! Brings nodes up to date that have missed a topology (docs/internals/large-clusters.md).
+//!
+//! Such a node hears from many others that it is behind, and asks only one of them. Answers are
+//! rationed, so that they never keep heartbeats from a link.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::change::TopologyChange;
+use crate::ids::{Epoch, Time};
+use crate::timing;
+use crate::topology::Topology;
+
+/// The number of replaced topologies that a node remembers.
+const FORMER_MAX: usize = 16;
+/// Answers may use 25 MB/s.
+const TIME_PER_BYTE: Duration = Duration::from_nanos(40);
+/// After a quiet time, the ration of this time can be used at once.
+const BURST: Duration = Duration::from_millis(100);
+/// A usual share of one node in the bytes of a topology.
+const BYTES_PER_NODE: usize = 150;
+
+/// What a node needs to ask for topologies, and to answer others.
+#[derive(Debug, Default)]
+pub(crate) struct News {
+    /// Oldest first.
+    former: VecDeque<FormerTopology>,
+    /// When the node may ask again.
+    next_query: Time,
+    /// The time after the last query. It doubles while queries bring no topology.
+    query_pause: Duration,
+    /// The ration for answers is used up to this time.
+    busy_until: Time,
+}
+
+#[derive(Debug)]
+struct FormerTopology {
+    epoch: Epoch,
+    replaced_at: Time,
+    /// Only voters keep it.
+    topology: Option<Arc<Topology>>,
+    /// The last change that was computed from it.
+    change: Option<Arc<TopologyChange>>,
+}
+
+impl News {
+    /// Records that the node has replaced its topology.
+    pub fn learn(&mut self, old: &Arc<Topology>, is_voter: bool, now: Time) {
+        if self.former.len() >= FORMER_MAX {
+            self.former.pop_front();
+        }
+        let (epoch, topology) = (old.epoch, is_voter.then(|| old.clone()));
+        self.former.push_back(FormerTopology { epoch, replaced_at: now, topology, change: None });
+        (self.next_query, self.query_pause) = (now, Duration::ZERO);
+    }
+
+    /// Whether the successor of an epoch may still be on its way to other nodes.
+    pub fn is_spreading(&self, epoch: Epoch, newest: &Topology, now: Time) -> bool {
+        let former = self.former.iter().find(|former| former.epoch == epoch);
+        former.is_some_and(|it| now < it.replaced_at + timing::spreading_time(newest.nodes.len()))
+    }
+
+    /// The change from an epoch to the newest topology, if the node has kept that epoch.
+    pub fn change(&mut self, epoch: Epoch, newest: &Topology) -> Option<Arc<TopologyChange>> {
+        let former = self.former.iter_mut().find(|former| former.epoch == epoch)?;
+        if former.change.as_ref().is_none_or(|change| change.epoch != newest.epoch) {
+            former.change = Some(TopologyChange::between(former.topology.as_ref()?, newest).into());
+        }
+        former.change.clone()
+    }
+
+    /// Whether a node that is behind may ask now. If so, the query counts as sent.
+    pub fn may_ask(&mut self, now: Time) -> bool {
+        let is_due = now >= self.next_query;
+        if is_due {
+            let doubled = (2 * self.query_pause).max(timing::HEARTBEAT_INTERVAL / 2);
+            self.query_pause = doubled.min(timing::FAILURE_TIMEOUT);
+            self.next_query = now + self.query_pause;
+        }
+        is_due
+    }
+
+    /// Whether an answer of this length may be sent now. If so, it counts as sent.
+    pub fn may_answer(&mut self, bytes: usize, now: Time) -> bool {
+        let has_room = self.busy_until < now + BURST;
+        if has_room {
+            self.busy_until = self.busy_until.max(now) + TIME_PER_BYTE * bytes as u32;
+        }
+        has_room
+    }
+
+    /// Like [`Self::may_answer`], for a whole topology.
+    pub fn may_send_whole(&mut self, topology: &Topology, now: Time) -> bool {
+        self.may_answer(BYTES_PER_NODE * topology.nodes.len(), now)
+    }
+}
