@@ -30,6 +30,7 @@ use view::View;
 use crate::heartbeat::{SettingsRequest, Silence};
 use crate::ids::{Epoch, Time, VoterId};
 use crate::observations::Observations;
+use crate::timing;
 use crate::topology::{Group, Member, Topology, Transfer};
 
 /// Changes `next`, whose epoch is already the new one. Returns `false` if there is nothing to
@@ -80,8 +81,8 @@ const RULES: [(Rule, Applies); 26] = [
     (load::pin_hot_slots, UnlessStopped),
 ];
 
-/// The rules up to `voters::change`. In a large cluster the others wait until most nodes have the
-/// present topology, so that a series of changes cannot outrun slow nodes.
+/// A large cluster changes when most nodes have the present topology, so that a series of changes
+/// cannot outrun slow nodes. The rules up to `voters::change` wait less for that than the others.
 const URGENT_RULES: usize = 14;
 
 /// The topology that `leader` should propose now, if any. It names `leader` as the leader.
@@ -94,7 +95,11 @@ pub fn plan(
     let view = View::new(topology, observations, observations.agreed_silence(topology, now), now);
     let mut next = Topology { epoch: topology.epoch + 1, leader, ..topology.clone() };
     let skipped = if restarts::is_stopped(&view) { UnlessStopped } else { OnlyIfStopped };
-    let count = if view.is_spreading() { URGENT_RULES } else { RULES.len() };
+    let count = match view.spreading_for() {
+        Some(time) if time < timing::FAILURE_TIMEOUT => 0,
+        Some(time) if time < timing::GIVE_UP_AFTER => URGENT_RULES,
+        _ => RULES.len(),
+    };
     let mut rules = RULES[..count].iter().filter(|(_, applies)| *applies != skipped);
     let has_changed = rules.any(|(rule, _)| rule(&view, &mut next));
     if !has_changed && topology.leader == leader {

@@ -113,13 +113,15 @@ impl<'a> View<'a> {
         *self.answers.is_calm.get_or_init(is_calm)
     }
 
-    /// Whether the cluster is large, and more than an eighth of its nodes has an older topology.
-    pub fn is_spreading(&self) -> bool {
-        let (nodes, epoch) = (&self.topology.nodes, self.topology.epoch);
-        let live = nodes.iter().filter(|node| node.is_up && self.is_live(node.id));
-        let heard = live.filter_map(|node| self.observations.heartbeat(node.id));
-        nodes.len() > FOUNDERS_MAX
-            && 8 * heard.filter(|heartbeat| heartbeat.epoch < epoch).count() > nodes.len()
+    /// For how long more than an eighth of the nodes of a large cluster have had an older topology.
+    pub fn spreading_for(&self) -> Option<Duration> {
+        let (nodes, heard) = (&self.topology.nodes, self.observations);
+        let is_behind = |node: &&Member| {
+            heard.age(node.id, self.now) < timing::FAILURE_TIMEOUT
+                && heard.heartbeat(node.id).is_some_and(|it| it.epoch < self.topology.epoch)
+        };
+        (nodes.len() > FOUNDERS_MAX && 8 * nodes.iter().filter(is_behind).count() > nodes.len())
+            .then(|| heard.time_without_change(self.now))
     }
 
     /// The fewest and the most replicas of any group. Without groups, both are the wanted number.
