@@ -43,7 +43,9 @@ class Client:
         """Returns one line for each command: its value, if the reply has one."""
         self.socket.sendall("".join(f"{command}\r\n" for command in commands).encode())
         lines = (self.lines.readline() for _ in commands)
-        return [(self.lines.readline() if it[:3] == b"VA " else it).decode().strip() for it in lines]
+        return [
+            (self.lines.readline() if it[:3] == b"VA " else it).decode().strip() for it in lines
+        ]
 
 
 class Nodes:
@@ -62,7 +64,7 @@ class Nodes:
             f"--admin-socket {home}/admin --zone {ZONES[node % 3]} --machine m{node} "
             "--replicas 1 --replication-mode semi-sync"
         )
-        command = [self.folder / "ringcached", *flags.split(), *self.flags]
+        command = [f"{self.folder}/ringcached", *flags.split(), *self.flags]
         with open(home / "log", "ab") as log:
             self.processes[node] = subprocess.Popen(command, stderr=log, user=user, cwd=home)
 
@@ -89,10 +91,12 @@ class Nodes:
             self.processes.pop(node).wait()
 
     def control(self, node: int, *arguments: str) -> str:
-        socket_path = self.folder / str(node) / "admin"
-        command = [self.folder / "ringctl", "--socket", socket_path, *arguments]
+        socket_path = f"{self.folder}/{node}/admin"
+        command = [f"{self.folder}/ringctl", "--socket", socket_path, *arguments]
         user = FIRST_USER + node
-        return subprocess.run(command, capture_output=True, text=True, check=False, user=user).stdout
+        return subprocess.run(
+            command, capture_output=True, text=True, check=False, user=user
+        ).stdout
 
     def status(self, node: int) -> Any:
         return json.loads(self.control(node, "cluster", "status", "--json"))
@@ -110,7 +114,9 @@ class Nodes:
     def having(self, condition: Callable[[Any], object]) -> list[int]:
         """The running nodes whose entries in the status meet the condition."""
         members = self.status(min(self.processes)).get("nodes", [])
-        return sorted(it["client_port"] - CLIENT_PORT for it in members if it["is_up"] and condition(it))
+        return sorted(
+            it["client_port"] - CLIENT_PORT for it in members if it["is_up"] and condition(it)
+        )
 
     def cpu_seconds(self) -> dict[int, float]:
         def of_process(pid: int) -> float:

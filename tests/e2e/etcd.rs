@@ -353,3 +353,27 @@ fn a_distant_etcd_is_reached() {
     let mut client = server.client("any");
     await_that("it answers again and again", || (0..3).all(|_| client.execute(&READ).is_ok()));
 }
+
+/// Goal: a client that has kept a long topology still reads each change of it.
+#[test]
+fn a_long_topology_is_read_again_when_it_changes() {
+    let Some(server) = EtcdServer::started() else { return };
+    let founder = |node: u64| Founder {
+        node: NodeId(node),
+        voter: VoterId(node),
+        address: format!("{node:0>100}:1").into(),
+        client_port: 0,
+        is_witness: false,
+    };
+    let first =
+        first_topology(ClusterId(1), &Vec::from_iter((0..60).map(founder)), Settings::default());
+    let (mut reader, mut revision) = (server.client("long"), 0);
+    for epoch in 1..4 {
+        let write = Some((revision, Arc::new(Topology { epoch, ..first.clone() })));
+        revision = server.ask("long", &StoreRequest { number: 1, write }).revision;
+        for _ in 0..3 {
+            let read = await_value(|| reader.execute(&READ), Result::is_ok).expect("an answer");
+            assert_eq!((read.revision, read.topology.map(|it| it.epoch)), (revision, Some(epoch)));
+        }
+    }
+}

@@ -9,6 +9,7 @@ use std::{fs, thread};
 use imitations::Imitations;
 use ringcache_cluster::ClusterId;
 use ringcache_test_support::cluster::{Cluster, status};
+use ringcache_test_support::etcd::EtcdCluster;
 use ringcache_test_support::text;
 use serde_json::Value;
 
@@ -21,8 +22,9 @@ fn count_up(status: &Value) -> u64 {
 }
 
 /// Node 0 is the voter, and node 1 has not started.
-fn with_imitations(count: u64, flags: &[&str]) -> (Cluster, Imitations) {
+fn with_imitations(count: u64, flags: &[&str], etcd: Option<String>) -> (Cluster, Imitations) {
     let mut nodes = Cluster::new(2, &[&["-t", "1"], flags].concat());
+    nodes.etcd = etcd;
     nodes.start_with(0, &nodes.list(1));
     let formed = await_value(|| status(nodes.node(0)), |status| status["format"] == 4);
     let id = u64::from_str_radix(formed["cluster"].as_str().expect("an id"), 16).expect("digits");
@@ -33,7 +35,7 @@ fn with_imitations(count: u64, flags: &[&str]) -> (Cluster, Imitations) {
 
 #[test]
 fn tools_summarize_a_large_cluster_and_a_node_without_descriptors_stays_out() {
-    let (nodes, imitations) = with_imitations(69, &["--balance", "off"]);
+    let (nodes, imitations) = with_imitations(69, &["--balance", "off"], None);
     let voter = nodes.node(0);
     let shown = |command: &[&str]| text(&voter.ringctl(command).stdout);
     let has_row = |table: &str, row: &str| {
@@ -62,12 +64,26 @@ fn tools_summarize_a_large_cluster_and_a_node_without_descriptors_stays_out() {
     voter.connect().set("key", "value");
 }
 
+#[test]
+#[ignore = "it needs a quiet machine"]
+fn etcd_carries_256_nodes() {
+    let Some(mut etcd) = EtcdCluster::installed() else { return };
+    etcd.start().expect("it is installed");
+    let flags = ["--balance", "off", "-l", "127.0.0.1"];
+    let (mut nodes, imitations) = with_imitations(255, &flags, Some(etcd.cluster_url("large")));
+    nodes.start(1);
+    let is_refused = |it: &Value| it["rejected"].as_str().is_some_and(|it| it.contains("of 256"));
+    await_value(|| status(nodes.node(1)), is_refused);
+    imitations.shared.dead.store(101, Relaxed);
+    await_value(|| count_up(&status(nodes.node(1))), |up| *up == 157);
+}
+
 /// Prints the figure of the manual: `cargo test --release --test e2e a_voter_of -- --ignored
 /// --nocapture`.
 #[test]
 #[ignore = "it measures"]
 fn a_voter_of_a_thousand_nodes() {
-    let (nodes, imitations) = with_imitations(1023, &["--replicas", "1"]);
+    let (nodes, imitations) = with_imitations(1023, &["--replicas", "1"], None);
     let groups = || status(nodes.node(0))["groups"].as_array().map_or(0, Vec::len);
     await_value(groups, |count| *count >= 511);
     let read = || {

@@ -106,8 +106,8 @@ fn change_of_role(
         return Some(Severity::Normal.notice(format!("{name} formed group {group}.")));
     };
     let text = format!("{name} took over group {group} from {}", former.address);
-    // Only a primary that hands its role over stays in sync.
-    let was_planned = after.get(&former.id).is_some_and(|former| former.is_in_sync);
+    // A primary that hands its role over stays in sync. So does a failed one, for a moment.
+    let was_planned = after.get(&former.id).is_some_and(|it| it.is_in_sync && !it.has_failed);
     (former.id != member.id).then(|| match was_planned {
         true => Severity::Normal.notice(format!("{text}, as planned.")),
         false => Severity::Warning.notice(format!("Failover: {text}.")),

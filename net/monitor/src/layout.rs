@@ -45,6 +45,8 @@ pub struct MemberLayout {
     pub condition: MemberCondition,
     /// Whether it is a replica that may take over.
     pub is_in_sync: bool,
+    /// Whether it was already down when the roles of its group last changed.
+    pub has_failed: bool,
     /// The requests per second in its last heartbeat.
     pub requests: u64,
     /// The size of its records in that heartbeat.

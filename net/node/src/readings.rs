@@ -216,6 +216,7 @@ fn member_layout(node: &ClusterNode, topology: &Topology, member: &Member) -> Me
         is_up: member.is_up,
         condition: MemberCondition::default(),
         is_in_sync: group.is_some_and(|group| group.in_sync.contains(&member.id)),
+        has_failed: !member.is_up && group.is_some_and(|group| group.term > member.term),
         requests: load.rate.requests,
         record_bytes: load.record_bytes,
     }

@@ -16,7 +16,10 @@ pub(super) fn change_states(view: &View<'_>, next: &mut Topology) -> bool {
         return false;
     }
     let has_failures = mark_down(view, next);
-    (!has_failures || next.nodes.len() > FOUNDERS_MAX) && mark_up(view, next) || has_failures
+    if has_failures && next.nodes.len() <= FOUNDERS_MAX {
+        return true;
+    }
+    mark_up(view, next) || has_failures
 }
 
 /// Marks nodes as down that a majority of voters reports as silent, that have shut down cleanly, or

@@ -122,7 +122,7 @@ pub(crate) fn refusal(
 fn partial_view(sight: &Sight<'_>) -> Option<ClusterProblem> {
     let text = "this node's view is partial, so more may fail than it shows: no voter has passed \
                 on all reports of problems";
-    let advice = "run `ringctl cluster status`, on a voter if this lasts";
+    let advice = "if this lasts, ask a voter that runs: it hears all nodes itself";
     let is_partial = !sight.node.has_surveyed(SurveyScope::Remarkable, sight.now);
     is_partial.then(|| ClusterProblem::new(Degraded, "partial_view", text, advice))
 }

@@ -275,16 +275,19 @@ fn all_primaries_agree_on_an_epoch_while_nodes_keep_joining() {
 
 #[test]
 fn a_spare_that_its_primary_cannot_reach_is_chosen_once() {
-    let mut world = running(3, 40, 42, |topology| topology.settings.replicas = 1);
+    let mut world = running(3, 100, 102, |_| {});
     world.crash(21);
-    [40, 41].into_iter().for_each(|spare| world.cut_both_ways(20, spare));
-    world.start(40);
-    world.run_for(4_000 * MS);
-    world.start(41);
+    for spare in [100, 101] {
+        world.cut_both_ways(20, spare);
+        world.start(spare);
+    }
     world.run_for(8_000 * MS);
-    let epoch = newest(&world).epoch;
-    world.run_for(8_000 * MS);
-    assert_eq!(newest(&world).epoch, epoch);
+    let history: Vec<_> = world.oracle.history().collect();
+    let added = history.windows(2).flat_map(|pair| {
+        let [old, new] = [0, 1].map(|at| &pair[at].groups[10].replicas);
+        new.difference(old)
+    });
+    assert_eq!(added.count(), 2, "each spare is tried once");
     assert!(world.has_problem(20, "broken_link"));
 }
 

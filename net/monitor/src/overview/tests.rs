@@ -60,6 +60,9 @@ fn a_failover_differs_from_a_planned_change() {
     let mut after = failed_over();
     let expected = ["a went down.", "Failover: b took over group 0 from a."];
     assert_eq!(texts(&changes(&cluster(), &after)), expected);
+    let mut early = failed_over();
+    (early.members[0].is_in_sync, early.members[0].has_failed) = (true, true);
+    assert_eq!(texts(&changes(&cluster(), &early)), expected);
     (after.members[0].is_up, after.members[0].is_in_sync) = (true, true);
     assert_eq!(changes(&cluster(), &after)[1].text, "b took over group 0 from a, as planned.");
 }

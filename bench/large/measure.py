@@ -107,13 +107,17 @@ def zone(nodes: Nodes, _: argparse.Namespace) -> None:
     reads = time.monotonic() - began
     seconds_until(lambda: write_all(client, "after"), 30)
     writes = time.monotonic() - began
-    print(f"zone: {len(victims)} nodes killed; all keys read after {reads:.2f} s, written after {writes:.2f} s")
+    print(
+        f"zone: {len(victims)} nodes killed; all keys read after {reads:.2f} s, written after {writes:.2f} s"
+    )
     check(len(nodes.having(bool)) == len(nodes.processes), "a running node counts as down")
 
 
 def hold(nodes: Nodes, options: argparse.Namespace) -> None:
     """Keeps the cluster running, for experiments in its namespace."""
-    print(f"nsenter --net --target {os.getpid()}; the admin sockets are in {nodes.folder}", flush=True)
+    print(
+        f"nsenter --net --target {os.getpid()}; the admin sockets are in {nodes.folder}", flush=True
+    )
     time.sleep(options.seconds)
 
 
@@ -127,7 +131,7 @@ def main() -> None:
     add = parser.add_argument
     add("rows", choices=ROWS, nargs="+")
     add("--programs", type=Path, default="target/release", help="folder of the programs")
-    add("--nodes", type=int, nargs="+", default=[200], help="sizes; all but the last only for idle")
+    add("--nodes", type=int, nargs="+", default=[48, 96], help="sizes; all but the last for idle")
     add("--seconds", type=float, default=30, help="of idle and hold")
     add("--flags", default="", help="further flags of the nodes")
     options = parser.parse_args()
