@@ -29,6 +29,8 @@ fn the_recipe_fills_a_mirror_that_restarts_or_is_flushed() {
     let mut bridge = Bridge::start(&folder, &monitor.serving(&config));
     mirror.wait_for_value("session:1", Some("1"));
     mirror.restart();
+    // A repeated write can bring the value back before the bridge has noticed the restart.
+    wait_for("the repair", || monitor.metric("gaps_total") == Some(1.0) && monitor.is_healthy());
     mirror.wait_for_value("session:1", Some("1"));
     assert_eq!(mirror.ask("flush_all"), "OK");
     mirror.wait_for_value("session:1", Some("1"));
