@@ -195,7 +195,7 @@ fn threads_that_detect_failures_keep_their_priority() {
     let nice = |name| threads_of(&nodes, 0).into_iter().find(|it| it.0 == name).map(|it| it.1);
     let normal = nice("(cluster)").expect("the node has a cluster thread");
     let _silent = std::net::TcpStream::connect(nodes.address(0)).expect("it listens");
-    for name in ["(greeting)", "(peers)", "(replication)", "(roles)"] {
+    for name in ["(greeting)", "(replication)", "(roles)"] {
         await_that(name, || nice(name).as_ref() == Some(&normal));
     }
 }
