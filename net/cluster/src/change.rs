@@ -31,7 +31,7 @@ pub(crate) struct ChangeStep {
 }
 
 impl TopologyChange {
-    /// Takes each piece of `next` from `base`, if it is there.
+    /// Computes the change from `base` to `next`. It refers to the pieces that both have.
     pub(crate) fn between(base: &Topology, next: &Topology) -> Self {
         let ((old, old_cuts), (new, cuts)) = (base.encode_in_pieces(), next.encode_in_pieces());
         let places: BTreeMap<&[u8], usize> =
@@ -72,7 +72,7 @@ impl TopologyChange {
         is_intact.then(|| Topology::decode(&new, FormatRange::KNOWN).ok())?
     }
 
-    /// About the length of its message.
+    /// The approximate length of its message, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.steps.iter().map(|step| step.new.len() + 12).sum()
     }

@@ -152,7 +152,8 @@ impl Contacts {
         let is_same_process = |node| trusts_answers || heard.is_recent(node, now);
         for node in watched.into_iter().filter(|node| node.is_up && node.id != me) {
             let Some(answers) = self.answers.get(&node.address) else { continue };
-            // Few members send this node heartbeats, so a late one of a predecessor must not last.
+            // The member may never send a heartbeat here that disproves a late one of its
+            // predecessor, so only recent ones count.
             let is_replaced = match probes_all {
                 true => heard.has_successor(node),
                 false => heard.has_recent_successor(node, now),

@@ -70,7 +70,7 @@ fn open_frame(bytes: &[u8], payload_bytes_max: usize) -> Result<&[u8], DecodeErr
 struct Writer {
     bytes: Vec<u8>,
     format: u16,
-    /// Where a piece begins that can change on its own. `None`: nobody needs to know.
+    /// The offsets of the pieces that can change on their own. `None`: they are not recorded.
     cuts: Option<Vec<usize>>,
 }
 

@@ -1,8 +1,8 @@
 //! Limits how often a large cluster marks nodes as down or up (see
 //! docs/internals/large-clusters.md).
 //!
-//! Every change is work for all nodes. If they are silent because they are overloaded, a change for
-//! each of them would keep them so.
+//! Every change is work for all nodes. If nodes are silent because they are overloaded, a change
+//! for each of them would prolong the overload.
 
 use std::time::Duration;
 
@@ -12,9 +12,9 @@ use crate::topology::limits::FOUNDERS_MAX;
 
 /// Nodes that fail together fall silent within 100 ms, so a few changes cover them.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
-/// The lasting pause between two changes.
+/// The pause between two changes after a burst.
 const PAUSE: Duration = Duration::from_millis(500);
-/// This number of changes need not wait for it.
+/// The number of changes in a burst, which wait only for [`PAUSE_MIN`].
 const BURST: u32 = 6;
 
 /// The recent changes of the states of nodes.

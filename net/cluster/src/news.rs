@@ -1,7 +1,7 @@
 //! Brings nodes up to date that have missed a topology (docs/internals/large-clusters.md).
 //!
-//! Such a node hears from many others that it is behind, and asks only one of them. Answers are
-//! rationed, so that they never keep heartbeats from a link.
+//! Such a node hears from many others that it is behind, and asks only one of them. Answers have a
+//! rate limit, so that they cannot fill a link and delay heartbeats.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -16,9 +16,9 @@ use crate::topology::Topology;
 const FORMER_MAX: usize = 16;
 /// Answers may use 25 MB/s.
 const TIME_PER_BYTE: Duration = Duration::from_nanos(40);
-/// After a quiet time, the ration of this time can be used at once.
+/// After a pause, the bytes that the limit allows in this time can be sent at once.
 const BURST: Duration = Duration::from_millis(100);
-/// A usual share of one node in the bytes of a topology.
+/// The typical size of a topology, divided by its number of nodes.
 const BYTES_PER_NODE: usize = 150;
 
 /// What a node needs to ask for topologies, and to answer others.
@@ -30,7 +30,7 @@ pub(crate) struct News {
     next_query: Time,
     /// The time after the last query. It doubles while queries bring no topology.
     query_pause: Duration,
-    /// The ration for answers is used up to this time.
+    /// When the answers so far would have been sent at the limited rate.
     busy_until: Time,
 }
 

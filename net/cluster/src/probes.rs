@@ -14,13 +14,13 @@ pub const PROBES_PER_ROUND: usize = 16;
 const ROUNDS: usize = 9;
 /// The number of suspects in a round, and that of invited nodes.
 const EXTRAS_MAX: usize = 16;
-/// A former neighbour stays one for this time, so that it hears how a hand-over has ended.
+/// A former neighbour is still probed for this time, so that it hears how a hand-over has ended.
 const NEIGHBOUR_TIME: Duration = Duration::from_secs(10);
 
 /// The state of the rounds of one node.
 #[derive(Debug, Default)]
 pub(crate) struct Probes {
-    /// How far the turn has come among the members that follow this node.
+    /// The offset of the last probed member among those that follow this node.
     turn: usize,
     /// The members that are probed in every round, and until when.
     neighbours: BTreeMap<NodeId, Time>,

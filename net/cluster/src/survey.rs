@@ -13,9 +13,9 @@ use crate::timing;
 use crate::topology::Topology;
 use crate::troubles::LinkTrouble;
 
-/// Heartbeats in a survey of the remarkable ones.
+/// The most heartbeats in a survey of the scope [`SurveyScope::Remarkable`].
 const REMARKS_MAX: usize = 16;
-/// A survey of all heartbeats ends here, so that it fits into a message.
+/// The largest size of a survey, so that it fits into a message.
 const BYTES_MAX: usize = 1 << 20;
 /// A voter uses a survey for all queries within this time.
 const REUSE_TIME: Duration = Duration::from_millis(50);
@@ -49,11 +49,11 @@ enum Remark {
     Node,
     /// A link or a move fails.
     Link,
-    /// Its absence hides no failure.
+    /// It reports no failure, so a survey without it is still complete.
     Detail,
 }
 
-/// Makes the surveys of a voter.
+/// Creates the surveys of a voter.
 #[derive(Debug, Default)]
 pub(crate) struct Surveyor {
     /// When each node was last remarkable. Others must also hear that this has ended.
@@ -96,7 +96,7 @@ impl Surveyed {
 }
 
 impl VoterSurvey {
-    /// About the length of its message.
+    /// The approximate length of its message, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.heartbeats.iter().map(|(heartbeat, _)| bytes_of(heartbeat)).sum()
     }

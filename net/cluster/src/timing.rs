@@ -9,11 +9,11 @@ pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
 pub const FAILURE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Shortest time between two heartbeats to a node that does not vote.
 pub const PROBE_INTERVAL: Duration = Duration::from_millis(250);
-/// The usual time between them: they wait for the next heartbeat.
+/// The usual time between two rounds of probes, each of which waits for the next heartbeat.
 pub const PROBE_ROUND: Duration = Duration::from_millis(300);
 /// Time between two ticks of a node.
 pub const TICK: Duration = Duration::from_millis(10);
-/// A duty that only a new topology can give work looks for it this often nevertheless.
+/// How often a duty runs while only a new topology could create work for it.
 pub const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A link counts as broken when the other node has not answered for this time.
 pub const LINK_TIMEOUT: Duration = Duration::from_secs(1);

@@ -17,7 +17,7 @@ impl ClusterNode {
         self.votes_since.is_some() || self.is_full_mesh(topology)
     }
 
-    /// Whether all nodes have also had the time to send it one.
+    /// Like [`Self::probes_all`], but false for a new voter until all nodes had time to reach it.
     pub(super) fn hears_all(&self, topology: &Topology, now: Time) -> bool {
         self.is_full_mesh(topology)
             || self.votes_since.is_some_and(|since| now >= since + timing::FAILURE_TIMEOUT)

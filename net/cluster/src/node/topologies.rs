@@ -125,7 +125,8 @@ impl ClusterNode {
     }
 }
 
-/// Whether a change may wait for the heartbeat of this node, or has ended its lease.
+/// Whether the change concerns the voters, the node or its group. The node then sends a heartbeat
+/// at once, to renew its lease and to report on the new terms.
 fn concerns(node: NodeId, old: &Topology, new: &Topology) -> bool {
     old.voters != new.voters
         || old.node(node) != new.node(node)

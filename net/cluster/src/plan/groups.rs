@@ -175,7 +175,7 @@ pub(super) fn form_group(view: &View<'_>, next: &mut Topology) -> bool {
     next.groups.len() > view.topology.groups.len()
 }
 
-/// No group is formed from this number of spares, because existing groups may need them. A node
+/// The number of spares that form no group, because existing groups may need them. A node
 /// that has not confirmed the latest join may be dead, and a spare is often its restarted process.
 fn needed_spares(view: &View<'_>) -> usize {
     let wanted = usize::from(view.topology.settings.replicas);

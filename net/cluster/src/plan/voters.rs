@@ -94,7 +94,7 @@ pub(super) fn change(view: &View<'_>, next: &mut Topology) -> bool {
 }
 
 /// Exchanges one voter for a candidate that shares less with the other voters, or that shares as
-/// much and relieves it.
+/// much and is a witness in a large cluster.
 fn spread(chosen: &mut [Choice], pool: Vec<Choice>, leader: VoterId) {
     let settled = pool.into_iter().filter(|it| it.fitness == Fitness::Candidate && it.has_settled);
     for candidate in settled {

@@ -196,7 +196,7 @@ impl Monitor {
             let millis = self.millis();
             if std::mem::replace(&mut second, millis / 1000) != second {
                 let mut reading = readings::read_node(&self.shared);
-                // Its cost grows with the cluster.
+                // The cost of this check grows with the cluster.
                 let size = self.cluster.as_ref().map_or(0, |cluster| cluster.size());
                 if second.is_multiple_of(1 + (size / SHOWN_NODES_MAX) as u64) {
                     unready = self.health.check_ready(ReadinessScope::Node).err();
