@@ -3,9 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use ringcache_cluster::limits::FOUNDERS_MAX;
 use ringcache_cluster::locks::LockView;
 use ringcache_cluster::reads::ReadRules;
-use ringcache_cluster::{Address, ClusterId, Group, Member, NodeId, Topology, WithoutMajority};
+use ringcache_cluster::{
+    Address, ClusterId, Group, Member, NodeId, Topology, Transfer, WithoutMajority,
+};
 use ringcache_engine::limits::SLOTS;
 use ringcache_engine::{Slot, SlotSet};
 
@@ -48,6 +51,9 @@ pub struct Routes {
     pub owners: Vec<SlotOwner>,
     /// The index of each of them.
     owner_indexes: BTreeMap<NodeId, u16>,
+    /// In a large cluster, the other nodes that may soon serve slots, sorted by ID. Workers connect
+    /// to them in advance, because thousands of handshakes would delay a failover.
+    pub successors: Vec<SlotOwner>,
     /// All nodes that are up.
     pub live: BTreeSet<NodeId>,
     /// One slot of each group that owns any, whether or not a node serves it at the moment.
@@ -116,6 +122,7 @@ impl Default for Routes {
             topology: None,
             owners: Vec::new(),
             owner_indexes: BTreeMap::new(),
+            successors: Vec::new(),
             live: BTreeSet::new(),
             group_slots: Vec::new(),
             destinations,
@@ -177,7 +184,32 @@ impl Routes {
         if let Some(rules) = routes.reads.filter(|rules| !rules.lag.is_zero()) {
             routes.choose_replicas(topology, &rules, (me, zone));
         }
+        if topology.nodes.len() > FOUNDERS_MAX {
+            routes.find_successors(topology, (me, zone));
+        }
         routes
+    }
+
+    /// Successors are the replicas that are in sync, and the targets of moves.
+    fn find_successors(&mut self, topology: &Topology, (me, zone): (NodeId, Option<&str>)) {
+        let groups = topology.groups.iter();
+        let replicas = groups.flat_map(|group| group.in_sync.iter().map(move |it| (*it, group)));
+        let targets = topology.handovers.iter().filter_map(|handover| match handover.transfer {
+            Transfer::Slots { target, .. } => topology.group(target).map(|it| (it.primary, it)),
+            Transfer::Role { .. } => None,
+        });
+        let all: BTreeMap<NodeId, &Group> = replicas.chain(targets).collect();
+        let new = all.into_iter().filter(|(node, _)| *node != me && self.index_of(*node).is_none());
+        let owners = new.filter_map(|(node, group)| {
+            topology.node(node).filter(|it| it.is_up).map(|it| SlotOwner::of(it, group, zone))
+        });
+        self.successors = owners.collect();
+    }
+
+    /// Whether a connection to this node is in use, or may be soon.
+    pub fn needs_link(&self, node: NodeId) -> bool {
+        self.index_of(node).is_some()
+            || self.successors.binary_search_by_key(&node, |successor| successor.node).is_ok()
     }
 
     /// Spreads the reads of each group over its members in this zone. Each node chooses another one
@@ -295,6 +327,23 @@ mod tests {
             );
         }
         assert_eq!(routes.group_slots.len(), 1024);
+    }
+
+    #[test]
+    fn only_a_large_cluster_has_successors() {
+        let founders: Vec<Founder> = (0..64).map(founder).collect();
+        let settings = Settings { replicas: 1, ..Settings::default() };
+        let mut topology = first_topology(ClusterId(1), &founders, settings);
+        let replicas: Vec<NodeId> =
+            topology.groups.iter().flat_map(|group| group.in_sync.clone()).collect();
+        assert!(Routes::of(&topology, replicas[0], |_| true).successors.is_empty());
+        topology.nodes.push(Member { id: NodeId(64), number: 64, ..topology.nodes[0].clone() });
+        topology.nodes.iter_mut().for_each(|node| node.is_up = node.id != replicas[1]);
+        topology.groups[2].in_sync.clear();
+        let routes = Routes::of(&topology, replicas[0], |_| true);
+        assert_eq!(routes.successors.len(), 29);
+        assert!(replicas[3..].iter().all(|replica| routes.needs_link(*replica)));
+        assert!(!replicas[..3].iter().chain([&NodeId(64)]).any(|node| routes.needs_link(*node)));
     }
 
     #[test]

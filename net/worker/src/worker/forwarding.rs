@@ -171,6 +171,8 @@ impl Forwarding {
         host.clients.note_starved_replies(starved, host.local);
         self.has_more |= self.replies.settle_copies(&mut self.cluster, host);
         self.send_commands(host);
+        let LocalCluster { routing, routes, .. } = &self.cluster;
+        self.links.prepare(&routes.successors, routing, (host.local.number, host.local.at));
         Positions::ask(&mut self.cluster, &mut self.links, host.local);
         self.has_more |= self.replies.fail_commands(&mut self.cluster, host);
         // The lease must be checked before any reply to another node reaches the kernel.

@@ -1,5 +1,5 @@
-//! A worker's connections for forwarded commands: one to each other node that serves slots, and one
-//! from each worker of another node that forwards to this one.
+//! A worker's connections for forwarded commands: one to each other node that serves slots or may
+//! soon do so, and one from each worker of another node that forwards to this one.
 //!
 //! A write in doubt is never executed after a later command of its client. A client's commands come
 //! from one worker of the proxy, which may replace its connection to the owner. The owner keeps
@@ -25,7 +25,8 @@ use crate::endpoint::Endpoint;
 use crate::forwarding::frame::{ForwardHeader, ForwardKind, ForwardReader, PROBE_NUMBER};
 use crate::forwarding::proxy::{Errand, Proxy, SendableCommand};
 use crate::limits::{
-    FORWARD_INPUT_BYTES_MAX, FORWARD_NOTICE_PAUSE, FORWARD_OUTPUT_BYTES_MAX, FORWARD_RELAYS_MAX,
+    FORWARD_INPUT_BYTES_MAX, FORWARD_NOTICE_PAUSE, FORWARD_OUTPUT_BYTES_MAX,
+    FORWARD_PREPARE_CHECKS, FORWARD_PREPARE_PAUSE, FORWARD_RELAYS_MAX,
     FORWARD_UNORDERED_SILENCE_MAX,
 };
 use crate::routes::SlotOwner;
@@ -50,6 +51,8 @@ pub struct ForwardLinks {
     /// For each node that was dialed: the earliest time for another attempt, or `None` while an
     /// attempt is in progress.
     dials: BTreeMap<NodeId, Option<Duration>>,
+    /// The position among the successors at which [`Self::prepare`] continues, and when.
+    preparation: (usize, Duration),
 }
 
 /// A connection for forwarded commands, in either direction.
@@ -171,6 +174,29 @@ impl ForwardLinks {
         self.activate(index?)
     }
 
+    /// Starts to open a connection to one more successor, if this worker forwards at all.
+    #[inline]
+    pub fn prepare(
+        &mut self,
+        successors: &[SlotOwner],
+        routing: &Routing,
+        (worker, at): (u16, Duration),
+    ) {
+        let (next, due) = self.preparation;
+        if successors.is_empty() || self.owners.is_empty() || at < due {
+            return;
+        }
+        for position in (next..).take(FORWARD_PREPARE_CHECKS.min(successors.len())) {
+            let successor = &successors[position % successors.len()];
+            self.preparation = (position % successors.len() + 1, at + FORWARD_PREPARE_PAUSE);
+            // After a failure, only a command causes another attempt.
+            let (node, is_tried) = (successor.node, self.dials.contains_key(&successor.node));
+            if !is_tried && self.owner_index(node).is_none() && self.begin_dial(node, at) {
+                return routing.dial(worker, successor);
+            }
+        }
+    }
+
     /// Records the start of an attempt to connect to `node`. Returns false if another one is in
     /// progress or has just failed.
     fn begin_dial(&mut self, node: NodeId, at: Duration) -> bool {
@@ -263,7 +289,7 @@ impl ForwardLinks {
         driver: &mut Driver,
     ) -> bool {
         if std::mem::replace(&mut self.epoch, cluster.routes.epoch) != self.epoch {
-            let is_former = |(node, _): &&(NodeId, u32)| cluster.routes.index_of(*node).is_none();
+            let is_former = |(node, _): &&(NodeId, u32)| !cluster.routes.needs_link(*node);
             let former: Vec<u32> = self.owners.iter().filter(is_former).map(|it| it.1).collect();
             former.into_iter().for_each(|index| _ = self.activate(index));
             self.dials.retain(|node, state| state.is_none() || cluster.routes.live.contains(node));
@@ -273,7 +299,7 @@ impl ForwardLinks {
             has_lost |= self.poll(*index, cluster, worker, driver);
             // Everything else that a connection waits for is a completion, which finds it.
             self.table.value(*index).as_mut().is_some_and(|link| {
-                let is_former = |node| cluster.routes.index_of(node).is_none();
+                let is_former = |node| !cluster.routes.needs_link(node);
                 link.is_active = link.end.owner().is_some_and(is_former)
                     || link.connection.is_closing()
                     || link.reader.has_frame();
@@ -296,7 +322,7 @@ impl ForwardLinks {
         let connection_id = Endpoint::Forward(index).id(self.table.generation(index));
         let Some(link) = self.table.value(index) else { return false };
         if let Some(node) = link.end.owner()
-            && cluster.routes.index_of(node).is_none()
+            && !cluster.routes.needs_link(node)
             // A live node that has handed its slots over still answers the pending commands.
             && !(cluster.routes.live.contains(&node) && cluster.router.proxy.is_waiting_for(node))
         {
@@ -353,5 +379,35 @@ impl ForwardLinks {
         if link.peer.worker.is_some() || silence >= FORWARD_UNORDERED_SILENCE_MAX {
             link.connection.start_closing("the other node does not reply".to_owned());
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use super::*;
+
+    #[test]
+    fn a_worker_that_forwards_dials_one_successor_after_each_pause() {
+        let (routing, (dial, dialled)) = (Routing::default(), mpsc::channel());
+        routing.set_dial(Box::new(move |_, owner| _ = dial.send(owner.node.0)));
+        let successor = |node| SlotOwner {
+            node: NodeId(node),
+            address: "host:1".into(),
+            is_primary: false,
+            is_far: false,
+        };
+        let (mut links, successors) = (ForwardLinks::default(), [1, 2, 3].map(successor));
+        let dials_at = |links: &mut ForwardLinks, millis| {
+            links.prepare(&successors, &routing, (0, Duration::from_millis(millis)));
+            dialled.try_iter().collect::<Vec<u64>>()
+        };
+        assert_eq!(dials_at(&mut links, 0), []);
+        links.owners.insert((NodeId(9), 0));
+        let dials = [0, 49, 50, 100].map(|millis| dials_at(&mut links, millis));
+        assert_eq!(dials, [vec![1], vec![], vec![2], vec![3]]);
+        links.set_redial_time(NodeId(2), Duration::ZERO);
+        assert_eq!(dials_at(&mut links, 150), [], "a failed attempt is not repeated");
     }
 }
