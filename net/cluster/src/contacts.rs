@@ -129,7 +129,7 @@ impl Contacts {
     pub fn tick(
         &mut self,
         me: NodeId,
-        (probes_all, has_majority): (bool, bool),
+        (probes_all, has_judges): (bool, bool),
         topology: &Topology,
         heard: &Observations,
         now: Time,
@@ -148,7 +148,7 @@ impl Contacts {
         let probed = std::mem::take(&mut self.suspects);
         // An answer may come from a successor. In format 2, not every node sends heartbeats, and a
         // large cluster leaves that case to its voters.
-        let trusts_answers = topology.format < format::WIDE || !probes_all && has_majority;
+        let trusts_answers = topology.format < format::WIDE || !probes_all && has_judges;
         let is_same_process = |node| trusts_answers || heard.is_recent(node, now);
         for node in watched.into_iter().filter(|node| node.is_up && node.id != me) {
             let Some(answers) = self.answers.get(&node.address) else { continue };

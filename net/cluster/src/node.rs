@@ -347,7 +347,7 @@ impl ClusterNode {
             let due = self.contacts.last_tick + timing::HEARTBEAT_INTERVAL / 2;
             let is_due = self.is_full_mesh(&topology) || now >= due;
             if is_due {
-                let reach = (self.probes_all(&topology), !self.lacks_majority(now));
+                let reach = (self.probes_all(&topology), self.has_judges(&topology, now));
                 self.contacts.tick(self.id(), reach, &topology, &self.observations, now);
             }
             if !self.is_judge(&topology, now) || self.is_deaf(now) {

@@ -26,6 +26,7 @@ pub(crate) struct Probes {
     neighbours: BTreeMap<NodeId, Time>,
     /// The nodes that are probed once, in the next round.
     invited: BTreeSet<Address>,
+    is_odd_round: bool,
 }
 
 impl Probes {
@@ -50,6 +51,12 @@ impl Probes {
         let all = partners.chain(group).chain(voters).filter(|node| *node != me);
         self.neighbours.extend(all.map(|node| (node, Time::MAX)));
         self.neighbours.len() > before
+    }
+
+    /// Returns true in every second call.
+    pub fn alternate(&mut self) -> bool {
+        self.is_odd_round = !self.is_odd_round;
+        self.is_odd_round
     }
 
     /// Adds a node to the next round, if there is room.

@@ -129,7 +129,12 @@ impl ClusterNode {
         if self.probes_all(topology) {
             let heard = || self.observations.recent_heartbeats(now);
             if is_probing {
-                let members = topology.nodes.iter().map(|node| &node.address);
+                // A voter that is cut off has long heartbeats, and most of them do not arrive.
+                let missing = self.contacts.unreachable();
+                let skips = missing.len() > NAMED_NODES_MAX && self.probes.alternate();
+                let members =
+                    topology.nodes.iter().filter(|it| !skips || !missing.contains(&it.id));
+                let members = members.map(|node| &node.address);
                 let all = members.chain(heard().map(|heard| &heard.address));
                 let is_whole = self.is_full_mesh(topology);
                 let unreached = all.filter(|to| is_whole || !self.contacts.gets_replies(to, now));

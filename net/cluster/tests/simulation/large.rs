@@ -135,7 +135,7 @@ fn a_thousand_nodes_fail_over_together() {
         let time = world.poll_until(2_000 * MS, World::serves_all_slots);
         world.run_for(3_000 * MS - time);
         let megabytes = world.megabytes_of_busiest();
-        println!("seed {seed}: served after {} ms; the leader sent {megabytes:.1} MB", time / MS);
+        println!("seed {seed}: served after {} ms; a node sent {megabytes:.1} MB", time / MS);
         assert!(megabytes < 50.0);
         assert_eq!(world.marked_down(), hit.into_iter().map(node_id).collect());
     });
@@ -300,6 +300,20 @@ fn without_a_majority_dead_nodes_are_still_named() {
     let verdict = world.verdict(160);
     let named = (0..200).filter(|at| !verdict.nodes[*at].is_working);
     assert_eq!((verdict.health, named.collect()), (ClusterHealth::Failing, dead));
+}
+
+/// No voter can tell who is dead, because their disks fail. An answer names no process.
+#[test]
+fn the_successor_of_a_dead_replica_does_not_hide_the_failure() {
+    let mut world = running(10, 40, 40, |_| {});
+    voters(&world).into_iter().for_each(|at| world.machines[at].last_sync = FOREVER);
+    world.crash(21);
+    world.run_for(3_000 * MS);
+    world.start(21);
+    for _ in 0..200 {
+        assert!(world.verdict(20).failing_slots_here > 0);
+        world.run_for(10 * MS);
+    }
 }
 
 #[test]
