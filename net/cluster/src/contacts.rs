@@ -129,7 +129,7 @@ impl Contacts {
     pub fn tick(
         &mut self,
         me: NodeId,
-        (probes_all, has_judges): (bool, bool),
+        probes_all: bool,
         topology: &Topology,
         heard: &Observations,
         now: Time,
@@ -146,10 +146,9 @@ impl Contacts {
             false => open.filter_map(|node| topology.node(*node)).collect(),
         };
         let probed = std::mem::take(&mut self.suspects);
-        // An answer may come from a successor. In format 2, not every node sends heartbeats, and a
-        // large cluster leaves that case to its voters.
-        let trusts_answers = topology.format < format::WIDE || !probes_all && has_judges;
-        let is_same_process = |node| trusts_answers || heard.is_recent(node, now);
+        // An answer may come from a successor. In format 2, not every node sends heartbeats. In a
+        // large cluster, a node sends one to those that name it as unreachable.
+        let is_same_process = |node| topology.format < format::WIDE || heard.is_recent(node, now);
         for node in watched.into_iter().filter(|node| node.is_up && node.id != me) {
             let Some(answers) = self.answers.get(&node.address) else { continue };
             // The member may never send a heartbeat here that disproves a late one of its

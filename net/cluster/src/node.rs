@@ -347,8 +347,8 @@ impl ClusterNode {
             let due = self.contacts.last_tick + timing::HEARTBEAT_INTERVAL / 2;
             let is_due = self.is_full_mesh(&topology) || now >= due;
             if is_due {
-                let reach = (self.probes_all(&topology), self.has_judges(&topology, now));
-                self.contacts.tick(self.id(), reach, &topology, &self.observations, now);
+                let probes_all = self.probes_all(&topology);
+                self.contacts.tick(self.id(), probes_all, &topology, &self.observations, now);
             }
             if !self.is_judge(&topology, now) || self.is_deaf(now) {
                 self.observations.suspend_judgement(now);

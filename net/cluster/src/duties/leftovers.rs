@@ -17,6 +17,7 @@ pub(super) struct Leftovers {
     /// Whether some of them wait to be cleared.
     pub has_surplus: bool,
     was_replica: bool,
+    cut_off_at: Time,
     /// Whether the records that the node has kept across a restart are among `stored`.
     knows_kept_records: bool,
     /// The replicas of a resumed primary are restarting too, and are not counted yet.
@@ -45,7 +46,13 @@ impl Leftovers {
             // It has left its group, with whatever it had received as a replica.
             self.stored = vec![SlotRange::ALL];
         }
-        if is_replica && node.observations().time_without_change(now) >= PRIMARY_CLEARS_WITHIN {
+        // A primary does not clear while it misses this replica.
+        let misses = |group: &Group| node.contacts().unreachable().contains(&group.primary);
+        if node.lacks_majority(now) || group.is_some_and(misses) {
+            self.cut_off_at = now;
+        }
+        let calm = node.observations().time_without_change(now).min(now - self.cut_off_at);
+        if is_replica && calm >= PRIMARY_CLEARS_WITHIN {
             self.stored.clear();
         }
         let mut surplus = without(&self.stored, &needed);

@@ -3,7 +3,7 @@
 use super::{ClusterMessage, ClusterNode};
 use crate::ids::{Address, Time};
 use crate::survey::{SurveyScope, VoterSurvey};
-use crate::topology::{Topology, VoterEntry};
+use crate::topology::Topology;
 use crate::{format, timing};
 
 impl ClusterNode {
@@ -15,12 +15,6 @@ impl ClusterNode {
     /// Whether this node exchanges heartbeats with all others.
     pub(crate) fn probes_all(&self, topology: &Topology) -> bool {
         self.votes_since.is_some() || self.is_full_mesh(topology)
-    }
-
-    /// Whether a majority answers this node, and a voter tells it which nodes are dead.
-    pub(super) fn has_judges(&self, topology: &Topology, now: Time) -> bool {
-        let is_heard = |it: &VoterEntry| self.observations.recent_of_voter(it.id, now).count() > 0;
-        !self.lacks_majority(now) && topology.voters.iter().any(is_heard)
     }
 
     /// Like [`Self::probes_all`], but false for a new voter until all nodes had time to reach it.

@@ -19,7 +19,9 @@ impl World {
         while let Err(damage) = self.check_whole() {
             if self.now >= began + HEALING_TIME {
                 for at in (0..self.machines.len()).filter(|at| self.machines[*at].id().is_some()) {
-                    self.trace(format_args!("{at} reports {:?}", self.verdict(at).problems));
+                    let records = self.machines[at].process.as_ref().map(|it| it.records.versions);
+                    let problems = self.verdict(at).problems;
+                    self.trace(format_args!("{at} has {records:?}, and reports {problems:?}"));
                 }
                 panic!("the cluster does not heal: {damage}");
             }
@@ -58,6 +60,7 @@ impl World {
         let up = topology.nodes.iter().filter(|node| node.is_up).count();
         require(up == self.machines.len(), "a dead node counts as up")?;
         require(topology.placement.drained.iter().all(|it| !topology.is_up(*it)), "a drain lasts")?;
+        require(topology.settings.balance == self.options.settings.balance, "a cancel lasts")?;
         require((0..KEYS).all(|key| self.owners(key).len() == 1), "a key is not served")?;
         require(topology.slots.count(None) == 0, "a slot has no group")?;
         self.check_groups(topology)?;
