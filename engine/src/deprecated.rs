@@ -1,5 +1,5 @@
 //! The names that public items had in earlier releases. Each forwards to its replacement.
-//! `docs/reference/compatibility.md` lists the items whose signature has changed.
+//! The crate's documentation lists the items whose signature has changed.
 #![allow(deprecated, non_upper_case_globals, non_snake_case)]
 
 use crate::turn::Turns;

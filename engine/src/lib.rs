@@ -14,8 +14,7 @@
 //! process share it. Anyone who knows it can choose keys that collide and evict each other, so call
 //! [`HashSeed::set_own`] with a random value before the first key is hashed.
 //!
-//! Public items stay available in later releases; `docs/reference/compatibility.md` has the
-//! details.
+//! Public items stay available in later releases.
 //!
 //! The modules are in layers. Each uses only modules that are listed before it:
 //!
@@ -36,7 +35,7 @@
 //! deprecated                                       the names of earlier releases
 //! ```
 //!
-//! # Upgrading from commit 15589c2
+//! # Upgrading from 0.1.0
 //!
 //! Renamed items have deprecated aliases. These changes have none:
 //!

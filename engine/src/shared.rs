@@ -31,7 +31,7 @@ pub struct EngineOptions {
     pub memory_bytes: u64,
     /// Number of shards, one per worker.
     pub shards: u16,
-    /// `-I`: the largest item in bytes, measured as memcached does (see docs/internals/engine.md).
+    /// `-I`: the largest item in bytes, with its key and the overhead that memcached counts.
     /// Larger writes fail with `Status::TooLarge`.
     pub item_bytes_max: u32,
     /// `false` is `-M`: writes to a full cache fail instead of evicting records.

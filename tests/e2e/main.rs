@@ -26,6 +26,7 @@ mod cluster_restarts;
 /// The memory limit for unfinished requests and unread replies.
 mod connection_memory;
 /// The choice between io_uring and epoll, and nodes that have chosen differently.
+mod departures;
 mod drivers;
 /// Dumps of all keys, which are complete and do not delay other clients.
 mod dumps;

@@ -26,6 +26,7 @@
 //! | 49, 50 | settings | see `fields/reads.rs` |
 //! | 51 | the topology | the last epoch of a failover that may have lost writes |
 //! | 52 | settings | see `fields/site.rs` |
+//! | 53 | members; heartbeats until the member has it | the release of the program, as text |
 
 mod locks;
 mod reads;
@@ -53,6 +54,10 @@ const FAILED_CONNECTIONS: u16 = 45;
 const MEMORY: u16 = 46;
 const LAST_LOSS: u16 = 48;
 const LAST_TAKEOVER: u16 = 51;
+const RELEASE_NAME: u16 = 53;
+
+/// The release of this program.
+pub(crate) const RELEASE: &str = env!("CARGO_PKG_VERSION");
 
 /// The fields that a member takes from the heartbeats of its node.
 const PROFILE: [u16; 5] = [ZONE, MACHINE, DIRECTORY, CLIENT_ADDRESS, MEMORY];
@@ -142,6 +147,15 @@ impl OptionalFields {
         std::str::from_utf8(text?).ok()
     }
 
+    pub(crate) fn release(&self) -> Option<&str> {
+        let is_valid = |text: &&[u8]| text.len() <= 32 && text.iter().all(u8::is_ascii_graphic);
+        std::str::from_utf8(self.get(RELEASE_NAME).filter(is_valid)?).ok()
+    }
+
+    pub(crate) fn set_release(&mut self, release: Option<&str>) {
+        self.set(RELEASE_NAME, release.map(str::as_bytes));
+    }
+
     pub(crate) fn memory_bytes(&self) -> Option<u64> {
         self.number(MEMORY)
     }
@@ -181,7 +195,8 @@ impl OptionalFields {
         if adopts {
             PROFILE.iter().for_each(|tag| self.set(*tag, heard.get(*tag)));
         }
-        adopts
+        let release = heard.release().filter(|_| self.release().is_none());
+        release.inspect(|_| self.set_release(release)).is_some() || adopts
     }
 
     pub(crate) fn condition(&self) -> Condition {

@@ -38,6 +38,7 @@
 //! duties                          in-sync sets and moves: what the topology asks of the records
 //! encoding                        the bytes of topologies, messages and the voter file
 //! verdict                         which keys fail, what is at risk, and what helps
+//! departure                       what must happen before a node may be stopped
 //! settings status move_plan       texts and results for operators
 //! ```
 //!
@@ -47,6 +48,7 @@
 mod change;
 mod command;
 mod contacts;
+mod departure;
 mod difference;
 pub mod duties;
 mod encoding;
@@ -82,6 +84,7 @@ mod warming;
 
 pub use change::TopologyChange;
 pub use command::{PlacementCommand, PlacementError};
+pub use departure::Departure;
 pub use difference::MoveDifference;
 pub use encoding::{
     DecodeError, Envelope, FRAME_HEADER_BYTES, MESSAGE_HEAD_BYTES, REFUSAL_BYTES, VOTER_FILE_BYTES,

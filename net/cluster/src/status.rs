@@ -14,9 +14,9 @@ use crate::topology::{
 };
 use crate::verdict::{ClusterVerdict, GroupVerdict, RestartStage, Sight, refusal};
 pub use results::{
-    ClusterStatus, FormedCluster, GroupStatus, HandoverStatus, KeyOwner, LoadStatus, LockListing,
-    MemberRole, MemberStatus, PinStatus, QuietSlots, SettingsChange, SlotsHandover,
-    UnformedCluster, WarmingStatus,
+    ClusterStatus, DepartureStatus, FormedCluster, GroupStatus, HandoverStatus, KeyOwner,
+    LoadStatus, LockListing, MemberRole, MemberStatus, PinStatus, QuietSlots, SettingsChange,
+    SlotsHandover, UnformedCluster, WarmingStatus,
 };
 
 /// Describes the cluster, or why this node has none yet. `lags` has the replication lag of the
@@ -184,6 +184,7 @@ fn describe_member(
         is_up,
         is_reachable: Some(sight.is_reachable(member.id)),
         is_blocked: Some(sight.is_blocked(member.id)),
+        release: sight.release(member).map(str::to_owned),
         zone: member.fields.zone().map(str::to_owned),
         machine: member.fields.machine().map(|machine| format!("{:016x}", machine.0)),
         role,

@@ -202,6 +202,12 @@ pub enum AdminRequest {
     ClusterRecover {},
     /// Exchanges replicas until each group is spread over machines and zones as well as possible.
     ClusterRepair {},
+    /// Prepares the stop of the node, and returns at once what it still waits for.
+    ClusterLeave {
+        /// The name and the wanted size of the node's StatefulSet.
+        #[serde(default)]
+        stateful_set: Option<(String, u16)>,
+    },
     /// Makes all nodes save their records and exit, and returns a [`StopSummary`].
     ClusterStop {
         /// Also stops if records are lost, or if a node does not answer.

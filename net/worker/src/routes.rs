@@ -337,7 +337,8 @@ mod tests {
         let replicas: Vec<NodeId> =
             topology.groups.iter().flat_map(|group| group.in_sync.clone()).collect();
         assert!(Routes::of(&topology, replicas[0], |_| true).successors.is_empty());
-        topology.nodes.push(Member { id: NodeId(64), number: 64, ..topology.nodes[0].clone() });
+        let newcomer = Member { id: NodeId(64), number: 64, ..topology.nodes[0].clone() };
+        topology.nodes.push(newcomer);
         topology.nodes.iter_mut().for_each(|node| node.is_up = node.id != replicas[1]);
         topology.groups[2].in_sync.clear();
         let routes = Routes::of(&topology, replicas[0], |_| true);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::backend::Backend;
 use super::{ClusterMessage, ClusterNode, Effect};
-use crate::fields::Condition;
+use crate::fields::{Condition, RELEASE};
 use crate::format::{self, OptionalFields};
 use crate::heartbeat::{Heartbeat, HeartbeatAnswer, Intent, NodeReport, Silence};
 use crate::ids::{Address, Time};
@@ -50,7 +50,11 @@ impl ClusterNode {
                 ..self.report.clone()
             },
             silence: self.silence.clone(),
-            fields: if has_fields { self.own_fields(now) } else { OptionalFields::default() },
+            fields: if has_fields {
+                self.own_fields(topology, now)
+            } else {
+                OptionalFields::default()
+            },
         };
         let voters = self.voter_targets(topology, now);
         self.lease.sent(heartbeat.number, topology, now);
@@ -92,8 +96,10 @@ impl ClusterNode {
         chosen.flat_map(|it| [&it.address, self.contacts.address_of(it)]).cloned().collect()
     }
 
-    fn own_fields(&self, now: Time) -> OptionalFields {
+    fn own_fields(&self, topology: &Topology, now: Time) -> OptionalFields {
         let mut fields = self.profile_fields.clone();
+        let recorded = topology.node(self.id()).and_then(|own| own.fields.release());
+        fields.set_release(recorded.is_none().then_some(RELEASE));
         self.warmable.describe(&mut fields);
         fields.set_condition(self.condition(now));
         // Others rely on the list of a voter to be complete.

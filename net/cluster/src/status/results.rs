@@ -155,6 +155,8 @@ pub struct MemberStatus {
     pub is_reachable: Option<bool>,
     /// Whether its workers are blocked; `None` from older nodes.
     pub is_blocked: Option<bool>,
+    /// Its release, such as `0.4.0`; `None` for earlier ones than that.
+    pub release: Option<String>,
     /// Its `--zone`.
     pub zone: Option<String>,
     /// The ID of its machine in hexadecimal.
@@ -327,6 +329,16 @@ pub struct SettingsChange {
     pub warming: Option<WarmingStatus>,
     /// `None` if locks are off.
     pub locks: Option<QuietSlots>,
+}
+
+/// The result of `cluster leave`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DepartureStatus {
+    /// Why the node may not be stopped yet.
+    pub waits_for: Option<String>,
+    /// Whether its StatefulSet removes it.
+    pub is_for_good: bool,
 }
 
 /// The result of `cluster explain`.

@@ -4,7 +4,7 @@
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::fields::Condition;
+use crate::fields::{Condition, RELEASE};
 use crate::heartbeat::Heartbeat;
 use crate::ids::{NodeId, Time, VoterId};
 use crate::location::Location;
@@ -207,6 +207,12 @@ impl<'a> Sight<'a> {
                 && !self.is_store_read_only()
                 && self.topology.is_majority(&voters.map(|voter| voter.id).collect())
         })
+    }
+
+    /// A leader of an earlier release does not record it, so heartbeats count too.
+    pub fn release(&self, member: &'a Member) -> Option<&'a str> {
+        let own = (member.id == self.node.id()).then_some(RELEASE);
+        own.or(member.fields.release()).or_else(|| self.heard.get(&member.id)?.fields.release())
     }
 
     pub(super) fn address(&self, node: NodeId) -> &'a str {

@@ -19,6 +19,7 @@ use crate::traffic::Traffic;
 use crate::world::{World, WorldOptions};
 
 const FOREVER: Micros = 1_000_000 * MS;
+const RELEASE_TAG: u16 = 53;
 
 fn node_id(at: usize) -> NodeId {
     NodeId(1 << 40 | at as u64)
@@ -50,11 +51,12 @@ fn settled_topology(world: &World, members: usize) -> Topology {
     let (node, voter) = (node_id(0), VoterId(0));
     let founder = Founder { node, voter, address: address(0), client_port: 1, is_witness: false };
     let mut topology = first_topology(ClusterId(7), &[founder], world.options.settings.clone());
+    let fields = |at: usize| world.profile(at).to_fields(Some(VoterId(at as u64)));
     let member = |at: usize| Member {
         id: node_id(at),
         address: address(at),
         number: at as u16,
-        fields: world.profile(at).to_fields(Some(VoterId(at as u64))),
+        fields: fields(at).with(RELEASE_TAG, env!("CARGO_PKG_VERSION").as_bytes()).expect("short"),
         ..topology.nodes[0].clone()
     };
     topology.nodes = (0..members).map(member).collect();

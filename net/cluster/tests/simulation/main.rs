@@ -43,6 +43,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 mod capacity;
 mod cluster;
+mod departures;
 mod faults;
 mod formats;
 mod healing;

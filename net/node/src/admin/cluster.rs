@@ -2,6 +2,7 @@
 
 mod formats;
 mod hot;
+mod leave;
 mod placement;
 mod repair;
 mod stop;
@@ -26,6 +27,7 @@ use super::members::MemberDialler;
 use super::{AdminError, ProgressSink};
 use crate::cluster::{Cluster, ClusterStopped};
 pub(super) use hot::hot;
+pub(super) use leave::leave;
 pub(super) use placement::{cancel, drain, move_slots, unpin};
 pub(super) use repair::repair;
 pub(super) use stop::{await_save, stop};

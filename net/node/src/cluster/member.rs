@@ -56,6 +56,7 @@ pub(super) struct Member {
     nodes_max: usize,
     next_report: Time,
     has_warned_of_format: bool,
+    expects_stop: bool,
     /// The rules in the flags, until they are compared with those of the cluster.
     wanted_locks: Option<LockRules>,
     health_log: HealthLog,
@@ -85,6 +86,7 @@ impl Member {
             nodes_max,
             next_report: now + REPORT_INTERVAL,
             has_warned_of_format: false,
+            expects_stop: false,
             wanted_locks,
             health_log: HealthLog::default(),
         }
@@ -112,9 +114,18 @@ impl Member {
                     self.node.report_trouble(LinkTrouble::Commands, owner, now);
                 }
                 self.cluster.routing.suspects.take().for_each(|it| self.node.report_suspect(it));
+                self.announce_expected_stop(now);
                 self.node.tick(now);
                 self.report_problems(now);
             }
+        }
+    }
+
+    fn announce_expected_stop(&mut self, now: Time) {
+        let expects = now.as_secs() < self.cluster.stop_expected_until.load(Ordering::Relaxed);
+        let has_changed = std::mem::replace(&mut self.expects_stop, expects) != expects;
+        if has_changed && !self.cluster.is_retiring() {
+            self.node.announce(if expects { Intent::Restart } else { Intent::Stay }, now);
         }
     }
 

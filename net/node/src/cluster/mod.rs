@@ -91,6 +91,8 @@ pub use voter_disk::VoterDiskError;
 const SEND_DELAY: Duration = Duration::from_millis(20);
 /// How long a stopping node waits for other nodes to stop forwarding commands to it.
 const PROXIES_WAIT_MAX: Duration = Duration::from_secs(1);
+/// How long a node stays ready to be stopped after `cluster leave`.
+const STOP_EXPECTED_FOR: Duration = Duration::from_secs(30);
 
 /// How often, and how many times, a command looks for the survey that it has asked for.
 const SURVEY_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -214,6 +216,8 @@ pub struct Cluster {
     /// Since when that thread is stuck.
     stuck_since: Mutex<Option<Instant>>,
     has_memory_file: AtomicBool,
+    /// Until when a stop is expected, in seconds since the boot.
+    stop_expected_until: AtomicU64,
     is_retiring: AtomicBool,
     has_missed_hand_over: AtomicBool,
     /// Why the node must end.
@@ -235,6 +239,7 @@ impl Cluster {
             size: AtomicUsize::new(0),
             stuck_since: Mutex::default(),
             has_memory_file: AtomicBool::new(false),
+            stop_expected_until: AtomicU64::new(0),
             is_retiring: AtomicBool::new(false),
             has_missed_hand_over: AtomicBool::new(false),
             failure: Mutex::default(),
@@ -338,7 +343,7 @@ impl Cluster {
     /// repeatedly while that replica catches up.
     pub fn retire(&self, keeps_records: bool, waits: impl Fn()) {
         self.is_retiring.store(true, Ordering::Relaxed);
-        let returns = keeps_records && self.has_memory_file.load(Ordering::Relaxed);
+        let returns = keeps_records && self.has_memory_file();
         let intent = if returns { Intent::Suspend } else { Intent::Restart };
         let began = Instant::now();
         // If the cluster thread has ended, nobody has to be told.
@@ -371,6 +376,19 @@ impl Cluster {
             }
             thread::sleep(SEND_DELAY);
         }
+    }
+
+    /// While a stop is expected, the node hands its role and its vote over, and refuses new ones.
+    /// That ends 30 s after the last call.
+    pub fn expect_stop(&self, is_expected: bool) {
+        let end = ringcache_uring::sys::boot_time() + STOP_EXPECTED_FOR;
+        self.stop_expected_until
+            .store(if is_expected { end.as_secs() } else { 0 }, Ordering::Relaxed);
+    }
+
+    /// Whether the node can save its records when it stops.
+    pub fn has_memory_file(&self) -> bool {
+        self.has_memory_file.load(Ordering::Relaxed)
     }
 
     /// Whether [`Cluster::retire`] has been called.

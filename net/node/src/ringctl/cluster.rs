@@ -1,6 +1,8 @@
-//! `ringctl cluster`: its arguments. `tables` formats the results, and `wait` polls the status.
+//! `ringctl cluster`: its arguments. `tables` formats the results, and `wait` and `leave` poll.
 
 pub mod consent;
+mod leave;
+mod stateful_set;
 mod tables;
 pub mod wait;
 
@@ -25,6 +27,8 @@ pub enum ClusterCommand {
         #[arg(long, default_value_t = 600, value_name = "SECONDS")]
         timeout: u32,
     },
+    /// Hand this node's records over, and return when it may be stopped; for a stop hook
+    Leave(leave::LeaveArgs),
     /// Make all nodes save their records (-e) and exit; exit code 1 unless all have done so
     Stop {
         /// Stop even if nodes lack -e, are down or do not answer
@@ -43,7 +47,7 @@ pub enum ClusterCommand {
         /// warm-from, restart-wait, crash-wait, verify-moves, read-lag, read-wait, lock-prefix,
         /// lock-ttl-max, lock-floor or site
         name: String,
-        /// The new value, as for the server's flag of the same name
+        /// The new value; reference/settings.md in the manual has the ranges and defaults
         value: String,
         /// On a terminal, do not ask before a change that ends all locks
         #[arg(long)]
@@ -91,6 +95,7 @@ impl ClusterCommand {
         let pairs = |slots: &[Slots]| slots.iter().map(|range| (range.0, range.1)).collect();
         match self {
             ClusterCommand::Status | ClusterCommand::Wait { .. } => AdminRequest::ClusterStatus {},
+            ClusterCommand::Leave(_) => unreachable!("this command sends several requests"),
             ClusterCommand::Explain { key } => {
                 AdminRequest::ClusterExplain { key: keys::without_escapes(key) }
             }

@@ -295,6 +295,9 @@ fn run(cli: Cli, printer: &Printer) -> Result<ExitCode, RequestError> {
                 cluster::wait::until_restart_is_safe(timeout, connect, printer)?;
             printer.end_of_wait(&status, &verdict);
         }
+        Command::Cluster(ClusterCommand::Leave(ref args)) => {
+            args.run(&mut connect(&cli)?, printer)?
+        }
         Command::Watch { .. } if printer.is_for_people() => watch(&cli, printer)?,
         _ => {
             if let Command::Cluster(ClusterCommand::Set { name, value, yes: false }) = &cli.command

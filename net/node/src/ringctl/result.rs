@@ -72,6 +72,7 @@ impl TypedResult {
             | Overview { .. }
             | BackupLayout {}
             | BackupPart { .. }
+            | ClusterLeave { .. }
             | AwaitSave {} => Self::Other,
         })
     }

@@ -124,6 +124,7 @@ fn status(status: &FormedCluster) -> Vec<String> {
         } else {
             node_table(&status.nodes)
         },
+        releases(&status.nodes),
         columns(["PINNED SLOTS", "GROUP", "REASON", "STATE"], pins),
     ]);
     paragraphs.extend(status.warming.iter().map(warming));
@@ -138,6 +139,23 @@ fn status(status: &FormedCluster) -> Vec<String> {
     let more = status.handovers.len().saturating_sub(shown);
     paragraphs.extend((more > 0).then(|| format!("{more} more hand-overs are in progress.")));
     paragraphs
+}
+
+/// The release of all nodes that are up, or the nodes of each release.
+fn releases(nodes: &[MemberStatus]) -> String {
+    let mut all = BTreeMap::<_, Vec<String>>::new();
+    for node in nodes.iter().filter(|node| node.is_up) {
+        all.entry(node.release.as_deref()).or_default().push(text(&node.address));
+    }
+    let lines = all.iter().map(|(release, names)| {
+        let nodes = match names.len() {
+            _ if all.len() == 1 => "all nodes".to_owned(),
+            count if count > SELECTED_NODES_MAX => format!("{count} nodes"),
+            _ => names.join(", "),
+        };
+        format!("Release {}: {nodes}.", text(release.unwrap_or("before 0.4.0")))
+    });
+    lines.collect::<Vec<_>>().join("\n")
 }
 
 /// Describes how many slots are still warmed.

@@ -403,11 +403,11 @@ mod tests {
             links.prepare(&successors, &routing, (0, Duration::from_millis(millis)));
             dialled.try_iter().collect::<Vec<u64>>()
         };
-        assert_eq!(dials_at(&mut links, 0), []);
+        assert!(dials_at(&mut links, 0).is_empty());
         links.owners.insert((NodeId(9), 0));
         let dials = [0, 49, 50, 100].map(|millis| dials_at(&mut links, millis));
         assert_eq!(dials, [vec![1], vec![], vec![2], vec![3]]);
         links.set_redial_time(NodeId(2), Duration::ZERO);
-        assert_eq!(dials_at(&mut links, 150), [], "a failed attempt is not repeated");
+        assert!(dials_at(&mut links, 150).is_empty(), "a failed attempt is not repeated");
     }
 }

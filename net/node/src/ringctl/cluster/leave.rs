@@ -1,0 +1,73 @@
+//! `ringctl cluster leave`. It repeats its request until the node has had no obstacle for a while.
+
+use std::thread;
+use std::time::{Duration, Instant};
+
+use ringcache_cluster::status::DepartureStatus;
+use ringcache_cluster::verdict::NOTICE_TIME;
+use ringcache_monitor::admin::AdminRequest;
+use serde::Deserialize;
+
+use super::stateful_set::StatefulSet;
+use crate::connection::{NodeConnection, RequestError};
+use crate::printer::Printer;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The time in which Kubernetes takes a pod out of its Services.
+const ENDPOINT_TIME: Duration = Duration::from_secs(5);
+
+/// The flags of the command.
+#[derive(clap::Args)]
+pub struct LeaveArgs {
+    /// Fail if records could still be lost after this time
+    #[arg(long, default_value_t = 600, value_name = "SECONDS")]
+    timeout: u32,
+    /// In a pod: ask Kubernetes for the size of this StatefulSet, and drain the pods beyond it
+    #[arg(long, value_name = "NAME")]
+    stateful_set: Option<String>,
+}
+
+impl LeaveArgs {
+    /// Returns when the node may be stopped.
+    pub fn run(&self, node: &mut NodeConnection, printer: &Printer) -> Result<(), RequestError> {
+        let mut set = self.stateful_set.as_deref().map(StatefulSet::of_this_pod).transpose()?;
+        let shortest = if set.is_some() { ENDPOINT_TIME } else { Duration::ZERO };
+        let (began, mut calm_since) = (Instant::now(), None);
+        loop {
+            let size = set.as_mut().map(StatefulSet::size).transpose()?;
+            let status = match size {
+                Some(Err(reason)) => {
+                    DepartureStatus { waits_for: Some(reason), is_for_good: false }
+                }
+                size => ask(node, self.stateful_set.clone().zip(size.and_then(Result::ok)))?,
+            };
+            match &status.waits_for {
+                Some(reason) if began.elapsed().as_secs() >= self.timeout.into() => {
+                    let text = format!("still waiting after {} s: {reason}", self.timeout);
+                    return Err(RequestError::Failed(text));
+                }
+                Some(reason) => {
+                    calm_since = None;
+                    printer.waiting(reason);
+                }
+                // The leader may have planned a change before it has heard of the departure.
+                None if calm_since.get_or_insert_with(Instant::now).elapsed() < NOTICE_TIME => {}
+                None if began.elapsed() < shortest => {}
+                None => {
+                    let text = "The node may be stopped.\n".to_owned();
+                    printer.text_or_result(Some(text), &serde_json::to_value(&status)?);
+                    return Ok(());
+                }
+            }
+            thread::sleep(POLL_INTERVAL);
+        }
+    }
+}
+
+fn ask(
+    node: &mut NodeConnection,
+    stateful_set: Option<(String, u16)>,
+) -> Result<DepartureStatus, RequestError> {
+    let result = node.execute(&AdminRequest::ClusterLeave { stateful_set }, &Printer::new(true))?;
+    Ok(DepartureStatus::deserialize(result)?)
+}
