@@ -31,7 +31,11 @@ async function refresh() {
   if (response.status === 304) return;
   const overview = await response.json();
   const isNewCluster = !shown && overview.charts.times.length < HOUR_SAMPLES_MIN;
-  if (isNewCluster && !location.hash.includes("period=")) period.value = "minutes";
+  if (isNewCluster && period.value === "hour" && !location.hash.includes("period=")) {
+    // The few averages of the hour would contradict the figures of the last second.
+    period.value = "minutes";
+    return refresh();
+  }
   // Until all nodes have reported, the sums lack a part of the history.
   const hasOtherNodes = shown && answering(overview) !== answering(shown);
   if (reloads) loaded = { selection: wanted, at: Date.now() };

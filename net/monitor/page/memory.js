@@ -73,7 +73,7 @@ function showReport(report) {
   if (!report) return show("memory", muted("Taking a sample…"));
   const errors = report.errors.map((error) =>
     warning(`Incomplete: ${error}. See \`ringctl cluster status\`.`));
-  if (report.nodes === 0) return show("memory", errors);
+  if (report.nodes === 0) return show("memory", errors, muted("No node has reported yet."));
   const hasRecords = report.total.records > 0;
   show("memory",
     element("div", {}, errors),

@@ -1,5 +1,5 @@
 //! The latest reports about the memory, for the live page. However many browsers ask, a node takes
-//! one sample per scope in 30 seconds, and none while nobody asks.
+//! one sample of its records per scope in 30 seconds, and none while nobody asks.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -14,6 +14,8 @@ use crate::threads;
 
 /// An older report is renewed.
 const RENEWAL_AGE: Duration = Duration::from_secs(30);
+/// The same for a report without records, which costs little: a new cache fills within seconds.
+const RENEWAL_AGE_IF_EMPTY: Duration = Duration::from_secs(2);
 /// An older report is not shown while it is renewed.
 const AGE_MAX: Duration = Duration::from_secs(60);
 
@@ -28,6 +30,7 @@ pub struct LatestMemoryReports {
 struct Latest {
     /// A report as JSON, and when it was made.
     report: Option<(String, Instant)>,
+    is_empty: bool,
     is_renewing: bool,
 }
 
@@ -42,7 +45,8 @@ impl LatestMemoryReports {
         let shared = if scope == MemoryScope::Cluster { &self.cluster } else { &self.node };
         let mut latest = lock(shared);
         latest.report.take_if(|(_, made)| made.elapsed() > AGE_MAX);
-        let is_fresh = latest.report.as_ref().is_some_and(|(_, made)| made.elapsed() < RENEWAL_AGE);
+        let age = if latest.is_empty { RENEWAL_AGE_IF_EMPTY } else { RENEWAL_AGE };
+        let is_fresh = latest.report.as_ref().is_some_and(|(_, made)| made.elapsed() < age);
         if !is_fresh && !latest.is_renewing {
             let query = MemoryQuery { scope, is_for_page: true, ..MemoryQuery::default() };
             let (survey, shared) = (self.survey.clone(), Arc::clone(shared));
@@ -60,8 +64,9 @@ fn renew(survey: &MemorySurvey, query: MemoryQuery, latest: &Mutex<Latest>) {
         errors: vec![error.0.reason],
         ..MemoryReport::default()
     });
+    let is_empty = report.total.records == 0;
     let report = Some((json!(report).to_string(), Instant::now()));
-    *lock(latest) = Latest { report, is_renewing: false };
+    *lock(latest) = Latest { report, is_empty, is_renewing: false };
 }
 
 fn lock(latest: &Mutex<Latest>) -> MutexGuard<'_, Latest> {
