@@ -110,6 +110,7 @@ fn main() -> ExitCode {
         .map(|library| (library, LevelFilter::OFF));
     let filter = Targets::new().with_default(LevelFilter::INFO).with_targets(muted);
     let log = tracing_subscriber::fmt().with_writer(|| QueuedStderr).with_target(false);
+    let log = log.with_ansi(std::io::IsTerminal::is_terminal(&std::io::stderr()));
     log.finish().with(filter).init();
     // Without its thread, the log is written directly.
     _ = queued_stderr::start();
