@@ -17,7 +17,7 @@ pub(super) struct Leftovers {
     /// Whether some of them wait to be cleared.
     pub has_surplus: bool,
     was_replica: bool,
-    cut_off_at: Time,
+    disturbed_at: Time,
     /// Whether the records that the node has kept across a restart are among `stored`.
     knows_kept_records: bool,
     /// The replicas of a resumed primary are restarting too, and are not counted yet.
@@ -41,17 +41,23 @@ impl Leftovers {
         }
         let is_replica = group.is_some_and(|group| group.primary != node.id());
         let owns_none = group.is_none_or(|group| topology.slots.count(Some(group.id)) == 0);
-        self.was_replica |= is_replica;
+        if is_replica && !std::mem::replace(&mut self.was_replica, true) {
+            // Its copy has whatever its primary has not cleared yet.
+            self.stored = vec![SlotRange::ALL];
+        }
         if !is_replica && owns_none && std::mem::take(&mut self.was_replica) {
             // It has left its group, with whatever it had received as a replica.
             self.stored = vec![SlotRange::ALL];
         }
-        // A primary does not clear while it misses this replica.
-        let misses = |group: &Group| node.contacts().unreachable().contains(&group.primary);
+        // A primary may not clear while it misses a replica.
+        let misses = |group: &Group| {
+            group.in_sync != group.replicas
+                || node.contacts().unreachable().contains(&group.primary)
+        };
         if node.lacks_majority(now) || group.is_some_and(misses) {
-            self.cut_off_at = now;
+            self.disturbed_at = now;
         }
-        let calm = node.observations().time_without_change(now).min(now - self.cut_off_at);
+        let calm = node.observations().time_without_change(now).min(now - self.disturbed_at);
         if is_replica && calm >= PRIMARY_CLEARS_WITHIN {
             self.stored.clear();
         }
@@ -64,7 +70,7 @@ impl Leftovers {
             && awaited.into_iter().flatten().copied().all(follows)
             && node.counted_replicas().into_iter().all(follows);
         let next = if may_clear { surplus.pop() } else { None };
-        self.has_surplus = !surplus.is_empty();
+        self.has_surplus = !is_replica && !surplus.is_empty();
         self.stored = [surplus, needed].concat();
         next
     }
