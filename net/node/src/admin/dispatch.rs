@@ -75,8 +75,7 @@ pub(super) fn execute(
         return Err(AdminError::new(reason));
     }
     if matches!(request, Restore { .. }) {
-        // Restores are long and not urgent. All other commands must respond quickly, especially on
-        // an overloaded machine.
+        // Restores are long and not urgent. Other commands must respond on an overloaded machine.
         sys::set_idle_priority();
     }
     let (shared, asks_others) = (&context.shared, origin != Origin::Member);

@@ -42,11 +42,10 @@ impl StatefulSet {
             .root_certs(RootCerts::new_with_certs(&authorities))
             .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()));
         let config = Agent::config_builder().tls_config(tls.build()).proxy(None);
+        let path = format!("apis/apps/v1/namespaces/{namespace}/statefulsets/{name}/scale");
         Ok(Self {
             agent: config.timeout_global(Some(REQUEST_TIME_MAX)).build().into(),
-            url: format!(
-                "https://{host}:{port}/apis/apps/v1/namespaces/{namespace}/statefulsets/{name}/scale"
-            ),
+            url: format!("https://{host}:{port}/{path}"),
             size: Err(String::new()),
             asked_at: None,
         })
