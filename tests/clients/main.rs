@@ -8,6 +8,8 @@
 mod cluster;
 /// Rust crates.
 mod crates;
+/// Clients of Java and Go, also during a failover.
+mod failovers;
 /// The recipes for locks, and the lock classes of frameworks.
 mod locks;
 /// Clients in other languages, each with a script that uses it.
