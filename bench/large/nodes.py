@@ -167,5 +167,12 @@ def cluster(programs: Path, flags: list[str]) -> Iterator[Nodes]:
         nodes = Nodes(Path(folder), flags)
         try:
             yield nodes
+        except TimeoutError:
+            # The logs are about to be deleted.
+            for node in sorted(nodes.processes)[:1] + sorted(nodes.processes)[-1:]:
+                lines = (nodes.folder / str(node) / "log").read_text().splitlines()
+                print(f"node {node}:", *lines[-20:], sep="\n")
+            print(nodes.control(min(nodes.processes), "cluster", "status"))
+            raise
         finally:
             nodes.kill(list(nodes.processes))
