@@ -38,6 +38,12 @@ fn a_node_without_replicas_is_drained() {
 }
 
 #[test]
+fn the_last_node_says_that_it_would_lose_its_records() {
+    let (has_left, reason) = leave(&Cluster::formed(1, &["-t", "1"]), 0, &[]);
+    assert!(!has_left && reason.contains("a stop loses its records"), "{reason}");
+}
+
+#[test]
 fn the_status_names_the_release_of_each_node() {
     let nodes = Cluster::formed(2, &["-t", "1"]);
     let release = env!("CARGO_PKG_VERSION");

@@ -55,7 +55,7 @@ impl Departure {
         topology.nodes.iter().filter(stays)
     }
 
-    /// Whether no other node runs that could take the records, and none is expected.
+    /// Whether no other node can take the records, now or after its restart.
     fn is_last(&self, topology: &Topology) -> bool {
         let own = topology.node(self.node).map(|member| &member.address);
         let is_other = |it: &Member| !it.is_witness && Some(&it.address) != own;
@@ -66,6 +66,11 @@ impl Departure {
             }
             None => !topology.nodes.iter().any(is_other),
         }
+    }
+
+    /// Whether the stop loses the node's records, because no other node can take them.
+    pub fn loses_records(&self, topology: &Topology) -> bool {
+        self.is_last(topology) && !self.has_memory_file && topology.led_by(self.node).is_some()
     }
 
     /// Whether only a drain can keep the records of this node.
@@ -93,7 +98,7 @@ impl Departure {
         group.members().filter(|node| !self.is_removed(*node, topology)).count()
     }
 
-    /// Drains whole groups, until the nodes that stay are enough for the others and their replicas.
+    /// Drains the groups for which too few nodes remain.
     fn dissolve_surplus_groups(&self, topology: &mut Topology) {
         let size = self.stateful_set.as_ref().map_or(0, |(_, size)| usize::from(*size));
         let members = usize::from(topology.settings.replicas) + 1;
@@ -111,8 +116,8 @@ impl Departure {
         topology.placement.drained.extend(drained);
     }
 
-    /// When the surplus groups are gone, their members that stay replace the removed members of the
-    /// other groups. Until then those keep their roles, so that no group lacks a replica.
+    /// Fills the remaining groups with the nodes that the surplus groups have released. Until those
+    /// groups are gone, removed nodes keep their roles, so that no group lacks a replica.
     fn replace_removed_members(&self, topology: &mut Topology) {
         let known = topology.clone();
         let is_merged = !has_leaving_group(&known);

@@ -155,7 +155,7 @@ pub struct MemberStatus {
     pub is_reachable: Option<bool>,
     /// Whether its workers are blocked; `None` from older nodes.
     pub is_blocked: Option<bool>,
-    /// Its release, such as `0.4.0`; `None` for earlier ones than that.
+    /// Its release, such as `0.4.0`; `None` for releases before 0.4.0.
     pub release: Option<String>,
     /// Its `--zone`.
     pub zone: Option<String>,
@@ -339,6 +339,8 @@ pub struct DepartureStatus {
     pub waits_for: Option<String>,
     /// Whether its StatefulSet removes it.
     pub is_for_good: bool,
+    /// Whether it is the last node and has no memory file, so that the stop loses its records.
+    pub loses_records: bool,
 }
 
 /// The result of `cluster explain`.

@@ -209,7 +209,7 @@ impl<'a> Sight<'a> {
         })
     }
 
-    /// A leader of an earlier release does not record it, so heartbeats count too.
+    /// The release of a member. An older leader does not record it, so heartbeats count too.
     pub fn release(&self, member: &'a Member) -> Option<&'a str> {
         let own = (member.id == self.node.id()).then_some(RELEASE);
         own.or(member.fields.release()).or_else(|| self.heard.get(&member.id)?.fields.release())

@@ -20,6 +20,7 @@ pub(in crate::admin) fn leave(
     let Some(topology) = topology else { return Ok(DepartureStatus::default()) };
     let departure = Departure { node, has_memory_file: cluster.has_memory_file(), stateful_set };
     let is_for_good = departure.is_for_good(&topology);
+    let loses_records = departure.loses_records(&topology);
     cluster.expect_stop(departure.intent(&topology) == Intent::Restart);
     let changed = change(context, sink, |wanted, _| {
         departure.prepare(wanted);
@@ -30,5 +31,5 @@ pub(in crate::admin) fn leave(
         // The voters may return in time.
         Err(error) => Some(error.to_string()),
     };
-    Ok(DepartureStatus { waits_for, is_for_good })
+    Ok(DepartureStatus { waits_for, is_for_good, loses_records })
 }

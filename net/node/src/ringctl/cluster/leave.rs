@@ -37,7 +37,7 @@ impl LeaveArgs {
             let size = set.as_mut().map(StatefulSet::size).transpose()?;
             let status = match size {
                 Some(Err(reason)) => {
-                    DepartureStatus { waits_for: Some(reason), is_for_good: false }
+                    DepartureStatus { waits_for: Some(reason), ..Default::default() }
                 }
                 size => ask(node, self.stateful_set.clone().zip(size.and_then(Result::ok)))?,
             };
@@ -53,6 +53,12 @@ impl LeaveArgs {
                 // The leader may have planned a change before it has heard of the departure.
                 None if calm_since.get_or_insert_with(Instant::now).elapsed() < NOTICE_TIME => {}
                 None if began.elapsed() < shortest => {}
+                // In a StatefulSet, the operator has asked for one pod or none.
+                None if status.loses_records && set.is_none() => {
+                    let text =
+                        "this is the last node, so a stop loses its records: add a node first";
+                    return Err(RequestError::Failed(text.to_owned()));
+                }
                 None => {
                     let text = "The node may be stopped.\n".to_owned();
                     printer.text_or_result(Some(text), &serde_json::to_value(&status)?);
