@@ -53,7 +53,7 @@ impl Probes {
         self.neighbours.len() > before
     }
 
-    /// Returns true in every second call.
+    /// Returns true and false in turn.
     pub fn alternate(&mut self) -> bool {
         self.is_odd_round = !self.is_odd_round;
         self.is_odd_round

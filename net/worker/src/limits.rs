@@ -182,9 +182,9 @@ pub const FORWARD_STARVED_CHECKS: usize = 1024;
 pub const FORWARD_RETRY_PAUSE: Duration = Duration::from_millis(1);
 /// Pause before a worker connects again to a node that it could not reach.
 pub const FORWARD_REDIAL_PAUSE: Duration = Duration::from_millis(50);
-/// Pause between two connections that a worker opens before it needs them.
+/// Pause between two connections that a worker opens in advance.
 pub const FORWARD_PREPARE_PAUSE: Duration = Duration::from_millis(50);
-/// The number of nodes that it checks for a missing connection after each pause.
+/// The number of nodes that a worker checks for a missing connection after each pause.
 pub const FORWARD_PREPARE_CHECKS: usize = 64;
 /// How long commands still wait for a node after one has timed out, so that it can be reconnected.
 pub const FORWARD_OUTAGE_GRACE: Duration = Duration::from_millis(250);

@@ -42,14 +42,14 @@ impl Leftovers {
         let is_replica = group.is_some_and(|group| group.primary != node.id());
         let owns_none = group.is_none_or(|group| topology.slots.count(Some(group.id)) == 0);
         if is_replica && !std::mem::replace(&mut self.was_replica, true) {
-            // Its copy has whatever its primary has not cleared yet.
+            // Its full copy includes the slots that its primary has not cleared yet.
             self.stored = vec![SlotRange::ALL];
         }
         if !is_replica && owns_none && std::mem::take(&mut self.was_replica) {
             // It has left its group, with whatever it had received as a replica.
             self.stored = vec![SlotRange::ALL];
         }
-        // A primary may not clear while it misses a replica.
+        // A primary delays the clearing while a replica does not follow it.
         let misses = |group: &Group| {
             group.in_sync != group.replicas
                 || node.contacts().unreachable().contains(&group.primary)

@@ -135,7 +135,7 @@ impl ClusterNode {
         if self.probes_all(topology) {
             let heard = || self.observations.recent_heartbeats(now);
             if is_probing {
-                // A voter that is cut off has long heartbeats, and most of them do not arrive.
+                // The heartbeats of a cut-off voter are long, so it skips every second round.
                 let missing = self.contacts.unreachable();
                 let skips = missing.len() > NAMED_NODES_MAX && self.probes.alternate();
                 let members =

@@ -14,7 +14,7 @@ use crate::threads;
 
 /// An older report is renewed.
 const RENEWAL_AGE: Duration = Duration::from_secs(30);
-/// The same for a report without records, which costs little: a new cache fills within seconds.
+/// A report without records is renewed sooner, because a new cache fills within seconds.
 const RENEWAL_AGE_IF_EMPTY: Duration = Duration::from_secs(2);
 /// An older report is not shown while it is renewed.
 const AGE_MAX: Duration = Duration::from_secs(60);

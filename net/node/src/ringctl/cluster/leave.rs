@@ -1,4 +1,4 @@
-//! `ringctl cluster leave`. It repeats its request until the node has had no obstacle for a while.
+//! `ringctl cluster leave`. It repeats its request until nothing has blocked the stop for 1.5 s.
 
 use std::thread;
 use std::time::{Duration, Instant};
