@@ -101,17 +101,28 @@ pub(crate) const LABEL_BYTES: usize = 64;
 /// after its first write.
 pub(crate) struct Arena {
     map: MmapRaw,
+    /// The address of offset 0, inside `map`.
+    start: *mut u8,
     bytes: u64,
     file: Option<OwnedFd>,
     /// Whether the mapping has small pages, except where [`Arena::populate_huge`] asks for others.
     must_ask_for_huge: bool,
 }
 
+// SAFETY: `start` only points into `map`, which is `Send` and `Sync`, and it never changes.
+unsafe impl Send for Arena {}
+// SAFETY: as above.
+unsafe impl Sync for Arena {}
+
 impl Arena {
-    /// Reserves `bytes` of address space. With `huge`, asks the kernel to use huge pages.
+    /// Reserves `bytes` of address space, aligned like a huge page. With `huge`, asks the kernel to
+    /// use huge pages.
     pub(crate) fn reserve(bytes: u64, huge: bool) -> io::Result<Self> {
-        let len = usize::try_from(bytes).map_err(|_| io::ErrorKind::OutOfMemory)?;
+        // Only some kernels align large mappings, and otherwise no slab could start a huge page.
+        let len = bytes.checked_add(HUGE_PAGE_BYTES).and_then(|len| usize::try_from(len).ok());
+        let len = len.ok_or(io::ErrorKind::OutOfMemory)?;
         let map = MmapRaw::from(MmapOptions::new().len(len).no_reserve_swap().map_anon()?);
+        let start = map.as_mut_ptr().map_addr(|at| at.next_multiple_of(HUGE_PAGE_BYTES as usize));
         if huge {
             map.advise(Advice::HugePage)?;
         }
@@ -119,7 +130,7 @@ impl Arena {
         // return to it, and merge with their neighbours: the number of ranges is limited.
         let must_ask_for_huge =
             !huge && !*HAS_HUGE_PAGES_BY_DEFAULT && map.advise(Advice::NoHugePage).is_ok();
-        Ok(Self { map, bytes, file: None, must_ask_for_huge })
+        Ok(Self { map, start, bytes, file: None, must_ask_for_huge })
     }
 
     /// Maps a file and sets its length to `bytes`. With `empty`, deletes the file's content first.
@@ -139,7 +150,17 @@ impl Arena {
         if huge {
             map.advise(Advice::HugePage)?;
         }
-        Ok(Self { map, bytes, file: Some(file), must_ask_for_huge: false })
+        Ok(Self { start: map.as_mut_ptr(), map, bytes, file: Some(file), must_ask_for_huge: false })
+    }
+
+    /// Converts an offset to one from the start of `map`.
+    fn in_map(&self, offset: u64) -> u64 {
+        (self.start.addr() - self.map.as_ptr().addr()) as u64 + offset
+    }
+
+    /// Gives advice that the kernel may ignore.
+    fn advise(&self, advice: Advice, offset: u64, bytes: u64) {
+        let _ = self.map.advise_range(advice, self.in_map(offset) as usize, bytes as usize);
     }
 
     /// Makes sure that a range can be written. For a file, this allocates disk space with one
@@ -155,7 +176,7 @@ impl Arena {
     /// Allocates the pages of a range that will be written soon, with one system call instead of a
     /// page fault per page. If this fails, the page faults happen later.
     pub(crate) fn populate(&self, offset: u64, bytes: u64) {
-        let _ = self.map.advise_range(Advice::PopulateWrite, offset as usize, bytes as usize);
+        self.advise(Advice::PopulateWrite, offset, bytes);
     }
 
     /// Like [`Arena::populate`], with huge pages where they fit, and only for the first
@@ -174,15 +195,14 @@ impl Arena {
 
     /// The first offset, starting at `offset`, whose address is aligned like a huge page.
     pub(crate) fn next_huge_page(&self, offset: u64) -> u64 {
-        let start = self.map.as_ptr() as u64;
+        let start = self.start.addr() as u64;
         (start + offset).next_multiple_of(HUGE_PAGE_BYTES) - start
     }
 
     /// Whether a huge page can start at `offset`. Memory files use pages of their file system.
     pub(crate) fn can_be_huge(&self, offset: u64) -> bool {
-        let address = self.map.as_ptr() as u64 + offset;
         self.file.is_none()
-            && address.is_multiple_of(HUGE_PAGE_BYTES)
+            && offset.is_multiple_of(HUGE_PAGE_BYTES)
             && offset + HUGE_PAGE_BYTES <= self.bytes
     }
 
@@ -192,7 +212,7 @@ impl Arena {
     pub(crate) fn populate_huge(&self, offset: u64) {
         let advise = |advice| {
             if self.must_ask_for_huge {
-                let _ = self.map.advise_range(advice, offset as usize, HUGE_PAGE_BYTES as usize);
+                self.advise(advice, offset, HUGE_PAGE_BYTES);
             }
         };
         advise(Advice::HugePage);
@@ -292,7 +312,7 @@ impl Arena {
             self.bytes
         );
         // SAFETY: the caller guarantees clause 1, so the result stays inside the one mapping.
-        unsafe { self.map.as_mut_ptr().add(offset as usize) }
+        unsafe { self.start.add(offset as usize) }
     }
 
     /// An atomic byte of a record.
@@ -356,13 +376,13 @@ impl Arena {
             return;
         }
         // SAFETY: `UnusedRange` guarantees clause 5, so nobody reads the bytes that become zeros.
-        unsafe { release_pages(&self.map, inner_pages(offset, bytes)) };
+        unsafe { release_pages(&self.map, inner_pages(self.in_map(offset), bytes)) };
     }
 
     /// Prefetches the cache line at `offset`. Safe for any value.
     #[inline]
     pub(crate) fn prefetch(&self, offset: u64) {
-        prefetch(self.map.as_ptr().wrapping_add(offset as usize));
+        prefetch(self.start.wrapping_add(offset as usize));
     }
 
     /// Prefetches three cache lines, [`PREFETCH_AHEAD_BYTES`] after `offset`. For code that reads
@@ -441,4 +461,23 @@ pub(crate) fn prefetch<T>(place: *const T) {
     }
     #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
     let _ = place;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_arena_of_any_length_starts_a_huge_page_and_releases_the_right_pages() {
+        let page = page_bytes();
+        let arenas = (1..8).map(|pages| Arena::reserve(2 * HUGE_PAGE_BYTES + pages * page, false));
+        for arena in arenas.collect::<io::Result<Vec<_>>>().unwrap() {
+            assert_eq!(arena.next_huge_page(0), 0);
+            let last = arena.bytes() - page;
+            let offsets = [0, page, 2 * page, last];
+            offsets.iter().for_each(|&offset| arena.set_tag(offset, 7));
+            arena.decommit(UnusedRange { offset: page, bytes: page });
+            assert_eq!(offsets.map(|offset| arena.tag(offset)), [7, 0, 7, 7]);
+        }
+    }
 }
