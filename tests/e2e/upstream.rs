@@ -3,11 +3,12 @@
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
+use std::process::Command;
 use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::server::{Connection, REPLY_TIMEOUT, Server};
+use crate::server::{Connection, Directory, REPLY_TIMEOUT, Server};
 use crate::wait::{await_that, await_value};
 
 /// Starts a node whose upstream is the server on `port`, and waits until they are connected.
@@ -166,6 +167,30 @@ fn fetched_values_do_not_replace_local_writes() {
     assert_eq!(client.ask("flush_all"), "OK");
     assert_eq!(client.ask("get f"), "END", "a flush is a write of every key");
     await_stat(&node, "ringcache_warm_open", 0);
+}
+
+/// Goal: the next process does not know which keys were deleted, so it must not fetch any.
+#[test]
+fn a_restart_ends_the_warming() {
+    let upstream = Server::ringcached(&["-t", "1"]);
+    assert_eq!(upstream.ask("set key 0 0 3\r\nold"), "STORED");
+    let address = format!("127.0.0.1:{}", upstream.port());
+    let flags = ["-t", "1", "-m", "16", "--warm-from", &address, "--warm-timeout-ms", "20000"];
+    let folder = Directory::create();
+    let memory = folder.path().join("memory").display().to_string();
+    let mut supervisor = Command::new("env");
+    supervisor.arg(format!("STATE_DIRECTORY={}", folder.path().display()));
+    let saving = Server::ringcached(&[&flags[..], &["-e", &memory]].concat());
+    for (mut node, signal) in [(saving, "USR1"), (Server::wrapped(&supervisor, &flags), "KILL")] {
+        await_stat(&node, "ringcache_warm_open", 1);
+        assert_eq!(node.ask("get key"), "VALUE key 0 3");
+        assert_eq!(node.ask("delete key"), "DELETED");
+        node.signal(signal);
+        node.wait();
+        node.restart();
+        await_that("the node warns", || node.stderr().contains("--warm-from is ignored"));
+        assert_eq!(node.ask("get key"), "END");
+    }
 }
 
 #[test]

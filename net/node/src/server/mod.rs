@@ -9,7 +9,7 @@
 //! - Records at the start: `records`, with `restart` (what may be loaded),
 //!   `memory_file` (`-e`), `saved_state` and `saved_claim`
 //!   (the replication state and a cluster's claim in it), `flash_files` (`-o ext_path`),
-//!   `restoring` (`--restore`), `hash_seed`.
+//!   `restoring` (`--restore`), `warming` (`--warm-from`), `hash_seed`.
 //! - Operation: `admin_socket` (for `ringctl`), `start_report` (pid file, port file and systemd),
 //!   `permissions` (warnings about unprotected files).
 
@@ -35,6 +35,7 @@ mod signals;
 mod sockets;
 mod start_report;
 mod upstream;
+mod warming;
 mod watchdog;
 mod worker_threads;
 
@@ -146,6 +147,8 @@ pub fn serve(mut config: Config) -> Result<(), ServeError> {
         (stop, SavingFiles { memory: memory_file, flash: sources.flash, trace: sources.trace });
     let is_empty = (0..config.workers).all(|id| engine.stats(ShardId(id)).items == 0);
     let emptied_at = replication_state.emptied_at_start(is_empty || lacks_records);
+    let has_saved_records = loaded.is_some() || !is_empty && config.restore.paths.is_empty();
+    warming::end_at_restart(&mut config, has_saved_records);
     if let Some(opened) = &mut opened {
         opened.begin(replication_state, loaded, is_empty || lacks_records);
     }
