@@ -1,5 +1,6 @@
-//! Ends `--warm-from` at a restart. Only a running process remembers which keys clients have written
-//! or deleted, so its successor would fetch their old values. A cluster decides that for each slot.
+//! Ends `--warm-from` at a restart. Only a running process remembers which keys clients have
+//! written or deleted, so its successor would fetch their old values. A cluster decides that for
+//! each slot.
 
 use crate::config::Config;
 use crate::files;
