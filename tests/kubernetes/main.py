@@ -21,6 +21,7 @@ WRONG_VALUES = {
     "replicas=3": "'replicas' not allowed",
     "cluster.replicationMode=sync": "/cluster/replicationMode",
     "cluster.settings.read-lag=100": "/cluster/settings/read-lag",
+    "cluster.settings.warm-from=a:1": "'warm-from' not allowed",
     "allocatedMemory=1g": "/allocatedMemory",
     "resources.limits.memory=80Mi": "allocatedMemory 64 needs at least 96Mi",
     "resources.limits.memory=1GB": "/resources/limits/memory",
@@ -69,6 +70,7 @@ def life_cycle():
     with client.writing("upgrade"):
         release.kubectl("delete statefulset ringcache --cascade=orphan")
         release.helm("--take-ownership --force-conflicts")
+    assert "run as cluster" in release.try_helm("--set architecture=standalone,replicaCount=1")
     assert "Release 0.4.0: all nodes." in release.ringctl("cluster status")
     with client.writing("a flag and a setting change, and a pod is removed"):
         release.helm(connectionLimit=200, replicaCount=3, cluster={"settings": {"crash-wait": 9}})
@@ -116,13 +118,23 @@ def single_node():
     release.helm()
     larger = {"warmRestart": {"enabled": True}, "persistence": {"size": "1Gi"}}
     assert "--cascade=orphan" in release.try_helm(**larger)
+    assert "run as standalone" in release.try_helm(architecture="cluster")
+    assert "by empty ones" in release.try_helm(fullnameOverride="other")
     release.kubectl("delete statefulset ringcache --cascade=orphan")
+    assert "run as standalone" in release.try_helm(architecture="cluster")
     release.helm(**larger, flash={"enabled": True, "size": "128Mi"})
     client = Client(release.address())
     client.fill(5_000)
     release.helm(connectionLimit=200)
     await_that("the Service has the new pod", lambda: list(client.exchange(b"mg %d\r\n", [0])))
     client.check("warm restart")
+    copy = Release("copy", replicaCount=2)
+    copy.helm()
+    servers = "--from memcached://ringcache.single --to ringcache:11211"
+    image = "--image registry.example/bridge:0.4.0"
+    copy.kubectl(f"run migrate -i --rm --restart Never {image} -- migrate {servers} --once")
+    client.address = copy.address()
+    client.check("migrate")
 
 
 def create_certificate(release, name, *hosts):
@@ -195,9 +207,11 @@ def all_features():
     )
     pod = job["spec"]["template"]["spec"]
     del pod["initContainers"]
-    pod["containers"][0]["args"] = ["restore", "/backups/ringcache/monday", *arguments]
+    arguments = ["restore", "/backups/ringcache/monday", *arguments]
+    pod["containers"][0].update(name="restore", args=arguments)
     apply(job, namespace="all")
-    release.kubectl("wait --for condition=Complete job/restore --timeout 150s")
+    release.kubectl("wait --for jsonpath={.status.conditions[0].type} job/restore --timeout 150s")
+    assert "is restored" in release.kubectl("logs job/restore")
     client.check("restore")
     with client.writing("an update with memory files"):
         release.helm(connectionLimit=200)

@@ -37,8 +37,8 @@ cluster:
   minReplicas: 0
   # serve or stop while most voters do not answer.
   withoutMajority: serve
-  # Further settings of docs/reference/settings.md, such as read-lag: 100ms. A setting that you
-  # remove here keeps its value.
+  # Further settings of docs/reference/settings.md, such as read-lag: 100ms, except warm-from. A
+  # setting that you remove here keeps its value, also in a new installation on the old volumes.
   settings: {}
   # Spread the pods over at least this number of zones, and keep each replica in another zone than
   # its primary. 0 ignores zones.
@@ -162,4 +162,5 @@ terminationGracePeriodSeconds: 720
 minReadySeconds: 35
 # If it is empty, names end with .svc, which the search path of every pod completes.
 clusterDomain: cluster.local
+# The name of the pods and of the Service. It cannot be changed later.
 fullnameOverride: ""

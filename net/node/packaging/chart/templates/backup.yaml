@@ -8,7 +8,7 @@
 {{- $save = list "--tls" (print "--ca=" $files "/ca.crt") (print "--cert=" $files "/tls.crt") (print "--key=" $files "/tls.key") | concat $save -}}
 {{- end -}}
 {{- $steps := list $save (list "verify" (index $save 1)) (list "prune" $folder (print "--keep=" $backup.keep)) -}}
-# Old backups are only deleted after the new one was verified. A step that has failed is resumed.
+# Old backups are only deleted after the new one was verified. The next pod resumes a failed backup.
 apiVersion: batch/v1
 kind: CronJob
 metadata:
@@ -27,7 +27,8 @@ spec:
           {{- include "ringcache.podSpec" . | nindent 10 }}
           {{- pick .Values "nodeSelector" "tolerations" | toYaml | nindent 10 }}
           automountServiceAccountToken: false
-          restartPolicy: OnFailure
+          # Otherwise Kubernetes deletes the pod of a failed job, with its log.
+          restartPolicy: Never
           initContainers:
             {{- range $steps }}
           {{- if eq (first .) "prune" }}
@@ -38,10 +39,10 @@ spec:
               {{- include "ringcache.container" (list $ nil) | nindent 14 }}
               args:
                 {{- toYaml . | nindent 16 }}
-                {{- with $backup.endpoint }}
-                - {{ print "--endpoint=" . | quote }}
-                {{- end }}
               env:
+                {{- with $backup.endpoint }}
+                - { name: AWS_ENDPOINT_URL, value: {{ quote . }} }
+                {{- end }}
                 {{- include "ringcache.namespaceVariable" $ | nindent 16 }}
                 - name: JOB_NAME
                   valueFrom:

@@ -17,6 +17,25 @@
   {{- end }}
 {{- end }}
 
+{{- /* After `kubectl delete --cascade=orphan`, only the pods tell what runs. */ -}}
+{{- $set := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
+{{- $first := lookup "v1" "Pod" .Release.Namespace (print $name "-0") }}
+{{- with dig "spec" "template" "spec" $first.spec $set }}
+  {{- $present := regexMatch `"--cluster[="]` (toJson .containers) | ternary "cluster" "standalone" }}
+  {{- if ne $present $v.architecture }}
+    {{- fail (printf "architecture is %s, but the pods of %s run as %s, and would lose their records. Install a second release, and copy them (docs/kubernetes.md)" $v.architecture $name $present) }}
+  {{- end }}
+{{- end }}
+{{- /* The release of a parent chart may have several caches. */ -}}
+{{- if and .Release.IsUpgrade .Chart.IsRoot (not $set) }}
+  {{- range (lookup "apps/v1" "StatefulSet" .Release.Namespace "").items }}
+    {{- $isOwn := dig "annotations" "meta.helm.sh/release-name" "" .metadata | eq $.Release.Name }}
+    {{- if and $isOwn (eq (first .spec.template.spec.containers).name "ringcached") }}
+      {{- fail (printf "fullnameOverride would replace the pods of %s by empty ones" .metadata.name) }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+
 {{- if $isCluster }}
   {{- if and $pods (le $pods $replicas) }}
     {{- fail (printf "replicaCount is %d, but cluster.replicas %d needs at least %d pods. For a single node, set architecture to standalone" $pods $replicas (add1 $replicas)) }}
@@ -71,7 +90,7 @@
 {{- if and $v.persistence.enabled (lt (int64 $size) (int64 $disk)) }}
   {{- fail (printf "persistence.size is %s, but the votes, warmRestart and flash.size need %dMi" $v.persistence.size $disk) }}
 {{- end }}
-{{- with (lookup "apps/v1" "StatefulSet" .Release.Namespace $name).spec }}
+{{- with $set.spec }}
   {{- $present := "" }}
   {{- range .volumeClaimTemplates }}
     {{- $present = print (include "ringcache.mebibytes" .spec.resources.requests.storage) " " (.spec.storageClassName | default "") }}

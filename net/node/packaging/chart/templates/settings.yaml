@@ -1,4 +1,4 @@
-{{- if and (include "ringcache.isCluster" .) (include "ringcache.pods" . | int) (not (include "ringcache.isDown" .)) -}}
+{{- if and (include "ringcache.isCluster" .) (include "ringcache.pods" . | int) -}}
 {{- $cluster := .Values.cluster -}}
 {{- /* min-replicas may at no time exceed replicas. */ -}}
 {{- $settings := list (list "replicas" $cluster.replicas) (list "min-replicas" $cluster.minReplicas) -}}
@@ -6,6 +6,17 @@
 {{- $settings = append $settings (list "replication-mode" $cluster.replicationMode) -}}
 {{- $settings = append $settings (list "without-majority" $cluster.withoutMajority) -}}
 {{- range $name, $value := $cluster.settings }}{{ $settings = append $settings (list $name $value) }}{{ end -}}
+# Helm leaves an unfinished job behind. It reads the values here, so that it cannot apply outdated ones.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ include "ringcache.name" . }}-settings
+data:
+  {{- range $settings }}
+  {{ first . }}: {{ last . | kindIs "string" | ternary (last .) (last . | int64) | quote }}
+  {{- end }}
+{{- if not (include "ringcache.isDown" .) }}
+---
 # Flags only apply when a cluster forms. This changes the settings of one that runs.
 apiVersion: batch/v1
 kind: Job
@@ -47,8 +58,11 @@ spec:
             - cluster
             - set
             - {{ first $setting }}
-            - {{ last $setting | kindIs "string" | ternary (last $setting) (last $setting | int64) | quote }}
+            - $(VALUE)
           env:
+            - name: VALUE
+              valueFrom:
+                configMapKeyRef: { name: {{ include "ringcache.name" $ }}-settings, key: {{ first $setting }} }
             {{- include "ringcache.namespaceVariable" $ | nindent 12 }}
           resources:
             requests: { cpu: 10m, memory: 32Mi }
@@ -58,4 +72,5 @@ spec:
         {{- end }}
       volumes:
         {{- include "ringcache.secretVolumes" . | nindent 8 }}
+{{- end }}
 {{- end }}
