@@ -1,4 +1,4 @@
-//! The measurements with PostgreSQL in docs/benchmarks.md. They print figures, and assert no time.
+//! Measurements with PostgreSQL (docs/benchmarks.md). They print figures, and assert no time.
 
 use std::process::{Command, Stdio};
 use std::sync::mpsc;
