@@ -1,8 +1,7 @@
 // Tests the live page in Chromium, with a cluster under load. `cargo test` runs this file.
 //
-// It prints how long the page took, but asserts no time. For the figures in docs/benchmarks.md add
-// `--nodes 12`, and for pictures such as docs/monitoring/page.png
-// `--nodes 6 --history 40 --screenshots FOLDER`:
+// It prints how long the page took, but asserts no time. For pictures such as
+// docs/monitoring/page.png, add `--nodes 6 --history 40 --screenshots FOLDER`:
 //
 //   NODE_PATH=target/peers/node_modules node tests/page/page.js \
 //       --ringcached target/release/ringcached --chromium "$(command -v chromium)"
@@ -19,6 +18,8 @@ const names = ["ringcached", "chromium", "nodes", "screenshots", "history", "tex
 const options = parseArgs({ options: Object.fromEntries(names.map((name) => [name, { type: "string" }])) }).values;
 const founders = Number(options.nodes ?? 4);
 const DESKTOP = { width: 1360, height: 948 };
+/** The verdict, the groups and the events of eight nodes. */
+const OVERVIEW = { x: 0, y: 0, width: 1360, height: 630 };
 const PHONE = { width: 375, height: 1100 };
 
 const cluster = new Cluster(options.ringcached, founders);
@@ -45,6 +46,7 @@ async function opensQuicklyAndAlone(page) {
   console.log(`first paint: ${paint.startTime.toFixed()} ms, data: ${data.responseEnd.toFixed()} ms, ${bytes} bytes`);
   assert(bytes < 200000 && files.every((file) => file.name.startsWith(cluster.url(0))));
   await see(page, "#health", "Healthy");
+  assert.equal(await page.inputValue("#period"), "minutes", "a new cluster has too few averages of the hour");
   await until("all nodes have reported", async () => await page.locator("#nodes tr", { hasText: "of 64.0 MiB" }).count() === founders);
   await see(page, "#nodes", "zone-1");
   await see(page, "#hot-keys", cluster.hotKey);
@@ -109,7 +111,7 @@ async function showsAMove(page) {
   console.log(`move: visible ${seenAt - beganAt} ms after it began`);
   await page.emulateMedia({ colorScheme: "light" });
   await see(page, "#moves", /iB\/s · \d+ s left/);
-  await screenshot(page, "page", { fullPage: true });
+  await screenshot(page, "page", { clip: OVERVIEW });
   // Enough records must be on two nodes for a wrong sum to stand out.
   await see(page, "#moves", /([4-9]|\d\d)\.\d MiB of/);
   repeating.abort();
