@@ -150,7 +150,8 @@ fn a_full_disk_leaves_a_backup_that_can_be_resumed() {
     let folder = Directory::create();
     let node = source_node(&folder, &[]);
     fill(&node, "key", 6000, 1000);
-    let setup = "mkdir -p disk; mount -t tmpfs -o size=4m none disk";
+    // Room for three and a half parts. A part that fits without its receipt would be taken again.
+    let setup = "mkdir -p disk; mount -t tmpfs -o size=3584k none disk";
     let Some(mut shell) = namespace(&folder, &[], setup) else { return };
     let script = format!(
         "{0} 2>log && exit 1; grep 'No space left.*free some space' log
