@@ -143,8 +143,7 @@ pub fn serve(mut config: Config) -> Result<(), ServeError> {
     let has_replicas = parts.cluster.as_ref().is_some_and(|cluster| cluster.has_replicas());
     let InitialState { engine, shards, replication_state, loaded, lacks_records, memory_file } =
         records.open(&mut sources, &config.tuning, has_replicas)?;
-    let end =
-        (stop, SavingFiles { memory: memory_file, flash: sources.flash, trace: sources.trace });
+    let saving = SavingFiles { memory: memory_file, flash: sources.flash, trace: sources.trace };
     let is_empty = (0..config.workers).all(|id| engine.stats(ShardId(id)).items == 0);
     let emptied_at = replication_state.emptied_at_start(is_empty || lacks_records);
     let has_saved_records = loaded.is_some() || !is_empty && config.restore.paths.is_empty();
@@ -155,7 +154,7 @@ pub fn serve(mut config: Config) -> Result<(), ServeError> {
     let started = parts.clock.now().seconds;
     let node = Arc::new(Node::from_parts(parts, config, engine, started, emptied_at));
     watch_files(&node)?;
-    run(&node, shards, worker_parts, start_report, (opened, proxy), admin_listener, end)
+    run(&node, shards, worker_parts, start_report, (opened, proxy), admin_listener, (stop, saving))
 }
 
 fn choose_seed(config: &Config, credentials: &Credentials) -> Option<HashSeed> {
