@@ -17,7 +17,7 @@ pub(super) fn end_at_restart(config: &mut Config, has_saved_records: bool) {
     }
     let obstacle = match note {
         Some(note) if note.exists() => {
-            Some(format!("{} says that an earlier process has warmed", note.display()))
+            Some(format!("an earlier process has used it, as {} shows", note.display()))
         }
         Some(note) => {
             let written = files::replace(&note, "");
