@@ -53,6 +53,14 @@ class Release:
     def pods(self):
         return self.get("pods -l app.kubernetes.io/name=ringcache")["items"]
 
+    def replace_pods(self):
+        """kubectl 1.34 can wait forever for a pod that is replaced (kubernetes issue 135562)."""
+        uids = lambda: {pod["metadata"]["uid"] for pod in self.pods()}
+        former = uids()
+        self.kubectl("delete pods --wait=false -l app.kubernetes.io/name=ringcache")
+        await_that("the former pods are gone", lambda: not former & uids())
+        self.await_pods()
+
     def await_pods(self):
         """Waits until exactly the wanted pods exist, and all are up to date and ready."""
 

@@ -9,11 +9,13 @@ from pathlib import Path
 ADDRESS, MACHINE = "10.0.0.1", "machine"
 STATE = Path("/run/home")
 VOLUMES = 30
+COMMAND_SECONDS = 300
 
 
 def run(command, *more, text=None):
+    words = [*command.split(), *more]
     done = subprocess.run(
-        [*command.split(), *more], input=text, capture_output=True, text=True, check=False
+        words, input=text, capture_output=True, text=True, check=False, timeout=COMMAND_SECONDS
     )
     assert done.returncode == 0, f"{command} {more}: {done.stdout}{done.stderr}"
     return done.stdout
@@ -29,11 +31,16 @@ def fails(command, *more, text=None):
 
 
 def await_that(what, condition, seconds=200):
+    """Repeats a condition that is false, or whose command or connection fails."""
     deadline = time.monotonic() + seconds
-    while not (result := condition()):
-        assert time.monotonic() < deadline, f"timed out: {what}"
+    while True:
+        try:
+            if result := condition():
+                return result
+        except (AssertionError, OSError) as error:
+            result = error
+        assert time.monotonic() < deadline, f"timed out: {what}: {result}"
         time.sleep(1)
-    return result
 
 
 def apply(*objects, namespace="default"):

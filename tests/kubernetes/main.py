@@ -84,8 +84,7 @@ def life_cycle():
     release.ringctl("cluster wait")
     assert [group["in_sync"] for group in release.status()["groups"]] == [1]
     with client.writing("all pods are deleted at once"):
-        release.kubectl("delete pods -l app.kubernetes.io/name=ringcache")
-        release.await_pods()
+        release.replace_pods()
     began = time.monotonic()
     run("helm uninstall ringcache -n life")
     await_that("the pods are gone", lambda: not release.pods(), 100)
@@ -97,18 +96,16 @@ def first_start():
     values = {"replicaCount": 2, "cluster": {"replicas": 0}}
     release = Release("first", **values)
     assert not release.try_helm(existingSecret="typo")
-    first_line = lambda: not fails(command) and run(command).partition("\n")[0]
-    command = "kubectl -n first logs ringcache-1"
+    first_line = lambda: release.kubectl("logs ringcache-1").partition("\n")[0]
     assert "/etc/secrets/typo/secret" in await_that("a pod has failed", first_line)
     assert not release.try_helm(existingSecret="")
-    assert "kubectl delete pods" in run("helm get notes ringcache -n first")
-    release.kubectl("delete pods -l app.kubernetes.io/name=ringcache")
-    release.await_pods()
+    assert "kubectl delete pods --wait=false" in run("helm get notes ringcache -n first")
+    release.replace_pods()
     client = Client(release.address())
     client.fill(5_000)
     with client.writing("a wrong flag without replicas"):
         assert not release.try_helm(extraArgs=["--typo"])
-        await_that("a pod names the flag", lambda: "--typo" in (first_line() or ""))
+        await_that("a pod names the flag", lambda: "--typo" in first_line())
         release.helm(extraArgs=["--disable-admin"])
 
 
