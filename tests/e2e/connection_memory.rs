@@ -1,6 +1,8 @@
 //! The memory of all connections together is limited, and clients that use little of it are not
 //! affected.
 
+use std::time::Duration;
+
 use crate::server::{Connection, Directory, Server};
 use crate::wait::await_that;
 
@@ -55,6 +57,49 @@ fn silent_uploads_release_their_memory() {
     drop(silent);
     drop(server);
     sends.into_iter().for_each(|send| send.join().expect("the thread does not panic"));
+}
+
+/// Goal: a client is not silent or idle while the kernel collects its value. Method: it sends a
+/// little all the time, until a silent one has been closed.
+#[test]
+fn a_slow_upload_survives_while_silent_ones_are_closed() {
+    let server = Server::ringcached(&["-m", "64", "-t", "1", "-o", "idle_timeout=4"]);
+    let (mut slow, command) = (server.connect(), set(1_000, VALUE_BYTES));
+    let mut rest = &command[..];
+    let mut trickle = |bytes: usize| {
+        slow.send(rest.split_off(..bytes).expect("the value is long enough"));
+        std::thread::sleep(Duration::from_millis(10));
+    };
+    (0..600).for_each(|_| trickle(100));
+    let mut silent: Vec<Connection> = (0..20).map(|_| server.connect()).collect();
+    for (key, client) in silent.iter_mut().enumerate() {
+        trickle(1_100);
+        client.send(format!("set key{key} 0 0 {VALUE_BYTES}\r\nx"));
+    }
+    while server.stat_number("ringcache_silent_kicks") == 0 {
+        trickle(1_100);
+    }
+    slow.send(rest);
+    assert_eq!(slow.receive_line(), "STORED");
+}
+
+/// Goal: the parts of a value cause few turns, and nothing that follows it waits for more input.
+#[test]
+fn a_value_in_many_parts_wakes_the_worker_only_a_few_times() {
+    let server = Server::ringcached(&["-t", "1"]);
+    let mut client = server.connect();
+    for value_bytes in [60_000, 300_000] {
+        let (command, before) = (set(0, value_bytes), server.stat_number("ringcache_turns"));
+        let (most, last) = command.split_at(command.len() - 1);
+        for part in most.chunks(value_bytes / 200).chain([last]) {
+            client.send(part);
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        assert_eq!(client.receive_line(), "STORED");
+        assert_eq!(client.ask("mn"), "MN");
+        let turns = server.stat_number("ringcache_turns") - before;
+        assert!(turns < 100, "{turns} turns for 200 parts of {value_bytes} bytes");
+    }
 }
 
 #[test]

@@ -9,6 +9,7 @@ mod clocks;
 mod events;
 mod files;
 mod liveness;
+mod low_water;
 mod machine;
 mod packet_info;
 mod process;
@@ -24,6 +25,8 @@ pub use files::{
     reserve_files, reserve_space, set_umask, use_direct_io, use_page_cache,
 };
 pub use liveness::{has_hung_up, reset_on_close, set_acknowledge_timeout, set_keepalive};
+pub use low_water::set_low_water;
+pub(crate) use machine::kernel_version;
 pub use machine::{host_name, interface_addresses, kernel_release};
 pub use packet_info::PacketInfo;
 pub use process::{
@@ -36,6 +39,7 @@ pub use resources::{
 };
 pub use sockets::{
     SocketEnd, bind_udp, listen, listen_tcp, receive_now, send_now, socket_address, socket_path,
+    time_without_data,
 };
 
 fn checked(result: libc::c_int) -> io::Result<libc::c_int> {

@@ -13,6 +13,11 @@ pub const NONBLOCKING_SEND_BYTES_MAX: usize = 16 * 1024;
 /// Minimum remainder of a large value that is received directly into its record. For a smaller one
 /// the switch costs more than a copy, which also computes the checksum.
 pub const UPLOAD_DIRECT_BYTES_MIN: usize = 128 * 1024;
+/// Minimum remainder of a large value for which the low-water mark of its socket is raised. That
+/// takes two system calls, so the remainder must be likely to arrive in several parts.
+pub const LOW_WATER_BYTES_MIN: usize = 8 * 1024;
+/// Highest low-water mark. The kernel enlarges the socket's buffer for it.
+pub const LOW_WATER_BYTES_MAX: usize = 256 * 1024;
 /// Incomplete requests and unsent replies of all connections may use `-m` divided by this.
 pub const BUFFERS_SHARE: usize = 32;
 /// Lower bound of that limit, however small `-m` is.
@@ -48,6 +53,8 @@ pub const ACCEPTS_PER_TURN: usize = 16;
 pub const TRANSFERRED_BYTES_MIN: usize = 1024;
 /// How long a client may be silent while others need the memory that it uses, in ticks of 256 ms.
 pub const SILENT_TICKS: u32 = 4;
+/// The same as a time.
+pub const SILENT_TIME: Duration = Duration::from_millis(256 * SILENT_TICKS as u64);
 /// Connections that are checked for silence in one turn.
 pub const HOLDERS_PER_TURN: usize = 64;
 /// Longest pause between two such checks while memory is short.

@@ -97,7 +97,7 @@ pub fn check_uring() -> Result<(), UnsupportedMachine> {
     // Distributions backport io_uring, so the version only explains a failure.
     try_ring().map_err(|cause| {
         let release = sys::kernel_release();
-        let is_old = version(&release).is_some_and(|version| version < KERNEL_MIN);
+        let is_old = sys::kernel_version(&release).is_some_and(|version| version < KERNEL_MIN);
         if is_old && !matches!(cause, UnsupportedMachine::NoMemory) {
             UnsupportedMachine::KernelTooOld { release, cause: Box::new(cause) }
         } else {
@@ -133,15 +133,10 @@ fn try_ring() -> Result<(), UnsupportedMachine> {
     }
 }
 
-/// The major and minor version at the start of a release.
-fn version(release: &str) -> Option<(u32, u32)> {
-    let mut numbers = release.split(|letter: char| !letter.is_ascii_digit());
-    Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
-}
-
 #[cfg(test)]
 mod tests {
-    use super::{KERNEL_MIN, version};
+    use super::KERNEL_MIN;
+    use crate::sys::kernel_version as version;
 
     #[test]
     fn releases_are_compared_by_number() {

@@ -13,6 +13,12 @@ pub fn kernel_release() -> String {
     uname().release().to_string_lossy().into_owned()
 }
 
+/// The major and minor version at the start of a release.
+pub(crate) fn kernel_version(release: &str) -> Option<(u32, u32)> {
+    let mut numbers = release.split(|letter: char| !letter.is_ascii_digit());
+    Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
+}
+
 /// The host name, with or without a domain.
 pub fn host_name() -> String {
     uname().nodename().to_string_lossy().into_owned()

@@ -4,9 +4,10 @@
 use std::ffi::OsStr;
 use std::io;
 use std::net::SocketAddr;
-use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use rustix::net::{
     self, AddressFamily, RecvFlags, SendFlags, SocketAddrAny, SocketAddrUnix, SocketFlags,
@@ -61,8 +62,10 @@ pub fn bind_udp(address: &SocketAddr, is_shared: bool) -> io::Result<OwnedFd> {
     let socket = socket_for(address, SocketType::DGRAM)?;
     match address {
         _ if !address.ip().is_unspecified() => {}
-        SocketAddr::V4(_) => enable_option(&socket, libc::IPPROTO_IP, libc::IP_PKTINFO)?,
-        SocketAddr::V6(_) => enable_option(&socket, libc::IPPROTO_IPV6, libc::IPV6_RECVPKTINFO)?,
+        SocketAddr::V4(_) => set_option(socket.as_fd(), libc::IPPROTO_IP, libc::IP_PKTINFO, 1)?,
+        SocketAddr::V6(_) => {
+            set_option(socket.as_fd(), libc::IPPROTO_IPV6, libc::IPV6_RECVPKTINFO, 1)?
+        }
     }
     sockopt::set_socket_reuseport(&socket, is_shared)?;
     net::bind(&socket, address)?;
@@ -71,11 +74,27 @@ pub fn bind_udp(address: &SocketAddr, is_shared: bool) -> io::Result<OwnedFd> {
     Ok(socket)
 }
 
-fn enable_option(socket: &OwnedFd, level: i32, option: i32) -> io::Result<()> {
-    let on: libc::c_int = 1;
-    let (value, length) = ((&raw const on).cast(), size_of_val(&on) as u32);
+/// Sets an option that rustix lacks.
+pub(super) fn set_option(
+    socket: BorrowedFd<'_>,
+    level: i32,
+    option: i32,
+    number: i32,
+) -> io::Result<()> {
+    let (value, length) = ((&raw const number).cast(), size_of_val(&number) as u32);
     // SAFETY: the value is valid for reads of the length that is given with it.
     checked(unsafe { libc::setsockopt(socket.as_raw_fd(), level, option, value, length) }).map(drop)
+}
+
+/// The time since a TCP connection has received data, whether that was read or not.
+pub fn time_without_data(socket: BorrowedFd<'_>) -> io::Result<Duration> {
+    // SAFETY: the struct has only integers.
+    let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };
+    let (level, mut length) = (libc::IPPROTO_TCP, size_of_val(&info) as libc::socklen_t);
+    let (value, length) = ((&raw mut info).cast(), &raw mut length);
+    // SAFETY: the value is valid for writes of the length that is given with it.
+    checked(unsafe { libc::getsockopt(socket.as_raw_fd(), level, libc::TCP_INFO, value, length) })?;
+    Ok(Duration::from_millis(info.tcpi_last_data_recv.into()))
 }
 
 /// An end of a connected socket.

@@ -4,12 +4,13 @@
 mod connections;
 mod fairness;
 mod latency;
+mod low_water;
 mod memory;
 mod pace;
 mod service;
 mod tls;
 
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::time::{Duration, Instant};
 
 use ringcache_engine::SlotSpan;
@@ -20,6 +21,7 @@ use ringcache_protocol::observe::events::CloseReason;
 use ringcache_protocol::session::{Session, SessionProgress};
 use ringcache_uring::connection::ConnectionId;
 use ringcache_uring::driver::{Outgoing, Received, ReceivedValue};
+use ringcache_uring::sys;
 
 use super::handshakes::TlsConnection;
 use super::{Host, Local, observing};
@@ -296,6 +298,12 @@ impl ClientServer {
             }
         }
         self.service.schedule.unsent = unsent;
+        while let Some(connection_id) = self.service.schedule.uploading.pop() {
+            if let Some(Connection { low_water, socket, .. }) = self.connections.find(connection_id)
+            {
+                low_water.adjust(|bytes| sys::set_low_water(socket.as_fd(), bytes).is_ok());
+            }
+        }
         self.drop_blocked_resumes();
     }
 
@@ -328,8 +336,11 @@ impl ClientServer {
             return;
         }
         let seconds = host.local.now.seconds.0;
-        let is_idle =
-            |one: &Connection| one.client.idle_seconds(seconds) > limit && one.awaits_request();
+        let is_idle = |one: &Connection| {
+            one.client.idle_seconds(seconds) > limit
+                && one.awaits_request()
+                && !service::has_hidden_input(one, Duration::from_secs(limit.into()))
+        };
         for connection_id in self.connections.connection_ids(is_idle) {
             host.local.counters().idle_kicks.add(1);
             self.close(connection_id, CloseReason::IdleTimeout, host);

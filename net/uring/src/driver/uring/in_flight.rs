@@ -13,6 +13,8 @@ use crate::connection::ConnectionId;
 use crate::driver::{Completion, Outgoing, ZeroCopy};
 use crate::limits::{SEND_PIECES_MAX, SPARE_GATHER_LISTS_MAX, UPLOAD_STEP_BYTES};
 
+/// `IORING_RECVSEND_POLL_FIRST`: without it, a receive ignores the low-water mark.
+const POLL_FIRST: u16 = 1;
 /// `IORING_SEND_ZC_REPORT_USAGE`, since Linux 6.2.
 const REPORT_USAGE: u16 = 1 << 3;
 /// `IORING_NOTIF_USAGE_ZC_COPIED`.
@@ -167,6 +169,6 @@ impl IncomingValue {
         ];
         self.header.msg_iov = self.pieces.as_mut_ptr();
         self.header.msg_iovlen = if is_last { 2 } else { 1 };
-        opcode::RecvMsg::new(socket, &raw mut self.header).build()
+        opcode::RecvMsg::new(socket, &raw mut self.header).ioprio(POLL_FIRST).build()
     }
 }

@@ -11,12 +11,16 @@ use ringcache_uring::driver::Outgoing;
 
 use super::fairness::RecentWork;
 use super::latency::Timing;
+use super::low_water::LowWater;
 use super::memory::ConnectionMemory;
 use super::pace::ReceivePace;
 use super::tls::ClientTls;
 use crate::clients::{ClientInfo, ClientState};
 use crate::endpoint::Endpoint;
-use crate::limits::{NONBLOCKING_SEND_BYTES_MAX, SPARE_OUTPUTS_MAX, UPLOAD_DIRECT_BYTES_MIN};
+use crate::limits::{
+    NONBLOCKING_SEND_BYTES_MAX, SPARE_OUTPUTS_MAX, TLS_INCOMPLETE_BYTES_MAX,
+    UPLOAD_DIRECT_BYTES_MIN,
+};
 use crate::options::ListenerSettings;
 use crate::worker::table::Table;
 
@@ -48,6 +52,7 @@ pub struct Connection {
     pub memory: ConnectionMemory,
     /// Limits the size of receives.
     pub pace: ReceivePace,
+    pub low_water: LowWater,
     /// The work that the client's latest requests have caused.
     pub recent_work: RecentWork,
     /// The latency measurement in progress, if any.
@@ -114,6 +119,7 @@ impl Connection {
             is_queued_for_memory: false,
             memory: ConnectionMemory::default(),
             pace: ReceivePace::default(),
+            low_water: LowWater::default(),
             recent_work: RecentWork::default(),
             timing: None,
             held_bytes: 0,
@@ -201,6 +207,13 @@ impl Connection {
     /// Not possible for encrypted connections.
     pub fn can_receive_directly(&self) -> bool {
         self.tls.is_none() && self.session.upload_missing() >= UPLOAD_DIRECT_BYTES_MIN
+    }
+
+    /// The least number of bytes that must arrive to complete a large value.
+    #[inline]
+    pub fn expected_bytes(&self) -> usize {
+        let undecrypted = if self.tls.is_some() { TLS_INCOMPLETE_BYTES_MAX } else { 0 };
+        self.session.upload_missing().saturating_sub(undecrypted)
     }
 
     /// Whether no send or receive is in flight.

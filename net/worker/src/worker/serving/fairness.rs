@@ -18,6 +18,8 @@ use crate::limits::{LIGHT_WORK_MAX, RECEIVED_BYTE_WORK};
 pub struct Schedule {
     /// Connections with replies to send at the end of this turn.
     pub unsent: Vec<ConnectionId>,
+    /// Connections whose low-water mark is adjusted at the end of this turn.
+    pub uploading: Vec<ConnectionId>,
     /// Sessions to resume in the next turn.
     pub resume: Vec<ConnectionId>,
     /// Connections that stream events.
@@ -29,7 +31,7 @@ pub struct Schedule {
 impl Schedule {
     /// Whether the next turn must begin at once.
     pub fn has_work(&self) -> bool {
-        !self.resume.is_empty() || !self.unsent.is_empty()
+        !self.resume.is_empty() || !self.unsent.is_empty() || !self.uploading.is_empty()
     }
 
     /// Queues a connection for whatever it needs next: a send, or to be resumed.
@@ -46,6 +48,14 @@ impl Schedule {
             let is_watching = connection.session.is_watching();
             let list = if is_watching { &mut self.watching } else { &mut self.resume };
             list.push(connection.id);
+        }
+    }
+
+    /// Queues a connection if its low-water mark does not suit the `bytes` that must still arrive.
+    #[inline]
+    pub fn queue_low_water(&mut self, connection: &mut Connection, bytes: usize) {
+        if connection.low_water.expect(bytes) {
+            self.uploading.push(connection.id);
         }
     }
 

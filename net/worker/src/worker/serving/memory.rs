@@ -180,7 +180,9 @@ impl MemoryAccount {
         Some(self.holders.len().min(if self.is_short() { HOLDERS_PER_TURN } else { 2 }))
     }
 
-    fn is_short(&self) -> bool {
+    /// Whether any kind of memory exceeds its limit.
+    #[inline]
+    pub fn is_short(&self) -> bool {
         self.lacks_buffers || self.lacks_pins || self.lacks_uploads
     }
 

@@ -2,6 +2,7 @@
 //! the session here.
 
 use std::os::fd::AsFd;
+use std::time::Duration;
 
 use ringcache_engine::send_buffer::SendBuffer;
 use ringcache_protocol::context::SessionContext;
@@ -16,7 +17,7 @@ use super::latency::LatencySampler;
 use super::memory::{HeldMemory, MemoryAccount};
 use super::tls;
 use crate::clients::ClientState;
-use crate::limits::{HELD_BYTES_MAX, TURN_WORK_MAX};
+use crate::limits::{HELD_BYTES_MAX, SILENT_TIME, TURN_WORK_MAX};
 use crate::tls::ChannelError;
 use crate::worker::{Host, observing};
 
@@ -222,6 +223,9 @@ impl Service {
         }
         connection.note_progress(progress);
         self.schedule.queue(connection);
+        // While memory is short, every byte must be counted to find the silent clients.
+        let expected = if self.memory.is_short() { 0 } else { connection.expected_bytes() };
+        self.schedule.queue_low_water(connection, expected);
         self.memory.suspend_long_request(connection);
         self.memory.account(connection, host.local.counters());
     }
@@ -372,6 +376,10 @@ impl Service {
     /// Closes a client that seems silent. The kernel reports the bytes sent only when a send
     /// completes, so a send in flight is canceled first to find out.
     pub fn probe_or_close(&mut self, connection: &mut Connection, host: &mut Host<'_>) {
+        if has_hidden_input(connection, SILENT_TIME) {
+            self.schedule.queue_low_water(connection, 0);
+            return self.memory.reset_silence(connection);
+        }
         match connection.send_in_flight {
             Some(send) if connection.memory.start_probe() => {
                 host.driver.stop_sending(connection.id, send);
@@ -454,4 +462,10 @@ fn start_receiving(connection: &mut Connection, lacks_buffers: bool, driver: &mu
         None => driver.receive(id, socket),
     }
     connection.receiving = Receiving::On;
+}
+
+/// Whether data has arrived within `time` that the low-water mark may hide from the worker.
+pub fn has_hidden_input(connection: &Connection, time: Duration) -> bool {
+    connection.low_water.is_raised()
+        && sys::time_without_data(connection.socket.as_fd()).is_ok_and(|quiet| quiet <= time)
 }
