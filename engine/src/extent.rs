@@ -348,6 +348,13 @@ impl Extents {
         extents.skip_while(move |(_, extent)| extent.sequence < sequence)
     }
 
+    /// The extent after the one with this id and sequence; `None` if that has left its id or is the
+    /// last one.
+    #[inline]
+    pub(crate) fn successor(&self, id: ExtentId, sequence: u64) -> Option<ExtentId> {
+        self.table.get(id.0).filter(|it| it.sequence == sequence)?.in_log.next().map(ExtentId)
+    }
+
     /// The present id of the extent that had this id and sequence, if it is still in the log.
     #[inline]
     pub(crate) fn in_log(&self, id: ExtentId, sequence: u64) -> Option<ExtentId> {

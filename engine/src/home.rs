@@ -70,6 +70,18 @@ impl LogOrder<'_> {
         slab.into_iter().chain(extent).min().map(|(_, home)| self.get(home))
     }
 
+    /// Like [`LogOrder::first_from`] for the next sequence. A run of extents needs no search.
+    #[inline]
+    pub(crate) fn first_after(self, home: Home, sequence: u64) -> Option<LogPart> {
+        if let Home::Extent(id) = home
+            && let Some(next) = self.extents.successor(id, sequence)
+            && self.extents.get(next).sequence == sequence + 1
+        {
+            return Some(self.get(Home::Extent(next)));
+        }
+        self.first_from(sequence + 1)
+    }
+
     /// The part that had this home and sequence, if it is still in the log.
     #[inline]
     pub(crate) fn find(self, home: Home, sequence: u64) -> Option<LogPart> {

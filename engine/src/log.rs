@@ -450,12 +450,17 @@ impl Tail {
                 }
             }
             let log = reading.log();
+            let last = self.open.last().copied().filter(|it| it.sequence + 1 == self.frontier);
             self.open
                 .retain(|open| log.find(open.home, open.sequence).is_some_and(|it| it.is_open));
             if self.frontier == log.slabs.next_sequence() {
                 return None;
             }
-            let Some(part) = log.first_from(self.frontier) else {
+            let next = last.map_or_else(
+                || log.first_from(self.frontier),
+                |last| log.first_after(last.home, last.sequence),
+            );
+            let Some(part) = next else {
                 self.frontier = log.slabs.next_sequence();
                 return None;
             };

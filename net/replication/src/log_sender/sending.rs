@@ -151,9 +151,11 @@ impl LogSender {
         out: &mut SendBuffer,
     ) {
         let LargeRecord { head, value, padding } = large;
-        let mut front = touched.0.to_le_bytes().to_vec();
-        front.extend_from_slice(&(head.len() as u32).to_le_bytes());
-        front.extend_from_slice(&head);
+        let start = frame::open(&mut out.bytes);
+        out.push(&touched.0.to_le_bytes());
+        out.push(&(head.len() as u32).to_le_bytes());
+        out.push(&head);
+        let (place, front) = out.bytes[start..].split_at_mut(HEADER_BYTES);
         let payload_bytes = front.len() + value.bytes().len() + usize::from(padding);
         let flags = if std::mem::take(&mut self.is_rewound) { FLAG_REWOUND } else { 0 };
         self.sequence += 1;
@@ -166,10 +168,9 @@ impl LogSender {
             kind: FrameKind::Large,
             flags,
             sequence: self.sequence,
-            payload_crc: crc32c(&front),
+            payload_crc: crc32c(front),
         };
-        out.push(&header.to_bytes());
-        out.push(&front);
+        place.copy_from_slice(&header.to_bytes());
         out.push_pinned(value);
         out.push(&[0; 8][..usize::from(padding)]);
     }
