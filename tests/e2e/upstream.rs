@@ -8,7 +8,8 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::server::{Connection, Directory, REPLY_TIMEOUT, Server};
+use crate::ports::free_port;
+use crate::server::{Connection, Directory, Launch, Listen, REPLY_TIMEOUT, Server};
 use crate::wait::{await_that, await_value};
 
 /// Starts a node whose upstream is the server on `port`, and waits until they are connected.
@@ -20,6 +21,10 @@ fn start_with_upstream(port: u16, flags: &[&str]) -> Server {
     let workers = server.stat_number("threads");
     await_stat(&server, "ringcache_warm_open", workers);
     server
+}
+
+fn start_on_fixed_port(flags: &[&str]) -> Server {
+    Server::start(Launch { listen: Listen::Port(free_port()), ..Launch::ringcached(flags) })
 }
 
 fn await_stat(server: &Server, name: &str, value: u64) {
@@ -181,7 +186,9 @@ fn a_restart_ends_the_warming() {
     let mut supervisor = Command::new("env");
     supervisor.arg(format!("STATE_DIRECTORY={}", folder.path().display()));
     let saving = Server::ringcached(&[&flags[..], &["-e", &memory]].concat());
-    for (mut node, signal) in [(saving, "USR1"), (Server::wrapped(&supervisor, &flags), "KILL")] {
+    let supervised = Server::wrapped(&supervisor, &flags);
+    let by_hand = ["KILL", "TERM"].map(|signal| (start_on_fixed_port(&flags), signal));
+    for (mut node, signal) in [(saving, "USR1"), (supervised, "KILL")].into_iter().chain(by_hand) {
         await_stat(&node, "ringcache_warm_open", 1);
         assert_eq!(node.ask("get key"), "VALUE key 0 3");
         assert_eq!(node.ask("delete key"), "DELETED");
@@ -190,6 +197,22 @@ fn a_restart_ends_the_warming() {
         node.restart();
         await_that("the node warns", || node.stderr().contains("--warm-from is ignored"));
         assert_eq!(node.ask("get key"), "END");
+    }
+}
+
+#[test]
+fn a_node_that_nobody_has_written_to_warms_again() {
+    let upstream = Server::ringcached(&["-t", "1"]);
+    assert_eq!(upstream.ask("set key 0 0 3\r\nold"), "STORED");
+    let address = format!("127.0.0.1:{}", upstream.port());
+    let mut node =
+        start_on_fixed_port(&["-t", "1", "--warm-from", &address, "--warm-timeout-ms", "20000"]);
+    for _ in 0..2 {
+        await_stat(&node, "ringcache_warm_open", 1);
+        assert_eq!(node.ask("get key"), "VALUE key 0 3");
+        node.signal("TERM");
+        node.wait();
+        node.restart();
     }
 }
 

@@ -10,7 +10,7 @@ use ringcache_test_support::text;
 use serde_json::Value;
 
 use crate::frames::{Frame, code};
-use crate::server::{Connection, Server};
+use crate::server::{Connection, Launch, Listen, Server};
 use crate::upstream::{Stub, exchange};
 use crate::wait::await_that;
 
@@ -280,4 +280,23 @@ fn no_old_value_returns_after_moves_and_kills() {
         println!("{fetched} old values were read, {} slots are warmed", sum(&nodes, "slots"));
         assert!(fetched > 0);
     }
+}
+
+#[test]
+fn a_cluster_that_forms_again_fetches_no_deleted_key() {
+    let Some((_fleet, list)) = old_fleet(3) else { return };
+    let launch = Launch::ringcached(&[&FLAGS[..], &["--warm-from", &list]].concat());
+    let mut nodes = Cluster::of(2, Launch { listen: Listen::Port(0), ..launch });
+    nodes.form();
+    await_warmed(&nodes, 16384, 0);
+    assert_eq!(nodes.node(0).connect().get("k0").as_deref(), Some("old"));
+    assert_eq!(nodes.node(0).ask("delete k0"), "DELETED");
+    for at in 0..2 {
+        nodes.kill(at);
+        std::fs::remove_dir_all(nodes.voter_directory(at)).unwrap();
+    }
+    nodes.form();
+    assert_eq!(nodes.json("status")["settings"]["warm-from"], "off");
+    assert_eq!(nodes.node(0).connect().get("k0"), None);
+    assert!(nodes.node(0).stderr().contains("--warm-from is ignored"));
 }

@@ -82,20 +82,13 @@ use restoring::VerifiedBackups;
 use signals::{StopRequest, stop_step};
 use sockets::Sockets;
 use start_report::StartReport;
+use warming::WarmingNote;
 use worker_threads::{RunningWorker, WorkerThread};
 
 /// Runs a node until a signal or a command stops it. Errors in the configuration are reported
 /// before the process becomes a daemon.
 pub fn serve(mut config: Config) -> Result<(), ServeError> {
-    sys::block_signals();
-    sys::ignore_file_size_signal();
-    // A daemon loses its threads when it forks.
-    _ = (!config.process.daemonize).then(queued_stderr::start);
-    config.process.io = Some(worker_threads::choose_io(config.process.io)?);
-    let descriptors = fit_to_machine(&mut config)?;
-    if config.process.core_dumps {
-        allow_core_dumps()?;
-    }
+    let descriptors = prepare_process(&mut config)?;
     let mut parts = NodeParts::new(&config);
     let start_signals = || signals::start(Arc::clone(&parts.reload));
     let early_stop = (!config.process.daemonize).then(start_signals).transpose()?;
@@ -108,6 +101,8 @@ pub fn serve(mut config: Config) -> Result<(), ServeError> {
     let (auth, tls) = (Arc::clone(&parts.auth), Arc::clone(&parts.tls));
     let http_access = HttpAccess::read(http_options, &credentials, auth, tls)?;
     let (sockets, admin_listener) = open_sockets(&config)?;
+    let trace = sockets.trace(&config);
+    let warming = WarmingNote::write(&mut config, &trace);
     // Request the seed before the replication port is open: two nodes that start at the same time
     // must not wait for each other.
     config.replication.hash_seed = choose_seed(&config, &credentials);
@@ -126,7 +121,7 @@ pub fn serve(mut config: Config) -> Result<(), ServeError> {
     )?;
     parts.auth.load(ReloadCause::Requested)?;
     permissions::warn(&config.secret_files(), config.process.user.as_deref());
-    let (records, mut sources) = prepare_records(&config, &sockets, &parts.clock)?;
+    let (records, mut sources) = prepare_records(&config, trace, &parts.clock)?;
     let start_report = StartReport::of(&sockets, become_daemon(&config)?);
     let worker_parts = WorkerParts::new(&config, sockets, http_access, sources.flash.as_ref())?;
     let stop = early_stop.map_or_else(start_signals, Ok)?;
@@ -146,15 +141,33 @@ pub fn serve(mut config: Config) -> Result<(), ServeError> {
     let saving = SavingFiles { memory: memory_file, flash: sources.flash, trace: sources.trace };
     let is_empty = (0..config.workers).all(|id| engine.stats(ShardId(id)).items == 0);
     let emptied_at = replication_state.emptied_at_start(is_empty || lacks_records);
-    let has_saved_records = loaded.is_some() || !is_empty && config.restore.paths.is_empty();
-    warming::end_at_restart(&mut config, has_saved_records);
+    if loaded.is_some() || !is_empty && config.restore.paths.is_empty() {
+        warming::end_for_saved_records(&mut config);
+    }
     if let Some(opened) = &mut opened {
         opened.begin(replication_state, loaded, is_empty || lacks_records);
     }
     let started = parts.clock.now().seconds;
     let node = Arc::new(Node::from_parts(parts, config, engine, started, emptied_at));
     watch_files(&node)?;
-    run(&node, shards, worker_parts, start_report, (opened, proxy), admin_listener, (stop, saving))
+    let (links, ending) = ((opened, proxy), (stop, saving));
+    let result = run(&node, shards, worker_parts, start_report, links, admin_listener, ending);
+    warming.keep_if_needed(&node, result.is_ok());
+    result
+}
+
+/// Sets up the signals, the log and the limits of the process, and chooses its driver.
+fn prepare_process(config: &mut Config) -> Result<DescriptorShares, ServeError> {
+    sys::block_signals();
+    sys::ignore_file_size_signal();
+    // A daemon loses its threads when it forks.
+    _ = (!config.process.daemonize).then(queued_stderr::start);
+    config.process.io = Some(worker_threads::choose_io(config.process.io)?);
+    let descriptors = fit_to_machine(config)?;
+    if config.process.core_dumps {
+        allow_core_dumps()?;
+    }
+    Ok(descriptors)
 }
 
 fn choose_seed(config: &Config, credentials: &Credentials) -> Option<HashSeed> {
@@ -177,17 +190,11 @@ fn read_link_credentials(config: &Config) -> Result<Arc<Credentials>, ServeError
 /// errors.
 fn prepare_records<'a>(
     config: &Config,
-    sockets: &Sockets,
+    trace: AddressTrace,
     clock: &'a Clock,
 ) -> Result<(Records, RecordSources<'a>), ServeError> {
     let (options, seed) = (config.engine_options(), config.replication.hash_seed);
     let backups = VerifiedBackups::check(&config.restore)?;
-    let state = config.process.service.state_directory.as_deref();
-    // Clients cannot know a port that the kernel has chosen.
-    let is_known = config.sockets.port.is_some_and(|port| port != 0);
-    let ports = if is_known { sockets.client_addresses() } else { Vec::new() };
-    let socket = sockets.file.as_ref().map(SocketFile::path);
-    let trace = AddressTrace::of(&ports, socket, state, config.forwards());
     let flash = FlashFiles::lock(config)?;
     let downtime_max = config.memory.downtime_max;
     let sources = RecordSources { options, seed, backups, clock, flash, trace, downtime_max };

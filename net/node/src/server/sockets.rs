@@ -12,7 +12,8 @@ use ringcache_worker::worker::Listener;
 
 use super::ServeError;
 use super::addresses::AddressGroup;
-use crate::config::{HttpOptions, SocketOptions};
+use super::restart::trace::AddressTrace;
+use crate::config::{Config, HttpOptions, SocketOptions};
 use crate::socket_file::{self, SocketFile};
 
 /// All sockets for clients.
@@ -62,6 +63,16 @@ impl Sockets {
             file: Some(file),
             http,
         })
+    }
+
+    /// The files that tell of other processes at these addresses.
+    pub(super) fn trace(&self, config: &Config) -> AddressTrace {
+        let state = config.process.service.state_directory.as_deref();
+        // Clients cannot know a port that the kernel has chosen.
+        let is_known = config.sockets.port.is_some_and(|port| port != 0);
+        let ports = if is_known { self.client_addresses() } else { Vec::new() };
+        let socket = self.file.as_ref().map(SocketFile::path);
+        AddressTrace::of(&ports, socket, state, config.forwards())
     }
 
     /// The addresses of the TCP ports for clients.

@@ -1,33 +1,79 @@
 //! Ends `--warm-from` at a restart. Only a running process remembers which keys clients have
-//! written or deleted, so its successor would fetch their old values. A cluster decides that for
-//! each slot.
+//! written or deleted, so its successor would fetch their old values. A running cluster decides
+//! that for each slot, but one that forms again knows nothing.
 
+use std::path::PathBuf;
+
+use ringcache_cluster::settings;
+
+use super::restart::trace::AddressTrace;
 use crate::config::Config;
 use crate::files;
+use crate::node::Node;
 
-/// Removes the upstream from `config` if an earlier process has served this node's clients. That
-/// shows in saved records, or in a note in the directory that a supervisor provides. A start by
-/// hand has no such directory, and may repeat the flag on purpose.
-pub(super) fn end_at_restart(config: &mut Config, has_saved_records: bool) {
-    let name = format!("warmed-{}", config.sockets.port.unwrap_or(0));
-    let note = config.process.service.state_directory.as_ref().map(|it| it.join(name));
-    if config.upstream.servers.is_empty() || config.cluster.is_some() {
-        _ = note.map(|note| files::remove(&note));
-        return;
+/// More than the longest list of servers.
+const NOTE_BYTES_MAX: u64 = 64 << 10;
+
+/// The file that tells later processes that this one has used `--warm-from`. Dropping it removes
+/// the file, so a start that fails leaves none.
+pub(super) struct WarmingNote(Option<PathBuf>);
+
+impl WarmingNote {
+    /// Writes the note. If an earlier process has left one, removes the upstream from `config`.
+    pub fn write(config: &mut Config, trace: &AddressTrace) -> Self {
+        let servers = match &config.cluster {
+            Some(cluster) => cluster.settings.fields.warm_from().join(","),
+            None => config.upstream.servers.join(","),
+        };
+        // A supervisor's folder belongs to one node, whose address can change.
+        let state = config.process.service.state_directory.as_ref();
+        let own = state.map(|it| it.join(format!("warmed-{}", config.sockets.port.unwrap_or(0))));
+        let is_own = own.is_some();
+        let Some(path) = own.or_else(|| trace.note_path("warmed", !servers.is_empty())) else {
+            return Self(None);
+        };
+        if servers.is_empty() {
+            _ = files::remove(&path);
+            return Self(None);
+        }
+        // In the common folder, other servers mean another cache at this address.
+        let is_same =
+            || files::read(&path, NOTE_BYTES_MAX).is_ok_and(|it| it == servers.as_bytes());
+        if is_own && path.exists() || is_same() {
+            let path = path.display();
+            end(config, &format!("an earlier process has used it. To warm anyway, remove {path}"));
+            return Self(None);
+        }
+        if let Err(error) = files::replace(&path, &servers) {
+            end(config, &format!("cannot write {}: {error}", path.display()));
+        }
+        Self(Some(path))
     }
-    let obstacle = match note {
-        Some(note) if note.exists() => {
-            Some(format!("an earlier process has used it, as {} shows", note.display()))
-        }
-        Some(note) => {
-            let written = files::replace(&note, "");
-            written.err().map(|error| format!("cannot write {}: {error}", note.display()))
-        }
-        None => None,
-    };
-    let saved = has_saved_records.then(|| "the records are those of an earlier process".to_owned());
-    if let Some(reason) = saved.or(obstacle) {
-        tracing::warn!("--warm-from is ignored, because old values could return: {reason}");
-        config.upstream.servers = Default::default();
+
+    /// Keeps the note, unless a single node has stopped and its clients have changed nothing.
+    pub fn keep_if_needed(mut self, node: &Node, has_stopped: bool) {
+        let has_writes = node.shared.upstream.as_ref().is_some_and(|it| it.report(0).has_writes);
+        self.0.take_if(|_| has_writes || !has_stopped || node.cluster.is_some());
+    }
+}
+
+impl Drop for WarmingNote {
+    fn drop(&mut self) {
+        _ = self.0.as_deref().map(files::remove);
+    }
+}
+
+/// Removes the upstream from `config`, because the records are those of an earlier process.
+pub(super) fn end_for_saved_records(config: &mut Config) {
+    if config.cluster.is_none() && !config.upstream.servers.is_empty() {
+        end(config, "the records are those of an earlier process");
+    }
+}
+
+fn end(config: &mut Config, reason: &str) {
+    tracing::warn!("--warm-from is ignored, because old values could return: {reason}");
+    config.upstream.servers = Default::default();
+    if let Some(cluster) = &mut config.cluster {
+        settings::set(&mut cluster.settings, "warm-from", "off").expect("off is a valid value");
     }
 }

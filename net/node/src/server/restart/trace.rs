@@ -89,6 +89,25 @@ impl AddressTrace {
         fs::symlink_metadata(&self.directory).is_ok_and(|it| is_private(&it))
     }
 
+    /// The path for another kind of note about the first address. `None`: clients cannot know the
+    /// address, or the folder is not usable. It is created if the note `is_needed`.
+    pub fn note_path(&self, kind: &str, is_needed: bool) -> Option<PathBuf> {
+        let (port, host) = self.addresses.first()?;
+        let is_usable =
+            if is_needed { self.create_directory() } else { self.has_private_directory() };
+        is_usable.then(|| self.directory.join(format!("{port}-{host}.{kind}")))
+    }
+
+    /// Returns whether the folder is usable, and warns otherwise.
+    fn create_directory(&self) -> bool {
+        _ = DirBuilder::new().mode(0o700).create(&self.directory);
+        let is_usable = self.has_private_directory();
+        if !is_usable {
+            warn(&self.directory, "it is missing, or other users can write to it");
+        }
+        is_usable
+    }
+
     /// Whether the file with this name is about an address that this node serves.
     fn overlaps(&self, name: &str) -> bool {
         let Some((port, host)) = name.strip_suffix(".stops").and_then(|it| it.rsplit_once('-'))
@@ -141,12 +160,8 @@ impl AddressTrace {
 
     /// Adds a stop that has saved records.
     pub fn note_stop(&self, at: u64) {
-        if self.is_in_cluster || self.addresses.is_empty() {
+        if self.is_in_cluster || self.addresses.is_empty() || !self.create_directory() {
             return;
-        }
-        _ = DirBuilder::new().mode(0o700).create(&self.directory);
-        if !self.has_private_directory() {
-            return warn(&self.directory, "it is missing, or other users can write to it");
         }
         let file = |(port, host): &(_, _)| self.directory.join(format!("{port}-{host}.stops"));
         for file in self.addresses.iter().map(file) {
@@ -189,7 +204,7 @@ fn overwrite(path: &Path, text: &str) -> std::io::Result<()> {
 fn warn(path: &Path, reason: impl std::fmt::Display) {
     tracing::warn!(
         "cannot write {}: {reason}. A start will not notice that another process has served this \
-         address since the records were saved",
+         address, and may return old values",
         path.display()
     );
 }
