@@ -52,6 +52,9 @@ pub struct CpuRowsArgs {
     /// In the CPU rows, also measure ringcached with `--io epoll`
     #[arg(long)]
     epoll: bool,
+    /// In the CPU rows, also measure ringcached as the primary of an asynchronous replica
+    #[arg(long)]
+    replica: bool,
 }
 
 /// The selected CPU rows and their programs.
@@ -82,6 +85,7 @@ impl CpuRowsArgs {
             (PeerKind::Ringcached, Some(setup.ringcached.clone())),
             (PeerKind::Memcached, Some(setup.memcached.clone())),
             (PeerKind::RingcachedEpoll, self.epoll.then(|| setup.ringcached.clone())),
+            (PeerKind::RingcachedPrimary, self.replica.then(|| setup.ringcached.clone())),
             (PeerKind::Valkey, given_or_installed(self.valkey.as_deref(), "valkey-server")?),
             (PeerKind::Pelikan, given_or_installed(self.pelikan.as_deref(), "pelikan-segcache")?),
         ];

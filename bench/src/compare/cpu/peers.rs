@@ -4,9 +4,11 @@
 use std::fs;
 use std::io::Write;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use ringcache_test_support::ports::free_port;
 use ringcache_test_support::server::{Directory, Launch, Server, ServerAddress};
+use ringcache_test_support::wait::poll;
 
 use super::loads::{CpuLoad, ServerPlacement};
 use crate::child::{pinned, start_server};
@@ -16,6 +18,8 @@ use crate::error::BenchError;
 use crate::protocol::Protocol;
 use crate::reply::ReplyPart;
 
+const FOLLOW_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// A kind of server in the CPU rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PeerKind {
@@ -23,6 +27,8 @@ pub enum PeerKind {
     Ringcached,
     /// The same with `--io epoll`.
     RingcachedEpoll,
+    /// The same with an asynchronous replica, which runs on the client's CPU and is not measured.
+    RingcachedPrimary,
     /// The reference of all ratios.
     Memcached,
     /// Valkey, with its own protocol.
@@ -49,6 +55,7 @@ pub struct RunningPeer {
     pub folder: Directory,
     /// The address for statistics.
     admin: ServerAddress,
+    _replica: Option<Server>,
 }
 
 /// A server's own counters, or their growth between two readings.
@@ -68,6 +75,7 @@ impl PeerKind {
         match self {
             PeerKind::Ringcached => "ringcached",
             PeerKind::RingcachedEpoll => "ringcached epoll",
+            PeerKind::RingcachedPrimary => "ringcached primary",
             PeerKind::Memcached => "memcached",
             PeerKind::Valkey => "valkey",
             PeerKind::Pelikan => "pelikan",
@@ -105,8 +113,31 @@ impl PeerProgram {
             PeerKind::Memcached => {}
             _ => arguments.extend(setup.extra_arguments.iter().map(String::as_str)),
         }
-        let server = start_server(&self.path, &arguments, &cpus)?;
-        Ok(RunningPeer { kind, admin: server.address().clone(), server, folder })
+        let (server, _replica) = match kind {
+            PeerKind::RingcachedPrimary => self.start_pair(&arguments, &cpus, setup.client_cpu)?,
+            _ => (start_server(&self.path, &arguments, &cpus)?, None),
+        };
+        Ok(RunningPeer { kind, admin: server.address().clone(), server, folder, _replica })
+    }
+
+    /// Starts a primary and its replica, and waits until that follows.
+    fn start_pair(
+        &self,
+        arguments: &[&str],
+        cpus: &[usize],
+        replica_cpu: usize,
+    ) -> Result<(Server, Option<Server>), BenchError> {
+        let port = free_port();
+        let start = |flag: String, cpus: &[usize]| {
+            start_server(&self.path, &[arguments, &[&flag]].concat(), cpus)
+        };
+        let primary = start(format!("--replication-port={port}"), cpus)?;
+        let replica = start(format!("--replica-of=127.0.0.1:{port}"), &[replica_cpu])?;
+        let links = || primary.connect().stat("stats replication", "links_following");
+        let workers = Some(primary.stat("threads"));
+        poll(FOLLOW_TIMEOUT, links, |links| *links == workers)
+            .map_err(|_| BenchError::InvalidRound("the replica does not follow".to_owned()))?;
+        Ok((primary, Some(replica)))
     }
 
     fn start_pelikan(
@@ -122,7 +153,7 @@ impl PeerProgram {
         let launch =
             Launch::other(self.path.clone(), folder.clone(), &[&path.to_string_lossy()], data);
         let server = Server::try_start(Launch { wrapper: pinned(cpus)?, ..launch })?;
-        Ok(RunningPeer { kind: self.kind, server, folder, admin })
+        Ok(RunningPeer { kind: self.kind, server, folder, admin, _replica: None })
     }
 }
 
