@@ -3,6 +3,7 @@
 
 use std::io::Write;
 use std::ops::Range;
+use std::os::unix::fs::MetadataExt;
 
 use ringcache_test_support::cluster::{Cluster, status};
 use ringcache_test_support::random::Random;
@@ -291,12 +292,22 @@ fn a_cluster_that_forms_again_fetches_no_deleted_key() {
     await_warmed(&nodes, 16384, 0);
     assert_eq!(nodes.node(0).connect().get("k0").as_deref(), Some("old"));
     assert_eq!(nodes.node(0).ask("delete k0"), "DELETED");
+    let port = nodes.node(0).port();
     for at in 0..2 {
         nodes.kill(at);
         std::fs::remove_dir_all(nodes.voter_directory(at)).unwrap();
     }
+    // The first node forms the cluster, and is as good as new.
+    let note = format!("-{port}-127.0.0.1.warmed");
+    let folder =
+        format!("/var/tmp/ringcache-{}", nodes.directory().path().metadata().unwrap().uid());
+    let files = std::fs::read_dir(folder).unwrap().flatten().map(|file| file.path());
+    files
+        .filter(|it| it.to_string_lossy().ends_with(&note))
+        .for_each(|it| std::fs::remove_file(it).unwrap());
     nodes.form();
     assert_eq!(nodes.json("status")["settings"]["warm-from"], "off");
     assert_eq!(nodes.node(0).connect().get("k0"), None);
-    assert!(nodes.node(0).stderr().contains("--warm-from is ignored"));
+    let warns = |at| nodes.node(at).stderr().contains("--warm-from is ignored");
+    assert_eq!([0, 1].map(warns), [false, true]);
 }

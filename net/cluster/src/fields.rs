@@ -27,6 +27,7 @@
 //! | 51 | the topology | the last epoch of a failover that may have lost writes |
 //! | 52 | settings | see `fields/site.rs` |
 //! | 53 | members; heartbeats until the member has it | the release of the program, as text |
+//! | 54 | introductions | see `fields/warming.rs` |
 
 mod locks;
 mod reads;

@@ -6,6 +6,7 @@
 //! | 34 | heartbeats | the number of slots that the sender may warm, in 16 bits |
 //! | 35 | heartbeats | a checksum of the servers that answer all workers of the sender |
 //! | 36 | heartbeats | three numbers of 64 bits for each hand-over of slots without writes |
+//! | 54 | introductions | empty: an earlier process of the sender has used `--warm-from` |
 
 use crate::format::OptionalFields;
 use crate::ids::Address;
@@ -14,6 +15,7 @@ const WARM_FROM: u16 = 33;
 const WARMABLE_SLOTS: u16 = 34;
 const ANSWERING_SERVERS: u16 = 35;
 const UNWRITTEN_HANDOVERS: u16 = 36;
+const HAS_WARMED: u16 = 54;
 
 fn list_checksum(servers: &[Address]) -> [u8; 4] {
     crc_fast::crc32_iscsi(servers.join(",").as_bytes()).to_le_bytes()
@@ -29,6 +31,14 @@ impl OptionalFields {
     pub(crate) fn set_warm_from(&mut self, servers: &[Address]) {
         let text = servers.join(",");
         self.set(WARM_FROM, Some(text.as_bytes()).filter(|text| !text.is_empty()));
+    }
+
+    pub(crate) fn has_warmed(&self) -> bool {
+        self.get(HAS_WARMED).is_some()
+    }
+
+    pub(crate) fn set_has_warmed(&mut self, has_warmed: bool) {
+        self.set(HAS_WARMED, has_warmed.then_some(&[][..]));
     }
 
     pub(crate) fn warmable_slots(&self) -> u16 {

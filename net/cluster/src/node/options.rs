@@ -27,6 +27,9 @@ pub struct NodeOptions {
     pub shared_name: Option<SharedName>,
     /// Settings of the cluster, if this node forms it.
     pub settings: Settings,
+    /// An earlier process has used `--warm-from`, and its clients may have deleted keys. A cluster
+    /// that forms with this node then begins without that setting.
+    pub has_warmed: bool,
     /// The formats that the node accepts for its cluster: those that it reads, without those above
     /// `--cluster-format`.
     pub formats: FormatRange,
@@ -49,7 +52,8 @@ impl NodeOptions {
             Founder { node, voter, address: self.address.clone(), client_port, is_witness };
         let is_located = self.profile.zone.is_some() || self.profile.is_machine_named;
         let has_fields = is_located && self.formats.newest >= format::WIDE;
-        let fields = if has_fields { self.fields(voter) } else { OptionalFields::default() };
+        let mut fields = if has_fields { self.fields(voter) } else { OptionalFields::default() };
+        fields.set_has_warmed(self.has_warmed);
         Introduction { founder, listed: self.listed.clone(), fields }
     }
 }

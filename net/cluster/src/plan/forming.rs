@@ -39,8 +39,11 @@ pub fn first_topology(cluster: ClusterId, founders: &[Founder], settings: Settin
 pub(crate) fn form(
     cluster: ClusterId,
     founders: &[(Founder, OptionalFields)],
-    settings: Settings,
+    mut settings: Settings,
 ) -> Topology {
+    if founders.iter().any(|(_, fields)| fields.has_warmed()) {
+        settings.fields.set_warm_from(&[]);
+    }
     let located = founders.iter().map(|(it, fields)| (it, Location::of(&it.address, fields)));
     let founders: &[(&Founder, Location)] = &located.take(FOUNDERS_MAX).collect::<Vec<_>>();
     let mut topology = Topology {

@@ -48,6 +48,7 @@ fn a_node_resumes_the_stored_generation_and_quiet_period() {
         is_witness: false,
         listed: vec![samples::SENDER.into()],
         settings: Settings::default(),
+        has_warmed: false,
         formats: FormatRange::RELEASED,
         probes: ringcache_cluster::PROBES_PER_ROUND,
         seed: 1,

@@ -187,6 +187,7 @@ impl World {
             is_witness: machine.is_witness,
             listed,
             settings: self.options.settings.clone(),
+            has_warmed: false,
             formats,
             probes: self.probes,
             seed,

@@ -110,6 +110,8 @@ pub struct ClusterOptions {
     /// `--replicas`, `--replication-mode`, `--min-replicas` and `--without-majority`: used only if
     /// this node forms the cluster.
     pub settings: Settings,
+    /// Whether the start has found that an earlier process has used `--warm-from`.
+    pub has_warmed: bool,
     /// The formats of this program, without those above `--cluster-format`.
     pub formats: FormatRange,
     /// `--zone`, `--machine` and `--advertise-client`.

@@ -91,6 +91,7 @@ impl OpenedCluster {
             listed: cluster.listed.clone(),
             shared_name: cluster.shared_name.filter(|_| rules.kind == ListKind::SharedName),
             settings,
+            has_warmed: cluster.has_warmed,
             formats: cluster.formats,
             probes: PROBES_PER_ROUND,
             seed: random_word(),

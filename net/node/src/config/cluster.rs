@@ -102,6 +102,7 @@ impl Config {
             listed,
             etcd,
             settings: read_settings(flags)?,
+            has_warmed: false,
             formats,
             location: location::read(flags, formats, self.memory.bytes)?,
             bound: None,

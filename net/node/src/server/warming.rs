@@ -4,8 +4,6 @@
 
 use std::path::PathBuf;
 
-use ringcache_cluster::settings;
-
 use super::restart::trace::AddressTrace;
 use crate::config::Config;
 use crate::files;
@@ -73,7 +71,5 @@ pub(super) fn end_for_saved_records(config: &mut Config) {
 fn end(config: &mut Config, reason: &str) {
     tracing::warn!("--warm-from is ignored, because old values could return: {reason}");
     config.upstream.servers = Default::default();
-    if let Some(cluster) = &mut config.cluster {
-        settings::set(&mut cluster.settings, "warm-from", "off").expect("off is a valid value");
-    }
+    config.cluster.iter_mut().for_each(|cluster| cluster.has_warmed = true);
 }
