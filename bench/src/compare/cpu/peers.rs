@@ -55,7 +55,7 @@ pub struct RunningPeer {
     pub folder: Directory,
     /// The address for statistics.
     admin: ServerAddress,
-    _replica: Option<Server>,
+    replica: Option<Server>,
 }
 
 /// A server's own counters, or their growth between two readings.
@@ -113,11 +113,11 @@ impl PeerProgram {
             PeerKind::Memcached => {}
             _ => arguments.extend(setup.extra_arguments.iter().map(String::as_str)),
         }
-        let (server, _replica) = match kind {
+        let (server, replica) = match kind {
             PeerKind::RingcachedPrimary => self.start_pair(&arguments, &cpus, setup.client_cpu)?,
             _ => (start_server(&self.path, &arguments, &cpus)?, None),
         };
-        Ok(RunningPeer { kind, admin: server.address().clone(), server, folder, _replica })
+        Ok(RunningPeer { kind, admin: server.address().clone(), server, folder, replica })
     }
 
     /// Starts a primary and its replica, and waits until that follows.
@@ -153,7 +153,7 @@ impl PeerProgram {
         let launch =
             Launch::other(self.path.clone(), folder.clone(), &[&path.to_string_lossy()], data);
         let server = Server::try_start(Launch { wrapper: pinned(cpus)?, ..launch })?;
-        Ok(RunningPeer { kind: self.kind, server, folder, admin, _replica: None })
+        Ok(RunningPeer { kind: self.kind, server, folder, admin, replica: None })
     }
 }
 
@@ -221,7 +221,16 @@ impl RunningPeer {
                 sets = 0;
             }
         }
-        Ok(())
+        self.await_replica(load.keys)
+    }
+
+    /// Waits until the replica has the key with this number, so that no round pays for the fill.
+    fn await_replica(&self, number: u64) -> Result<(), BenchError> {
+        let Some(replica) = &self.replica else { return Ok(()) };
+        let has_key = || replica.ask(&format!("mg memtier-{number}")) == "HD";
+        poll(FOLLOW_TIMEOUT, has_key, |has_key| *has_key)
+            .map(drop)
+            .map_err(|_| BenchError::InvalidRound("the replica does not catch up".to_owned()))
     }
 
     /// A connection for [`RunningPeer::counts`].
