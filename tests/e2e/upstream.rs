@@ -217,6 +217,28 @@ fn a_node_that_nobody_has_written_to_warms_again() {
 }
 
 #[test]
+fn a_delete_after_a_warm_restart_outlasts_the_memory_file() {
+    let upstream = Server::ringcached(&["-t", "1"]);
+    assert_eq!(upstream.ask("set key 0 0 3\r\nold"), "STORED");
+    let (address, folder) = (format!("127.0.0.1:{}", upstream.port()), Directory::create());
+    let memory = folder.path().join("memory").display().to_string();
+    let mut node =
+        start_on_fixed_port(&["-t", "1", "-m", "16", "-e", &memory, "--warm-from", &address]);
+    node.signal("USR1");
+    node.wait();
+    node.restart();
+    assert_eq!(node.ask("delete key"), "NOT_FOUND");
+    node.signal("USR1");
+    node.wait();
+    for file in [memory.clone(), memory + ".meta"] {
+        std::fs::remove_file(file).unwrap();
+    }
+    node.restart();
+    await_that("the node warns", || node.stderr().contains("an earlier process has used it"));
+    assert_eq!(node.ask("get key"), "END");
+}
+
+#[test]
 fn concurrent_misses_share_one_fetch() {
     let upstream = Stub::start(Stub::SPEAKS_META);
     let node = start_with_upstream(upstream.port, &["-c", "1200"]);

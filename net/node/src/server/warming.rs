@@ -50,7 +50,8 @@ impl WarmingNote {
 
     /// Keeps the note, unless a single node has stopped and its clients have changed nothing.
     pub fn keep_if_needed(mut self, node: &Node, has_stopped: bool) {
-        let has_writes = node.shared.upstream.as_ref().is_some_and(|it| it.report(0).has_writes);
+        // A node that has ignored the flag does not track writes.
+        let has_writes = node.shared.upstream.as_ref().is_none_or(|it| it.report(0).has_writes);
         self.0.take_if(|_| has_writes || !has_stopped || node.cluster.is_some());
     }
 }
