@@ -348,8 +348,8 @@ impl Extents {
         extents.skip_while(move |(_, extent)| extent.sequence < sequence)
     }
 
-    /// The extent after the one with this id and sequence; `None` if that has left its id or is the
-    /// last one.
+    /// The next extent in the log. `None`: there is none, or `id` no longer refers to the extent
+    /// with this sequence.
     #[inline]
     pub(crate) fn successor(&self, id: ExtentId, sequence: u64) -> Option<ExtentId> {
         self.table.get(id.0).filter(|it| it.sequence == sequence)?.in_log.next().map(ExtentId)

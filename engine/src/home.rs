@@ -70,7 +70,8 @@ impl LogOrder<'_> {
         slab.into_iter().chain(extent).min().map(|(_, home)| self.get(home))
     }
 
-    /// Like [`LogOrder::first_from`] for the next sequence. A run of extents needs no search.
+    /// The first part after the one with this home and sequence. Cost: O(1) between consecutive
+    /// extents, otherwise O(log n).
     #[inline]
     pub(crate) fn first_after(self, home: Home, sequence: u64) -> Option<LogPart> {
         if let Home::Extent(id) = home

@@ -60,7 +60,7 @@ fn silent_uploads_release_their_memory() {
 }
 
 /// Goal: a client is not silent or idle while the kernel collects its value. Method: it sends a
-/// little all the time, until a silent one has been closed.
+/// part every 10 ms, until a silent one has been closed.
 #[test]
 fn a_slow_upload_survives_while_silent_ones_are_closed() {
     let server = Server::ringcached(&["-m", "64", "-t", "1", "-o", "idle_timeout=4"]);

@@ -297,7 +297,7 @@ fn a_cluster_that_forms_again_fetches_no_deleted_key() {
         nodes.kill(at);
         std::fs::remove_dir_all(nodes.voter_directory(at)).unwrap();
     }
-    // The first node forms the cluster, and is as good as new.
+    // The first node forms the cluster. Without its note, it acts like a new machine.
     let note = format!("-{port}-127.0.0.1.warmed");
     let folder =
         format!("/var/tmp/ringcache-{}", nodes.directory().path().metadata().unwrap().uid());

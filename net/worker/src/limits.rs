@@ -53,7 +53,7 @@ pub const ACCEPTS_PER_TURN: usize = 16;
 pub const TRANSFERRED_BYTES_MIN: usize = 1024;
 /// How long a client may be silent while others need the memory that it uses, in ticks of 256 ms.
 pub const SILENT_TICKS: u32 = 4;
-/// The same as a time.
+/// [`SILENT_TICKS`] as a duration.
 pub const SILENT_TIME: Duration = Duration::from_millis(256 * SILENT_TICKS as u64);
 /// Connections that are checked for silence in one turn.
 pub const HOLDERS_PER_TURN: usize = 64;

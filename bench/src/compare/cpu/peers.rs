@@ -27,7 +27,7 @@ pub enum PeerKind {
     Ringcached,
     /// The same with `--io epoll`.
     RingcachedEpoll,
-    /// The same with an asynchronous replica, which runs on the client's CPU and is not measured.
+    /// Ringcached with an asynchronous replica, which runs on the client's CPU and is not measured.
     RingcachedPrimary,
     /// The reference of all ratios.
     Memcached,
@@ -120,7 +120,7 @@ impl PeerProgram {
         Ok(RunningPeer { kind, admin: server.address().clone(), server, folder, replica })
     }
 
-    /// Starts a primary and its replica, and waits until that follows.
+    /// Starts a primary and its replica, and waits until all links are following.
     fn start_pair(
         &self,
         arguments: &[&str],

@@ -65,7 +65,7 @@ impl Sockets {
         })
     }
 
-    /// The files that tell of other processes at these addresses.
+    /// The files in which earlier processes have recorded their use of these addresses.
     pub(super) fn trace(&self, config: &Config) -> AddressTrace {
         let state = config.process.service.state_directory.as_deref();
         // Clients cannot know a port that the kernel has chosen.

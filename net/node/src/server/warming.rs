@@ -1,6 +1,6 @@
 //! Ends `--warm-from` at a restart. Only a running process remembers which keys clients have
 //! written or deleted, so its successor would fetch their old values. A running cluster decides
-//! that for each slot, but one that forms again knows nothing.
+//! that for each slot, but one that forms again has no record of earlier writes.
 
 use std::path::PathBuf;
 
@@ -9,11 +9,11 @@ use crate::config::Config;
 use crate::files;
 use crate::node::Node;
 
-/// More than the longest list of servers.
+/// The note contains the list of servers, which is always shorter than this.
 const NOTE_BYTES_MAX: u64 = 64 << 10;
 
-/// The file that tells later processes that this one has used `--warm-from`. Dropping it removes
-/// the file, so a start that fails leaves none.
+/// A file that records that this process has used `--warm-from`. Dropping the value removes the
+/// file, so a start that fails leaves none.
 pub(super) struct WarmingNote(Option<PathBuf>);
 
 impl WarmingNote {
@@ -34,7 +34,7 @@ impl WarmingNote {
             _ = files::remove(&path);
             return Self(None);
         }
-        // In the common folder, other servers mean another cache at this address.
+        // In `/var/tmp`, a note with other servers belongs to an unrelated use of the address.
         let is_same =
             || files::read(&path, NOTE_BYTES_MAX).is_ok_and(|it| it == servers.as_bytes());
         if is_own && path.exists() || is_same() {

@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 
 use super::{kernel_release, kernel_version, sockets};
 
-/// Earlier kernels can wait for the mark although the sender has run out of window.
+/// A precaution: a kernel that waited for the mark with a full receive window would stall a client.
 static IS_RELIABLE: LazyLock<bool> =
     LazyLock::new(|| kernel_version(&kernel_release()) >= Some((6, 1)));
 

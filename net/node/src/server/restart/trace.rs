@@ -89,8 +89,8 @@ impl AddressTrace {
         fs::symlink_metadata(&self.directory).is_ok_and(|it| is_private(&it))
     }
 
-    /// The path for another kind of note about the first address. `None`: clients cannot know the
-    /// address, or the folder is not usable. It is created if the note `is_needed`.
+    /// The path of a file about the first address, with the extension `kind`. Creates the folder if
+    /// the file `is_needed`. `None`: the kernel has chosen the port, or the folder is not usable.
     pub fn note_path(&self, kind: &str, is_needed: bool) -> Option<PathBuf> {
         let (port, host) = self.addresses.first()?;
         let is_usable =

@@ -2,7 +2,7 @@
 //!
 //! A value arrives in parts of a few packets, and a turn for each part costs more than copying it.
 //! The low-water mark of a socket must never exceed the bytes that its client still has to send.
-//! So every receive notes them, and the end of the turn adjusts the mark.
+//! So every receive records that number, and the mark is adjusted at the end of the turn.
 
 use crate::limits::{LOW_WATER_BYTES_MAX, LOW_WATER_BYTES_MIN};
 
@@ -31,7 +31,7 @@ impl LowWater {
         self.wanted != self.bytes && !std::mem::replace(&mut self.is_queued, true)
     }
 
-    /// Passes a changed mark to `set`, which returns whether the socket has taken it.
+    /// Passes a changed mark to `set`, which returns whether the socket has accepted it.
     pub fn adjust(&mut self, set: impl FnOnce(u32) -> bool) {
         self.is_queued = false;
         if self.wanted != self.bytes && set(self.wanted.max(1)) {

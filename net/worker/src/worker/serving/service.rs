@@ -464,7 +464,7 @@ fn start_receiving(connection: &mut Connection, lacks_buffers: bool, driver: &mu
     connection.receiving = Receiving::On;
 }
 
-/// Whether data has arrived within `time` that the low-water mark may hide from the worker.
+/// Whether the socket has a raised low-water mark, and has received data within the last `time`.
 pub fn has_hidden_input(connection: &Connection, time: Duration) -> bool {
     connection.low_water.is_raised()
         && sys::time_without_data(connection.socket.as_fd()).is_ok_and(|quiet| quiet <= time)
