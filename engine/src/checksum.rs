@@ -7,8 +7,6 @@ mod x86;
 
 use crc_fast::{CrcAlgorithm, Digest};
 
-pub(crate) use combine::combine;
-
 /// Starting at this length, the library is faster on processors with wide vectors.
 #[cfg(target_arch = "x86_64")]
 const LIBRARY_BYTES_MIN: usize = 2048;
@@ -31,6 +29,16 @@ pub fn crc32c_append(crc: u32, bytes: &[u8]) -> u32 {
     let mut digest = Digest::new_with_init_state(CrcAlgorithm::Crc32Iscsi, u64::from(!crc));
     digest.update(bytes);
     digest.finalize() as u32
+}
+
+/// The CRC32C of two parts, from the checksum of each. Cost: a few multiplications.
+#[inline]
+pub(crate) fn combine(first: u32, second: u32, second_bytes: u32) -> u32 {
+    #[cfg(target_arch = "x86_64")]
+    if let Some(shifted) = x86::shift(first, second_bytes) {
+        return shifted ^ second;
+    }
+    combine::combine(first, second, second_bytes)
 }
 
 /// Copies `source` to `target`, which has the same length. Returns the CRC32C of earlier bytes,

@@ -292,7 +292,7 @@ pub(crate) fn build(
     let shared = Arc::new(Shared {
         pool: Pool::new(slab_bytes, options.shards, options.memory_bytes, contents.free, used),
         turns: Turns::new(usize::from(readers)),
-        pins: words((arena.bytes() >> medium_bytes_max.ilog2()) as usize + 1)?,
+        pins: words(2 * ((arena.bytes() >> medium_bytes_max.ilog2()) as usize + 1))?,
         pinned: AtomicU64::new(0),
         slab_ids: words(slabs)?,
         shards,

@@ -63,6 +63,8 @@ pub const SLAB_BYTES_MEDIUM: u32 = 128 * 1024;
 pub(crate) const SLAB_RECORD_BYTES_MAX: u64 = 1536;
 /// A longer record is always large: its value is received and sent without a copy.
 pub(crate) const MEDIUM_RECORD_BYTES_MAX: u64 = 16 * 1024;
+/// A log cursor copies a shorter value, because another piece in a send would cost more.
+pub(crate) const IN_PLACE_VALUE_BYTES_MIN: usize = 6000;
 /// Largest mapping in bytes: a location has 40 bits and counts in units of 4 bytes.
 pub const ARENA_BYTES_MAX: u64 = 4 << 40;
 /// If the clocks of two nodes differ by fewer seconds than this, they are treated as equal, so that

@@ -26,6 +26,7 @@
 //! docs/decisions/0014-log-as-stream.md gives the reasons.
 
 mod flash;
+mod progress;
 mod reading;
 
 use std::mem;
@@ -34,9 +35,11 @@ use std::sync::Arc;
 use crate::hash::SlotSpan;
 use crate::home::Home;
 use crate::log::flash::FlashCopy;
+use crate::log::progress::{Backlog, OpenSlab, Tail};
 use crate::log::reading::{ReadStep, RecordFilter};
 use crate::reader::{PinnedValue, RecordRef};
 use crate::record::{Draft, RecordView, SourceLosses};
+use crate::send_buffer::SendBuffer;
 use crate::shard::{LogEnd, Shard, SlotClear};
 use crate::time::Now;
 use crate::version::Version;
@@ -124,37 +127,6 @@ pub struct LogCursor {
     verifies_next_large: bool,
     /// Identifies a follower that confirms what it has read.
     confirming: Option<Arc<()>>,
-}
-
-/// The log up to the start of the cursor.
-#[derive(Clone, Debug, Default)]
-struct Backlog {
-    /// The slab to read next, and how far it has been read.
-    sequence: u64,
-    read_to: u64,
-    /// The end of the log at the start.
-    end: LogEnd,
-}
-
-/// The log since the start of the cursor.
-#[derive(Clone, Debug, Default)]
-struct Tail {
-    /// Slabs that are still open or not fully read, in log order: at most one per class and queue,
-    /// plus those sealed since the last step.
-    open: Vec<OpenSlab>,
-    /// The first slab that has not been read.
-    frontier: u64,
-    /// The slab in which the last step ended, where the next one starts. Otherwise a large record,
-    /// which needs a step for itself, could wait indefinitely while small records keep arriving in
-    /// other slabs.
-    stopped_in: u64,
-}
-
-#[derive(Clone, Copy, Debug)]
-struct OpenSlab {
-    home: Home,
-    sequence: u64,
-    read_to: u64,
 }
 
 impl LogCursor {
@@ -277,13 +249,39 @@ impl LogCursor {
         bytes: usize,
         out: &mut Vec<u8>,
     ) -> LogStep {
+        let mut buffer = SendBuffer::default();
+        buffer.bytes = mem::take(out);
+        let step = self.step(shard, now, (bytes, false), &mut buffer);
+        *out = buffer.bytes;
+        step
+    }
+
+    /// Like [`LogCursor::read`], but values of some kilobytes are pinned instead of copied.
+    pub fn read_in_place(
+        &mut self,
+        shard: &mut Shard,
+        now: Now,
+        bytes: usize,
+        out: &mut SendBuffer,
+    ) -> LogStep {
+        shard.owner.heaps.allow_medium_pins();
+        self.step(shard, now, (bytes, true), out)
+    }
+
+    fn step(
+        &mut self,
+        shard: &mut Shard,
+        now: Now,
+        (bytes, pins_values): (usize, bool),
+        out: &mut SendBuffer,
+    ) -> LogStep {
         self.begin(shard);
         let before = out.len();
-        self.emit_flush(shard, out);
+        self.emit_flush(shard, &mut out.bytes);
         let is_full_copy = self.position == Version::ZERO;
         let is_for_site = self.has_replaced_deletes && shard.owner.site.is_some();
         if is_for_site && is_full_copy && !mem::replace(&mut self.has_announced_losses, true) {
-            losses_of(shard).append_to(out);
+            losses_of(shard).append_to(&mut out.bytes);
         }
         let (above, origins, slots) = (self.position, self.origins, self.slots);
         let filter = RecordFilter {
@@ -296,6 +294,7 @@ impl LogCursor {
             is_own_position: self.is_own_position,
             is_full_copy,
             confirms: self.confirming.is_some(),
+            pins_values,
         };
         let mut reading = ReadStep::new(shard, filter, now, before, bytes, out);
         self.reads_tail_first = !self.reads_tail_first;
@@ -329,7 +328,7 @@ impl LogCursor {
         }
         let Some(step) = step else {
             if is_for_site && is_full_copy {
-                losses_of(shard).append_to(out);
+                losses_of(shard).append_to(&mut out.bytes);
             }
             (self.position, self.flash, self.is_own_position) = (self.reached, None, true);
             return LogStep::CaughtUp(self.position);
@@ -405,83 +404,4 @@ impl LogCursor {
 fn losses_of(shard: &Shard) -> SourceLosses {
     let untracked = shard.owner.untracked_with_sources(&shard.shared);
     SourceLosses { untracked, forgotten: shard.forgotten() }
-}
-
-impl Backlog {
-    fn read(&mut self, reading: &mut ReadStep<'_>) -> Option<LogStep> {
-        reading.enter_backlog();
-        while let Some(part) = reading.log().first_from(self.sequence) {
-            let sequence = part.sequence;
-            if sequence >= self.end.until {
-                break;
-            }
-            if sequence != self.sequence {
-                (self.sequence, self.read_to) = (sequence, 0);
-            }
-            let end = self.end.filled(sequence).unwrap_or(part.filled);
-            if reading.may_have_new_records(part.home)
-                && let Some(step) = reading.read_part(part, &mut self.read_to, end)
-            {
-                return Some(step);
-            }
-            (self.sequence, self.read_to) = (sequence + 1, 0);
-        }
-        self.sequence = self.end.until;
-        None
-    }
-
-    fn is_read(&self) -> bool {
-        self.sequence == self.end.until
-    }
-}
-
-impl Tail {
-    fn read(&mut self, reading: &mut ReadStep<'_>) -> Option<LogStep> {
-        reading.enter_tail();
-        let stopped_in = self.open.iter_mut().find(|open| open.sequence == self.stopped_in);
-        if let Some(step) = stopped_in.and_then(|open| open.read(reading)) {
-            return Some(step);
-        }
-        loop {
-            for open in &mut self.open {
-                if let Some(step) = open.read(reading) {
-                    self.stopped_in = open.sequence;
-                    return Some(step);
-                }
-            }
-            let log = reading.log();
-            let last = self.open.last().copied().filter(|it| it.sequence + 1 == self.frontier);
-            self.open
-                .retain(|open| log.find(open.home, open.sequence).is_some_and(|it| it.is_open));
-            if self.frontier == log.slabs.next_sequence() {
-                return None;
-            }
-            let next = last.map_or_else(
-                || log.first_from(self.frontier),
-                |last| log.first_after(last.home, last.sequence),
-            );
-            let Some(part) = next else {
-                self.frontier = log.slabs.next_sequence();
-                return None;
-            };
-            self.frontier = part.sequence + 1;
-            self.open.push(OpenSlab { home: part.home, sequence: part.sequence, read_to: 0 });
-        }
-    }
-
-    /// Whether everything written so far has been read.
-    fn is_read(&self, shard: &Shard) -> bool {
-        let log = shard.owner.log_order();
-        let is_read = |open: &OpenSlab| {
-            log.find(open.home, open.sequence).is_none_or(|part| part.filled == open.read_to)
-        };
-        self.frontier == log.slabs.next_sequence() && self.open.iter().all(is_read)
-    }
-}
-
-impl OpenSlab {
-    fn read(&mut self, reading: &mut ReadStep<'_>) -> Option<LogStep> {
-        let part = reading.log().find(self.home, self.sequence)?;
-        reading.read_part(part, &mut self.read_to, part.filled)
-    }
 }

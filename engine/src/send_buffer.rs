@@ -1,6 +1,6 @@
 //! Replies of one connection that have not been sent.
 //!
-//! Small replies are encoded into one buffer. A large value is not copied: it stays pinned in the
+//! Small replies are encoded into one buffer. A long value is not copied: it stays pinned in the
 //! engine's memory, and only its position in the byte stream is stored.
 //!
 //! ```text
@@ -13,6 +13,7 @@ use std::collections::VecDeque;
 use std::iter;
 use std::ops::Range;
 
+use crate::checksum::crc32c_append;
 use crate::limits::OUTPUT_BYTES_HIGH;
 use crate::reader::PinnedValue;
 
@@ -92,6 +93,19 @@ impl SendBuffer {
         });
         let tail_start = self.pinned.back().map_or(0, |pinned| pinned.at);
         parts.chain(iter::once(&self.bytes[tail_start..]))
+    }
+
+    /// The length and the CRC32C of everything after the offset `start` in [`SendBuffer::bytes`].
+    /// A pinned record counts as it was stored, so the checksum does not match if it is corrupted.
+    /// Cost: one pass over the encoded bytes; such a record's value is not read.
+    pub fn measure_after(&self, start: usize) -> (usize, u32) {
+        let first = self.pinned.partition_point(|pinned| pinned.at <= start);
+        let (mut from, mut length, mut crc) = (start, self.bytes.len() - start, 0);
+        for PinnedSegment { at, value } in self.pinned.range(first..) {
+            crc = value.crc32c_after(crc32c_append(crc, &self.bytes[from..*at]));
+            (from, length) = (*at, length + value.bytes().len());
+        }
+        (length, crc32c_append(crc, &self.bytes[from..]))
     }
 
     /// Number of unsent bytes, including pinned values.

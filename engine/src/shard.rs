@@ -128,7 +128,7 @@ pub(crate) struct Owner {
     pub(crate) slabs: Slabs,
     pub(crate) extents: Extents,
     pub(crate) clock: VersionClock,
-    heaps: ShardHeaps,
+    pub(crate) heaps: ShardHeaps,
     compactor: Compactor,
     reclaimer: Reclaimer,
     retired: RetiredMemory,

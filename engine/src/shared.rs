@@ -98,7 +98,8 @@ pub(crate) struct Shared {
     pub(crate) arena: Arena,
     pub(crate) pool: Pool,
     pub(crate) turns: Turns,
-    /// The number of sends that are reading from a large record: see [`Shared::pins_at`].
+    /// The numbers of sends that read from extents: [`Shared::pins_at`] and
+    /// [`Shared::medium_pins_at`], side by side.
     pub(crate) pins: AtomicU32Array,
     /// Total bytes of pinned records.
     pub(crate) pinned: AtomicU64,
@@ -178,7 +179,13 @@ impl Shared {
     /// the arena.
     #[inline]
     pub(crate) fn pins_at(&self, offset: u64) -> &AtomicU32 {
-        &self.pins.as_slice()[(offset >> self.medium_bytes_max.ilog2()) as usize]
+        &self.pins.as_slice()[2 * (offset >> self.medium_bytes_max.ilog2()) as usize]
+    }
+
+    /// The count of pins for all medium records that start in the same part as the one at `offset`.
+    #[inline]
+    pub(crate) fn medium_pins_at(&self, offset: u64) -> &AtomicU32 {
+        &self.pins.as_slice()[2 * (offset >> self.medium_bytes_max.ilog2()) as usize + 1]
     }
 
     /// The shortest hole that is returned to the kernel while there is a choice. Shorter gaps would
@@ -274,6 +281,11 @@ impl Shared {
     /// Whether a send still reads from the large record at `offset`.
     pub(crate) fn is_pinned(&self, offset: u64) -> bool {
         self.pins_at(offset).load(Ordering::Acquire) != 0
+    }
+
+    /// Whether a send may still read from the record at `offset`, whatever its size.
+    pub(crate) fn may_be_pinned(&self, offset: u64) -> bool {
+        self.is_pinned(offset) || self.medium_pins_at(offset).load(Ordering::Acquire) != 0
     }
 
     /// Whether a shard has yet to free the memory of flushed records or of holes, or any memory at

@@ -4,6 +4,8 @@
 mod harness;
 
 use harness::{Node, Random};
+use ringcache_engine::checksum::crc32c;
+use ringcache_engine::send_buffer::SendBuffer;
 use ringcache_engine::{
     Delete, EngineOptions, Expiry, KeyHash, LogCursor, LogStep, Lookup, Op, Receive, ShardStats,
     Status, Store, Version, Write,
@@ -224,6 +226,36 @@ fn a_cursor_finds_records_that_have_moved() {
     assert!(total(&primary, |stats| stats.records_moved) > 500);
     while !copy(&mut primary, &mut replica) {}
     assert!((0..10_000).all(|number| replica.get(&name(number)) == primary.get(&name(number))));
+}
+
+/// Method: a second cursor copies the same records. Then all keys are overwritten until their
+/// memory would have been reused.
+#[test]
+fn a_batch_keeps_its_values_in_place_until_it_is_dropped() {
+    let options = EngineOptions { memory_bytes: 64 << 20, ..EngineOptions::default() };
+    let (mut node, mut random) = (Node::open(&options), Random(5));
+    for number in 0..500 {
+        let value = value(number, 1 + random.below(16_000));
+        let store = Store::set(value, (number % 2) as u32, Expiry::NEVER);
+        assert_eq!(node.apply(&name(number), Op::Store(store)).status, Status::Stored);
+    }
+    let (mut copied, mut batch) = (Vec::new(), SendBuffer::default());
+    batch.push(b"earlier");
+    let (shard, now) = (&mut node.shards[0], node.now);
+    LogCursor::new(Version::ZERO).read(shard, now, 64 << 20, &mut copied);
+    LogCursor::new(Version::ZERO).read_in_place(shard, now, 64 << 20, &mut batch);
+    let pinned = batch.pinned_bytes() as u64;
+    assert!(pinned > 3 << 20 && batch.bytes.len() < 1 << 20, "{pinned} bytes are pinned");
+    assert_eq!(batch.measure_after(7), (copied.len(), crc32c(&copied)));
+
+    (0..2_000).for_each(|round| set(&mut node, round % 500, 1 + random.below(16_000)));
+    assert!(batch.pieces().collect::<Vec<_>>().concat()[7..] == copied);
+    (0..500).for_each(|number| delete(&mut node, number));
+    (0..1_000).for_each(|_| node.maintain());
+    assert!(node.engine.memory_used() > pinned);
+    drop(batch);
+    (0..1_000).for_each(|_| node.maintain());
+    assert!(node.engine.memory_used() < pinned / 2, "{} bytes", node.engine.memory_used());
 }
 
 /// Workers receive into the heap of a shard whose owner evicts, joins holes and releases pages.

@@ -118,6 +118,27 @@ fn a_corrupted_large_record_does_not_stop_replication() {
     assert!(records(&replica).len() > 400);
 }
 
+/// The checksum of a batch is derived from those of its long records, so it does not match either.
+#[test]
+fn a_corrupted_record_that_is_sent_in_place_does_not_stop_replication() {
+    let directory = Directory::create();
+    let memory = directory.path().join("memory");
+    let primary = Server::primary(&[&in_file(&memory)[..6], &["--scrub-seconds", "0"]].concat());
+    let mut connection = primary.connect();
+    for (key, text) in [("before", ""), ("victim", VALUE), ("after", "")] {
+        assert_eq!(connection.ask(&format!("set {key} 0 0 7000\r\n{text:x<7000}")), "STORED");
+    }
+    damage(&memory, 0);
+    let replica = Server::replica_of(primary.replication_port(), &["-t", "1"]);
+    await_that("the others arrive", || records(&replica).len() == 2);
+    assert!(!records(&replica).contains_key("victim"));
+    let stat = |name| replica.connect().stat("stats replication", name);
+    assert_eq!(
+        ["damaged_batches", "damaged_records"].map(stat),
+        ["1", "1"].map(|it| Some(it.into()))
+    );
+}
+
 #[test]
 fn a_backup_reports_a_corrupted_record_and_the_next_succeeds() {
     let directory = Directory::create();

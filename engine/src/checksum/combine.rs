@@ -26,7 +26,7 @@ static POWERS: [[u32; 256]; 4] = {
 
 /// CRC32C of `first` followed by `second`, which is `second_bytes` long. Cost: a few hundred
 /// instructions.
-pub(crate) fn combine(first: u32, second: u32, second_bytes: u32) -> u32 {
+pub(super) fn combine(first: u32, second: u32, second_bytes: u32) -> u32 {
     powers_of(second_bytes).fold(first, multiply) ^ second
 }
 
@@ -61,6 +61,8 @@ mod tests {
             let combined =
                 combine(crc32c::crc32c(first), crc32c::crc32c(second), second.len() as u32);
             assert_eq!(combined, crc32c::crc32c(&bytes), "cut at {cut}");
+            let length = second.len() as u32;
+            assert_eq!(crate::checksum::combine(7, 9, length), combine(7, 9, length));
         }
         let long = vec![0; 17 << 20];
         let combined = combine(7, crc32c::crc32c(&long), long.len() as u32);

@@ -40,6 +40,22 @@ pub(super) fn copy(crc: u32, target: &mut [u8], source: &[u8]) -> Option<u32> {
     is_supported().then(|| unsafe { copy_blocks(crc, target, source) })
 }
 
+/// The part of a checksum that `crc` contributes if `bytes` follow; `None` as above.
+#[inline]
+pub(super) fn shift(crc: u32, bytes: u32) -> Option<u32> {
+    // SAFETY: the processor has both features.
+    is_supported().then(|| unsafe { shift_by(crc, bytes) })
+}
+
+#[inline]
+#[target_feature(enable = "sse4.2,pclmulqdq")]
+fn shift_by(mut crc: u32, bytes: u32) -> u32 {
+    for power in powers_of(bytes) {
+        crc = multiply(crc, power);
+    }
+    crc
+}
+
 #[target_feature(enable = "sse4.2,pclmulqdq")]
 fn copy_blocks(crc: u32, target: &mut [u8], source: &[u8]) -> u32 {
     assert_eq!(target.len(), source.len());
@@ -89,10 +105,7 @@ fn add_streams(state: u32, target: &[u8], source: &[u8]) -> u32 {
     }
     let mut state = states[0] as u32;
     for next in &states[1..] {
-        for power in powers_of((count * LINE_BYTES) as u32) {
-            state = multiply(state, power);
-        }
-        state ^= *next as u32;
+        state = shift_by(state, (count * LINE_BYTES) as u32) ^ *next as u32;
     }
     state
 }

@@ -4,15 +4,17 @@ use crate::flash::FlashTier;
 use crate::hash::SlotSpan;
 use crate::home::{Home, LogOrder, LogPart};
 use crate::limits::{
-    SCAN_BYTES_MIN, SCAN_BYTES_OF_SLOTS, SLAB_RECORD_BYTES_MAX, TOUCH_ALONE_SECONDS,
+    IN_PLACE_VALUE_BYTES_MIN, SCAN_BYTES_MIN, SCAN_BYTES_OF_SLOTS, SLAB_RECORD_BYTES_MAX,
+    TOUCH_ALONE_SECONDS,
 };
 use crate::log::{LargeRecord, LogStep};
 use crate::memory::LINE_BYTES;
-use crate::reader::RecordRef;
+use crate::reader::{PinnedValue, RecordRef};
 use crate::record::{
-    Draft, ExpiryChange, Location, RecordKind, RecordView, Shape, TOKEN_LATE, TOKEN_LOST,
-    TOKEN_ON_WIRE, TOKEN_REPLACED, TOKEN_RESTORED, token_after_expiry,
+    Draft, ExpiryChange, Location, RECORD_ALIGN, RecordKind, RecordView, Shape, TOKEN_LATE,
+    TOKEN_LOST, TOKEN_ON_WIRE, TOKEN_REPLACED, TOKEN_RESTORED, token_after_expiry,
 };
+use crate::send_buffer::SendBuffer;
 use crate::shard::{Owner, Shard};
 use crate::shared::Shared;
 use crate::time::Now;
@@ -40,6 +42,8 @@ pub(super) struct RecordFilter {
     pub(super) is_full_copy: bool,
     /// The follower confirms its records, so it has those that were moved with `TOKEN_SENT`.
     pub(super) confirms: bool,
+    /// Whether long values are pinned instead of copied.
+    pub(super) pins_values: bool,
 }
 
 /// The input, output and limits of one step.
@@ -54,7 +58,7 @@ pub(super) struct ReadStep<'a> {
     late: u8,
     flushed: Version,
     now: Now,
-    out: &'a mut Vec<u8>,
+    out: &'a mut SendBuffer,
     /// Length of `out` before this step, and the length at which the step ends.
     before: usize,
     end_len: usize,
@@ -74,7 +78,7 @@ impl<'a> ReadStep<'a> {
         now: Now,
         before: usize,
         bytes: usize,
-        out: &'a mut Vec<u8>,
+        out: &'a mut SendBuffer,
     ) -> Self {
         let (flushed, end_len) = (shard.flushed(), before.saturating_add(bytes));
         let least =
@@ -198,7 +202,7 @@ impl<'a> ReadStep<'a> {
                 if self.out.len() >= self.end_len {
                     return Some(LogStep::Full);
                 }
-                view.copy_replaced_to(self.now, self.out);
+                view.copy_replaced_to(self.now, &mut self.out.bytes);
             }
             // Only the header of a record that is passed over is read.
             self.left = self.left.saturating_sub(bytes.min(SLAB_RECORD_BYTES_MAX));
@@ -228,11 +232,11 @@ impl<'a> ReadStep<'a> {
                 false => self.parts().0.clock.stamp_of(view.version(), view.explicit_cas()),
             };
             Draft { token, explicit_cas, ..Draft::tombstone(view.version(), view.key(), self.now) }
-                .append_to(self.out);
+                .append_to(&mut self.out.bytes);
             return None;
         }
         if view.is_held_lock() {
-            view.copy_lock_to(self.now, self.out);
+            view.copy_lock_to(self.now, &mut self.out.bytes);
             return None;
         }
         let is_large = view.total() as u64 > self.shard.shared.medium_bytes_max;
@@ -243,12 +247,29 @@ impl<'a> ReadStep<'a> {
             return Some(LogStep::Full);
         }
         if let Some(touch) = touch {
-            touch.copy_to(self.out);
+            touch.copy_to(&mut self.out.bytes);
         }
         if large.is_none() {
-            view.copy_to(self.out);
+            self.append(view);
         }
         large.map(LogStep::Large)
+    }
+
+    /// Appends a record that is not large.
+    #[inline]
+    fn append(&mut self, view: RecordView<'_>) {
+        let shared = &self.shard.shared;
+        if self.filter.pins_values
+            && view.value().len() >= IN_PLACE_VALUE_BYTES_MIN
+            && view.is_in(&shared.arena)
+            && shared.is_in_heap(view.location().offset())
+        {
+            view.copy_head_to(&mut self.out.bytes);
+            self.out.push_pinned(PinnedValue::of_medium(shared, view));
+            self.out.push(&[0; RECORD_ALIGN][..usize::from(view.padding())]);
+        } else {
+            view.copy_to(&mut self.out.bytes);
+        }
     }
 
     /// The record to return for a record in the log, or `None` if it is not new to the follower.

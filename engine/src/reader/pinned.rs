@@ -1,18 +1,23 @@
-//! Large values that stay valid after the turn in which they were found.
+//! Values that stay valid after the turn in which they were found.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use crate::checksum::crc32c_append;
 use crate::flash::FlashBuffer;
 use crate::record::{Location, RECORD_ALIGN, RecordView};
 use crate::shared::Shared;
 
-/// A large value whose memory is not reused until this is dropped. Independent of turns and
-/// threads.
+/// A value whose memory is not reused until this is dropped. Independent of turns and threads.
 pub struct PinnedValue(PinnedMemory);
 
 enum PinnedMemory {
     Extent {
+        shared: Arc<Shared>,
+        location: Location,
+    },
+    /// A medium record in a batch of a log cursor. The link bounds their number.
+    Medium {
         shared: Arc<Shared>,
         location: Location,
     },
@@ -29,6 +34,12 @@ impl PinnedValue {
             shared.pinned.fetch_add(view.total() as u64, Ordering::Relaxed);
         }
         Self(PinnedMemory::Extent { shared: Arc::clone(shared), location: view.location() })
+    }
+
+    /// Pins a medium record in an extent. Only the owner of its shard may do that.
+    pub(crate) fn of_medium(shared: &Arc<Shared>, view: RecordView<'_>) -> Self {
+        shared.medium_pins_at(view.location().offset()).fetch_add(1, Ordering::Relaxed);
+        Self(PinnedMemory::Medium { shared: Arc::clone(shared), location: view.location() })
     }
 
     pub(super) fn of_value(shared: &Arc<Shared>, value: Arc<[u8]>) -> Self {
@@ -51,10 +62,19 @@ impl PinnedValue {
         }
     }
 
+    /// The CRC32C of earlier bytes, whose checksum is `crc`, followed by the value.
+    pub(crate) fn crc32c_after(&self, crc: u32) -> u32 {
+        match &self.0 {
+            PinnedMemory::Value(_, value) => crc32c_append(crc, value),
+            _ => self.view().value_crc32c_after(crc),
+        }
+    }
+
     /// The record that contains the value.
     pub(crate) fn view(&self) -> RecordView<'_> {
         match &self.0 {
-            PinnedMemory::Extent { shared, location } => RecordView::at(&shared.arena, *location),
+            PinnedMemory::Extent { shared, location }
+            | PinnedMemory::Medium { shared, location } => RecordView::at(&shared.arena, *location),
             PinnedMemory::Copy(buffer) => buffer.record(RECORD_ALIGN),
             PinnedMemory::Value(..) => unreachable!("only replies have no record"),
         }
@@ -65,6 +85,10 @@ impl Drop for PinnedValue {
     fn drop(&mut self) {
         let (shared, location) = match &self.0 {
             PinnedMemory::Extent { shared, location } => (shared, location),
+            PinnedMemory::Medium { shared, location } => {
+                shared.medium_pins_at(location.offset()).fetch_sub(1, Ordering::Release);
+                return;
+            }
             PinnedMemory::Copy(_) => return,
             PinnedMemory::Value(shared, value) => {
                 shared.pinned.fetch_sub(value.len() as u64, Ordering::Relaxed);

@@ -1,7 +1,7 @@
 //! Detection of corrupted records in memory: a quick check of the lengths, and a full check of the
 //! checksum.
 
-use crate::checksum::crc32c_append;
+use crate::checksum::{combine, crc32c_append};
 use crate::hash::KeyHash;
 use crate::limits::KEY_BYTES_MAX;
 use crate::record::draft::checksum;
@@ -45,6 +45,16 @@ impl RecordView<'_> {
     /// Whether the record matches its checksum. Cost: one pass over the record.
     pub(crate) fn is_intact(self) -> bool {
         self.checksum_step(&mut None, usize::MAX) == Some(true)
+    }
+
+    /// The CRC32C of earlier bytes, whose checksum is `crc`, followed by the value as it was
+    /// stored. The value is not read: a CRC is linear, so the record's own checksum gives the
+    /// result once the bytes before the value are cancelled out.
+    pub(crate) fn value_crc32c_after(self, crc: u32) -> u32 {
+        let (shape, [key_len, kind]) = (self.shape(), self.key_len_and_kind());
+        let fields = self.bytes(HEADER_BYTES, shape.key_at() + shape.key_len - HEADER_BYTES);
+        let before = checksum(self.version(), shape.value_len as u32, key_len, kind, fields);
+        combine(crc ^ before, self.crc(), shape.value_len as u32)
     }
 
     /// Like [`RecordView::is_intact`], but reads at most `bytes` bytes. `None` means that the check

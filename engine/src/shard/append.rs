@@ -287,6 +287,7 @@ impl Owner {
             None => self.heaps.allocate(shared, bytes, bytes_max)?,
         };
         let sequence = self.slabs.take_sequence();
+        self.log.extent_bytes += bytes;
         self.extents.add(&shared.arena, ((heap, span), bytes), (sequence, queue), draft.expiry);
         if bytes > shared.medium_bytes_max {
             self.reclaimer.fresh.add(sequence, bytes);

@@ -87,7 +87,7 @@ impl WindowSearch<'_> {
     fn record_at(&self, at: u64) -> Option<(Piece, Span)> {
         let id = self.extents.at(&self.shared.arena, at + TAG_BYTES)?;
         let extent = self.extents.get(id);
-        if extent.state != ExtentState::Live || self.shared.is_pinned(at + TAG_BYTES) {
+        if extent.state != ExtentState::Live || self.shared.may_be_pinned(at + TAG_BYTES) {
             return None;
         }
         let view = RecordView::at(&self.shared.arena, extent.location());

@@ -45,7 +45,9 @@ pub(crate) struct ShardHeaps {
     stamps: VecDeque<(u64, usize)>,
     unstamped: usize,
     /// Retired extents that were still being sent after all readers had ended their turns.
-    pinned: Vec<Span>,
+    pinned: Vec<(HeapKind, Span)>,
+    /// Whether a medium record was ever pinned. Otherwise only large ones must be looked up.
+    pins_medium: bool,
     /// Number of medium extents, and the bytes charged for their descriptors. Those of large
     /// records are negligible.
     medium_count: u64,
@@ -65,6 +67,7 @@ impl ShardHeaps {
             stamps: VecDeque::new(),
             unstamped: 0,
             pinned: Vec::new(),
+            pins_medium: false,
             medium_count: 0,
             charged: 0,
             parked: 0,
@@ -312,6 +315,11 @@ impl ShardHeaps {
         }
     }
 
+    /// Must be called before a medium record of this shard is pinned.
+    pub(crate) fn allow_medium_pins(&mut self) {
+        self.pins_medium = true;
+    }
+
     /// Turns retired extents into holes if no reader can access them any more.
     #[inline]
     pub(super) fn recycle(&mut self, shared: &Shared) {
@@ -326,12 +334,10 @@ impl ShardHeaps {
     fn recycle_oldest(&mut self, shared: &Shared) {
         let (kind, span) = self.retired.pop_front().expect("a stamp counts retired extents");
         self.accounts[kind as usize].retired -= span.bytes;
-        if kind == HeapKind::Shared
-            && span.bytes > shared.medium_bytes_max
-            && shared.is_pinned(span.record_offset())
-        {
+        let is_large = kind == HeapKind::Shared && span.bytes > shared.medium_bytes_max;
+        if (is_large || self.pins_medium) && shared.may_be_pinned(span.record_offset()) {
             self.with(shared, kind, |heap| heap.lend(&shared.pool, span));
-            self.pinned.push(span);
+            self.pinned.push((kind, span));
         } else {
             self.with(shared, kind, |heap| heap.free(&shared.arena, span));
         }
@@ -376,8 +382,9 @@ impl ShardHeaps {
     /// Frees the extents whose values have been sent.
     fn free_sent(&mut self, shared: &Shared) {
         let mut pinned = std::mem::take(&mut self.pinned);
-        for span in pinned.extract_if(.., |span| !shared.is_pinned(span.record_offset())) {
-            self.with(shared, HeapKind::Shared, |heap| heap.cancel(shared.memory(), span));
+        let sent = pinned.extract_if(.., |(_, span)| !shared.may_be_pinned(span.record_offset()));
+        for (kind, span) in sent {
+            self.with(shared, kind, |heap| heap.cancel(shared.memory(), span));
         }
         self.pinned = pinned;
     }

@@ -37,6 +37,8 @@ pub(crate) struct LogState {
     pub(super) followed: Option<Version>,
     /// The highest version of a change that is no longer in the log.
     forgotten: Version,
+    /// See [`Shard::extent_bytes_written`].
+    pub(super) extent_bytes: u64,
     /// See [`Shard::untracked`].
     pub(super) untracked: Version,
     /// Dead slabs and extents that followers need up to a version, lowest first, and their bytes.
@@ -79,6 +81,12 @@ impl Shard {
     #[inline]
     pub fn changes(&self) -> u64 {
         self.owner.log.changes
+    }
+
+    /// Bytes of all records above about 1.5 KiB that were ever written to the log.
+    #[inline]
+    pub fn extent_bytes_written(&self) -> u64 {
+        self.owner.log.extent_bytes
     }
 
     /// Makes every later version of this shard greater than `version`. A node needs this when it

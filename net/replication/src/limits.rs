@@ -18,6 +18,8 @@ pub const LINK_ACK_BYTES: usize = 512 * 1024;
 /// Bytes of collected writes that a link may send in one turn. In pieces, they would cost a send
 /// each.
 pub const LINK_COLLECTED_BYTES: usize = LINK_ACK_BYTES;
+/// This many bytes of records above 1.5 KiB leave without waiting for an acknowledgement.
+pub const LINK_EARLY_BYTES: u64 = 192 * 1024;
 /// Consecutive corrupted batches after which a link is closed.
 pub const LINK_NACKS_MAX: u32 = 16;
 /// While a frame is incomplete, this number of bytes, or the rest of the frame, must arrive within

@@ -8,7 +8,7 @@
 //!            Follow: the log has everything after the replica's position
 //! ```
 //!
-//! Nothing is buffered for a replica. A batch is copied out of the log when it is sent. Until it is
+//! Nothing is buffered for a replica. A batch is read from the log when it is sent. Until it is
 //! acknowledged, the sender keeps only the cursor after it, a few hundred bytes. A batch that was
 //! damaged or lost with its link is read from the log again. So a slow replica costs the primary no
 //! memory: the log contains live records only.
@@ -82,6 +82,8 @@ pub struct LogSender {
     rate_limiter: Option<RateLimiter>,
     /// Damaged batches since the last acknowledgement.
     nacks: u32,
+    /// A batch on this link was ever damaged.
+    has_had_nack: bool,
     /// The replica has applied everything up to this version.
     position: Version,
     /// The shard's change count and the time when the newest acknowledged batch reached the end of
@@ -91,6 +93,8 @@ pub struct LogSender {
     owes_position: bool,
     /// The last read reached the end of the log.
     is_caught_up: bool,
+    /// [`Shard::extent_bytes_written`] at the last read.
+    extent_bytes_read: u64,
     /// The last position that was sent.
     last_position: Version,
     liveness: Liveness,
@@ -151,10 +155,12 @@ impl LogSender {
             export: None,
             rate_limiter: None,
             nacks: 0,
+            has_had_nack: false,
             position: Version::ZERO,
             applied: None,
             owes_position: true,
             is_caught_up: false,
+            extent_bytes_read: 0,
             last_position: Version::ZERO,
             liveness: Liveness::new(timeout, moment),
             received_frames: 0,
@@ -328,7 +334,7 @@ impl LogSender {
         let Some(index) = self.in_flight.iter().position(|frame| frame.sequence == sequence) else {
             return Err(LinkError::Order(sequence));
         };
-        self.nacks += 1;
+        (self.nacks, self.has_had_nack) = (self.nacks + 1, true);
         self.counters.note_nack();
         if self.nacks > LINK_NACKS_MAX {
             return Err(LinkError::Damaged);
@@ -380,7 +386,7 @@ impl LogSender {
         if let Some((applied, _)) = self.applied {
             self.counters.note_lag(shard.changes() - applied);
         }
-        if self.collects_writes() && !self.in_flight.is_empty() {
+        if self.awaits_acknowledgement(shard) {
             return Ok(false);
         }
         // A site gets one batch for each acknowledgement of the replicas.

@@ -1,5 +1,5 @@
-//! Packs records into frames. Small records are sent in batches. A large record gets its own frame,
-//! and its value is not copied.
+//! Packs records into frames. A large record gets its own frame, and the others are sent in
+//! batches. Only short values are copied.
 
 use ringcache_engine::checksum::crc32c;
 use ringcache_engine::send_buffer::SendBuffer;
@@ -7,6 +7,7 @@ use ringcache_engine::{LargeRecord, LogStep, Shard, SlotClear, Version};
 
 use super::{InFlight, LogSender, Phase};
 use crate::guarantee::AckMode;
+use crate::limits::LINK_EARLY_BYTES;
 use crate::wire::frame::{
     self, FLAG_COPY_END, FLAG_IN_PART, FLAG_LZ4, FLAG_REWOUND, FrameHeader, FrameKind, HEADER_BYTES,
 };
@@ -29,7 +30,10 @@ impl LogSender {
         let start = frame::open(&mut out.bytes);
         out.bytes.extend_from_slice(&Version::ZERO.0.to_le_bytes());
         let records = out.bytes.len();
-        let step = self.cursor.read(shard, moment.now, bytes, &mut out.bytes);
+        let step = match self.sends_in_place() {
+            true => self.cursor.read_in_place(shard, moment.now, bytes, out),
+            false => self.cursor.read(shard, moment.now, bytes, &mut out.bytes),
+        };
         let is_empty = out.bytes.len() == records;
         let (position, is_done) = match step {
             LogStep::CaughtUp(position) => (position, true),
@@ -56,8 +60,16 @@ impl LogSender {
             }
             self.send_large(large, shard.touched(), out);
         }
-        self.is_caught_up = is_done;
+        (self.is_caught_up, self.extent_bytes_read) = (is_done, shard.extent_bytes_written());
         is_done
+    }
+
+    /// Whether the values in a batch may stay in the log. The frame's checksum is then derived from
+    /// those of the records, so a corrupted record damages its frame each time that it is sent. A
+    /// replica gets copies after its first `Nack`, and so can tell record and frame apart. A
+    /// subscriber would only reconnect.
+    fn sends_in_place(&self) -> bool {
+        !(self.options.compress || self.is_subscriber || self.has_had_nack)
     }
 
     /// Completes the frame of records that begins at `start`. `position` is the version up to which
@@ -98,9 +110,18 @@ impl LogSender {
         }
         flags |= if std::mem::take(&mut self.is_rewound) { FLAG_REWOUND } else { 0 };
         self.sequence += 1;
-        let bytes = frame::seal(&mut out.bytes, start, FrameKind::Records, flags, self.sequence);
-        self.counters.note_records(raw_bytes, bytes);
-        self.note_sent(bytes, flags);
+        let (payload_bytes, payload_crc) = out.measure_after(start + HEADER_BYTES);
+        let header = FrameHeader {
+            payload_bytes: u32::try_from(payload_bytes).expect("the length of a batch is limited"),
+            kind: FrameKind::Records,
+            flags,
+            sequence: self.sequence,
+            payload_crc,
+        };
+        out.bytes[start..][..HEADER_BYTES].copy_from_slice(&header.to_bytes());
+        let pinned_bytes = header.frame_bytes() - (out.bytes.len() - start);
+        self.counters.note_records(raw_bytes + pinned_bytes, header.frame_bytes());
+        self.note_sent(header.frame_bytes(), flags);
     }
 
     fn send_clear(&mut self, clear: SlotClear, out: &mut SendBuffer) {
@@ -119,6 +140,14 @@ impl LogSender {
         (self.options.guarantee.ack_mode == AckMode::Async || self.is_subscriber)
             && self.is_caught_up
             && self.is_following()
+    }
+
+    /// Whether collected writes wait for the acknowledgement. Long values don't: they would leave
+    /// the processor's cache meanwhile, which costs more than another send.
+    pub(super) fn awaits_acknowledgement(&self, shard: &Shard) -> bool {
+        self.collects_writes()
+            && !self.in_flight.is_empty()
+            && shard.extent_bytes_written() - self.extent_bytes_read < LINK_EARLY_BYTES
     }
 
     fn note_sent(&mut self, bytes: usize, flags: u8) {

@@ -1,11 +1,12 @@
-//! Tests that the sender detects lost frames from the replica.
+//! Tests of when the sender sends, and that it detects lost frames from the replica.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use ringcache_engine::{Now, Version};
+use ringcache_engine::send_buffer::SendBuffer;
+use ringcache_engine::{Engine, EngineOptions, Expiry, KeyHash, Now, Op, Store, Version, Write};
 
-use super::{LinkError, LogSender, SenderEvent, SenderOptions};
+use super::{LinkError, LogSender, Phase, SenderEvent, SenderOptions};
 use crate::guarantee::Guarantee;
 use crate::wire::frame::{self, FrameKind, FrameReader};
 use crate::wire::liveness::{Liveness, Moment};
@@ -50,4 +51,25 @@ fn a_lost_acknowledgement_is_detected_by_the_next_ping() {
     let both = [&ack[..], &ack, &ping].concat();
     assert_eq!(deliver(&mut sender(), &both), Ok(()));
     assert_eq!(deliver(&mut sender(), &both[ack.len()..]), Err(LinkError::Order(2)));
+}
+
+#[test]
+fn only_long_values_leave_before_the_last_batch_is_acknowledged() {
+    let guarantee = Guarantee::default();
+    let options = SenderOptions { window_bytes: 4 << 20, compress: false, own_node: 0, guarantee };
+    for (value_bytes, expected) in [(1_000, 0), (10_000, 2)] {
+        let (_engine, mut shards) = Engine::open(&EngineOptions::default(), 1).expect("memory");
+        let mut sender = LogSender::new(options, Duration::from_secs(1), moment(0), Arc::default());
+        sender.phase = Phase::Following;
+        let mut has_sent = |number: usize| {
+            let (key, value) = (number.to_string().into_bytes(), vec![7; value_bytes]);
+            let op = Op::Store(Store::set(&value, 0, Expiry::NEVER));
+            shards[0].apply(&Write { hash: KeyHash::of(&key), key: &key, op }, moment(0).now);
+            let mut out = SendBuffer::default();
+            sender.poll(&mut shards[0], moment(0), 1 << 20, &mut out).expect("it is alive");
+            !out.is_empty()
+        };
+        assert!(has_sent(0));
+        assert_eq!((1..500_000 / value_bytes).filter(|number| has_sent(*number)).count(), expected);
+    }
 }
