@@ -256,7 +256,7 @@ impl LogCursor {
         step
     }
 
-    /// Like [`LogCursor::read`], but values of some kilobytes are pinned instead of copied.
+    /// Like [`LogCursor::read`], but values of 6,000 bytes or more are pinned instead of copied.
     pub fn read_in_place(
         &mut self,
         shard: &mut Shard,

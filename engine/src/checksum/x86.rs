@@ -40,7 +40,7 @@ pub(super) fn copy(crc: u32, target: &mut [u8], source: &[u8]) -> Option<u32> {
     is_supported().then(|| unsafe { copy_blocks(crc, target, source) })
 }
 
-/// The part of a checksum that `crc` contributes if `bytes` follow; `None` as above.
+/// What `crc` adds to a checksum if `bytes` follow; `None` if the processor lacks the instructions.
 #[inline]
 pub(super) fn shift(crc: u32, bytes: u32) -> Option<u32> {
     // SAFETY: the processor has both features.

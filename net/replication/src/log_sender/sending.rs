@@ -66,8 +66,8 @@ impl LogSender {
 
     /// Whether the values in a batch may stay in the log. The frame's checksum is then derived from
     /// those of the records, so a corrupted record damages its frame each time that it is sent. A
-    /// replica gets copies after its first `Nack`, and so can tell record and frame apart. A
-    /// subscriber would only reconnect.
+    /// replica gets copies after its first `Nack`, and then rejects only that record. A subscriber
+    /// always gets copies, because it cannot request a frame again.
     fn sends_in_place(&self) -> bool {
         !(self.options.compress || self.is_subscriber || self.has_had_nack)
     }
