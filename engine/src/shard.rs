@@ -9,6 +9,8 @@
 //!                   \--> room                            when memory is reclaimed
 //!                          \--> reclaim | compaction     expiry, cleaning and eviction, in steps
 //! ```
+//!
+//! `evictor` chooses what is evicted, and `hole_policy` how many holes the heaps keep.
 
 mod append;
 mod arithmetic;
@@ -20,11 +22,14 @@ mod confirmed;
 mod damage;
 mod delete;
 mod eviction;
+mod evictor;
 mod flash;
 mod flash_writes;
 mod flush;
 mod growth;
 mod heaps;
+mod held;
+mod hole_policy;
 mod install;
 mod load;
 mod locks;
@@ -73,6 +78,7 @@ use crate::shard::bulk_load::BulkLoad;
 use crate::shard::clears::Clears;
 use crate::shard::compaction::Compactor;
 use crate::shard::damage::Damage;
+use crate::shard::evictor::Evictor;
 use crate::shard::flush::FlushRules;
 use crate::shard::heaps::{SHRINK_ENTRIES, ShardHeaps};
 use crate::shard::reclaim::Reclaimer;
@@ -131,6 +137,7 @@ pub(crate) struct Owner {
     pub(crate) heaps: ShardHeaps,
     compactor: Compactor,
     reclaimer: Reclaimer,
+    evictor: Evictor,
     retired: RetiredMemory,
     removals: Removals,
     pub(crate) log: LogState,
@@ -164,6 +171,7 @@ impl Shard {
             heaps: ShardHeaps::new(id),
             compactor: Compactor::default(),
             reclaimer: Reclaimer::default(),
+            evictor: Evictor::default(),
             retired: RetiredMemory::default(),
             removals: Removals::new(&shared.options),
             log: LogState::default(),

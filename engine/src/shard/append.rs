@@ -136,7 +136,7 @@ impl Owner {
             }
             None => match ghost() {
                 Some(queue) => {
-                    self.reclaimer.balance.count_return(queue);
+                    self.evictor.balance.count_return(queue);
                     (Queue::Main, with_credit(access, CREDIT_OF_A_STORE + CREDIT_OF_AN_ACCESS))
                 }
                 None => (Queue::Small, access),
@@ -290,7 +290,7 @@ impl Owner {
         self.log.extent_bytes += bytes;
         self.extents.add(&shared.arena, ((heap, span), bytes), (sequence, queue), draft.expiry);
         if bytes > shared.medium_bytes_max {
-            self.reclaimer.fresh.add(sequence, bytes);
+            self.evictor.note_large(sequence, bytes);
         }
         if draft.token & TOKEN_LATE != 0 {
             self.log.late_extent_at = self.clock.latest();

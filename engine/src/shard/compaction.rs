@@ -29,6 +29,10 @@ const MOVED_BYTES_MAX: u64 = 2 << 20;
 const GAIN_SHARE: u64 = 128;
 /// A cache counts as full while its holes are less than `1 / FULL_SHARE` of its memory.
 const FULL_SHARE: u64 = 10;
+/// Compaction may move `1 / MOVED_SHARE` of the written bytes to avoid page faults.
+const MOVED_SHARE: u64 = 4;
+/// It may also move this multiple of the bytes that have had page faults, which cost about as much.
+const MOVED_PER_REGROWN: u64 = 8;
 
 /// A part of a window.
 #[derive(Clone, Copy)]
@@ -44,9 +48,19 @@ pub(super) struct Compactor {
     /// The pieces of the current window. Kept to save an allocation.
     pieces: Vec<Piece>,
     /// Bytes that may be moved only to avoid page faults. Writes add to it.
-    pub(super) allowance: i64,
+    allowance: i64,
     /// All work so far, in moved bytes.
-    pub(super) work: u64,
+    work: u64,
+}
+
+impl Compactor {
+    /// Raises the allowance for a write of `bytes`, and for the pages that a shard with `share`
+    /// bytes has `regrown`.
+    #[inline]
+    pub(super) fn earn(&mut self, bytes: u64, regrown: u64, share: u64) {
+        self.allowance = (self.allowance + (bytes / MOVED_SHARE) as i64).min(share as i64 / 8);
+        self.allowance += (MOVED_PER_REGROWN * regrown) as i64;
+    }
 }
 
 /// Finds the window of a heap that frees the most memory per moved byte.
@@ -121,6 +135,20 @@ impl WindowSearch<'_> {
 }
 
 impl Owner {
+    /// Joins short holes if any allowance is left, and pays `price` times the work from it.
+    pub(super) fn compact_at(
+        &mut self,
+        price: i64,
+        shared: &Shared,
+        kind: HeapKind,
+        now: Now,
+    ) -> bool {
+        let before = self.compactor.work;
+        let is_joined = self.compactor.allowance > 0 && self.compact(shared, kind, now);
+        self.compactor.allowance -= price * (self.compactor.work - before) as i64;
+        is_joined
+    }
+
     /// Clears a window of a heap, which becomes one hole when all readers have ended their turns.
     /// Returns false if none was found, or if there is no memory for its records.
     pub(super) fn compact(&mut self, shared: &Shared, kind: HeapKind, now: Now) -> bool {

@@ -137,6 +137,11 @@ impl ShardHeaps {
         &self.accounts[kind as usize].usage
     }
 
+    /// Whether a heap has a hole that is worth a system call.
+    pub(super) fn has_long_hole(&self, shared: &Shared, kind: HeapKind) -> bool {
+        self.usage(kind).longest >= shared.release_bytes_min()
+    }
+
     /// The length that a hole needs to be useful.
     pub(super) fn useful_bytes(&self, kind: HeapKind) -> u64 {
         let [medium, large] =

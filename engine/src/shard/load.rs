@@ -56,7 +56,7 @@ impl Shard {
         owner.clock.observe(saved.position.max(saved.flushed));
         owner.raise_flushed(shared, saved.flushed);
         owner.continue_flush(shared, saved.flush_at);
-        owner.reclaimer.prices = Prices::from_words(saved.prices);
+        owner.evictor.prices = Prices::from_words(saved.prices);
         owner.begin_after(shared, saved.position);
         owner.part(shared).index.populate();
         let mut loaded = LoadSummary::default();

@@ -3,10 +3,10 @@
 //!
 //! They are chosen in this order: expired extents; a slab whose records have all expired; one that
 //! is mostly dead, whose live records are copied; one with some expired records; the oldest one
-//! with tombstones, if these exceed their share; the choice of `eviction`.
+//! with tombstones, if these exceed their share; the choice of `evictor`.
 
 use crate::expiry::ExpirySpan;
-use crate::extent::ExtentId;
+use crate::extent::{ExtentId, Extents};
 use crate::hash::KeyHash;
 use crate::home::Home;
 use crate::index::Place;
@@ -14,14 +14,13 @@ use crate::limits::TOMBSTONE_PERCENT;
 use crate::reader::{RecordState, state};
 use crate::record::{Location, RecordKind, RecordView};
 use crate::shard::Owner;
-use crate::shard::balance::QueueBalance;
-use crate::shard::eviction::{FreshRecords, Tally};
-use crate::shard::price::Prices;
+use crate::shard::evictor::{Queues, Tally};
 use crate::shard::room::ReclaimRounds;
 use crate::shard::search::SlabSearch;
-use crate::shared::Shared;
-use crate::slab::{SlabId, SlabState};
+use crate::shared::{ShardShared, Shared};
+use crate::slab::{SlabId, SlabState, Slabs};
 use crate::time::{Expiry, Now};
+use crate::version::Version;
 
 /// Minimum percentage of a slab that cleaning it must free.
 const CLEAN_PERCENT_MIN: u64 = 12;
@@ -62,24 +61,58 @@ pub(crate) struct Job {
     tally: Tally,
 }
 
-/// The state of expiry, cleaning and eviction.
+/// Chooses the jobs that free memory without an eviction, and keeps the progress of all jobs.
 #[derive(Default)]
 pub(super) struct Reclaimer {
     /// The slab that is currently swept, cleaned or evicted.
     pub job: Option<Job>,
     pub search: SlabSearch,
-    /// The prices that records pay from their credit to stay.
-    pub prices: Prices,
-    /// How memory is divided between the two eviction queues.
-    pub balance: QueueBalance,
     pub rounds: ReclaimRounds,
-    pub fresh: FreshRecords,
-    /// What the eviction of extents has found since the end of its last walk, by queue.
-    pub extent_walks: [Tally; 2],
     /// Extents that may have expired. Kept to save an allocation.
     expired: Vec<ExtentId>,
     /// Number of steps. While it is unchanged, reclamation has not changed the index.
     pub steps: u64,
+}
+
+impl Reclaimer {
+    fn find_expired(&mut self, slabs: &mut Slabs, flushed: Version, now: Now) -> Option<Job> {
+        Some(Job::new(self.search.next_expired(slabs, flushed, now)?, Purpose::Sweep))
+    }
+
+    fn find_sparse(part: &ShardShared, slabs: &Slabs, extents: &Extents) -> Option<Job> {
+        let in_extents: u64 = extents.queue_bytes().iter().sum();
+        let live_bytes = part.counters.bytes.value().saturating_sub(in_extents);
+        Some(Job::new(SlabSearch::next_sparse(slabs, live_bytes)?, Purpose::Clean))
+    }
+
+    /// Chooses a slab that has memory to free without an eviction.
+    fn find_dead(
+        &mut self,
+        (shared, part): (&Shared, &ShardShared),
+        slabs: &mut Slabs,
+        now: Now,
+    ) -> Option<Job> {
+        let percent_min = if shared.options.evictions {
+            CLEAN_PERCENT_MIN
+        } else {
+            CLEAN_PERCENT_MIN_NO_EVICTIONS
+        };
+        if let Some((id, percent)) = slabs.sparsest()
+            && percent >= percent_min
+        {
+            self.search.resume_probes();
+            return Some(Job::new(id, Purpose::Clean));
+        }
+        if let Some(id) = self.search.most_overdue(slabs, now) {
+            return Some(Job::new(id, Purpose::Sweep));
+        }
+        if part.counters.tombstones.value() == 0 {
+            return None;
+        }
+        let percent = if shared.is_overdrawn() { 0 } else { TOMBSTONE_PERCENT };
+        let id = slabs.take_oldest_tombstones(shared.share_bytes() * percent / 100)?;
+        Some(Job::new(id, Purpose::Purge))
+    }
 }
 
 impl Owner {
@@ -93,8 +126,10 @@ impl Owner {
             swept += count;
         }
         if self.reclaimer.job.is_none() {
+            let (part, flushed) = (self.part(shared), self.flushed(shared));
+            let expired = self.reclaimer.find_expired(&mut self.slabs, flushed, now);
             self.reclaimer.job =
-                self.find_expired(shared, now).or_else(|| self.find_sparse(shared));
+                expired.or_else(|| Reclaimer::find_sparse(part, &self.slabs, &self.extents));
         }
         if self.reclaimer.job.is_some() {
             self.step(shared, now, records, false);
@@ -116,11 +151,15 @@ impl Owner {
             if let count @ 1.. = self.sweep_extents(shared, now) {
                 return Some(count);
             }
-            let job = self.find_expired(shared, now).or_else(|| self.find_dead(shared, now));
+            let (part, flushed) = (self.part(shared), self.flushed(shared));
+            let Self { reclaimer, evictor, slabs, extents, index, .. } = self;
+            let expired = reclaimer.find_expired(slabs, flushed, now);
+            let job = expired.or_else(|| reclaimer.find_dead((shared, part), slabs, now));
+            let queues = Queues { slabs, extents };
             self.reclaimer.job = match job {
                 Some(job) => Some(job),
                 None if !shared.options.evictions => return None,
-                None => match self.choose_victim(shared)? {
+                None => match evictor.choose((shared, part), queues, index.keys())? {
                     Home::Slab(id) => Some(Job::new(id, Purpose::Evict)),
                     Home::Extent(id) => return Some(self.reclaim_extent(shared, id, now, force)),
                 },
@@ -211,42 +250,6 @@ impl Owner {
             self.remove_or_tombstone(shared, place, now);
         }
         is_expired
-    }
-
-    fn find_expired(&mut self, shared: &Shared, now: Now) -> Option<Job> {
-        let flushed = self.flushed(shared);
-        let id = self.reclaimer.search.next_expired(&mut self.slabs, flushed, now)?;
-        Some(Job::new(id, Purpose::Sweep))
-    }
-
-    fn find_sparse(&mut self, shared: &Shared) -> Option<Job> {
-        let in_extents: u64 = self.extents.queue_bytes().iter().sum();
-        let live_bytes = self.part(shared).counters.bytes.value().saturating_sub(in_extents);
-        Some(Job::new(SlabSearch::next_sparse(&self.slabs, live_bytes)?, Purpose::Clean))
-    }
-
-    /// Chooses a slab that has memory to free without an eviction.
-    fn find_dead(&mut self, shared: &Shared, now: Now) -> Option<Job> {
-        let percent_min = if shared.options.evictions {
-            CLEAN_PERCENT_MIN
-        } else {
-            CLEAN_PERCENT_MIN_NO_EVICTIONS
-        };
-        if let Some((id, percent)) = self.slabs.sparsest()
-            && percent >= percent_min
-        {
-            self.reclaimer.search.resume_probes();
-            return Some(Job::new(id, Purpose::Clean));
-        }
-        if let Some(id) = self.reclaimer.search.most_overdue(&self.slabs, now) {
-            return Some(Job::new(id, Purpose::Sweep));
-        }
-        if self.part(shared).counters.tombstones.value() == 0 {
-            return None;
-        }
-        let percent = if shared.is_overdrawn() { 0 } else { TOMBSTONE_PERCENT };
-        let id = self.slabs.take_oldest_tombstones(shared.share_bytes() * percent / 100)?;
-        Some(Job::new(id, Purpose::Purge))
     }
 
     /// Walks over up to `records` records of the job's slab. After the last record, the same step
@@ -397,7 +400,10 @@ impl Owner {
                 slab.expiry = job.remaining_expiry;
                 self.slabs.rerank(job.id);
             }
-            Purpose::Evict => self.end_walk(queue, Tally { bytes: filled, ..job.tally }),
+            Purpose::Evict => {
+                let queues = Queues { slabs: &mut self.slabs, extents: &mut self.extents };
+                self.evictor.end_walk(queues, queue, Tally { bytes: filled, ..job.tally });
+            }
             Purpose::Clean => self.part(shared).counters.slabs_cleaned.add(1),
         }
         self.retire_if_dead(shared, job.id);

@@ -5,9 +5,6 @@
 //! such a record is held until followers have read it, up to a limit. Beyond that it is released,
 //! and [`Shard::forgotten`] reports which positions are too old to resume from.
 
-use std::cmp::Reverse;
-use std::collections::BinaryHeap;
-
 use crate::extent::ExtentState;
 use crate::home::Home;
 use crate::index::Place;
@@ -16,6 +13,7 @@ use crate::record::{
     Draft, ExpiryChange, Location, RecordView, TOKEN_LATE, TOKEN_LOST, TOKEN_RESTORED,
 };
 use crate::shard::confirmed::Confirmations;
+use crate::shard::held::HeldParts;
 use crate::shard::{Owner, Shard};
 use crate::shared::Shared;
 use crate::slab::Queue;
@@ -41,9 +39,7 @@ pub(crate) struct LogState {
     pub(super) extent_bytes: u64,
     /// See [`Shard::untracked`].
     pub(super) untracked: Version,
-    /// Dead slabs and extents that followers need up to a version, lowest first, and their bytes.
-    held: BinaryHeap<Reverse<(Version, Home)>>,
-    held_bytes: u64,
+    held: HeldParts,
     pub(crate) confirmations: Confirmations,
 }
 
@@ -254,13 +250,6 @@ impl Owner {
         *lost = version.max(*lost);
     }
 
-    fn held_bytes(&self, shared: &Shared, home: Home) -> u64 {
-        match home {
-            Home::Slab(_) => shared.slab_bytes,
-            Home::Extent(id) => self.extents.get(id).span().bytes,
-        }
-    }
-
     /// Retires a dead slab or extent, or holds it if followers need it. Releases the oldest held
     /// ones if they exceed their limit.
     pub(super) fn hold_or_retire(&mut self, shared: &Shared, home: Home) {
@@ -268,12 +257,17 @@ impl Owner {
         if self.log.followed.is_none_or(|followed| lost <= followed) {
             return self.retire(shared, home);
         }
-        match home {
-            Home::Slab(id) => self.slabs.hold(id),
-            Home::Extent(id) => self.extents.set_aside(id, ExtentState::Held),
-        }
-        self.log.held_bytes += self.held_bytes(shared, home);
-        self.log.held.push(Reverse((lost, home)));
+        let bytes = match home {
+            Home::Slab(id) => {
+                self.slabs.hold(id);
+                shared.slab_bytes
+            }
+            Home::Extent(id) => {
+                self.extents.set_aside(id, ExtentState::Held);
+                self.extents.get(id).span().bytes
+            }
+        };
+        self.log.held.add(lost, home, bytes);
         let bytes_max = shared.share_bytes() * LOG_HOLD_PERCENT / 100;
         self.release_held(shared, |_, held_bytes| held_bytes > bytes_max);
     }
@@ -281,29 +275,21 @@ impl Owner {
     /// Releases the oldest held slabs and extents until at most `bytes_kept` bytes remain held.
     /// Returns whether it has released any.
     pub(super) fn release_beyond(&mut self, shared: &Shared, bytes_kept: u64) -> bool {
-        let before = self.log.held_bytes;
+        let before = self.log.held.bytes();
         self.release_held(shared, |_, held_bytes| held_bytes > bytes_kept);
-        self.log.held_bytes < before
+        self.log.held.bytes() < before
     }
 
     /// Releases the oldest while `is_due` accepts its version and the bytes that are held.
     fn release_held(&mut self, shared: &Shared, is_due: impl Fn(Version, u64) -> bool) {
-        while let Some(&Reverse((lost, home))) = self.log.held.peek()
-            && is_due(lost, self.log.held_bytes)
-        {
-            self.log.held.pop();
-            self.release(shared, home);
+        while let Some(home) = self.log.held.take_oldest(&is_due) {
+            self.retire(shared, home);
         }
     }
 
     /// Retires a held slab or extent although followers need it.
     pub(super) fn force_retire(&mut self, shared: &Shared, home: Home) {
-        self.log.held.retain(|Reverse((_, held))| *held != home);
-        self.release(shared, home);
-    }
-
-    fn release(&mut self, shared: &Shared, home: Home) {
-        self.log.held_bytes -= self.held_bytes(shared, home);
+        self.log.held.remove(home);
         self.retire(shared, home);
     }
 

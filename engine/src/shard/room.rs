@@ -16,6 +16,7 @@ use crate::heap::{HeapKind, Span};
 use crate::limits::SLAB_RECORD_BYTES_MAX;
 use crate::memory::whole_pages;
 use crate::shard::Owner;
+use crate::shard::hole_policy::{HolePolicy, Trim};
 use crate::shared::{Shared, Shortage};
 use crate::slab::Queue;
 use crate::time::{Expiry, Now};
@@ -38,21 +39,8 @@ const ROUNDS_PER_TURN: u64 = 32;
 const ROUNDS_BEFORE_FORCE: u64 = 64;
 /// The work of one compaction, or of returning one hole, in records.
 const RECORDS_PER_WINDOW: usize = 64;
-/// In a full shard, holes may take this percentage together with the descriptors of extents and
-/// the pool's reserve, but always the headroom and [`WASTE_PERCENT`].
-const UNUSED_PERCENT: u64 = 7;
-/// Short holes are joined from time to time if they take this percentage.
-const WASTE_PERCENT: u64 = 2;
-/// Compaction may move `1 / MOVED_SHARE` of the written bytes to avoid page faults.
-const MOVED_SHARE: u64 = 4;
-/// It may also move this multiple of the bytes that have had page faults, which cost about as much.
-const MOVED_PER_REGROWN: u64 = 8;
 /// While evictions can still provide holes, moving a byte counts as this many.
 const EARLY_PRICE: i64 = 8;
-/// While memory is not short, a heap keeps `1 / IDLE_SHARE` of its pages as holes, in addition to
-/// the headroom. It joins short holes if the others are `1 / SPARSE_SHARE` of it.
-const IDLE_SHARE: u64 = 8;
-const SPARSE_SHARE: u64 = 4;
 
 /// Counts the rounds of reclamation that writes have run in `make_room`.
 #[derive(Debug, Default)]
@@ -206,15 +194,16 @@ impl Owner {
         if !shared.options.evictions {
             return;
         }
-        self.compactor.allowance =
-            (self.compactor.allowance + (bytes / MOVED_SHARE) as i64).min(share as i64 / 8);
-        self.compactor.allowance += (MOVED_PER_REGROWN * self.heaps.take_regrown()) as i64;
+        self.compactor.earn(bytes, self.heaps.take_regrown(), share);
         let wanted =
             self.heaps.total_headroom(shared, share) + if is_allocated { 0 } else { bytes };
         let mut left = (RECORDS_PER_WRITE + (bytes / BYTES_PER_RECLAIMED) as usize)
             .min(RECORDS_PER_TURN_OVER_LIMIT);
         let is_large = bytes > shared.medium_bytes_max;
-        while left > 0 && self.lacks_holes(shared, (wanted, is_large), share) {
+        while left > 0
+            && HolePolicy::new(&self.heaps, shared, share)
+                .lacks((wanted, is_large), self.bytes_held())
+        {
             let work = self.provide_holes(shared, (wanted, is_large), share, now);
             left = work.map_or(0, |work| left.saturating_sub(work));
         }
@@ -228,59 +217,22 @@ impl Owner {
         share: u64,
         now: Now,
     ) -> Option<usize> {
-        let waste_max = share * WASTE_PERCENT / 100;
-        // Large records can use the holes of the private heap only through the kernel.
-        let unused = self.surplus(shared, HeapKind::Private, true);
-        if is_large
-            && unused > waste_max / 2 + self.heaps.headroom(shared, HeapKind::Private, share) / 2
-        {
-            let is_freed = match self.has_long_hole(shared, HeapKind::Private) {
-                true => self.heaps.release(shared, HeapKind::Private, unused),
-                false => self.compact_at(1, shared, HeapKind::Private, now),
-            };
-            if is_freed {
-                return Some(RECORDS_PER_WINDOW);
-            }
+        let holes = HolePolicy::new(&self.heaps, shared, share);
+        let is_passed_on = match is_large.then(|| holes.for_large_records()).flatten() {
+            Some(Trim::Release(bytes)) => self.heaps.release(shared, HeapKind::Private, bytes),
+            Some(Trim::Join) => self.compact_at(1, shared, HeapKind::Private, now),
+            None => false,
+        };
+        if is_passed_on {
+            return Some(RECORDS_PER_WINDOW);
         }
-        let waste = |kind| self.heaps.usage(kind).free - self.heaps.usage(kind).useful;
-        let [private, common] = HeapKind::ALL.map(waste);
-        let kind = if private > common { HeapKind::Private } else { HeapKind::Shared };
-        let is_urgent = self.has_too_many_holes(shared, wanted);
+        let holes = HolePolicy::new(&self.heaps, shared, share);
+        let is_urgent = holes.has_too_many(wanted);
         let price = if is_urgent { 1 } else { EARLY_PRICE };
-        if private + common > waste_max && self.compact_at(price, shared, kind, now) {
+        if holes.most_wasteful().is_some_and(|kind| self.compact_at(price, shared, kind, now)) {
             return Some(RECORDS_PER_WINDOW);
         }
         if is_urgent { None } else { self.reclaim(shared, now, RECORDS_PER_WRITE, false) }
-    }
-
-    /// Joins short holes if any allowance is left, and pays `price` times the work from it.
-    fn compact_at(&mut self, price: i64, shared: &Shared, kind: HeapKind, now: Now) -> bool {
-        let before = self.compactor.work;
-        let is_joined = self.compactor.allowance > 0 && self.compact(shared, kind, now);
-        self.compactor.allowance -= price * (self.compactor.work - before) as i64;
-        is_joined
-    }
-
-    /// Whether further evictions would leave too much memory unused. `wanted` is the headroom.
-    fn has_too_many_holes(&self, shared: &Shared, wanted: u64) -> bool {
-        let (share, reserve) =
-            (shared.share_bytes(), shared.low_bytes / u64::from(shared.options.shards));
-        let usual =
-            (share * UNUSED_PERCENT / 100).saturating_sub(reserve + self.heaps.descriptor_bytes());
-        let usual = if wanted > 0 { usual } else { 0 };
-        let parked = self.heaps.parked_max(shared);
-        self.heaps.unused_bytes()
-            > (usual + parked).max(wanted.max(parked) + share * WASTE_PERCENT / 100)
-    }
-
-    /// Whether less than `wanted` bytes are ready for new extents, and the shard can't grow by
-    /// them.
-    #[inline]
-    fn lacks_holes(&self, shared: &Shared, (wanted, is_large): (u64, bool), share: u64) -> bool {
-        let spare = self.heaps.spare_bytes(shared, is_large, share);
-        let free = shared.pool.left().saturating_sub(shared.low_bytes);
-        spare + free / u64::from(shared.options.shards) < wanted
-            && self.bytes_held() + wanted > share + spare
     }
 
     /// Reclaims memory in the background. Returns true if there is more work to do now.
@@ -372,46 +324,19 @@ impl Owner {
         .max(1)
     }
 
-    /// The holes of a heap beyond its headroom, in bytes. A shard that `must_evict` keeps only half
-    /// of it, and evicts for the other half later. Any other keeps one more record, or it would
-    /// return the pages by which it has just grown towards its share.
-    fn surplus(&self, shared: &Shared, kind: HeapKind, must_evict: bool) -> u64 {
-        let kept = match self.heaps.headroom(shared, kind, shared.share_bytes()) {
-            0 => 0,
-            headroom if must_evict => headroom / 2,
-            headroom => headroom + self.heaps.useful_bytes(kind),
-        };
-        let usage = self.heaps.usage(kind);
-        if must_evict { usage.free } else { usage.useful }.saturating_sub(kept)
-    }
-
-    /// Whether a heap has a hole that is worth a system call.
-    fn has_long_hole(&self, shared: &Shared, kind: HeapKind) -> bool {
-        self.heaps.usage(kind).longest >= shared.release_bytes_min()
-    }
-
-    /// Returns up to about `bytes` to the kernel, from the heap with the largest
-    /// [surplus](Owner::surplus).
+    /// Returns up to about `bytes` of unneeded holes to the kernel.
     fn release_surplus(&mut self, shared: &Shared, bytes: u64, must_evict: bool) -> bool {
-        // Returning parked holes would free nothing.
-        let bytes =
-            bytes.min(self.heaps.unused_bytes().saturating_sub(self.heaps.parked_max(shared)));
-        let kinds = HeapKind::ALL.into_iter().filter(|kind| self.has_long_hole(shared, *kind));
-        let most = kinds.map(|it| (it, self.surplus(shared, it, must_evict))).max_by_key(|it| it.1);
-        most.is_some_and(|(kind, surplus)| {
-            surplus.min(bytes) > 0 && self.heaps.release(shared, kind, bytes.min(surplus))
-        })
+        let holes = HolePolicy::new(&self.heaps, shared, shared.share_bytes());
+        let surplus = holes.to_release(bytes, must_evict);
+        surplus.is_some_and(|(kind, bytes)| self.heaps.release(shared, kind, bytes))
     }
 
     /// Joins short holes if there are too many, so that they can be returned to the kernel.
     fn join_surplus(&mut self, shared: &Shared, now: Now) -> bool {
-        let [private, common] = HeapKind::ALL.map(|kind| self.surplus(shared, kind, true));
-        let kind = if private > common { HeapKind::Private } else { HeapKind::Shared };
-        let wanted = self.heaps.total_headroom(shared, shared.share_bytes());
-        private + common > 0
-            && self.has_too_many_holes(shared, wanted)
-            && (self.compact(shared, kind, now)
-                || self.heaps.release(shared, kind, private + common))
+        let surplus = HolePolicy::new(&self.heaps, shared, shared.share_bytes()).to_join();
+        surplus.is_some_and(|(kind, bytes)| {
+            self.compact(shared, kind, now) || self.heaps.release(shared, kind, bytes)
+        })
     }
 
     /// Returns holes to the kernel although this shard need not evict, so that resident memory
@@ -424,30 +349,18 @@ impl Owner {
             return self.release_surplus(shared, missing, false)
                 || self.heaps.retired_bytes() < missing && self.join_surplus(shared, now);
         }
-        HeapKind::ALL.into_iter().any(|kind| {
-            let usage = *self.heaps.usage(kind);
-            // Without records, all holes are whole pages.
-            let is_empty = usage.free == usage.resident;
-            let kept =
-                if is_empty { 0 } else { usage.resident / IDLE_SHARE + shared.release_bytes_min() };
-            if usage.free <= kept {
-                return false;
-            }
-            let headroom = self.heaps.headroom(shared, kind, shared.share_bytes());
-            let surplus =
-                usage.free.saturating_sub(kept + headroom + self.heaps.useful_bytes(kind));
-            match is_empty || self.has_long_hole(shared, kind) {
-                _ if surplus == 0 => false,
-                true => self.heaps.release(shared, kind, surplus),
-                false => surplus > usage.resident / SPARSE_SHARE && self.compact(shared, kind, now),
-            }
+        HeapKind::ALL.into_iter().any(|kind| match HolePolicy::to_trim(&self.heaps, shared, kind) {
+            Some(Trim::Release(bytes)) => self.heaps.release(shared, kind, bytes),
+            Some(Trim::Join) => self.compact(shared, kind, now),
+            None => false,
         })
     }
 
     /// Tells the other shards whether this one will free memory for them without evicting.
     #[inline]
     pub(super) fn publish_surplus(&self, shared: &Shared) {
-        let has_long_hole = || HeapKind::ALL.into_iter().any(|it| self.has_long_hole(shared, it));
+        let has_long_hole =
+            || HeapKind::ALL.into_iter().any(|it| self.heaps.has_long_hole(shared, it));
         let has_surplus =
             self.heaps.retired_bytes() > 0 || !shared.options.evictions && has_long_hole();
         self.part(shared).has_surplus.store(has_surplus, Ordering::Relaxed);

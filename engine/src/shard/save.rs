@@ -37,7 +37,7 @@ impl Shard {
             position: owner.clock.latest(),
             flushed: owner.flushed(shared),
             flush_at: shared.pending_flush.get().map(|(_, at)| Seconds(at.to_bits())),
-            prices: owner.reclaimer.prices.to_words(),
+            prices: owner.evictor.prices.to_words(),
             slabs,
         }
     }
