@@ -9,7 +9,7 @@ use super::{InFlight, LogSender, Phase};
 use crate::guarantee::AckMode;
 use crate::limits::LINK_EARLY_BYTES;
 use crate::wire::frame::{
-    self, FLAG_COPY_END, FLAG_IN_PART, FLAG_LZ4, FLAG_REWOUND, FrameHeader, FrameKind, HEADER_BYTES,
+    self, FLAG_COPY_END, FLAG_IN_PART, FLAG_LZ4, FLAG_REWOUND, FrameKind, HEADER_BYTES,
 };
 use crate::wire::liveness::Moment;
 use crate::wire::message::clear_to_bytes;
@@ -108,25 +108,23 @@ impl LogSender {
             out.bytes.extend_from_slice(&(raw_bytes as u32).to_le_bytes());
             out.bytes.extend_from_slice(compressed);
         }
-        flags |= if std::mem::take(&mut self.is_rewound) { FLAG_REWOUND } else { 0 };
+        flags |= self.next_frame();
+        let payload = out.measure_after(start + HEADER_BYTES);
+        let frame = &mut out.bytes[start..];
+        let bytes = frame::seal_measured(frame, FrameKind::Records, flags, self.sequence, payload);
+        let pinned_bytes = bytes - frame.len();
+        self.counters.note_records(raw_bytes + pinned_bytes, bytes);
+        self.note_sent(bytes, flags);
+    }
+
+    /// Advances the sequence. Returns the flag for the first frame after a rewind, or zero.
+    fn next_frame(&mut self) -> u8 {
         self.sequence += 1;
-        let (payload_bytes, payload_crc) = out.measure_after(start + HEADER_BYTES);
-        let header = FrameHeader {
-            payload_bytes: u32::try_from(payload_bytes).expect("the length of a batch is limited"),
-            kind: FrameKind::Records,
-            flags,
-            sequence: self.sequence,
-            payload_crc,
-        };
-        out.bytes[start..][..HEADER_BYTES].copy_from_slice(&header.to_bytes());
-        let pinned_bytes = header.frame_bytes() - (out.bytes.len() - start);
-        self.counters.note_records(raw_bytes + pinned_bytes, header.frame_bytes());
-        self.note_sent(header.frame_bytes(), flags);
+        if std::mem::take(&mut self.is_rewound) { FLAG_REWOUND } else { 0 }
     }
 
     fn send_clear(&mut self, clear: SlotClear, out: &mut SendBuffer) {
-        let flags = if std::mem::take(&mut self.is_rewound) { FLAG_REWOUND } else { 0 };
-        self.sequence += 1;
+        let flags = self.next_frame();
         self.owes_position = true;
         let payload = clear_to_bytes(clear);
         frame::push(&mut out.bytes, FrameKind::Clear, flags, self.sequence, &payload);
@@ -184,22 +182,13 @@ impl LogSender {
         out.push(&touched.0.to_le_bytes());
         out.push(&(head.len() as u32).to_le_bytes());
         out.push(&head);
-        let (place, front) = out.bytes[start..].split_at_mut(HEADER_BYTES);
-        let payload_bytes = front.len() + value.bytes().len() + usize::from(padding);
-        let flags = if std::mem::take(&mut self.is_rewound) { FLAG_REWOUND } else { 0 };
-        self.sequence += 1;
+        let (flags, frame) = (self.next_frame(), &mut out.bytes[start..]);
+        let front = &frame[HEADER_BYTES..];
+        let payload = (front.len() + value.bytes().len() + usize::from(padding), crc32c(front));
+        let bytes = frame::seal_measured(frame, FrameKind::Large, flags, self.sequence, payload);
         self.owes_position = true;
-        self.counters.note_records(payload_bytes, payload_bytes);
-        self.note_sent(HEADER_BYTES + payload_bytes, flags);
-        let header = FrameHeader {
-            payload_bytes: u32::try_from(payload_bytes)
-                .expect("a record is at most 1 GiB and its header"),
-            kind: FrameKind::Large,
-            flags,
-            sequence: self.sequence,
-            payload_crc: crc32c(front),
-        };
-        place.copy_from_slice(&header.to_bytes());
+        self.counters.note_records(payload.0, payload.0);
+        self.note_sent(bytes, flags);
         out.push_pinned(value);
         out.push(&[0; 8][..usize::from(padding)]);
     }

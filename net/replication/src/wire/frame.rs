@@ -216,13 +216,24 @@ pub fn open(out: &mut Vec<u8>) -> usize {
 /// Completes the frame that was started at `start` by writing its header. Returns the length of the
 /// frame.
 pub fn seal(out: &mut [u8], start: usize, kind: FrameKind, flags: u8, sequence: u64) -> usize {
-    let (header, payload) = out[start..].split_at_mut(HEADER_BYTES);
-    let payload_bytes = u32::try_from(payload.len()).expect("the length of a payload is limited");
-    let payload_crc = crc32c(payload);
-    header.copy_from_slice(
-        &FrameHeader { payload_bytes, kind, flags, sequence, payload_crc }.to_bytes(),
-    );
-    HEADER_BYTES + payload.len()
+    let payload = &out[start + HEADER_BYTES..];
+    let measured = (payload.len(), crc32c(payload));
+    seal_measured(&mut out[start..], kind, flags, sequence, measured)
+}
+
+/// Like [`seal`], for a `frame` whose payload is partly elsewhere. The last argument is the length
+/// and the checksum of the payload.
+pub fn seal_measured(
+    frame: &mut [u8],
+    kind: FrameKind,
+    flags: u8,
+    sequence: u64,
+    (payload_bytes, payload_crc): (usize, u32),
+) -> usize {
+    let payload_bytes = u32::try_from(payload_bytes).expect("the length of a payload is limited");
+    let header = FrameHeader { payload_bytes, kind, flags, sequence, payload_crc };
+    frame[..HEADER_BYTES].copy_from_slice(&header.to_bytes());
+    header.frame_bytes()
 }
 
 /// Whether `bytes` begin with a complete frame of `kind`.
