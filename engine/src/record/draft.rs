@@ -2,7 +2,7 @@
 
 use crate::checksum::{combine, copy_with_crc32c, crc32c, crc32c_append};
 use crate::heap::Span;
-use crate::limits::TOMBSTONE_SECONDS;
+use crate::limits::{SLAB_RECORD_BYTES_MAX, TOMBSTONE_SECONDS};
 use crate::record::{HAS_CAS, HAS_FLAGS, HEADER_BYTES, RECORD_ALIGN, RecordKind, stored_access};
 use crate::time::{Expiry, Now, Seconds};
 use crate::version::Version;
@@ -156,7 +156,9 @@ impl Draft<'_> {
         );
         // Zeroes the padding. The fields then overwrite the rest of this word.
         bytes[shape.total() - RECORD_ALIGN..].fill(0);
-        if bytes.len() >= LONG_RECORD_BYTES {
+        // The end of a slab is in the processor's cache, where a plain copy is faster.
+        let needs_only_copy = || self.crc.is_some() && bytes.len() as u64 <= SLAB_RECORD_BYTES_MAX;
+        if bytes.len() >= LONG_RECORD_BYTES && !needs_only_copy() {
             return self.fill_long(bytes);
         }
         self.fill_fields(&mut bytes[HEADER_BYTES..shape.end()]);
@@ -170,7 +172,8 @@ impl Draft<'_> {
         self.fill_header(&mut bytes[..HEADER_BYTES], crc);
     }
 
-    /// The rest of [`Draft::fill`]. A known checksum is kept, but computing it costs nothing.
+    /// The rest of [`Draft::fill`]. A known checksum is kept. Computing it costs nothing while the
+    /// copy waits for memory.
     #[inline(never)]
     fn fill_long(&self, bytes: &mut [u8]) {
         let mut at = self.shape().key_at() + self.key.len();

@@ -41,6 +41,12 @@ impl Shard {
         self.owner.keys()
     }
 
+    /// The mean length of the records in memory; zero without records.
+    #[inline]
+    pub fn mean_record_bytes(&self) -> u64 {
+        self.owner.part(&self.shared).counters.bytes.value() / self.owner.index.keys().max(1)
+    }
+
     /// Number of records that this shard lost without a delete:
     /// [`ShardStats::lost`](crate::ShardStats::lost).
     pub fn lost(&self) -> u64 {

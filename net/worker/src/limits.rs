@@ -149,7 +149,10 @@ pub const HANDSHAKE_BYTES_MAX: usize = 256 * 1024;
 /// Approximate bytes that a link sends or installs in one turn.
 pub const LINK_TURN_BYTES: usize = 256 * 1024;
 /// Replaces [`LINK_TURN_BYTES`] while clients are active, because their requests wait for the link.
-pub const BUSY_LINK_TURN_BYTES: usize = 32 * 1024;
+/// Within this range, it is the bytes of [`BUSY_LINK_TURN_RECORDS`].
+pub const BUSY_LINK_TURN_BYTES: [usize; 2] = [32 * 1024, 128 * 1024];
+/// Up to about 1 KB, the time for a record depends little on its length.
+pub const BUSY_LINK_TURN_RECORDS: usize = 128;
 /// A worker that yields during a copy expects its core back within this time.
 pub const LINK_YIELD_TIME_MAX: Duration = Duration::from_micros(1500);
 /// Otherwise it does not yield for this multiple of the time that it has lost.

@@ -17,7 +17,9 @@ use super::locks::WorkerLocks;
 use super::message::WorkerOutbox;
 use super::writes::ReplicationGate;
 use crate::counters::Counters;
-use crate::limits::{BUSY_LINK_TURN_BYTES, LINK_QUIET_TIME, LINK_TURN_BYTES};
+use crate::limits::{
+    BUSY_LINK_TURN_BYTES, BUSY_LINK_TURN_RECORDS, LINK_QUIET_TIME, LINK_TURN_BYTES,
+};
 use crate::shared::WorkerShared;
 use crate::tasks::ShardContext;
 use crate::traffic::WorkerTraffic;
@@ -164,7 +166,9 @@ impl Local {
     /// clients, so that a full copy can finish.
     pub fn link_turn_bytes(&self) -> usize {
         let is_quiet = self.at.saturating_sub(self.received_at) > LINK_QUIET_TIME;
-        let least = if is_quiet { LINK_TURN_BYTES } else { BUSY_LINK_TURN_BYTES };
+        let [shortest, longest] = BUSY_LINK_TURN_BYTES;
+        let records = || BUSY_LINK_TURN_RECORDS * self.shard.mean_record_bytes() as usize;
+        let least = if is_quiet { LINK_TURN_BYTES } else { records().clamp(shortest, longest) };
         least.max(2 * self.received_bytes)
     }
 
