@@ -25,8 +25,9 @@ mod cluster;
 mod cluster_restarts;
 /// The memory limit for unfinished requests and unread replies.
 mod connection_memory;
-/// The choice between io_uring and epoll, and nodes that have chosen differently.
+/// Nodes that leave a cluster.
 mod departures;
+/// The choice between io_uring and epoll, and nodes that have chosen differently.
 mod drivers;
 /// Dumps of all keys, which are complete and do not delay other clients.
 mod dumps;
@@ -121,6 +122,8 @@ mod untrusted_peers;
 mod upgrades;
 /// `--warm-from`: missing keys are fetched from another server.
 mod upstream;
+/// Long values that a primary sends without a copy.
+mod values_in_place;
 /// The health of a cluster in `ringctl`, the probes, the metrics and the log.
 mod verdict;
 /// The comparison that precedes the end of each move.
