@@ -4,12 +4,14 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use ringcache_test_support::proxy::Proxy;
 use ringcache_test_support::records::{await_equal, records, write_some};
 use ringcache_test_support::text;
 use serde_json::Value;
 
 use crate::scrubbing::{VALUE, damage};
 use crate::server::{Directory, Server};
+use crate::wait::await_that;
 
 /// Runs `ringctl verify`. Returns its exit code and its output.
 fn verify(node: &Server, arguments: &[&str]) -> (i32, Value) {
@@ -121,6 +123,29 @@ fn a_node_without_a_primary_needs_an_address_to_compare() {
         "this node connected to itself",
     );
     assert_eq!(unrelated.ask("set k 0 0 1\r\nx"), "STORED");
+}
+
+#[test]
+fn a_replica_is_compared_although_it_is_reconnecting() {
+    let primary = Server::primary(&["-t", "1"]);
+    write_some(&mut primary.connect(), 0, 100);
+    let proxy = Proxy::start(primary.replication_port());
+    let replica = Server::replica_of(proxy.port(), &[]);
+    await_equal(&primary, &replica);
+    proxy.set_refusing(true);
+    proxy.cut();
+    await_that("it is down", || replica.status()["replication"]["links"][0].is_null());
+    let (code, report) = verify(&replica, &[]);
+    assert!(code == 1 && !report.to_string().contains("follows no other"), "{report:#}");
+    std::thread::scope(|scope| {
+        let with = format!("127.0.0.1:{}", primary.replication_port());
+        let replica = &replica;
+        let verifying = scope.spawn(move || verify(replica, &["--with", &with]));
+        std::thread::sleep(Duration::from_millis(200));
+        proxy.set_refusing(false);
+        let (code, report) = verifying.join().expect("ringctl has run");
+        assert_eq!(code, 0, "{report:#}");
+    });
 }
 
 /// Sets a flag at the end of its scope, also after a panic.

@@ -48,7 +48,7 @@ pub enum VerifyError {
     #[error("cancelled: the operator has disconnected")]
     Gone,
     /// Neither node follows the other.
-    #[error("neither node follows the other, so their records are not related")]
+    #[error("neither node follows the other, or the links between them are down")]
     Unrelated,
     /// The replica does not catch up.
     #[error("the replica has not caught up within {VERIFY_TIMEOUT:?}: {0}")]

@@ -17,7 +17,7 @@ use ringcache_monitor::admin::{
 use ringcache_replication::counters::{SenderCounters, Totals};
 use ringcache_replication::guarantee::{AckMode, Guarantee};
 use ringcache_replication::history::{Cause, HistoryId, ReplicationState};
-use ringcache_replication::limits::LINK_PROMOTE_TIMEOUT;
+use ringcache_replication::limits::{LINK_PAUSE_MAX, LINK_PAUSE_MIN, LINK_PROMOTE_TIMEOUT};
 use ringcache_replication::role::Role;
 use ringcache_replication::roles::{RoleCommand, Roles};
 use ringcache_replication::state::sources::{Source, SourceConnection};
@@ -311,7 +311,15 @@ impl ReplicationCommands {
             };
             sink.report(progress).map_err(|_| VerifyError::Gone)
         };
-        let report = driver::compare(&mut local, &mut remote, &mut on_progress).map_err(failure)?;
+        let report = loop {
+            match driver::compare(&mut local, &mut remote, &mut on_progress) {
+                // Between two links, a replica follows nobody.
+                Err(VerifyError::Unrelated) if started.elapsed() < 2 * LINK_PAUSE_MAX => {
+                    std::thread::sleep(LINK_PAUSE_MIN)
+                }
+                result => break result.map_err(failure)?,
+            }
+        };
         let result = describe_report(&report, address, started.elapsed());
         tracing::info!(result = %json!(result), "verification finished");
         Ok(result)
@@ -348,12 +356,13 @@ fn record_totals(local: &LocalNode) -> (u64, u64) {
     })
 }
 
-/// The address of the node that this one follows.
+/// The address of a node that this one follows, if possible a connected one.
 fn source_address(replication: &Replication) -> Option<String> {
-    replication.links.all().into_iter().find_map(|entry| match entry {
+    let connected = replication.links.all().into_iter().find_map(|entry| match entry {
         LinkInfo::Receiver { address, .. } => Some(address),
         LinkInfo::Sender { .. } | LinkInfo::Subscriber { .. } => None,
-    })
+    });
+    connected.or_else(|| Some(replication.sources.all().into_iter().next()?.state.address))
 }
 
 /// Describes the result of a comparison.
