@@ -8,11 +8,12 @@ use crate::server::{Directory, Server};
 
 const KEYS: usize = 600;
 
-/// Stores 12 MB in values of 6 to 40 KB, which differ by key and round.
+/// Stores 14 MB in values of 6 to 40 KB, which differ by key and round. Every batch has medium and
+/// large records.
 fn overwrite(primary: &Server, round: usize) {
     let mut connection = primary.connect();
     for key in 0..KEYS {
-        let value = format!("{key:04}{round:04}").repeat(750 + (key * 7 + round * 1013) % 4250);
+        let value = format!("{key:04}{round:04}").repeat(750 + (key * 1741 + round * 97) % 4250);
         assert_eq!(connection.ask(&format!("set k{key} 0 0 {}\r\n{value}", value.len())), "STORED");
     }
 }
