@@ -1,4 +1,4 @@
-//! A primary sends long values from its own memory, while overwrites try to reuse that memory.
+//! A primary sends long values from its own memory, which overwrites must not reuse meanwhile.
 
 use ringcache_test_support::records::{await_complete_copy, await_equal};
 use ringcache_test_support::text;

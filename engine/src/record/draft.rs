@@ -156,7 +156,7 @@ impl Draft<'_> {
         );
         // Zeroes the padding. The fields then overwrite the rest of this word.
         bytes[shape.total() - RECORD_ALIGN..].fill(0);
-        // The end of a slab is in the processor's cache, where a plain copy is faster.
+        // A slab's free end is usually cached, so recomputing a known checksum only adds time.
         let needs_only_copy = || self.crc.is_some() && bytes.len() as u64 <= SLAB_RECORD_BYTES_MAX;
         if bytes.len() >= LONG_RECORD_BYTES && !needs_only_copy() {
             return self.fill_long(bytes);

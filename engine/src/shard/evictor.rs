@@ -118,7 +118,7 @@ pub(super) struct Evictor {
 }
 
 impl Evictor {
-    /// Spares a new large record until a few more were written.
+    /// Protects a new large record from eviction until a few more have been written.
     pub(super) fn note_large(&mut self, sequence: u64, bytes: u64) {
         self.fresh.0.rotate_right(1);
         self.fresh.0[0] = (sequence, bytes);

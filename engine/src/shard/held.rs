@@ -9,7 +9,7 @@ use crate::version::Version;
 /// The held parts of a log, in the order in which followers stop needing them.
 #[derive(Default)]
 pub(super) struct HeldParts {
-    /// Each with the version up to which followers need it, and its bytes.
+    /// For each part: the version up to which followers need it, its home and its bytes.
     parts: BinaryHeap<Reverse<(Version, Home, u64)>>,
     bytes: u64,
 }
@@ -33,7 +33,7 @@ impl HeldParts {
         Some(home)
     }
 
-    /// Removes any part. Cost: a pass over all of them.
+    /// Removes the part at `home`. Cost: a pass over all parts.
     pub(super) fn remove(&mut self, home: Home) {
         self.parts.retain(|Reverse((_, held, _))| *held != home);
         self.bytes = self.parts.iter().map(|Reverse((.., bytes))| bytes).sum();

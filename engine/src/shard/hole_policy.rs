@@ -114,7 +114,7 @@ impl<'a> HolePolicy<'a> {
         (bytes > 0 && self.has_too_many(wanted)).then_some((kind, bytes))
     }
 
-    /// Lets the resident memory of a heap follow its data while memory is not short.
+    /// How a heap should shrink while memory is not short; `None` if it has few holes.
     #[inline]
     pub(super) fn to_trim(heaps: &ShardHeaps, shared: &Shared, kind: HeapKind) -> Option<Trim> {
         let usage = heaps.usage(kind);
@@ -136,7 +136,7 @@ impl<'a> HolePolicy<'a> {
     }
 }
 
-/// The heap that has more of some `bytes`, and the sum of both heaps.
+/// Evaluates `bytes` for both heaps. Returns the heap with the larger result, and the total.
 fn sum(bytes: impl Fn(HeapKind) -> u64) -> (HeapKind, u64) {
     let [private, common] = HeapKind::ALL.map(bytes);
     (if private > common { HeapKind::Private } else { HeapKind::Shared }, private + common)

@@ -149,9 +149,9 @@ pub const HANDSHAKE_BYTES_MAX: usize = 256 * 1024;
 /// Approximate bytes that a link sends or installs in one turn.
 pub const LINK_TURN_BYTES: usize = 256 * 1024;
 /// Replaces [`LINK_TURN_BYTES`] while clients are active, because their requests wait for the link.
-/// Within this range, it is the bytes of [`BUSY_LINK_TURN_RECORDS`].
+/// The limit is [`BUSY_LINK_TURN_RECORDS`] records of mean length, clamped to this range.
 pub const BUSY_LINK_TURN_BYTES: [usize; 2] = [32 * 1024, 128 * 1024];
-/// Up to about 1 KB, the time for a record depends little on its length.
+/// Records per turn while clients are active. Up to about 1 KB, length adds little to their cost.
 pub const BUSY_LINK_TURN_RECORDS: usize = 128;
 /// A worker that yields during a copy expects its core back within this time.
 pub const LINK_YIELD_TIME_MAX: Duration = Duration::from_micros(1500);

@@ -313,7 +313,7 @@ impl ReplicationCommands {
         };
         let report = loop {
             match driver::compare(&mut local, &mut remote, &mut on_progress) {
-                // Between two links, a replica follows nobody.
+                // A replica that is reconnecting has no link, so it appears unrelated.
                 Err(VerifyError::Unrelated) if started.elapsed() < 2 * LINK_PAUSE_MAX => {
                     std::thread::sleep(LINK_PAUSE_MIN)
                 }

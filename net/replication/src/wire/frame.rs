@@ -221,8 +221,8 @@ pub fn seal(out: &mut [u8], start: usize, kind: FrameKind, flags: u8, sequence: 
     seal_measured(&mut out[start..], kind, flags, sequence, measured)
 }
 
-/// Like [`seal`], for a `frame` whose payload is partly elsewhere. The last argument is the length
-/// and the checksum of the payload.
+/// Like [`seal`], for a `frame` whose payload includes pinned values. The last argument is the
+/// length and the checksum of the payload.
 pub fn seal_measured(
     frame: &mut [u8],
     kind: FrameKind,
