@@ -2,6 +2,8 @@
 //! system calls as a real server, but no engine: every key has the same value, and sets are
 //! discarded. So its cost is that of the sockets.
 
+mod relay;
+
 use std::collections::HashMap;
 use std::io::{self, Write};
 use std::net::TcpListener;
@@ -12,6 +14,7 @@ use ringcache_uring::client_ring::{ClientRing, StreamHandler, TurnWait};
 
 use crate::error::BenchError;
 use crate::report;
+use relay::Relay;
 
 /// Options of `ringbench floor`.
 #[derive(Args, Debug)]
@@ -22,33 +25,58 @@ pub struct FloorArgs {
     /// Length of the value that every key has, in bytes
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(0..=1 << 20))]
     value_bytes: u32,
+    /// Port of another floor on 127.0.0.1. It receives as many bytes as the values of all sets
+    /// have, like a replica
+    #[arg(long)]
+    relay_to: Option<u16>,
 }
 
 /// Serves until killed.
 pub fn run(args: &FloorArgs) -> Result<(), BenchError> {
+    let relay = args.relay_to.map(Relay::connect).transpose();
+    let relay = relay.map_err(BenchError::os_error("cannot reach the floor of --relay-to"))?;
     let listener = TcpListener::bind(("127.0.0.1", args.port))
         .map_err(BenchError::os_error("cannot listen"))?;
     let address = listener.local_addr().map_err(BenchError::os_error("cannot listen"))?;
     report::print(&format!("floor on {address}"))?;
-    serve(listener, args.value_bytes as usize)
+    serve(listener, args.value_bytes as usize, relay)
 }
 
-/// Serves all connections of `listener`. Returns only if the ring fails.
-pub fn serve(listener: TcpListener, value_bytes: usize) -> Result<(), BenchError> {
+/// Serves all connections of `listener`. Returns only if the ring or the relay fails.
+pub fn serve(
+    listener: TcpListener,
+    value_bytes: usize,
+    mut relay: Option<Relay>,
+) -> Result<(), BenchError> {
     let mut ring = ClientRing::new(64).map_err(BenchError::os_error("cannot set up io_uring"))?;
     ring.listen(listener.into()).map_err(BenchError::os_error("cannot accept"))?;
     let mut floor = Floor::new(value_bytes);
     loop {
         ring.turn(TurnWait::AtMost(Duration::from_secs(3600)), &mut floor)
             .map_err(BenchError::os_error("the ring failed"))?;
+        if let Some(relay) = &mut relay {
+            relay.catch_up(floor.stored_bytes).map_err(BenchError::os_error("the relay failed"))?;
+        }
     }
 }
 
+#[derive(Default)]
 struct Floor {
     /// The part of a reply for one key.
     value: Vec<u8>,
     /// Incomplete requests by connection. Most connections have none.
-    partial_requests: HashMap<usize, Vec<u8>>,
+    partial_requests: HashMap<usize, PartialRequest>,
+    gets: u64,
+    sets: u64,
+    /// Bytes that have arrived after the lines of sets.
+    stored_bytes: u64,
+}
+
+enum PartialRequest {
+    /// The start of a line.
+    Line(Vec<u8>),
+    /// A set that lacks this many bytes.
+    Value(usize),
 }
 
 impl Floor {
@@ -58,52 +86,68 @@ impl Floor {
             .expect("writing to a Vec can't fail");
         value.resize(value.len() + value_bytes, b'v');
         value.extend_from_slice(b"\r\n");
-        Floor { value, partial_requests: HashMap::new() }
+        Floor { value, ..Floor::default() }
     }
 
-    /// Replies to all complete requests. Returns the number of bytes consumed.
-    fn reply_to_all(&self, bytes: &[u8], output: &mut Vec<u8>) -> usize {
-        let mut consumed = 0;
-        while let Some(end) = memchr::memchr(b'\n', &bytes[consumed..]) {
-            let line = &bytes[consumed..consumed + end];
-            let mut next = consumed + end + 1;
-            if let Some(keys) = line.strip_prefix(b"get") {
-                // Fast path for gets of a single key, which are the most common.
-                let count =
-                    if keys.len() <= 16 { 1 } else { memchr::memchr_iter(b' ', keys).count() };
-                for _ in 0..count {
-                    output.extend_from_slice(&self.value);
-                }
-                output.extend_from_slice(b"END\r\n");
-            } else if line.starts_with(b"set ") {
-                next += data_bytes(line) + 2;
-                if next > bytes.len() {
-                    return consumed;
-                }
+    /// Replies to all complete requests, and returns the incomplete one. The first `missing` bytes
+    /// belong to the value of a set.
+    fn reply_to_all(
+        &mut self,
+        mut missing: usize,
+        mut bytes: &[u8],
+        output: &mut Vec<u8>,
+    ) -> Option<PartialRequest> {
+        loop {
+            if missing > 0 {
+                self.stored_bytes += missing.min(bytes.len()) as u64;
+                let Some(rest) = bytes.get(missing..) else {
+                    return Some(PartialRequest::Value(missing - bytes.len()));
+                };
+                (bytes, self.sets) = (rest, self.sets + 1);
                 output.extend_from_slice(b"STORED\r\n");
-            } else {
-                output.extend_from_slice(b"ERROR\r\n");
             }
-            consumed = next;
+            let Some(end) = memchr::memchr(b'\n', bytes) else {
+                return (!bytes.is_empty()).then(|| PartialRequest::Line(bytes.to_vec()));
+            };
+            missing = self.handle_line(&bytes[..end], output);
+            bytes = &bytes[end + 1..];
         }
-        consumed
+    }
+
+    /// Returns the number of bytes that follow the line in its request.
+    fn handle_line(&mut self, line: &[u8], output: &mut Vec<u8>) -> usize {
+        if let Some(keys) = line.strip_prefix(b"get") {
+            // Fast path for gets of a single key, which are the most common.
+            let count = if keys.len() <= 16 { 1 } else { memchr::memchr_iter(b' ', keys).count() };
+            for _ in 0..count {
+                output.extend_from_slice(&self.value);
+            }
+            output.extend_from_slice(b"END\r\n");
+            self.gets += count as u64;
+        } else if line.starts_with(b"set ") {
+            return data_bytes(line).saturating_add(2);
+        } else if line == b"stats\r" {
+            let Floor { gets, sets, .. } = self;
+            write!(output, "STAT cmd_get {gets}\r\nSTAT cmd_set {sets}\r\n")
+                .expect("writing to a Vec can't fail");
+            output.extend_from_slice(b"STAT get_misses 0\r\nEND\r\n");
+        } else {
+            output.extend_from_slice(b"ERROR\r\n");
+        }
+        0
     }
 }
 
 impl StreamHandler for Floor {
     fn handle_bytes(&mut self, connection: usize, bytes: &[u8], output: &mut Vec<u8>) {
-        let partial = self.partial_requests.remove(&connection);
-        let Some(mut rest) = partial else {
-            let consumed = self.reply_to_all(bytes, output);
-            if consumed < bytes.len() {
-                self.partial_requests.insert(connection, bytes[consumed..].to_vec());
+        let rest = match self.partial_requests.remove(&connection) {
+            None => self.reply_to_all(0, bytes, output),
+            Some(PartialRequest::Value(missing)) => self.reply_to_all(missing, bytes, output),
+            Some(PartialRequest::Line(start)) => {
+                self.reply_to_all(0, &[&start, bytes].concat(), output)
             }
-            return;
         };
-        rest.extend_from_slice(bytes);
-        let consumed = self.reply_to_all(&rest, output);
-        rest.drain(..consumed);
-        if !rest.is_empty() {
+        if let Some(rest) = rest {
             self.partial_requests.insert(connection, rest);
         }
     }
@@ -117,8 +161,7 @@ impl StreamHandler for Floor {
 fn data_bytes(line: &[u8]) -> usize {
     let line = line.strip_suffix(b"\r").unwrap_or(line);
     let digits = line.rsplit(|byte| *byte == b' ').next().unwrap_or_default();
-    std::str::from_utf8(digits).ok().and_then(|digits| digits.parse::<u32>().ok()).unwrap_or(0)
-        as usize
+    std::str::from_utf8(digits).ok().and_then(|digits| digits.parse().ok()).unwrap_or(0)
 }
 
 #[cfg(test)]
@@ -128,9 +171,10 @@ mod tests {
     #[test]
     fn replies_do_not_depend_on_fragments() {
         let input = b"get key:0000000001\r\nset key:0000000001 0 0 5\r\na\r\nbc\r\n\
-                      get key:0000000001 key:0000000002\r\nx\r\n";
+                      get key:0000000001 key:0000000002\r\nx\r\nstats\r\n";
         let value = "VALUE key:0000000000 0 3\r\nvvv\r\n";
-        let expected = format!("{value}END\r\nSTORED\r\n{value}{value}END\r\nERROR\r\n");
+        let stats = "STAT cmd_get 3\r\nSTAT cmd_set 1\r\nSTAT get_misses 0\r\nEND\r\n";
+        let expected = format!("{value}END\r\nSTORED\r\n{value}{value}END\r\nERROR\r\n{stats}");
         for fragment in 1..=input.len() {
             let mut floor = Floor::new(3);
             let mut output = Vec::new();
@@ -139,6 +183,7 @@ mod tests {
             }
             assert_eq!(String::from_utf8(output).unwrap(), expected, "fragments of {fragment}");
             assert!(floor.partial_requests.is_empty());
+            assert_eq!(floor.stored_bytes, 7);
         }
     }
 }

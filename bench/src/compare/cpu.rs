@@ -55,6 +55,9 @@ pub struct CpuRowsArgs {
     /// In the CPU rows, also measure ringcached as the primary of an asynchronous replica
     #[arg(long)]
     replica: bool,
+    /// In the CPU rows, also measure `ringbench floor`. With --replica, also one that relays sets
+    #[arg(long)]
+    floor: bool,
 }
 
 /// The selected CPU rows and their programs.
@@ -86,6 +89,8 @@ impl CpuRowsArgs {
             (PeerKind::Memcached, Some(setup.memcached.clone())),
             (PeerKind::RingcachedEpoll, self.epoll.then(|| setup.ringcached.clone())),
             (PeerKind::RingcachedPrimary, self.replica.then(|| setup.ringcached.clone())),
+            (PeerKind::Floor, self.floor.then(|| setup.own.clone())),
+            (PeerKind::FloorRelay, (self.floor && self.replica).then(|| setup.own.clone())),
             (PeerKind::Valkey, given_or_installed(self.valkey.as_deref(), "valkey-server")?),
             (PeerKind::Pelikan, given_or_installed(self.pelikan.as_deref(), "pelikan-segcache")?),
         ];

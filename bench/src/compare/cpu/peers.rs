@@ -29,6 +29,10 @@ pub enum PeerKind {
     RingcachedEpoll,
     /// Ringcached with an asynchronous replica, which runs on the client's CPU and is not measured.
     RingcachedPrimary,
+    /// `ringbench floor`, whose values have the load's mean length.
+    Floor,
+    /// The same with a relay to a second floor, which is placed like a replica.
+    FloorRelay,
     /// The reference of all ratios.
     Memcached,
     /// Valkey, with its own protocol.
@@ -76,6 +80,8 @@ impl PeerKind {
             PeerKind::Ringcached => "ringcached",
             PeerKind::RingcachedEpoll => "ringcached epoll",
             PeerKind::RingcachedPrimary => "ringcached primary",
+            PeerKind::Floor => "floor",
+            PeerKind::FloorRelay => "floor relay",
             PeerKind::Memcached => "memcached",
             PeerKind::Valkey => "valkey",
             PeerKind::Pelikan => "pelikan",
@@ -89,7 +95,11 @@ impl PeerKind {
 
     /// Whether it runs the rows of `protocol`. Valkey runs the text rows with its own protocol.
     pub fn speaks(self, protocol: Protocol) -> bool {
-        !self.is_optional() || protocol == Protocol::Text
+        !(self.is_optional() || self.is_floor()) || protocol == Protocol::Text
+    }
+
+    fn is_floor(self) -> bool {
+        matches!(self, PeerKind::Floor | PeerKind::FloorRelay)
     }
 }
 
@@ -110,11 +120,12 @@ impl PeerProgram {
         let mut arguments: Vec<&str> = line.split(' ').collect();
         match kind {
             PeerKind::Valkey => arguments.extend(["--save", "", "--dir", &directory]),
-            PeerKind::Memcached => {}
+            PeerKind::Memcached | PeerKind::Floor | PeerKind::FloorRelay => {}
             _ => arguments.extend(setup.extra_arguments.iter().map(String::as_str)),
         }
         let (server, replica) = match kind {
             PeerKind::RingcachedPrimary => self.start_pair(&arguments, &cpus, setup.client_cpu)?,
+            PeerKind::FloorRelay => self.start_relay(&arguments, &cpus, setup.client_cpu)?,
             _ => (start_server(&self.path, &arguments, &cpus)?, None),
         };
         Ok(RunningPeer { kind, admin: server.address().clone(), server, folder, replica })
@@ -140,6 +151,18 @@ impl PeerProgram {
         Ok((primary, Some(replica)))
     }
 
+    /// Starts a floor that relays, and the one that receives from it.
+    fn start_relay(
+        &self,
+        arguments: &[&str],
+        cpus: &[usize],
+        receiver_cpu: usize,
+    ) -> Result<(Server, Option<Server>), BenchError> {
+        let receiver = start_server(&self.path, arguments, &[receiver_cpu])?;
+        let flag = format!("--relay-to={}", receiver.port());
+        Ok((start_server(&self.path, &[arguments, &[&flag]].concat(), cpus)?, Some(receiver)))
+    }
+
     fn start_pelikan(
         &self,
         load: &CpuLoad,
@@ -159,6 +182,9 @@ impl PeerProgram {
 
 fn flags(kind: PeerKind, load: &CpuLoad) -> String {
     let CpuLoad { threads, memory_mib, .. } = load;
+    if kind.is_floor() {
+        return format!("floor --port {{port}} --value-bytes {}", load.sizes.mean());
+    }
     let (always, sizes) = match kind {
         PeerKind::Valkey => (
             "--bind 127.0.0.1 --port {port} --appendonly no --maxmemory-policy allkeys-lru",
@@ -194,7 +220,7 @@ impl RunningPeer {
     /// Stores every key that memtier_benchmark will ask for, if the load needs that. This is faster
     /// than a run of memtier_benchmark, which takes whole seconds.
     pub fn fill(&self, load: &CpuLoad) -> Result<(), BenchError> {
-        if !load.is_filled {
+        if !load.is_filled || self.kind.is_floor() {
             return Ok(());
         }
         let mut client = BlockingClient::connect(self.server.address())?;

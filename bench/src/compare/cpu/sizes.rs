@@ -32,6 +32,18 @@ impl ValueSizes {
         }
     }
 
+    /// The mean length.
+    pub fn mean(self) -> usize {
+        match self {
+            ValueSizes::Fixed(bytes) => bytes,
+            ValueSizes::Range(least, most) => least.midpoint(most),
+            ValueSizes::Weighted(list) => {
+                let total: usize = list.iter().map(|(_, weight)| weight).sum();
+                list.iter().map(|(bytes, weight)| bytes * weight).sum::<usize>() / total
+            }
+        }
+    }
+
     /// The length of the first value of key `number`. It is the same for every server.
     pub fn of_key(self, number: u64) -> usize {
         let scattered = (number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) as usize;
@@ -60,6 +72,6 @@ mod tests {
         assert!((1_000..1_200).contains(&mean(weighted)));
         assert!((4_900..5_100).contains(&mean(ValueSizes::Range(1_000, 9_000))));
         assert_eq!(weighted.memtier_option(), "--data-size-list 100:9,10100:1");
-        assert_eq!(weighted.largest(), 10_100);
+        assert_eq!((weighted.largest(), weighted.mean()), (10_100, 1_100));
     }
 }
