@@ -43,7 +43,7 @@ impl ClearCursor {
 }
 
 impl Shard {
-    /// Removes all records of the cursor's slots, including tombstones. Each call removes up to 256
+    /// Removes all records of the cursor's slots, including tombstones. Each call removes about 256
     /// keys, or scans up to 4,096 buckets. Returns true when no such record is left. Nothing may
     /// write to these slots meanwhile.
     pub fn clear_slots(&mut self, cursor: &mut ClearCursor) -> bool {

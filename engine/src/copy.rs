@@ -101,7 +101,7 @@ impl Shard {
     }
 
     /// Removes the records of `part` that lack the mark, and makes followers of this node start
-    /// over. Each call removes up to 256 keys, or scans up to 4,096 buckets. Returns true when no
+    /// over. Each call removes about 256 keys, or scans up to 4,096 buckets. Returns true when no
     /// such record is left. Records written after the sweep began may be removed or kept.
     pub fn sweep_unmarked(
         &mut self,
@@ -133,7 +133,7 @@ impl Shard {
     }
 
     /// Removes the records for which `is_unwanted` returns true, without logging the removals. Each
-    /// call removes up to 256 keys from memory, or scans up to 4,096 buckets. `of_segment` is the
+    /// call removes about 256 keys from memory, or scans up to 4,096 buckets. `of_segment` is the
     /// answer for all records of a segment on flash, or `None` if each one has to be read.
     pub(crate) fn remove_matching(
         &mut self,
@@ -143,7 +143,8 @@ impl Shard {
         of_segment: impl Fn(&Segment) -> Option<bool>,
     ) {
         let (mut in_memory, mut on_flash, from) = (Vec::new(), Vec::new(), cursor.position());
-        cursor.walk_tiers(self, (|_| true, |segment| of_segment(segment).is_none()), |view| {
+        let reads = |segment: &Segment| of_segment(segment).is_none();
+        cursor.walk_batches(self, (|_| true, reads), false, |view, _| {
             match view.is_in(&self.shared.arena) {
                 _ if !is_unwanted(view) => {}
                 true => in_memory.push(view.location()),

@@ -323,7 +323,7 @@ impl Shard {
         let flushed = self.flushed();
         let (mut records, mut bytes) = (0, 0);
         let reads_values = checksums == Checksums::Recomputed;
-        cursor.walk_batches(self, accepts, reads_values, |view, hash| {
+        cursor.walk_batches(self, (accepts, |_| true), reads_values, |view, hash| {
             // A record with impossible lengths is skipped, as if it were missing.
             let record = match view.is_in(&self.shared.arena) {
                 true => self.owner.plausible_record(&self.shared, view.location()),

@@ -108,7 +108,7 @@ pub const DIGEST_RECORDS: usize = 2048;
 pub const DIGEST_BYTES: usize = 256 * 1024;
 /// Records per step when marks are cleared before a mark is reused.
 pub const MARKS_PER_STEP: usize = 2048;
-/// Maximum number of keys that one step of a sweep removes.
+/// Number of removed keys after which a step of a sweep ends.
 pub const SWEEP_KEYS: usize = 256;
 /// Maximum number of evicted records that a shard remembers until the caller collects them.
 pub const EVICTED_MAX: usize = 1024;

@@ -196,18 +196,19 @@ impl SlotCursor {
         self.walk_slots(shard, |_| true, visit);
     }
 
-    /// Like [`SlotCursor::walk_slots`], but overlaps the cache misses of about 100 records, and
+    /// Like [`SlotCursor::walk_tiers`], but overlaps the cache misses of about 100 records, and
     /// ends only after such a batch. `visit` also receives the key's hash under the cursor's seed.
     pub(crate) fn walk_batches(
         &mut self,
         shard: &Shard,
-        accepts: impl Fn(Slot) -> bool,
+        (accepts, reads): (impl Fn(Slot) -> bool, impl Fn(&Segment) -> bool),
         reads_values: bool,
         mut visit: impl FnMut(RecordView<'_>, KeyHash) -> bool,
     ) {
         if self.other.is_some() || shard.owner.flash.is_some() {
             let hasher = self.hasher();
-            return self.walk_slots(shard, accepts, |view| visit(view, hasher.hash(view.key())));
+            let visit = |view: RecordView<'_>| visit(view, hasher.hash(view.key()));
+            return self.walk_tiers(shard, (accepts, reads), visit);
         }
         let (owner, shared) = (&shard.owner, &*shard.shared);
         let (index, range) = (&owner.part(shared).index, self.range);

@@ -81,3 +81,27 @@ fn cleared_slots_take_older_records() {
         }
     }
 }
+
+/// Goal: a cleared key cannot return because the index has moved it between two steps.
+#[test]
+fn a_clear_misses_no_key_while_other_slots_make_the_index_grow() {
+    let mut node = open(1, 1);
+    let is_moving = |key: &String| MOVING.has(KeyHash::of(key.as_bytes()).slot());
+    let set = |node: &mut Node, key: &String| {
+        node.apply(key.as_bytes(), Op::Store(Store::set(b"value", 0, Expiry::NEVER)));
+    };
+    let mut keys: Vec<String> = (0..20_000).map(|key| format!("key{key}")).collect();
+    keys.iter().for_each(|key| set(&mut node, key));
+    let mut added = (0..).map(|key| format!("added{key}")).filter(|key| !is_moving(key));
+    let mut cursor = ClearCursor::new(MOVING);
+    while !node.shards[0].clear_slots(&mut cursor) {
+        for key in added.by_ref().take(2_000) {
+            set(&mut node, &key);
+            keys.push(key);
+        }
+    }
+    assert!(keys.len() > 50_000, "the index has more than doubled");
+    for key in &keys {
+        assert_eq!(node.get(key.as_bytes()).is_none(), is_moving(key), "{key}");
+    }
+}
