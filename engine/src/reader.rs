@@ -128,6 +128,12 @@ impl Reader {
         PrefetchedBucket { home: self.shard(hash).index.prefetch_home(hash) }
     }
 
+    /// Prefetches the buckets that the insertion of a new key probably needs.
+    #[inline]
+    pub fn prefetch_for_insert(&self, hash: KeyHash) {
+        self.shard(hash).index.prefetch_pair(hash);
+    }
+
     /// Searches the bucket and prefetches the start of the record. Call this some time after
     /// [`Reader::prefetch_bucket`], when the bucket is in the cache.
     #[inline]

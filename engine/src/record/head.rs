@@ -29,6 +29,7 @@ impl<'a> RecordHead<'a> {
     ///
     /// Errors: `bytes` is truncated, the kind is unknown, or the key length is invalid for the
     /// kind.
+    #[inline]
     pub fn read(bytes: &'a [u8]) -> Result<Self, RecordError> {
         parse_without_checksum(bytes).map(|received| Self::of(&received, bytes))
     }
@@ -40,6 +41,7 @@ impl<'a> RecordHead<'a> {
         parse(bytes).map(|received| Self::of(&received, bytes))
     }
 
+    #[inline]
     pub(super) fn of(received: &ParsedRecord<'a>, bytes: &[u8]) -> Self {
         let ParsedRecord { draft: Draft { version, expiry, kind, key, .. }, total } = *received;
         let crc = u32::from_le_bytes(bytes[20..24].try_into().expect("a whole header was read"));
@@ -54,6 +56,7 @@ impl<'a> RecordHead<'a> {
     }
 
     /// The key's hash, which determines the shard.
+    #[inline]
     pub fn hash(&self) -> KeyHash {
         KeyHash::of(self.key)
     }

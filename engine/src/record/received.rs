@@ -39,6 +39,7 @@ pub(crate) struct ParsedRecord<'a> {
 
 /// Parses the record at the start of `bytes` and verifies its checksum. Never panics, whatever the
 /// input.
+#[inline(always)]
 pub(crate) fn parse(bytes: &[u8]) -> Result<ParsedRecord<'_>, RecordError> {
     let received = parse_without_checksum(bytes)?;
     let end = received.draft.shape().end();
@@ -78,6 +79,7 @@ pub(crate) fn length_in_header(header: &[u8]) -> Option<usize> {
 }
 
 /// Reads the kind and the layout from a record's header.
+#[inline(always)]
 fn parse_header(bytes: &[u8]) -> Result<(RecordKind, Shape), RecordError> {
     if bytes.len() < HEADER_BYTES {
         return Err(RecordError::Short { have: bytes.len(), need: HEADER_BYTES });
@@ -102,6 +104,7 @@ fn parse_header(bytes: &[u8]) -> Result<(RecordKind, Shape), RecordError> {
 
 /// Like [`parse`], but does not verify the checksum. For bytes whose enclosing checksum was
 /// verified.
+#[inline(always)]
 pub(crate) fn parse_without_checksum(bytes: &[u8]) -> Result<ParsedRecord<'_>, RecordError> {
     let (kind, shape) = parse_header(bytes)?;
     if bytes.len() < shape.total() {

@@ -38,7 +38,7 @@ impl Shards for LinkShards<'_, '_> {
     }
 
     fn prefetch(&self, hash: KeyHash) {
-        self.context.reader.prefetch_bucket(hash);
+        self.context.reader.prefetch_for_insert(hash);
     }
 
     fn install(
