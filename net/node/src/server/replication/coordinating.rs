@@ -100,9 +100,8 @@ impl ThreadContext {
         }
     }
 
-    /// Logs a warning once if a replica evicts, which means that it has less memory than its
-    /// primary needs. `before` has the number of evictions when the node became a replica, and
-    /// whether it has warned.
+    /// Logs a warning once if a replica evicts. `before` has the number of evictions when the node
+    /// became a replica, and whether it has warned.
     fn watch_memory(&self, before: &mut Option<(u64, bool)>) {
         if self.replication.role() != Role::Replica {
             return *before = None;
@@ -113,7 +112,8 @@ impl ThreadContext {
         if !*has_warned && lost > *before {
             tracing::warn!(
                 lost,
-                "replica is evicting: it has less memory than its primary's records need"
+                "replica is evicting: it has less memory than its primary's records need, unless \
+                 the primary evicts too"
             );
             *has_warned = true;
         }
