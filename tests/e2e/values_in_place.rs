@@ -1,5 +1,6 @@
 //! A primary sends long values from its own memory, which overwrites must not reuse meanwhile.
 
+use ringcache_test_support::cluster::Cluster;
 use ringcache_test_support::records::{await_complete_copy, await_equal};
 use ringcache_test_support::text;
 
@@ -8,12 +9,16 @@ use crate::server::{Directory, Server};
 
 const KEYS: usize = 600;
 
-/// Stores 14 MB in values of 6 to 40 KB, which differ by key and round. Every batch has medium and
-/// large records.
+/// 6 to 40 KB, which differ by key and round.
+fn value(key: usize, round: usize) -> String {
+    format!("{key:04}{round:04}").repeat(750 + (key * 1741 + round * 97) % 4250)
+}
+
+/// Stores 14 MB. Every batch has medium and large records.
 fn overwrite(primary: &Server, round: usize) {
     let mut connection = primary.connect();
     for key in 0..KEYS {
-        let value = format!("{key:04}{round:04}").repeat(750 + (key * 1741 + round * 97) % 4250);
+        let value = value(key, round);
         assert_eq!(connection.ask(&format!("set k{key} 0 0 {}\r\n{value}", value.len())), "STORED");
     }
 }
@@ -42,5 +47,29 @@ fn a_paused_replica_receives_intact_values() {
         }
         let verified = replica.ringctl(&["verify"]);
         assert!(verified.status.success(), "{both:?} {own:?}: {}", text(&verified.stdout));
+    }
+}
+
+#[test]
+fn slots_move_with_intact_values_while_they_are_overwritten() {
+    let mut nodes = Cluster::formed(2, &["-t", "1", "-m", "64"]);
+    let (target, source) = (nodes.node(0), nodes.node(1));
+    overwrite(source, 0);
+    let mut round = 0;
+    let drained = std::thread::scope(|scope| {
+        let draining = scope.spawn(|| source.ringctl(&["cluster", "drain"]));
+        while !draining.is_finished() {
+            round += 1;
+            overwrite(source, round);
+        }
+        draining.join().unwrap()
+    });
+    assert!(drained.status.success(), "{}", text(&drained.stderr));
+    let damaged = target.connect().stat("stats replication", "damaged_batches");
+    assert_eq!(damaged.as_deref(), Some("0"));
+    nodes.kill(1);
+    let mut connection = nodes.node(0).connect();
+    for key in 0..KEYS {
+        assert!(connection.get(&format!("k{key}")) == Some(value(key, round)), "k{key}");
     }
 }
