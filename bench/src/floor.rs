@@ -34,7 +34,7 @@ pub struct FloorArgs {
 /// Serves until killed.
 pub fn run(args: &FloorArgs) -> Result<(), BenchError> {
     let relay = args.relay_to.map(Relay::connect).transpose();
-    let relay = relay.map_err(BenchError::os_error("cannot reach the floor of --relay-to"))?;
+    let relay = relay.map_err(BenchError::os_error("cannot reach the port of --relay-to"))?;
     let listener = TcpListener::bind(("127.0.0.1", args.port))
         .map_err(BenchError::os_error("cannot listen"))?;
     let address = listener.local_addr().map_err(BenchError::os_error("cannot listen"))?;
