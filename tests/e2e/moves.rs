@@ -1,5 +1,7 @@
 //! Slots that move between the nodes of a cluster while clients read and write their keys.
 
+use std::time::Duration;
+
 use ringcache_test_support::cluster::health::is_balanced;
 use ringcache_test_support::cluster::{CHANGE_TIMEOUT, Cluster, status};
 use ringcache_test_support::error::or_panic;
@@ -8,6 +10,7 @@ use ringcache_test_support::text;
 use ringcache_test_support::writers::Writers;
 use serde_json::Value;
 
+use crate::server::Directory;
 use crate::wait::{await_some, holds_within};
 
 /// Goal: a cluster grows while clients use it. They see no error, and no record is lost or returns.
@@ -104,6 +107,43 @@ fn slots_move_although_their_node_fails() {
 #[test]
 fn slots_move_although_the_new_node_fails() {
     fail_during_move("to_group");
+}
+
+/// Goal: imported records do not go to flash before they are sent to the target's slow replica.
+/// That would cost it a full copy.
+#[test]
+fn an_import_waits_for_the_replica_of_its_target() {
+    const KEYS: u64 = 6_000;
+    let flags = ["-t", "1", "-m", "32", "--replicas", "1", "--balance", "off"];
+    let (directory, mut nodes) = (Directory::create(), Cluster::new(4, &flags));
+    for at in 0..4 {
+        let file = format!("ext_path={}:256m", directory.path().join(at.to_string()).display());
+        let flash = ["--flash-wait-ms", "10000", "-o", &file];
+        nodes.flags = flags.iter().chain(&flash).map(|flag| flag.to_string()).collect();
+        nodes.start(at);
+    }
+    nodes.await_formed();
+    or_panic(nodes.await_healthy());
+    let (mut connection, value) = (nodes.node(0).connect(), "x".repeat(20_000));
+    (0..KEYS).for_each(|key| connection.set(&format!("k{key}"), &value));
+    or_panic(nodes.await_healthy());
+    let group = &or_panic(nodes.groups())[1];
+    let (address, target, replica) =
+        (nodes.address(group[0]), nodes.node(group[0]), nodes.node(group[1]));
+    let copies = || target.log().matches("starting a full copy cause=\"forgotten\"").count();
+    let before = copies();
+    std::thread::scope(|scope| {
+        let moving = scope.spawn(|| target.admin.move_slots(0..=16383, &address, CHANGE_TIMEOUT));
+        for _ in (0..12).take_while(|_| !moving.is_finished()) {
+            for (signal, millis) in [("STOP", 250), ("CONT", 50)] {
+                replica.signal(signal);
+                std::thread::sleep(Duration::from_millis(millis));
+            }
+        }
+        or_panic(moving.join().unwrap());
+    });
+    assert_eq!(copies(), before, "{}", target.log());
+    await_records(&[replica], KEYS);
 }
 
 /// Goal: a flush deletes records that are in transit to another node.

@@ -34,6 +34,10 @@ pub const LINK_WAITING_BYTES_MAX: usize = 4 << 20;
 /// The window of a link that moves slots is the normal window divided by this. A larger one would
 /// delay the clients of the target, and the fence would last longer.
 pub const MOVE_WINDOW_DIVISOR: usize = 8;
+/// An import waits while a replica of its target has yet to be sent this many bytes of a shard.
+pub const IMPORT_LEAD_BYTES: u64 = 1 << 20;
+/// After this time it installs for one turn anyway, so that no replica can stop a move.
+pub const IMPORT_WAIT_TIME_MAX: Duration = Duration::from_millis(100);
 /// Maximum number of replicas of a node.
 pub const REPLICAS_MAX: usize = 64;
 /// A new subscriber is refused if replicas and subscribers together would exceed this number.

@@ -11,6 +11,7 @@
 //! The server and the simulator (`tests/simulation`) run this file. They differ only in their
 //! [`LinkHost`].
 
+mod import_pace;
 mod jobs;
 mod opening;
 mod owner;
@@ -35,6 +36,7 @@ use crate::state::Replication;
 use crate::wire::frame::FrameReader;
 use crate::wire::link_error::LinkError;
 use crate::wire::liveness::Moment;
+use import_pace::ImportPace;
 use jobs::LinkShards;
 pub use opening::{GreetedLink, LinkEnd};
 use owner::LinkOwner;
@@ -111,6 +113,7 @@ pub struct WorkerLinks {
     /// Jobs for this worker's shard, oldest first, each with the worker whose link requested it.
     jobs: VecDeque<(u16, Box<ShardJob>)>,
     replicas: Replicas,
+    import_pace: ImportPace,
     /// A link has more work than fits into one turn.
     has_more: bool,
     /// The node is shutting down.
@@ -154,6 +157,7 @@ impl WorkerLinks {
             table: Vec::new(),
             jobs: VecDeque::new(),
             replicas: Replicas::default(),
+            import_pace: ImportPace::default(),
             has_more: false,
             is_stopping: false,
             release: ReleaseProgress::default(),
@@ -162,7 +166,7 @@ impl WorkerLinks {
 
     /// Whether there is work that does not wait for an event.
     pub fn has_more(&self) -> bool {
-        self.has_more || !self.jobs.is_empty()
+        self.has_more || !self.jobs.is_empty() && !self.import_pace.is_waiting()
     }
 
     /// The time until a link has work that no event announces.
@@ -171,7 +175,7 @@ impl WorkerLinks {
             Endpoint::Receiver { receiver, .. } => receiver.next_timeout(at),
             Endpoint::Sender { .. } => None,
         });
-        timeouts.min()
+        timeouts.chain(self.import_pace.next_timeout(at)).min()
     }
 
     /// Whether records wait to be installed in this worker's shard.
@@ -262,7 +266,9 @@ impl WorkerLinks {
         turn_bytes: usize,
     ) {
         Replicas::prepare_turn(context.shard, &self.replication, context.moment);
-        self.run_jobs(context);
+        if !self.import_pace.is_waiting() {
+            self.run_jobs(context);
+        }
         self.has_more = false;
         for index in 0..self.table.len() {
             self.poll_link(index, context, turn_bytes);
@@ -271,6 +277,10 @@ impl WorkerLinks {
             self.release_output();
         }
         let (number, moment) = (context.number(), context.moment);
+        // In a cluster, a node with replicas receives records only from imports.
+        let is_outrun = self.replication.control.cluster().is_some()
+            && senders(&self.table).any(|sender| sender.is_outrun(context.shard));
+        self.has_more |= self.import_pace.update(is_outrun, moment.at);
         let host = &mut *context.host;
         let wake = |worker| host.send(worker, LinkMessage::Wake);
         Replicas::update_watermarks(senders(&self.table), number, &self.replication, wake);
@@ -338,13 +348,14 @@ impl WorkerLinks {
         let has_more = match &mut link.end {
             Endpoint::Receiver { owner, .. } if !owner.is_active() => false,
             Endpoint::Receiver { receiver, owner, shard } => {
-                let Self { replication, jobs, .. } = self;
+                let Self { replication, jobs, import_pace, .. } = self;
+                let turn_bytes = if import_pace.is_waiting() { 0 } else { turn_bytes };
                 let mut shards = LinkShards { link: id, jobs, replication, context };
                 receiver.poll(&mut shards, moment, turn_bytes, output, |event| {
                     if let ReceiverEvent::Welcomed(welcome) = event {
                         owner.note_welcomed(*shard, &welcome, replication);
                     }
-                })?
+                })? && !import_pace.is_waiting()
             }
             // The previous link must close first, because this one may resume its copy.
             Endpoint::Sender { sender, .. }

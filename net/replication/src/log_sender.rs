@@ -20,6 +20,7 @@ mod relay;
 mod selection;
 mod sending;
 pub mod suspended;
+mod unread;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -40,6 +41,7 @@ use crate::wire::message::{Ack, FollowRequest, Refuse, RelayRequest, Welcome};
 pub use options::SenderOptions;
 use rate_limit::RateLimiter;
 use relay::Relay;
+use unread::UnreadLog;
 
 /// The result of a frame, for the owner of a [`LogSender`].
 #[derive(Debug, PartialEq, Eq)]
@@ -93,8 +95,7 @@ pub struct LogSender {
     owes_position: bool,
     /// The last read reached the end of the log.
     is_caught_up: bool,
-    /// [`Shard::extent_bytes_written`] at the last read.
-    extent_bytes_read: u64,
+    unread: UnreadLog,
     /// The last position that was sent.
     last_position: Version,
     liveness: Liveness,
@@ -160,7 +161,7 @@ impl LogSender {
             applied: None,
             owes_position: true,
             is_caught_up: false,
-            extent_bytes_read: 0,
+            unread: UnreadLog::default(),
             last_position: Version::ZERO,
             liveness: Liveness::new(timeout, moment),
             received_frames: 0,

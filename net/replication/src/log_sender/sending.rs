@@ -7,7 +7,7 @@ use ringcache_engine::{LargeRecord, LogStep, Shard, SlotClear, Version};
 
 use super::{InFlight, LogSender, Phase};
 use crate::guarantee::AckMode;
-use crate::limits::LINK_EARLY_BYTES;
+use crate::limits::{IMPORT_LEAD_BYTES, LINK_EARLY_BYTES};
 use crate::wire::frame::{
     self, FLAG_COPY_END, FLAG_IN_PART, FLAG_LZ4, FLAG_REWOUND, FrameKind, HEADER_BYTES,
 };
@@ -60,7 +60,8 @@ impl LogSender {
             }
             self.send_large(large, shard.touched(), out);
         }
-        (self.is_caught_up, self.extent_bytes_read) = (is_done, shard.extent_bytes_written());
+        self.is_caught_up = is_done;
+        self.unread.note_read(shard, is_done);
         is_done
     }
 
@@ -145,7 +146,14 @@ impl LogSender {
     pub(super) fn awaits_acknowledgement(&self, shard: &Shard) -> bool {
         self.collects_writes()
             && !self.in_flight.is_empty()
-            && shard.extent_bytes_written() - self.extent_bytes_read < LINK_EARLY_BYTES
+            && self.unread.new_extent_bytes(shard) < LINK_EARLY_BYTES
+    }
+
+    /// Whether the other end is a replica that follows, but so far behind that imports should wait.
+    pub(crate) fn is_outrun(&self, shard: &Shard) -> bool {
+        self.confirms_writes()
+            && self.export.is_none()
+            && self.unread.bytes(shard) > IMPORT_LEAD_BYTES
     }
 
     fn note_sent(&mut self, bytes: usize, flags: u8) {
