@@ -25,8 +25,8 @@ pub struct FloorArgs {
     /// Length of the value that every key has, in bytes
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(0..=1 << 20))]
     value_bytes: u32,
-    /// Port of another floor on 127.0.0.1. It receives as many bytes as the values of all sets
-    /// have, like a replica
+    /// Port of another floor on 127.0.0.1. It stands in for a replica, and receives as many bytes
+    /// as clients store
     #[arg(long)]
     relay_to: Option<u16>,
 }
@@ -68,7 +68,7 @@ struct Floor {
     partial_requests: HashMap<usize, PartialRequest>,
     gets: u64,
     sets: u64,
-    /// Bytes that have arrived after the lines of sets.
+    /// Bytes of all values that clients have sent, including their line ends.
     stored_bytes: u64,
 }
 

@@ -1,12 +1,12 @@
-//! The floor's link to a second floor. It shows what the kernel takes for sending each value once
-//! more, as a primary must.
+//! The floor's link to a second floor. It measures the kernel's cost of sending each value to a
+//! replica.
 
 use std::io::{self, Write};
 use std::net::TcpStream;
 
 use ringcache_replication::limits::LINK_EARLY_BYTES;
 
-/// Sends the same batch again and again, so it copies nothing itself, and the kernel reads from the
+/// Sends one fixed batch repeatedly. So it copies nothing itself, and the batch stays in the
 /// processor's cache.
 pub struct Relay<W = TcpStream> {
     receiver: W,

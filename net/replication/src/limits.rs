@@ -34,9 +34,9 @@ pub const LINK_WAITING_BYTES_MAX: usize = 4 << 20;
 /// The window of a link that moves slots is the normal window divided by this. A larger one would
 /// delay the clients of the target, and the fence would last longer.
 pub const MOVE_WINDOW_DIVISOR: usize = 8;
-/// An import waits while a replica of its target has yet to be sent this many bytes of a shard.
+/// An import waits while a link to a replica has more than this many unread bytes in the log.
 pub const IMPORT_LEAD_BYTES: u64 = 1 << 20;
-/// After this time it installs for one turn anyway, so that no replica can stop a move.
+/// After this time, a waiting import runs for one turn, so that no replica can stop a move.
 pub const IMPORT_WAIT_TIME_MAX: Duration = Duration::from_millis(100);
 /// Maximum number of replicas of a node.
 pub const REPLICAS_MAX: usize = 64;

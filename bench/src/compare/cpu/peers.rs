@@ -31,7 +31,7 @@ pub enum PeerKind {
     RingcachedPrimary,
     /// `ringbench floor`, whose values have the load's mean length.
     Floor,
-    /// The same with a relay to a second floor, which is placed like a replica.
+    /// A floor that relays its sets to a second one, which runs on the client's CPU.
     FloorRelay,
     /// The reference of all ratios.
     Memcached,

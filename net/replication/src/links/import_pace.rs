@@ -1,7 +1,7 @@
 //! Keeps an import from outrunning the replicas of its target.
 //!
-//! Records that leave memory before a link has read them, to flash or by eviction, cost the replica
-//! a full copy. The source of a move sends as fast as the target installs, so the target must wait.
+//! If records are evicted or move to flash before a link has read them, its replica needs a full
+//! copy. The source of a move sends as fast as the target installs, so the target must wait.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ impl ImportPace {
         self.waits_until.map(|until| until.saturating_sub(at))
     }
 
-    /// Decides at the end of a turn. Returns true if a wait has ended.
+    /// Call this at the end of each turn. Returns true if a wait has ended.
     pub(super) fn update(&mut self, is_replica_outrun: bool, at: Duration) -> bool {
         let was_waiting = self.is_waiting();
         let until = self.waits_until.unwrap_or(at + IMPORT_WAIT_TIME_MAX);

@@ -149,7 +149,7 @@ impl LogSender {
             && self.unread.new_extent_bytes(shard) < LINK_EARLY_BYTES
     }
 
-    /// Whether the other end is a replica that follows, but so far behind that imports should wait.
+    /// Whether the other end is a replica that lags so much that imports must wait.
     pub(crate) fn is_outrun(&self, shard: &Shard) -> bool {
         self.confirms_writes()
             && self.export.is_none()

@@ -2,7 +2,7 @@
 
 use ringcache_engine::Shard;
 
-/// A record without an extent has at most about this many bytes.
+/// Longer records are counted by [`Shard::extent_bytes_written`].
 const SHORT_RECORD_BYTES: u64 = 1536;
 
 /// The shard's counters at earlier reads.
@@ -10,7 +10,7 @@ const SHORT_RECORD_BYTES: u64 = 1536;
 pub(super) struct UnreadLog {
     /// [`Shard::extent_bytes_written`] at the last read.
     extent_bytes: u64,
-    /// The same and [`Shard::changes`], at the last read that reached the end of the log.
+    /// That counter and [`Shard::changes`] at the last read that reached the end of the log.
     at_end: (u64, u64),
 }
 
@@ -27,7 +27,7 @@ impl UnreadLog {
         shard.extent_bytes_written() - self.extent_bytes
     }
 
-    /// About the bytes that were written since the link was last at the end of the log.
+    /// Estimates the bytes that were written since the link last reached the end of the log.
     pub(super) fn bytes(&self, shard: &Shard) -> u64 {
         let (extent_bytes, changes) = self.at_end;
         shard.extent_bytes_written() - extent_bytes
