@@ -3,6 +3,7 @@
 mod content;
 mod inflow;
 mod queue;
+mod saved_copy;
 mod source;
 mod target;
 mod transport;

@@ -50,13 +50,6 @@ impl MessageContent {
     }
 }
 
-/// The number of failed deliveries of a message in a quorum queue.
-pub(super) fn failed_deliveries(delivery: &Delivery) -> u64 {
-    let headers = delivery.properties.headers().as_ref();
-    let count = headers.and_then(|headers| headers.inner().get("x-delivery-count"));
-    count.and_then(|count| String::from_utf8(text_of(count)).ok()?.parse().ok()).unwrap_or(0)
-}
-
 /// Converts a string or an integer to text. Other types become empty, which is invalid for a key or
 /// a number.
 fn text_of(value: &AMQPValue) -> Vec<u8> {

@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use lapin::Channel;
 use lapin::options::{BasicConsumeOptions, BasicQosOptions, QueueDeclareOptions};
 use lapin::types::{AMQPValue, FieldTable, ShortString};
 
@@ -18,12 +19,28 @@ pub(super) enum QueueType {
     Unknown,
 }
 
+/// The numbers of messages and consumers that the broker reports for a queue.
+#[derive(Clone, Copy, Default)]
+pub(super) struct QueueCounts {
+    /// The number of messages that no consumer holds.
+    pub ready_messages: u32,
+    pub consumers: u32,
+}
+
+impl QueueCounts {
+    /// Errors: the queue is missing. The broker then closes `channel`.
+    pub async fn fetch(channel: &Channel, queue: &ShortString) -> lapin::Result<Self> {
+        let passive = QueueDeclareOptions { passive: true, ..Default::default() };
+        let found = channel.queue_declare(queue.clone(), passive, FieldTable::default()).await?;
+        Ok(Self { ready_messages: found.message_count(), consumers: found.consumer_count() })
+    }
+}
+
 /// The state of a queue when a connection was opened.
 pub(super) struct QueueState {
     /// An error if the user may not read the queue.
     pub queue_type: Result<QueueType>,
-    /// The number of messages that no consumer holds.
-    pub ready_messages: u32,
+    pub counts: QueueCounts,
     /// Whether the queue has been missing since the last connection.
     pub was_deleted: bool,
 }
@@ -45,12 +62,11 @@ impl QueueOpener {
         cx: &PipelineContext,
     ) -> Result<QueueState> {
         let earlier_type = || self.earlier_type.lock().unwrap_or_else(PoisonError::into_inner);
-        let passive = QueueDeclareOptions { passive: true, ..Default::default() };
-        let declared = declare(broker, queue, passive, FieldTable::default()).await;
+        let declared = QueueCounts::fetch(&spare_channel(broker).await?, queue).await;
         let is_missing = declared.as_ref().is_err_and(|error| kind_of(error) == Some(&NOT_FOUND));
         self.was_deleted.fetch_or(is_missing && earlier_type().is_some(), Ordering::Relaxed);
-        let ready_messages = match declared {
-            Ok(messages) => messages,
+        let counts = match declared {
+            Ok(counts) => counts,
             Err(error) if !is_missing => return Err(classify(error)),
             // Its owner could not declare it again if a queue of another type had its name.
             Err(_) if earlier_type().is_some_and(|earlier| earlier != QueueType::Classic) => {
@@ -58,7 +74,7 @@ impl QueueOpener {
                     "the queue {queue} was deleted: create it again with its type and arguments"
                 )));
             }
-            Err(_) => create(broker, queue, cx).await.map(|()| 0)?,
+            Err(_) => create(broker, queue, cx).await.map(|()| QueueCounts::default())?,
         };
         let queue_type = match find_type(broker, queue).await {
             Err(error) if kind_of(&error) != Some(&ACCESS_REFUSED) => return Err(classify(error)),
@@ -66,26 +82,20 @@ impl QueueOpener {
         };
         *earlier_type() = Some(*queue_type.as_ref().unwrap_or(&QueueType::Unknown));
         let was_deleted = self.was_deleted.swap(false, Ordering::Relaxed);
-        Ok(QueueState { queue_type, ready_messages, was_deleted })
+        Ok(QueueState { queue_type, counts, was_deleted })
     }
 }
 
-/// Uses a separate channel, because the broker closes a channel after an error.
-async fn declare(
-    broker: &Broker,
-    queue: &ShortString,
-    options: QueueDeclareOptions,
-    arguments: FieldTable,
-) -> lapin::Result<u32> {
-    let channel = broker.connection.create_channel().await?;
-    Ok(channel.queue_declare(queue.clone(), options, arguments).await?.message_count())
+/// A channel for a request that may fail, because the broker closes a channel after an error.
+async fn spare_channel(broker: &Broker) -> Result<Channel> {
+    broker.connection.create_channel().await.map_err(classify)
 }
 
 async fn create(broker: &Broker, queue: &ShortString, cx: &PipelineContext) -> Result<()> {
     let durable = QueueDeclareOptions { durable: true, ..Default::default() };
     // The broker checks the user's rights first, and then refuses the invalid length.
     let arguments = if cx.dry_run { argument("x-max-length", "check") } else { <_>::default() };
-    match declare(broker, queue, durable, arguments).await {
+    match spare_channel(broker).await?.queue_declare(queue.clone(), durable, arguments).await {
         Err(error) if cx.dry_run && kind_of(&error) == Some(&PRECONDITION_FAILED) => {}
         created => {
             let missing = format!("the queue {queue} does not exist, and cannot be created");

@@ -4,28 +4,31 @@
 //! message at its delivery limit. Two rules keep restarts from using up that limit:
 //!
 //! - The source holds one message at a time, until it has written one that was not redelivered.
-//! - It saves a copy of a message that may fail again as its position. The next run must write that
-//!   copy before it consumes anything.
+//! - It saves a copy of each redelivered message as its position. The next run must write that copy
+//!   before it consumes anything. This also keeps the order, because the queue puts a failed
+//!   message after the other returned ones.
 
 use std::num::{NonZeroU16, NonZeroUsize};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures_util::{FutureExt, StreamExt};
+use futures_util::{FutureExt, StreamExt, TryFutureExt};
 use lapin::Consumer;
 use lapin::message::Delivery;
 use lapin::options::{
     BasicAckOptions, BasicCancelOptions, BasicConsumeOptions, BasicQosOptions, BasicRejectOptions,
 };
 use lapin::types::{FieldTable, ShortString};
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use serde_json::Value;
 
-use super::content::{MessageContent, failed_deliveries};
+use super::content::MessageContent;
 use super::inflow::{Inflow, WAITING_BYTES_MAX};
-use super::queue::{QueueOpener, QueueType};
+use super::queue::{QueueCounts, QueueOpener, QueueType};
+use super::saved_copy::SavedCopy;
 use super::{Broker, classify, short_string};
 use crate::change::{Batch, Change};
 use crate::error::{Error, ErrorContext, Result, with_timeout};
@@ -35,8 +38,9 @@ use crate::queues::message::{Format, MESSAGE_BYTES_MAX, RecordRule, too_large};
 use crate::tls::TlsConfig;
 
 const PREFETCH_MESSAGES: u16 = 512;
-/// A kill fails one delivery of every prefetched message. Saving them all would slow the recovery.
-const FAILED_DELIVERIES_WITHOUT_COPY: u64 = 1;
+const RECOUNT_INTERVAL: Duration = Duration::from_millis(200);
+/// How long a queue must look empty before a saved copy is discarded.
+const EMPTY_TIME_MIN: Duration = Duration::from_secs(3);
 
 /// `type = "rabbitmq"` as a source.
 #[derive(Clone, Deserialize)]
@@ -57,15 +61,6 @@ pub(crate) struct RabbitSourceConfig {
     /// The average size of a change in the last batch, kept between connections.
     #[serde(skip)]
     recent_bytes: Arc<AtomicUsize>,
-}
-
-/// The position of the source while it writes a message that may fail again.
-#[derive(Serialize, Deserialize)]
-struct SavedCopy {
-    queue: String,
-    /// If the queue becomes shorter than this, the message may have been removed.
-    ready_messages: u32,
-    content: MessageContent,
 }
 
 /// A message that was taken from the client, but is in no batch yet.
@@ -92,7 +87,8 @@ struct RabbitSource {
     config: RabbitSourceConfig,
     cx: PipelineContext,
     broker: Broker,
-    ready_messages: u32,
+    /// The counts before the consumer started, less the messages that it has read one at a time.
+    counts: QueueCounts,
     pace: Pace,
     /// Starts with the first read, so that `check` takes no message from other consumers.
     consumer: Option<Consumer>,
@@ -135,7 +131,7 @@ impl RabbitSourceConfig {
             config: self.clone(),
             cx: cx.clone(),
             broker,
-            ready_messages: state.ready_messages,
+            counts: state.counts,
             pace,
             consumer: None,
             position: position.filter(|position| !position.is_null()).cloned(),
@@ -200,25 +196,52 @@ impl RabbitSource {
         channel.basic_consume(queue, tag, options, FieldTable::default()).await.map_err(classify)
     }
 
+    /// Whether the queue still has the original of `copy`. Waits for another consumer to end for up
+    /// to the timeout, which is about the time in which the broker notices a lost one.
+    async fn has_original(&mut self, copy: &SavedCopy) -> Result<bool> {
+        let (queue, started) = (short_string("queue", &self.config.queue)?, Instant::now());
+        if copy.is_queued(self.counts).is_none() {
+            let name = &self.cx.name;
+            tracing::info!("{name}: waiting for the last message to return to the queue {queue}");
+        }
+        loop {
+            let found = copy.is_queued(self.counts);
+            let limit = if self.counts.consumers > 0 { self.cx.timeout } else { EMPTY_TIME_MIN };
+            if found.is_some() || started.elapsed() > limit {
+                return Ok(found == Some(true));
+            }
+            tokio::time::sleep(RECOUNT_INTERVAL).await;
+            let counting = QueueCounts::fetch(&self.broker.channel, &queue).map_err(classify);
+            self.counts = with_timeout(self.cx.timeout, "RabbitMQ", counting).await?;
+        }
+    }
+
     /// Returns a batch that writes the saved copy, if it is still current, and then discards it.
-    fn replay(&mut self, position: &Value) -> Batch {
+    async fn replay(&mut self, position: &Value) -> Result<Batch> {
         let mut batch = Batch { position: Some(Value::Null), ..Batch::default() };
-        let is_current = |copy: &SavedCopy| {
+        let is_usable = |copy: &SavedCopy| {
             copy.queue == self.config.queue
-                && copy.ready_messages <= self.ready_messages
                 && (copy.content.has_body() || copy.content.bytes > self.config.message_bytes_max())
         };
-        let copy = SavedCopy::deserialize(position).ok().filter(is_current);
-        let Some(SavedCopy { content, .. }) = copy else { return batch };
-        let origin = self.config.origin(content.bytes);
+        let copy = SavedCopy::deserialize(position).ok().filter(is_usable);
+        let Some(copy) = copy else { return Ok(batch) };
+        let origin = self.config.origin(copy.content.bytes);
+        if !self.has_original(&copy).await? {
+            tracing::warn!(
+                "{}: discarding the saved copy of {origin}, because the queue has become shorter \
+                 or has another consumer",
+                self.cx.name
+            );
+            return Ok(batch);
+        }
         tracing::warn!(
             "{}: the last run failed at {origin}. Trying a saved copy first, because the queue \
              limits deliveries. If you have removed the message, add --restart",
             self.cx.name
         );
-        batch.add(self.config.change_of(&content), || origin);
-        self.written_copy = batch.rejected.is_empty().then_some(content);
-        batch
+        batch.add(self.config.change_of(&copy.content), || origin);
+        self.written_copy = batch.rejected.is_empty().then_some(copy.content);
+        Ok(batch)
     }
 
     fn content_of(&self, delivery: Delivery) -> MessageContent {
@@ -229,16 +252,16 @@ impl RabbitSource {
     /// Returns the batch of one message, or an empty batch that saves a copy of it first.
     fn read_single(&mut self, delivery: Delivery) -> Result<Batch> {
         let (tag, is_redelivered) = (delivery.delivery_tag, delivery.redelivered);
-        let is_suspect = self.pace == Pace::First
-            || failed_deliveries(&delivery) > FAILED_DELIVERIES_WITHOUT_COPY;
+        let ready_messages = self.counts.ready_messages.max(1);
+        self.counts.ready_messages = ready_messages - 1;
         self.pace = if is_redelivered { Pace::Single } else { Pace::LastSingle };
         let content = self.content_of(delivery);
         let is_written = self.written_copy.take_if(|copy| is_redelivered && *copy == content);
         let change = is_written.is_none().then(|| self.config.change_of(&content));
         let received = Received { tag, bytes: content.bytes, change };
         let mut batch = Batch::default();
-        if is_redelivered && is_suspect && received.change.is_some() {
-            let (queue, ready_messages) = (self.config.queue.clone(), self.ready_messages.max(1));
+        if is_redelivered && received.change.is_some() {
+            let queue = self.config.queue.clone();
             let copy = serde_json::to_value(SavedCopy { queue, ready_messages, content });
             batch.position = Some(copy.or_stop("cannot save a message")?);
             self.next = Some((received, Some(Value::Null)));
@@ -309,7 +332,7 @@ impl Source for RabbitSource {
             return Ok(Some(Batch { changes, position, ..Batch::default() }));
         }
         if let Some(position) = self.position.take() {
-            return Ok(Some(self.replay(&position)));
+            return self.replay(&position).await.map(Some);
         }
         if let Some((received, position)) = self.next.take() {
             let mut batch = Batch { position, ..Batch::default() };

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use futures_util::StreamExt;
 use lapin::options::{BasicGetOptions, QueueDeclareOptions};
 use lapin::types::{AMQPValue, FieldTable};
 use lapin::{Channel, Connection};
@@ -145,6 +146,17 @@ impl Rabbit {
             channel.queue_declare(queue.into(), passive, <_>::default()).await
         });
         (found.message_count(), found.consumer_count())
+    }
+
+    /// Runs `work` while a consumer holds the first `messages`, and then fails their delivery.
+    pub fn hold<T>(&self, queue: &str, messages: u16, work: impl FnOnce() -> T) -> T {
+        self.with_channel(async |channel| {
+            channel.basic_qos(messages, <_>::default()).await?;
+            let (tag, options, arguments) = Default::default();
+            let mut consumer = channel.basic_consume(queue.into(), tag, options, arguments).await?;
+            consumer.by_ref().take(messages.into()).count().await;
+            Ok(work())
+        })
     }
 
     pub fn take(&self, queue: &str) -> Option<Vec<u8>> {

@@ -118,6 +118,50 @@ pub fn a_refused_value_waits_for_a_larger_cache(rabbit: &Rabbit) {
     wait_for_keys(&large, 0..2);
 }
 
+pub fn a_failure_among_redelivered_messages_keeps_their_order(rabbit: &Rabbit) {
+    let folder = Directory::create();
+    let (small, large) = (Node::start(&folder, &[]), Node::start(&folder, &["-I", "2m"]));
+    declare(rabbit, "among");
+    let refused = set("twice", "x".repeat(1_100_000));
+    rabbit.publish_all("among", [set(0, 1), set(1, 1), refused, set("twice", "new")]);
+    rabbit.hold("among", 4, || ());
+    wait_for_messages(rabbit, "among", 4);
+    let start = |node| Bridge::start(&folder, &rabbit.consuming(node, "queue = 'among'"));
+    for _ in 0..STARTS {
+        start(&small).fails_with("key twice: ");
+    }
+    let _bridge = start(&large);
+    rabbit.publish("among", set(2, 1).as_bytes());
+    wait_for_keys(&large, 2..3);
+    assert!(large.connect().get("twice").as_deref() == Some("new"));
+    assert!(rabbit.take("among-dead").is_none());
+}
+
+pub fn a_saved_copy_is_used_only_if_its_original_returns(rabbit: &Rabbit) {
+    let folder = Directory::create();
+    let node = Node::start(&folder, &[]);
+    declare(rabbit, "held");
+    rabbit.publish("held", b"{");
+    let config = rabbit.consuming(&node, "queue = 'held'");
+    let start = || Bridge::start(&folder, &config);
+    for _ in 0..2 {
+        start().fails_with("invalid JSON");
+        wait_for_messages(rabbit, "held", 1);
+    }
+    let waiting = rabbit.hold("held", 1, || {
+        let mut bridge = start();
+        bridge.process.wait_for_log("to return to the queue held");
+        bridge
+    });
+    waiting.fails_with("Trying a saved copy");
+    assert_eq!(rabbit.take("held"), Some(b"{".into()));
+
+    let mut bridge = start();
+    bridge.process.wait_for_log("discarding the saved copy");
+    rabbit.publish("held", set(0, 1).as_bytes());
+    wait_for_keys(&node, 0..1);
+}
+
 pub fn only_a_classic_queue_is_created_again(rabbit: &Rabbit) {
     let folder = Directory::create();
     let node = Node::start(&folder, &[]);
