@@ -48,6 +48,8 @@ pub(crate) struct Extent {
     pub(crate) sequence: u64,
     /// Followers below this version need the record even if it is dead.
     pub(crate) lost: Version,
+    /// The latest version when the record was added, if it is late; otherwise zero.
+    pub(crate) late_at: Version,
     /// Length of the record, and of the extent's rest after it.
     bytes: u32,
     pub(crate) rest: u8,
@@ -192,6 +194,7 @@ impl Extents {
             offset: 0,
             sequence,
             lost: Version::ZERO,
+            late_at: Version::ZERO,
             bytes: bytes as u32,
             rest: 0,
             heap: HeapKind::Private,

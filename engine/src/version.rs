@@ -147,6 +147,16 @@ impl VersionClock {
         Version(stamp << NODE_BITS | self.node)
     }
 
+    /// A bound above `version` that the clock has reached. Issues a version only if that is needed.
+    #[inline]
+    pub(crate) fn above(&mut self, version: Version) -> Version {
+        if self.latest() > version {
+            return Version(version.0 + 1);
+        }
+        self.observe(version);
+        self.next(0)
+    }
+
     /// The first stamp of this shard at or after `wall` that is a whole grain above the latest one.
     #[inline]
     fn stamp_after(&self, wall: u64) -> u64 {

@@ -141,11 +141,7 @@ impl<'a> ReadStep<'a> {
     }
 
     fn may_lack_late_records(&self, home: Home) -> bool {
-        let late_at = match home {
-            Home::Slab(id) => self.shard.owner.slabs.get(id).late_at,
-            Home::Extent(_) => self.shard.owner.log.late_extent_at,
-        };
-        !self.filter.is_own_position || late_at >= self.filter.above
+        !self.filter.is_own_position || self.shard.owner.late_at(home) >= self.filter.above
     }
 
     /// The slab and offset at which corruption prevented further reading. The step ends there; the

@@ -288,12 +288,13 @@ impl Owner {
         };
         let sequence = self.slabs.take_sequence();
         self.log.extent_bytes += bytes;
-        self.extents.add(&shared.arena, ((heap, span), bytes), (sequence, queue), draft.expiry);
+        let place = ((heap, span), bytes);
+        let id = self.extents.add(&shared.arena, place, (sequence, queue), draft.expiry);
         if bytes > shared.medium_bytes_max {
             self.evictor.note_large(sequence, bytes);
         }
         if draft.token & TOKEN_LATE != 0 {
-            self.log.late_extent_at = self.clock.latest();
+            self.extents.get_mut(id).late_at = self.clock.latest();
         }
         if draft.token & TOKEN_LOCK != 0 {
             self.count_lock(shared, draft);

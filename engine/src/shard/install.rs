@@ -184,9 +184,13 @@ impl Owner {
         if found.is_none() && self.may_have_dropped_newer(hash, draft) {
             return InstallOutcome::Older;
         }
+        let is_late = logged_at <= self.log.issued.max(mode.known);
+        if is_late {
+            self.log.note_late(&mut self.clock);
+        }
         let draft = &Draft {
             token: draft.token
-                | if logged_at <= self.log.issued.max(mode.known) { TOKEN_LATE } else { 0 }
+                | if is_late { TOKEN_LATE } else { 0 }
                 | if mode.is_backup { TOKEN_RESTORED } else { 0 },
             mark: mode.copy.map_or(0, |mark| mark.0),
             ..*draft

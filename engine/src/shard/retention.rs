@@ -18,7 +18,7 @@ use crate::shard::{Owner, Shard};
 use crate::shared::Shared;
 use crate::slab::Queue;
 use crate::time::Now;
-use crate::version::Version;
+use crate::version::{Version, VersionClock};
 
 /// The state of a shard's log, and how far its followers have read it.
 #[derive(Default)]
@@ -27,8 +27,8 @@ pub(crate) struct LogState {
     pub(crate) changes: u64,
     /// Version of the last logged change that no record's version shows.
     pub(super) touched: Version,
-    /// The latest version when an extent was last added for a late record.
-    pub(crate) late_extent_at: Version,
+    /// See [`Shard::set_foreign_positions_max`].
+    foreign_positions_max: Option<Version>,
     /// The latest position that was returned; followers may have it.
     pub(crate) issued: Version,
     /// All followers have read the log up to this version.
@@ -41,6 +41,17 @@ pub(crate) struct LogState {
     pub(super) untracked: Version,
     held: HeldParts,
     pub(crate) confirmations: Confirmations,
+}
+
+impl LogState {
+    /// Call this before a late record is installed. Without a new version, the positions of
+    /// followers would not show their progress through such records.
+    #[inline]
+    pub(super) fn note_late(&self, clock: &mut VersionClock) {
+        if self.foreign_positions_max.is_some() {
+            clock.above(self.issued);
+        }
+    }
 }
 
 impl Shard {
@@ -97,6 +108,15 @@ impl Shard {
     pub fn set_followed(&mut self, followed: Option<Version>) {
         self.owner.log.followed = followed;
         self.owner.release_held(&self.shared, |lost, _| followed.is_none_or(|it| lost <= it));
+    }
+
+    /// Promises that all positions of followers above `max` were issued by this shard. That holds
+    /// while its node is the only one that accepts writes. The default is `None`: no promise.
+    ///
+    /// Restored and imported records have old versions. Without the promise, the shard cannot tell
+    /// which followers have read them, so it treats each of their evictions as an unread change.
+    pub fn set_foreign_positions_max(&mut self, max: Option<Version>) {
+        self.owner.log.foreign_positions_max = max;
     }
 
     /// The highest version of a change that the log no longer contains, although it has no newer
@@ -212,8 +232,21 @@ impl Owner {
             return;
         }
         view.add_token(TOKEN_LOST);
-        let needed = self.needed_until(view.version(), view.explicit_cas(), view.token());
-        self.raise_lost(self.home_of(shared, location), needed);
+        let (home, token) = (self.home_of(shared, location), view.token());
+        let needed = match self.log.foreign_positions_max.filter(|_| token & TOKEN_LATE != 0) {
+            Some(foreign) => self.clock.above(self.late_at(home).max(view.version()).max(foreign)),
+            None => self.needed_until(view.version(), view.explicit_cas(), token),
+        };
+        self.raise_lost(home, needed);
+    }
+
+    /// The latest version when a late record was last added to `home`. A follower has that record
+    /// if it has a higher position of this shard.
+    pub(crate) fn late_at(&self, home: Home) -> Version {
+        match home {
+            Home::Slab(id) => self.slabs.get(id).late_at,
+            Home::Extent(id) => self.extents.get(id).late_at,
+        }
     }
 
     /// The position from which on a follower has a record with these fields.

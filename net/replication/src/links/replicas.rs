@@ -234,7 +234,10 @@ impl Replicas {
     /// of peers or of its site.
     pub fn prepare_turn(shard: &mut Shard, replication: &Replication, moment: Moment) {
         replication.announce_writers(shard, moment.now);
-        shard.set_replica(replication.role() == Role::Replica);
+        let role = replication.role();
+        shard.set_replica(role == Role::Replica);
+        let is_only_writer = role == Role::Primary && shard.site().is_none();
+        shard.set_foreign_positions_max(is_only_writer.then(|| replication.floor()));
         if let Some(watermarks) = replication.control.manual().and_then(ManualControl::watermarks) {
             shard.rise_above(Version(watermarks.requested()));
             watermarks.note_latest(shard.id().0, shard.latest().0);
