@@ -1,7 +1,5 @@
 //! Slots that move between the nodes of a cluster while clients read and write their keys.
 
-use std::time::Duration;
-
 use ringcache_test_support::cluster::health::is_balanced;
 use ringcache_test_support::cluster::{CHANGE_TIMEOUT, Cluster, status};
 use ringcache_test_support::error::or_panic;
@@ -132,16 +130,7 @@ fn an_import_waits_for_the_replica_of_its_target() {
         (nodes.address(group[0]), nodes.node(group[0]), nodes.node(group[1]));
     let copies = || target.log().matches("starting a full copy cause=\"forgotten\"").count();
     let before = copies();
-    std::thread::scope(|scope| {
-        let moving = scope.spawn(|| target.admin.move_slots(0..=16383, &address, CHANGE_TIMEOUT));
-        for _ in (0..12).take_while(|_| !moving.is_finished()) {
-            for (signal, millis) in [("STOP", 250), ("CONT", 50)] {
-                replica.signal(signal);
-                std::thread::sleep(Duration::from_millis(millis));
-            }
-        }
-        or_panic(moving.join().unwrap());
-    });
+    or_panic(replica.while_slowed(|| target.admin.move_slots(0..=16383, &address, CHANGE_TIMEOUT)));
     assert_eq!(copies(), before, "{}", target.log());
     await_records(&[replica], KEYS);
 }

@@ -95,7 +95,7 @@ pub const RESTORE_FILES_MAX: usize = 1024;
 /// Bytes of records that a serving worker installs in one step.
 pub const RESTORE_STEP_BYTES: usize = 64 * 1024;
 /// How often a worker without a batch checks during a restore at the start whether others need its
-/// memory.
+/// memory, and how often a restore into a running node checks whether replicas have caught up.
 pub const RESTORE_PAUSE: Duration = Duration::from_millis(1);
 /// Batches that may be queued for a worker during a restore at the start.
 pub const RESTORE_BATCHES_AHEAD: usize = 8;

@@ -183,6 +183,13 @@ impl WorkerLinks {
         !self.jobs.is_empty()
     }
 
+    /// Whether a restore should wait for a replica that lags. The lag is harmless unless records
+    /// can move to flash before they are sent, or the writes of clients wait for the replica.
+    pub fn delays_restore(&self, shard: &Shard, has_flash: bool) -> bool {
+        senders(&self.table)
+            .any(|sender| (has_flash || !sender.is_asynchronous()) && sender.is_outrun(shard))
+    }
+
     /// The links to replicas, each with the ID of the replica.
     pub fn senders(&self) -> impl Iterator<Item = (u128, &LogSender)> {
         self.table.iter().filter_map(|entry| {

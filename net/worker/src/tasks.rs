@@ -40,6 +40,8 @@ pub struct ShardContext<'a> {
     pub now: Now,
     /// Records from other nodes wait to be installed in the shard.
     pub has_installs: bool,
+    /// A replica lags so far that a restore should wait.
+    pub delays_restore: bool,
 }
 
 /// A task that another thread hands to a worker.

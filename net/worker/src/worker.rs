@@ -230,7 +230,8 @@ impl Worker {
             let Some(task) = self.queues.tasks.take() else { return };
             self.local.outbox.borrowed.return_all();
             let has_installs = self.links.as_ref().is_some_and(|links| links.has_jobs());
-            task(&mut self.local.shard_context(has_installs));
+            let delays_restore = self.links.iter().any(|links| links.delays_restore(&self.local));
+            task(&mut self.local.shard_context(has_installs, delays_restore));
         }
     }
 

@@ -47,6 +47,22 @@ fn a_backup_has_the_records_on_flash_and_restores_into_flash() {
     ledger.check(&running);
 }
 
+/// Records that go to flash before they are sent would cost the replica a full copy.
+#[test]
+fn a_restore_waits_for_a_slow_replica() {
+    let (file, source) = (FlashFile::of_size("256m"), Server::ringcached(&["-m", "256"]));
+    let (mut ledger, backup) = (Ledger::default(), file.beside("backup"));
+    ledger.fill(&source, 0..6 * RECORDS);
+    result(&source, &["backup", &backup]);
+    let primary = file.start(&["--replication-port", "-1", "-t", "1", "-m", "32"]);
+    let replica = Server::replica_of(primary.replication_port(), &["-m", "256"]);
+    await_complete_copy(&primary, &replica);
+    replica.while_slowed(|| result(&primary, &["restore", &backup]));
+    await_records(&[&replica], ledger.len());
+    assert!(!primary.log().contains("cause=\"forgotten\""), "{}", primary.log());
+    ledger.check_values(&replica);
+}
+
 /// The node with the largest file gets three fifths of the slots, while clients write.
 #[test]
 fn slots_move_with_their_records_on_flash() {

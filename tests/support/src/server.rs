@@ -195,6 +195,20 @@ impl Server {
         }
     }
 
+    /// Runs `work`, and pauses the server for 250 of every 300 ms during its first 3.6 s.
+    pub fn while_slowed<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
+        std::thread::scope(|scope| {
+            let working = scope.spawn(work);
+            for _ in (0..12).take_while(|_| !working.is_finished()) {
+                for (signal, millis) in [("STOP", 250), ("CONT", 50)] {
+                    self.signal(signal);
+                    std::thread::sleep(Duration::from_millis(millis));
+                }
+            }
+            working.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        })
+    }
+
     /// Sends a signal by its name, such as `TERM`, unless the process was killed. For `STOP`, waits
     /// until the process has stopped.
     pub fn signal(&self, name: &str) {

@@ -9,13 +9,14 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use ringcache_engine::limits::TURN_BUDGET_LOW;
 use ringcache_engine::{
     BackupTimes, Expiry, InstallOutcome, Now, RecordHead, RecordKind, Seconds, Shard,
 };
 use ringcache_monitor::admin::RestoreResult;
+use ringcache_replication::limits::IMPORT_WAIT_TIME_MAX;
 use ringcache_uring::driver::execute_file_io;
 use ringcache_worker::clock::Clock;
 use ringcache_worker::tasks::{PendingResult, Stopped, TaskSender};
@@ -416,6 +417,7 @@ struct StepResult {
     batch: Option<Batch>,
     bytes: usize,
     counts: RestoreCounts,
+    awaits_replicas: bool,
 }
 
 impl Workers<'_> {
@@ -424,17 +426,32 @@ impl Workers<'_> {
             let mut counts = RestoreCounts::default();
             let bytes =
                 batch.install_some(context.shard, context.now, RESTORE_STEP_BYTES, &mut counts);
-            StepResult { batch: Some(batch).filter(|batch| !batch.is_done()), bytes, counts }
+            let batch = Some(batch).filter(|batch| !batch.is_done());
+            StepResult { batch, bytes, counts, awaits_replicas: context.delays_restore }
         });
         self.pending[usize::from(shard)] = Some(pending);
+    }
+
+    /// Waits for the replicas of a shard, but only briefly, so that none can stop a restore.
+    fn await_replicas(&self, shard: u16) -> Result<(), Stopped> {
+        let started = Instant::now();
+        while started.elapsed() < IMPORT_WAIT_TIME_MAX
+            && self.tasks.run_on(shard, |context| context.delays_restore)?
+        {
+            thread::sleep(RESTORE_PAUSE);
+        }
+        Ok(())
     }
 
     /// Waits until a shard has installed all records that were sent to it.
     fn await_batch(&mut self, shard: u16) -> Result<(), BackupError> {
         while let Some(pending) = self.pending[usize::from(shard)].take() {
-            let StepResult { batch, bytes, counts } = pending.wait()?;
+            let StepResult { batch, bytes, counts, awaits_replicas } = pending.wait()?;
             self.counts.add(&counts);
             self.done_bytes += bytes as u64;
+            if awaits_replicas {
+                self.await_replicas(shard)?;
+            }
             if let Some(batch) = batch {
                 self.start(shard, batch);
             }

@@ -136,9 +136,12 @@ impl LogSender {
     /// leave as one batch, as in Nagle's algorithm (RFC 896). The acknowledgement triggers the next
     /// call.
     pub(super) fn collects_writes(&self) -> bool {
-        (self.options.guarantee.ack_mode == AckMode::Async || self.is_subscriber)
-            && self.is_caught_up
-            && self.is_following()
+        self.is_asynchronous() && self.is_caught_up && self.is_following()
+    }
+
+    /// Whether no write waits for the other end.
+    pub(crate) fn is_asynchronous(&self) -> bool {
+        self.options.guarantee.ack_mode == AckMode::Async || self.is_subscriber
     }
 
     /// Whether collected writes wait for the acknowledgement. Long values don't: they would leave

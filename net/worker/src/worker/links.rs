@@ -174,6 +174,11 @@ impl Links {
         self.state.has_jobs()
     }
 
+    /// See [`WorkerLinks::delays_restore`].
+    pub fn delays_restore(&self, local: &Local) -> bool {
+        self.state.delays_restore(&local.shard, local.reader.has_flash())
+    }
+
     /// See [`WorkerLinks::delays_stop`].
     pub fn delays_stop(&self) -> Option<u64> {
         self.state.delays_stop()

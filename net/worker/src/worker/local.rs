@@ -133,9 +133,9 @@ impl Local {
     }
 
     /// Borrows the state that a task may use.
-    pub fn shard_context(&mut self, has_installs: bool) -> ShardContext<'_> {
+    pub fn shard_context(&mut self, has_installs: bool, delays_restore: bool) -> ShardContext<'_> {
         let Self { shard, reader, number, now, .. } = self;
-        ShardContext { shard, reader, number: *number, now: *now, has_installs }
+        ShardContext { shard, reader, number: *number, now: *now, has_installs, delays_restore }
     }
 
     /// Does the background work of the worker's shard, and of those that it has borrowed, which it
