@@ -190,7 +190,7 @@ shard_stats! {
     /// Seconds between the last access and the eviction of the most recently evicted record.
     evicted_idle_seconds: Maximum,
     /// Tombstones received for records that a peer evicted, possibly before it had sent them to
-    /// this node.
+    /// this node, and for records that were too large for this node.
     evicted_by_peers: Total,
     /// Records that were lost before this node started or was copied: by an earlier process with
     /// the same memory file, by a restart that had no space for them, or by the source of a full

@@ -7,7 +7,8 @@ mod harness;
 use harness::{Model, Node, Random, WriteMix, seeds, wire_bytes};
 use ringcache_engine::{
     Authority, CopyMark, Delete, EngineOptions, Expiry, KeyHash, LogCursor, LogStep, Now, Op,
-    Seconds, Shard, SourceShard, Status, Store, SweepCursor, Version, Write,
+    Seconds, Shard, SourceShard, Status, Store, StoreMode, SweepCursor, Version, Write,
+    tombstone_of,
 };
 
 /// A link from one shard: a cursor, and the last acknowledged state of it, from which the link
@@ -381,6 +382,23 @@ fn a_late_touch_restores_an_expired_record() {
     follower.catch_up(&mut source, &mut target);
     assert_eq!(target.get(b"session"), source.get(b"session"));
     assert!(source.get(b"session").is_some());
+}
+
+/// After a promotion, other followers still have the value that this node had refused.
+#[test]
+fn a_write_that_misses_a_refused_record_deletes_it_on_followers() {
+    let [mut old, mut small, mut other] = [(); 3].map(|()| Node::open(&large(1, 1)));
+    let store = Store::set(b"large", 0, Expiry::NEVER);
+    old.apply(b"key", Op::Store(store));
+    let record = Follower::new(&mut old, &mut other).read_turn(&mut old, 0, 1 << 20);
+    other.install(&record, None);
+    small.install(&tombstone_of(&record, small.now).unwrap(), None);
+    let (mut cursor, mut changes) = (LogCursor::new(small.shards[0].position()), Vec::new());
+    assert!(other.get(b"key").is_some());
+    small.apply(b"key", Op::Store(Store { mode: StoreMode::Replace, ..store }));
+    cursor.read(&mut small.shards[0], small.now, 1 << 20, &mut changes);
+    other.install(&changes, None);
+    assert_eq!(other.get(b"key"), None);
 }
 
 /// Imports records of an older node, five times as many as fit. Returns the bytes since the newest

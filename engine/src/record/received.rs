@@ -1,7 +1,7 @@
 //! Validation of records from other nodes and from files.
 
 use crate::record::draft::{Draft, Shape, checksum};
-use crate::record::{HAS_CAS, HAS_FLAGS, HEADER_BYTES, RecordKind, TOKEN_EXPIRED, TOKEN_ON_WIRE};
+use crate::record::{HAS_CAS, HAS_FLAGS, HEADER_BYTES, RecordKind, TOKEN_EVICTED, TOKEN_ON_WIRE};
 use crate::time::{Expiry, Now};
 use crate::version::Version;
 
@@ -56,7 +56,7 @@ pub fn record_bytes(bytes: &[u8]) -> Result<usize, RecordError> {
 
 /// Returns a tombstone in wire format for a record that is too large to be accepted. `head`
 /// contains the record up to its value. Installed in place of the record, the tombstone deletes the
-/// key's older value. It counts as expired, because no client has deleted the key.
+/// key's older value. It counts as evicted, because other nodes may still have the record.
 ///
 /// Errors: `head` is truncated, or is not the start of a record with a key.
 pub fn tombstone_of(head: &[u8], now: Now) -> Result<Vec<u8>, RecordError> {
@@ -69,7 +69,7 @@ pub fn tombstone_of(head: &[u8], now: Now) -> Result<Vec<u8>, RecordError> {
         head.get(shape.key_at()..end).ok_or(RecordError::Short { have: head.len(), need: end })?;
     let version = Version(u64::from_le_bytes(head[..8].try_into().expect("eight bytes")));
     let mut bytes = Vec::new();
-    Draft { token: TOKEN_EXPIRED, ..Draft::tombstone(version, key, now) }.append_to(&mut bytes);
+    Draft { token: TOKEN_EVICTED, ..Draft::tombstone(version, key, now) }.append_to(&mut bytes);
     Ok(bytes)
 }
 
