@@ -449,9 +449,10 @@ impl LogSender {
     }
 
     /// Whether the last read reached the end of the log, and the replica has acknowledged all of
-    /// it.
+    /// it. After a full copy, a replica has a position only when it has swept its old records.
     pub fn is_up_to_date(&self) -> bool {
-        self.is_caught_up && self.in_flight.is_empty()
+        let is_sweeping = !self.is_subscriber && self.position == Version::ZERO;
+        self.is_caught_up && self.in_flight.is_empty() && !is_sweeping
     }
 
     /// Whether the replica's first frame has been answered.

@@ -53,6 +53,20 @@ fn a_lost_acknowledgement_is_detected_by_the_next_ping() {
     assert_eq!(deliver(&mut sender(), &both[ack.len()..]), Err(LinkError::Order(2)));
 }
 
+/// A primary that stopped at that point would leave its replica with an incomplete copy.
+#[test]
+fn a_replica_is_not_up_to_date_while_it_sweeps() {
+    let guarantee = Guarantee::default();
+    let options = SenderOptions { window_bytes: 1 << 20, compress: false, own_node: 0, guarantee };
+    let mut sender = LogSender::new(options, Duration::from_secs(1), moment(0), Arc::default());
+    (sender.phase, sender.is_caught_up) = (Phase::Following, true);
+    let after_acks = [Version::ZERO, Version(63)].map(|position| {
+        sender.handle_ack(Ack { sequence: 0, position }, moment(0)).expect("it is in order");
+        sender.is_up_to_date()
+    });
+    assert_eq!(after_acks, [false, true]);
+}
+
 #[test]
 fn only_long_values_leave_before_the_last_batch_is_acknowledged() {
     let guarantee = Guarantee::default();
