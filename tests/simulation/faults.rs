@@ -142,7 +142,7 @@ impl World {
         let (config, skew_millis, moment) = (node.config, node.skew_millis, node.moment(wall, at));
         let saved = node.stop(moment, &mut self.network);
         self.network.cut_all(index);
-        let followed = saved.state.history;
+        let (followed, followed_shards) = (saved.state.history, saved.state.offsets.len());
         let line =
             format!("node {index} restarts with the source {source:?} and {:?}", saved.state);
         self.log_event(|| line);
@@ -153,6 +153,10 @@ impl World {
         let histories = self.nodes[self.primary].replication.histories().clone();
         let is_known = histories.current == followed
             || histories.former.is_some_and(|former| former.history == followed);
+        if source.is_some() && followed_shards != self.nodes[self.primary].workers.len() {
+            // The operator cannot compare them with positions in the shards of this primary.
+            self.nodes[index].forget_positions();
+        }
         if source.is_some() && !is_known {
             // Its positions belong to a history that the operator has discarded.
             self.nodes[index].forget_positions();
