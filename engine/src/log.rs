@@ -36,7 +36,7 @@ use crate::hash::SlotSpan;
 use crate::home::Home;
 use crate::log::flash::FlashCopy;
 use crate::log::progress::{Backlog, OpenSlab, Tail};
-use crate::log::reading::{ReadStep, RecordFilter};
+use crate::log::reading::{ReadStep, RecordFilter, SCANNED_PER_RETURNED};
 use crate::reader::{PinnedValue, RecordRef};
 use crate::record::{Draft, RecordView, SourceLosses};
 use crate::send_buffer::SendBuffer;
@@ -127,6 +127,8 @@ pub struct LogCursor {
     verifies_next_large: bool,
     /// Identifies a follower that confirms what it has read.
     confirming: Option<Arc<()>>,
+    /// Bytes of the log that the last step has scanned.
+    scanned: u64,
 }
 
 impl LogCursor {
@@ -152,6 +154,7 @@ impl LogCursor {
             reads_tail_first: false,
             verifies_next_large: false,
             confirming: None,
+            scanned: 0,
         }
     }
 
@@ -268,6 +271,12 @@ impl LogCursor {
         self.step(shard, now, (bytes, true), out)
     }
 
+    /// The cost of scanning the log in the last read, as a number of returned bytes that would take
+    /// as long. A read that passes over most records takes time although it returns little.
+    pub fn scan_cost(&self) -> usize {
+        (self.scanned / SCANNED_PER_RETURNED) as usize
+    }
+
     fn step(
         &mut self,
         shard: &mut Shard,
@@ -306,6 +315,7 @@ impl LogCursor {
         } else {
             read_past(&mut reading).or_else(|| self.tail.read(&mut reading))
         };
+        self.scanned = reading.scanned;
         let mut damaged = reading.corrupt_at();
         let step = match step {
             Some(LogStep::Large(large))

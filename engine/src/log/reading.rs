@@ -22,6 +22,8 @@ use crate::version::Version;
 
 /// How far ahead of the current record memory is prefetched, in bytes.
 const PREFETCH_AHEAD_BYTES: u64 = 4 * 1024;
+/// Scanning this many bytes takes about as long as returning and sending one.
+pub(super) const SCANNED_PER_RETURNED: u64 = 4;
 
 /// Selects the records that are new to a follower.
 #[derive(Clone, Copy)]
@@ -62,8 +64,9 @@ pub(super) struct ReadStep<'a> {
     /// Length of `out` before this step, and the length at which the step ends.
     before: usize,
     end_len: usize,
-    /// Bytes of slabs that this step may still scan.
-    left: u64,
+    /// Bytes of the log that this step has scanned, and the number at which it ends.
+    pub(super) scanned: u64,
+    scanned_max: u64,
     /// Whether the records were written long ago, so that they are not in the processor's caches.
     is_cold: bool,
     /// The slab, and the offset in the memory mapping, at which no valid record was found.
@@ -83,7 +86,6 @@ impl<'a> ReadStep<'a> {
         let (flushed, end_len) = (shard.flushed(), before.saturating_add(bytes));
         let least =
             if filter.slots == SlotSpan::ALL { SCAN_BYTES_MIN } else { SCAN_BYTES_OF_SLOTS };
-        let left = least.max(4 * bytes as u64);
         Self {
             shard,
             filter,
@@ -95,7 +97,8 @@ impl<'a> ReadStep<'a> {
             out,
             before,
             end_len,
-            left,
+            scanned: 0,
+            scanned_max: least.max(SCANNED_PER_RETURNED * bytes as u64),
             is_cold: false,
             corrupt: None,
         }
@@ -162,7 +165,7 @@ impl<'a> ReadStep<'a> {
         let mut prefetched_to = *read_to;
         self.late = if self.may_lack_late_records(part.home) { TOKEN_LATE } else { 0 };
         while *read_to < end {
-            if self.left == 0 {
+            if self.scanned >= self.scanned_max {
                 return Some(LogStep::Full);
             }
             if self.is_cold && is_slab {
@@ -201,7 +204,7 @@ impl<'a> ReadStep<'a> {
                 view.copy_replaced_to(self.now, &mut self.out.bytes);
             }
             // Only the header of a record that is passed over is read.
-            self.left = self.left.saturating_sub(bytes.min(SLAB_RECORD_BYTES_MAX));
+            self.scanned += bytes.min(SLAB_RECORD_BYTES_MAX);
             *read_to += bytes;
         }
         None

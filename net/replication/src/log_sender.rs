@@ -425,8 +425,7 @@ impl LogSender {
             if is_done || self.cursor.waits_for_flash(shard) {
                 return Ok(false);
             }
-            // A step without output may have scanned as much of the log as one with output.
-            left = left.saturating_sub((out.len() - before).max(LINK_BATCH_BYTES / 8));
+            left = left.saturating_sub(step_cost(&self.cursor, out.len() - before));
         }
         Ok(allowed >= turn_bytes)
     }
@@ -493,6 +492,11 @@ impl LogSender {
     pub fn unacknowledged(&self) -> usize {
         self.in_flight_bytes
     }
+}
+
+/// The part of a turn's bytes that the last step of `cursor` has used up.
+fn step_cost(cursor: &LogCursor, sent_bytes: usize) -> usize {
+    sent_bytes.max(cursor.scan_cost()).max(LINK_BATCH_BYTES / 8)
 }
 
 #[cfg(test)]

@@ -91,7 +91,7 @@ impl LogSender {
             {
                 break false;
             }
-            left = left.saturating_sub((out.len() - before).max(LINK_BATCH_BYTES / 8));
+            left = left.saturating_sub(super::step_cost(&relay.cursor, out.len() - before));
         };
         self.relay = Some(relay);
         has_more

@@ -4,7 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ringcache_engine::send_buffer::SendBuffer;
-use ringcache_engine::{Engine, EngineOptions, Expiry, KeyHash, Now, Op, Store, Version, Write};
+use ringcache_engine::{
+    Engine, EngineOptions, Expiry, KeyHash, LogCursor, Now, Op, Slot, SlotSpan, Store, Version,
+    Write,
+};
 
 use super::{LinkError, LogSender, Phase, SenderEvent, SenderOptions};
 use crate::guarantee::Guarantee;
@@ -17,6 +20,12 @@ fn moment(millis: u64) -> Moment {
         now: Now::from_unix_millis(1_800_000_000_000 + millis),
         at: Duration::from_millis(millis),
     }
+}
+
+fn sender() -> LogSender {
+    let guarantee = Guarantee::default();
+    let options = SenderOptions { window_bytes: 4 << 20, compress: false, own_node: 0, guarantee };
+    LogSender::new(options, Duration::from_secs(1), moment(0), Arc::default())
 }
 
 /// Passes the frames in `bytes` to `sender`.
@@ -34,9 +43,6 @@ fn deliver(sender: &mut LogSender, bytes: &[u8]) -> Result<(), LinkError> {
 
 #[test]
 fn a_lost_acknowledgement_is_detected_by_the_next_ping() {
-    let guarantee = Guarantee::default();
-    let options = SenderOptions { window_bytes: 1 << 20, compress: false, own_node: 0, guarantee };
-    let sender = || LogSender::new(options, Duration::from_secs(1), moment(0), Arc::default());
     let mut ack = Vec::new();
     let nothing = Ack { sequence: 0, position: Version::ZERO };
     frame::push(&mut ack, FrameKind::Ack, 0, 0, &nothing.to_bytes());
@@ -56,9 +62,7 @@ fn a_lost_acknowledgement_is_detected_by_the_next_ping() {
 /// A primary that stopped at that point would leave its replica with an incomplete copy.
 #[test]
 fn a_replica_is_not_up_to_date_while_it_sweeps() {
-    let guarantee = Guarantee::default();
-    let options = SenderOptions { window_bytes: 1 << 20, compress: false, own_node: 0, guarantee };
-    let mut sender = LogSender::new(options, Duration::from_secs(1), moment(0), Arc::default());
+    let mut sender = sender();
     (sender.phase, sender.is_caught_up) = (Phase::Following, true);
     let after_acks = [Version::ZERO, Version(63)].map(|position| {
         sender.handle_ack(Ack { sequence: 0, position }, moment(0)).expect("it is in order");
@@ -68,12 +72,26 @@ fn a_replica_is_not_up_to_date_while_it_sweeps() {
 }
 
 #[test]
+fn passing_over_records_of_other_slots_uses_up_a_turn() {
+    let (_engine, mut shards) = Engine::open(&EngineOptions::default(), 1).expect("memory");
+    for key in (0..16_000_u32).map(u32::to_le_bytes) {
+        let op = Op::Store(Store::set(&[7; 1_000], 0, Expiry::NEVER));
+        shards[0].apply(&Write { hash: KeyHash::of(&key), key: &key, op }, moment(0).now);
+    }
+    let mut sender = sender();
+    sender.phase = Phase::Following;
+    sender.cursor =
+        LogCursor::new(Version::ZERO).of_slots(SlotSpan { first: Slot(0), last: Slot(99) });
+    let mut turn = || sender.poll(&mut shards[0], moment(0), 256 << 10, &mut SendBuffer::default());
+    let turns = (0..100).take_while(|_| turn() == Ok(true)).count();
+    assert!((12..20).contains(&turns), "{turns} turns for 16 MB");
+}
+
+#[test]
 fn only_long_values_leave_before_the_last_batch_is_acknowledged() {
-    let guarantee = Guarantee::default();
-    let options = SenderOptions { window_bytes: 4 << 20, compress: false, own_node: 0, guarantee };
     for (value_bytes, expected) in [(1_000, 0), (10_000, 2)] {
         let (_engine, mut shards) = Engine::open(&EngineOptions::default(), 1).expect("memory");
-        let mut sender = LogSender::new(options, Duration::from_secs(1), moment(0), Arc::default());
+        let mut sender = sender();
         sender.phase = Phase::Following;
         let mut has_sent = |number: usize| {
             let (key, value) = (number.to_string().into_bytes(), vec![7; value_bytes]);
