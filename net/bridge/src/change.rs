@@ -95,6 +95,13 @@ impl Change {
         Self { cause: Some("discarded"), ..Self::new(key, Action::Delete, Condition::Always) }
     }
 
+    /// Returns a discard if this change may have replaced a newer value: it is a set without a
+    /// version.
+    pub(crate) fn retraction(&self) -> Option<Self> {
+        let is_unordered = matches!(self.action, Action::Set { .. }) && self.version().is_none();
+        is_unordered.then(|| Self::discard(self.key.clone()))
+    }
+
     pub(crate) fn version(&self) -> Option<u64> {
         match self.condition {
             Condition::Version(version) => Some(version),

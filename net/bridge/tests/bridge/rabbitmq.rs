@@ -37,6 +37,7 @@ fn version_4_loses_nothing_at_its_limits() {
     quorum::a_refused_value_waits_for_a_larger_cache(&rabbit);
     quorum::a_failure_among_redelivered_messages_keeps_their_order(&rabbit);
     quorum::a_saved_copy_is_used_only_if_its_original_returns(&rabbit);
+    quorum::an_outdated_copy_leaves_no_old_value(&rabbit);
     limits::memory_is_bounded_in_bytes(&rabbit);
 }
 

@@ -23,7 +23,7 @@ use super::reader::{DrainEnd, TopicReader};
 use super::settings::KafkaSourceConfig;
 use super::topic::{self, Offsets, TopicProbe, TopicSettings};
 use crate::cancel;
-use crate::change::{Action, Batch, Change};
+use crate::change::{Batch, Change};
 use crate::error::{Error, Result};
 use crate::gap::{Gap, Repair};
 use crate::pipeline::{PipelineContext, Source};
@@ -416,11 +416,7 @@ impl Source for KafkaSource {
 
     /// Another bridge may have written newer values, which only a version would have protected.
     fn retract(&self, changes: &[Change]) -> Vec<Change> {
-        let values = changes.iter().filter(|it| matches!(it.action, Action::Set { .. }));
-        values
-            .filter(|it| it.version().is_none())
-            .map(|it| Change::discard(it.key.clone()))
-            .collect()
+        changes.iter().filter_map(Change::retraction).collect()
     }
 
     async fn commit(&mut self) -> Result<()> {

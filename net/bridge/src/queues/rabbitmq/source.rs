@@ -235,7 +235,7 @@ impl RabbitSource {
             return Ok(batch);
         }
         tracing::warn!(
-            "{}: the last run failed at {origin}. Trying a saved copy first, because the queue \
+            "{}: the last run ended at {origin}. Trying a saved copy first, because the queue \
              limits deliveries. If you have removed the message, add --restart",
             self.cx.name
         );
@@ -265,10 +265,23 @@ impl RabbitSource {
             let copy = serde_json::to_value(SavedCopy { queue, ready_messages, content });
             batch.position = Some(copy.or_stop("cannot save a message")?);
             self.next = Some((received, Some(Value::Null)));
+        } else if !is_redelivered && let Some(retraction) = self.retract_copy() {
+            // In a batch of its own, because a bad message would prevent its write.
+            batch.changes.push(retraction);
+            self.next = Some((received, None));
         } else {
             self.add(received, &mut batch);
         }
         Ok(batch)
+    }
+
+    /// Undoes a written copy whose original was not among the redelivered messages. Another
+    /// consumer has taken it, and may have written newer values.
+    fn retract_copy(&mut self) -> Option<Change> {
+        let retraction = self.config.change_of(&self.written_copy.take()?).ok()?.retraction()?;
+        let name = &self.cx.name;
+        tracing::warn!("{name}: the saved copy was outdated: discarding its key's cached value");
+        Some(retraction)
     }
 
     /// Returns `first` and the messages that have arrived after it.
@@ -306,7 +319,6 @@ impl RabbitSource {
     /// cancelled before its message is settled, and so receives no other.
     async fn start_prefetching(&mut self) -> Result<()> {
         self.pace = Pace::Prefetching;
-        self.written_copy = None;
         let Some(consumer) = self.consumer.take() else { return Ok(()) };
         let options = BasicCancelOptions::default();
         self.broker.channel.basic_cancel(consumer.tag(), options).await.map_err(classify)

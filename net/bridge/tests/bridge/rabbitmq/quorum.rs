@@ -162,6 +162,25 @@ pub fn a_saved_copy_is_used_only_if_its_original_returns(rabbit: &Rabbit) {
     wait_for_keys(&node, 0..1);
 }
 
+/// Another consumer takes the original and writes a newer value. Then the queue grows again.
+pub fn an_outdated_copy_leaves_no_old_value(rabbit: &Rabbit) {
+    let folder = Directory::create();
+    let (small, large) = (Node::start(&folder, &[]), Node::start(&folder, &["-I", "2m"]));
+    declare(rabbit, "shared");
+    rabbit.publish("shared", set("twice", "x".repeat(1_100_000)).as_bytes());
+    let start = |node| Bridge::start(&folder, &rabbit.consuming(node, "queue = 'shared'"));
+    for _ in 0..2 {
+        start(&small).fails_with("key twice: ");
+        wait_for_messages(rabbit, "shared", 1);
+    }
+    assert!(rabbit.take("shared").is_some());
+    large.connect().set("twice", "new");
+    rabbit.publish_all("shared", [set(0, 1), set(1, 1)]);
+    let _bridge = start(&large);
+    wait_for_keys(&large, 0..2);
+    assert!(large.connect().get("twice").is_none());
+}
+
 pub fn only_a_classic_queue_is_created_again(rabbit: &Rabbit) {
     let folder = Directory::create();
     let node = Node::start(&folder, &[]);
