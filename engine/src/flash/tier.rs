@@ -32,6 +32,9 @@ const LIVE_SHARE_MAX: f64 = 0.95;
 /// Pages of the index that a turn sweeps, and while demotion waits for the sweep.
 const SWEEP_PAGES: usize = 8;
 const SWEEP_PAGES_URGENT: usize = 64;
+/// At most this much of the time between two polls counts as a wait for the disk. A waiting worker
+/// polls more often, so a longer time means that the process was paused.
+const POLL_GAP_MAX: Duration = Duration::from_millis(20);
 
 /// The time since `since`. A step of the wall clock makes it seem long.
 pub(super) fn elapsed(since: Now, now: Now) -> Duration {
@@ -67,6 +70,8 @@ pub(crate) struct FlashTier {
     lateness: Lateness,
     /// A record has been refused with [`Admission::Later`], and nothing has changed since.
     is_blocked: bool,
+    /// The age of the oldest I/O that demotion depends on, without pauses of the process.
+    waited: Duration,
     /// Something has happened that a write, a request or a cursor may have waited for.
     has_advanced: bool,
     /// The time and the flush for which the segments were last checked.
@@ -86,6 +91,7 @@ impl FlashTier {
             lateness: Lateness::default(),
             log: FlashLog::new(flash, shard),
             is_blocked: false,
+            waited: Duration::ZERO,
             has_advanced: false,
             checked: (Seconds(0), Version::ZERO),
             may_clean: false,
@@ -178,7 +184,7 @@ impl FlashTier {
             return Admission::Ready;
         }
         let delay = writer.delay(now).max(self.cleaner.delay(now)).unwrap_or_default();
-        if delay >= Duration::from_millis(flash.options.wait_millis) {
+        if delay.min(self.waited) >= Duration::from_millis(flash.options.wait_millis) {
             return Admission::Skipped;
         }
         if !std::mem::replace(&mut self.is_blocked, true) {
@@ -397,10 +403,12 @@ impl FlashTier {
     }
 
     /// Ends the wait of demotion if the disk has become too slow to wait for.
-    pub(crate) fn review_wait(&mut self, now: Now) {
+    pub(crate) fn review_wait(&mut self, last_poll: Now, now: Now) {
         let delay = self.log.writer.delay(now).max(self.cleaner.delay(now));
         let limit = Duration::from_millis(self.log.flash.options.wait_millis);
-        self.has_advanced |= self.is_blocked && delay.is_none_or(|delay| delay >= limit);
+        let gap = elapsed(last_poll, now).min(POLL_GAP_MAX);
+        self.waited = delay.unwrap_or_default().min(self.waited + gap);
+        self.has_advanced |= self.is_blocked && (delay.is_none() || self.waited >= limit);
     }
 
     pub(crate) fn is_walk_waiting(&self) -> bool {

@@ -77,11 +77,11 @@ impl Shard {
         let (owner, shared) = (&mut self.owner, &*self.shared);
         let flushed = owner.flushed(shared);
         let Some(flash) = &mut owner.flash else { return false };
-        flash.polled = now;
+        let last_poll = std::mem::replace(&mut flash.polled, now);
         if flash.started_millis == 0 {
             flash.started_millis = now.unix_millis;
         }
-        flash.tier.review_wait(now);
+        flash.tier.review_wait(last_poll, now);
         let has_work = flash.tier.poll(flushed, half_share(shared), &shared.turns, now);
         let is_postponed = !owner.store_loaded(shared, now);
         owner.settle_flash(shared, now);

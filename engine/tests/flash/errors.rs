@@ -191,3 +191,21 @@ fn a_saved_index_with_another_layout_or_with_changed_bytes_is_harmless() {
         _ = load(&setup(), &changed);
     }
 }
+
+#[test]
+fn a_pause_of_the_process_does_not_count_as_a_slow_disk() {
+    let mut node = filled(400);
+    node.disk.is_hanging = true;
+    let mut numbers = 400..;
+    let mut write_after = |millis| {
+        node.pass(millis);
+        for number in numbers.by_ref().take(20_000) {
+            let value = value(number, 1000);
+            node.try_apply(&key(number), Op::Store(Store::set(&value, 0, Expiry::NEVER)));
+            node.turn();
+        }
+        node.stats().skipped
+    };
+    assert_eq!([0, 500].map(&mut write_after), [0, 0]);
+    assert!([20; 4].map(write_after)[3] > 0, "the wait has a limit");
+}

@@ -112,8 +112,8 @@ impl ThreadContext {
         if !*has_warned && lost > *before {
             tracing::warn!(
                 lost,
-                "replica is evicting: it has less memory than its primary's records need, unless \
-                 the primary evicts too"
+                "replica is evicting: it has less memory than its primary's records need, or its \
+                 flash is too slow, unless the primary evicts too"
             );
             *has_warned = true;
         }
