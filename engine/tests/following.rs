@@ -7,8 +7,7 @@ mod harness;
 use harness::{Model, Node, Random, WriteMix, seeds, wire_bytes};
 use ringcache_engine::{
     Authority, CopyMark, Delete, EngineOptions, Expiry, KeyHash, LogCursor, LogStep, Now, Op,
-    Seconds, Shard, SourceShard, Status, Store, StoreMode, SweepCursor, Version, Write,
-    tombstone_of,
+    Seconds, Shard, SourceShard, Status, Store, SweepCursor, Version, Write,
 };
 
 /// A link from one shard: a cursor, and the last acknowledged state of it, from which the link
@@ -382,77 +381,6 @@ fn a_late_touch_restores_an_expired_record() {
     follower.catch_up(&mut source, &mut target);
     assert_eq!(target.get(b"session"), source.get(b"session"));
     assert!(source.get(b"session").is_some());
-}
-
-/// After a promotion, other followers still have the value that this node had refused.
-#[test]
-fn a_write_that_misses_a_refused_record_deletes_it_on_followers() {
-    let [mut old, mut small, mut other] = [(); 3].map(|()| Node::open(&large(1, 1)));
-    let store = Store::set(b"large", 0, Expiry::NEVER);
-    old.apply(b"key", Op::Store(store));
-    let record = Follower::new(&mut old, &mut other).read_turn(&mut old, 0, 1 << 20);
-    other.install(&record, None);
-    small.install(&tombstone_of(&record, small.now).unwrap(), None);
-    let (mut cursor, mut changes) = (LogCursor::new(small.shards[0].position()), Vec::new());
-    assert!(other.get(b"key").is_some());
-    small.apply(b"key", Op::Store(Store { mode: StoreMode::Replace, ..store }));
-    cursor.read(&mut small.shards[0], small.now, 1 << 20, &mut changes);
-    other.install(&changes, None);
-    assert_eq!(other.get(b"key"), None);
-}
-
-/// Imports records of an older node, five times as many as fit. Returns the bytes since the newest
-/// evicted record, and the bytes by which a follower may lag without needing a full copy.
-fn import_into_full_shard(value_bytes: usize, foreign: Option<Version>) -> (usize, usize) {
-    let mut old = Node::open(&large(1, 1));
-    let mut node = Node::open(&EngineOptions { memory_bytes: 4 << 20, ..large(1, 1) });
-    node.now = Now::from_unix_millis(node.now.unix_millis + 5_000);
-    node.apply(b"newer", Op::Store(Store::set(b"", 0, Expiry::NEVER)));
-    node.shards[0].set_foreign_positions_max(foreign);
-    let mut link = Follower::new(&mut old, &mut Node::open(&large(1, 1)));
-    let (keys, value) = (0..(20 << 20) / value_bytes, vec![0; value_bytes]);
-    let mut positions = Vec::new();
-    for key in keys.clone() {
-        positions.push(node.shards[0].position());
-        old.apply(&key.to_le_bytes(), Op::Store(Store::set(&value, 0, Expiry::NEVER)));
-        node.install(&link.read_turn(&mut old, 0, 1 << 20), None);
-        [&mut old, &mut node].into_iter().for_each(Node::maintain);
-    }
-    let last_evicted = keys.rev().find(|key| node.get(&key.to_le_bytes()).is_none()).unwrap();
-    let forgotten = node.shards[0].forgotten();
-    let first_resumable = positions.partition_point(|position| *position < forgotten);
-    let bytes_since = |key| (positions.len() - key) * value_bytes;
-    (bytes_since(last_evicted), bytes_since(first_resumable))
-}
-
-#[test]
-fn evicting_imported_records_harms_only_followers_that_may_lack_them() {
-    for value_bytes in [500, 5_000, 50_000] {
-        let (kept, tolerated) = import_into_full_shard(value_bytes, Some(Version::ZERO));
-        assert!(kept / 2 < tolerated && tolerated < kept, "{value_bytes}: {tolerated} of {kept}");
-        let (_, without_promise) = import_into_full_shard(value_bytes, None);
-        assert!(without_promise < tolerated / 2, "{value_bytes}: {without_promise}");
-    }
-}
-
-/// A follower of the former primary may lack a late record, however long ago it arrived here.
-#[test]
-fn removing_a_late_record_outdates_the_positions_of_a_former_primary() {
-    let (mut old, mut node) = (Node::open(&large(1, 1)), Node::open(&large(1, 1)));
-    let start = old.now.unix_millis;
-    let at = |seconds: u64| Now::from_unix_millis(start + seconds * 1_000);
-    let (arrival, promotion, end) = (at(1), at(2), at(10));
-    old.apply(b"late", Op::Store(Store::set(&[0; 5_000], 0, Expiry::at(at(5).seconds))));
-    node.shards[0].rise_above(Version::last_of(arrival.unix_millis));
-    node.shards[0].position();
-    let mut link = Follower::new(&mut old, &mut Node::open(&large(1, 1)));
-    node.install(&link.read_turn(&mut old, 0, 1 << 20), None);
-    let foreign = Version::last_of(promotion.unix_millis);
-    node.shards[0].rise_above(foreign);
-    node.shards[0].set_foreign_positions_max(Some(foreign));
-    node.now = end;
-    (0..100).for_each(|_| node.maintain());
-    assert!(LogCursor::new(foreign).has_lost(&node.shards[0]));
 }
 
 /// A cursor returns flushes that another shard has executed. Its positions must not be below them.

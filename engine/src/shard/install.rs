@@ -15,8 +15,8 @@ use crate::limits::TOMBSTONE_SECONDS;
 use crate::marks::CopyMark;
 use crate::record::{
     Draft, ExpiryChange, ParsedRecord, RecordError, RecordKind, RecordView, SourceLosses,
-    TOKEN_EVICTED, TOKEN_LATE, TOKEN_LOCK, TOKEN_RESTORED, is_flushed, parse,
-    parse_without_checksum, stored_access, token_after_expiry, tombstone_cause,
+    TOKEN_EVICTED, TOKEN_LOCK, TOKEN_RESTORED, is_flushed, parse, parse_without_checksum,
+    stored_access, token_after_expiry, tombstone_cause,
 };
 use crate::shard::{Owner, RemovalReason, Shard};
 use crate::shared::{Shared, Shortage};
@@ -184,13 +184,9 @@ impl Owner {
         if found.is_none() && self.may_have_dropped_newer(hash, draft) {
             return InstallOutcome::Older;
         }
-        let is_late = logged_at <= self.log.issued.max(mode.known);
-        if is_late {
-            self.log.note_late(&mut self.clock);
-        }
         let draft = &Draft {
             token: draft.token
-                | if is_late { TOKEN_LATE } else { 0 }
+                | self.log.late_token(logged_at, mode.known, &mut self.clock)
                 | if mode.is_backup { TOKEN_RESTORED } else { 0 },
             mark: mode.copy.map_or(0, |mark| mark.0),
             ..*draft

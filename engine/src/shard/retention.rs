@@ -44,13 +44,23 @@ pub(crate) struct LogState {
 }
 
 impl LogState {
-    /// Call this before a late record is installed. Without a new version, the positions of
-    /// followers would not show their progress through such records.
+    /// [`TOKEN_LATE`] if followers of this shard, or of a source at `known`, may be past a record
+    /// that is being installed; otherwise zero. A late record also advances the clock, so that the
+    /// positions of followers show their progress through such records.
     #[inline]
-    pub(super) fn note_late(&self, clock: &mut VersionClock) {
+    pub(super) fn late_token(
+        &self,
+        logged_at: Version,
+        known: Version,
+        clock: &mut VersionClock,
+    ) -> u8 {
+        if logged_at > self.issued.max(known) {
+            return 0;
+        }
         if self.foreign_positions_max.is_some() {
             clock.above(self.issued);
         }
+        TOKEN_LATE
     }
 }
 

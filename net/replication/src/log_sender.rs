@@ -41,6 +41,7 @@ use crate::wire::message::{Ack, FollowRequest, Refuse, RelayRequest, Welcome};
 pub use options::SenderOptions;
 use rate_limit::RateLimiter;
 use relay::Relay;
+use sending::step_cost;
 use unread::UnreadLog;
 
 /// The result of a frame, for the owner of a [`LogSender`].
@@ -492,11 +493,6 @@ impl LogSender {
     pub fn unacknowledged(&self) -> usize {
         self.in_flight_bytes
     }
-}
-
-/// The part of a turn's bytes that the last step of `cursor` has used up.
-fn step_cost(cursor: &LogCursor, sent_bytes: usize) -> usize {
-    sent_bytes.max(cursor.scan_cost()).max(LINK_BATCH_BYTES / 8)
 }
 
 #[cfg(test)]

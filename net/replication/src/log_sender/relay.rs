@@ -4,6 +4,7 @@ use ringcache_engine::send_buffer::SendBuffer;
 use ringcache_engine::{LogCursor, LogStep, Shard, Version};
 
 use super::LogSender;
+use super::sending::step_cost;
 use crate::limits::{LINK_BATCH_BYTES, NODE_NUMBER_MAX};
 use crate::wire::frame;
 use crate::wire::liveness::Moment;
@@ -91,7 +92,7 @@ impl LogSender {
             {
                 break false;
             }
-            left = left.saturating_sub(super::step_cost(&relay.cursor, out.len() - before));
+            left = left.saturating_sub(step_cost(&relay.cursor, out.len() - before));
         };
         self.relay = Some(relay);
         has_more

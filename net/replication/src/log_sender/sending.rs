@@ -3,16 +3,21 @@
 
 use ringcache_engine::checksum::crc32c;
 use ringcache_engine::send_buffer::SendBuffer;
-use ringcache_engine::{LargeRecord, LogStep, Shard, SlotClear, Version};
+use ringcache_engine::{LargeRecord, LogCursor, LogStep, Shard, SlotClear, Version};
 
 use super::{InFlight, LogSender, Phase};
 use crate::guarantee::AckMode;
-use crate::limits::{IMPORT_LEAD_BYTES, LINK_EARLY_BYTES};
+use crate::limits::{IMPORT_LEAD_BYTES, LINK_BATCH_BYTES, LINK_EARLY_BYTES};
 use crate::wire::frame::{
     self, FLAG_COPY_END, FLAG_IN_PART, FLAG_LZ4, FLAG_REWOUND, FrameKind, HEADER_BYTES,
 };
 use crate::wire::liveness::Moment;
 use crate::wire::message::clear_to_bytes;
+
+/// The part of a turn's bytes that the last step of `cursor` has used up.
+pub(super) fn step_cost(cursor: &LogCursor, sent_bytes: usize) -> usize {
+    sent_bytes.max(cursor.scan_cost()).max(LINK_BATCH_BYTES / 8)
+}
 
 impl LogSender {
     /// Reads one batch from the log directly into its frame. Returns true at the end of the log.
