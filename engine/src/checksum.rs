@@ -31,6 +31,18 @@ pub fn crc32c_append(crc: u32, bytes: &[u8]) -> u32 {
     digest.finalize() as u32
 }
 
+/// The CRC32C of a short `head` followed by `rest`.
+#[inline]
+pub(crate) fn crc32c_of_parts<const N: usize>(head: &[u8; N], rest: &[u8]) -> u32 {
+    #[cfg(target_arch = "x86_64")]
+    if rest.len() < LIBRARY_BYTES_MIN
+        && let Some(crc) = x86::of_parts(head, rest)
+    {
+        return crc;
+    }
+    crc32c_append(crc32c_append(0, head), rest)
+}
+
 /// The CRC32C of two parts, from the checksum of each. Cost: a few multiplications.
 #[inline]
 pub(crate) fn combine(first: u32, second: u32, second_bytes: u32) -> u32 {
@@ -77,12 +89,15 @@ mod tests {
         assert_eq!(crc32c(b"123456789"), 0xe306_9283);
         let all: Vec<u8> =
             (0..70_000_u32).map(|at| (at.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
-        for length in (0..1100).chain([4095, 4096, 4200, 65_537]) {
+        for length in (0..1100).chain([2047, 2061, 2062, 4095, 4096, 4200, 65_537]) {
             let bytes = &all[length % 64..][..length];
             let expected = ::crc32c::crc32c(bytes);
             assert_eq!(crc32c(bytes), expected, "{length}");
             let (first, rest) = bytes.split_at(length % 23);
             assert_eq!(crc32c_append(crc32c(first), rest), expected, "{length}");
+            if let Some((head, rest)) = bytes.split_first_chunk::<14>() {
+                assert_eq!(crc32c_of_parts(head, rest), expected, "{length}");
+            }
         }
     }
 }

@@ -215,8 +215,9 @@ impl RecordDigest {
         let mut bytes = [0; 24];
         bytes[..8].copy_from_slice(&self.hash.0.to_le_bytes());
         bytes[8..16].copy_from_slice(&self.version.0.to_le_bytes());
-        bytes[16..20].copy_from_slice(&self.crc.to_le_bytes());
-        bytes[20..].copy_from_slice(&self.expiry.to_bits().to_le_bytes());
+        // One store, because the hash reads both fields with one load.
+        let last = u64::from(self.crc) | u64::from(self.expiry.to_bits()) << 32;
+        bytes[16..].copy_from_slice(&last.to_le_bytes());
         xxh3_64(&bytes)
     }
 }

@@ -3,6 +3,7 @@
 //! Between steps it stores only a hash and no reference into the shard. So it stays valid while the
 //! index grows and records are moved or evicted, however slowly its output is consumed.
 
+mod batch;
 mod tiers;
 
 use std::sync::Arc;
@@ -13,11 +14,11 @@ use crate::SlotSet;
 use crate::flash::{Segment, first_order};
 use crate::hash::{HashRange, HashSeed, KeyHash, KeyHasher, Order, Slot};
 use crate::log::LargeRecord;
-use crate::memory::LINE_BYTES;
 use crate::reader::{RecordRef, RecordState, state};
-use crate::record::{Location, RecordView};
+use crate::record::RecordView;
 use crate::shard::Shard;
 use crate::time::Now;
+use batch::HomeBatch;
 use tiers::FlashRecords;
 
 /// Maximum number of home buckets per step of a cursor. It limits the step if few keys match.
@@ -26,9 +27,6 @@ const HOMES_PER_READ: usize = 4096;
 const HOMES_PER_BATCH: u64 = 32;
 /// A batch is read as a whole, so one with more bytes than this is divided.
 const BATCH_BYTES_MAX: usize = 256 * 1024;
-/// Values are prefetched this number of records ahead, up to [`VALUE_PREFETCH_BYTES`] each.
-const VALUES_AHEAD: usize = 2;
-const VALUE_PREFETCH_BYTES: usize = 2048;
 
 /// Reads the live records in a range of slots. It scans the whole index, 64 bytes per six keys, but
 /// reads only matching records; so request many slots at once.
@@ -108,7 +106,8 @@ impl SlotCursor {
 
     /// Whether the cursor includes this slot of its seed.
     pub(crate) fn has_slot(&self, slot: Slot) -> bool {
-        (self.first..=self.last).contains(&slot) && self.only.as_ref().is_none_or(|it| it.has(slot))
+        // `&` instead of `&&`, because the slots in a bucket are random.
+        (self.first <= slot) & (slot <= self.last) & self.only.as_ref().is_none_or(|it| it.has(slot))
     }
 
     /// Whether the cursor has reached its end.
@@ -210,38 +209,30 @@ impl SlotCursor {
             let visit = |view: RecordView<'_>| visit(view, hasher.hash(view.key()));
             return self.walk_tiers(shard, (accepts, reads), visit);
         }
-        let (owner, shared) = (&shard.owner, &*shard.shared);
-        let (index, range) = (&owner.part(shared).index, self.range);
-        let view = |location| RecordView::at(&shared.arena, location);
-        let prefetch = |location: Location, lines: std::ops::Range<u64>| {
-            lines.for_each(|line| shared.arena.prefetch(location.offset() + line * LINE_BYTES));
-        };
-        let (mut found, mut homes, mut wants_more) = (Vec::new(), HOMES_PER_BATCH, true);
+        let Some(from) = self.next else { return };
+        let accepts = |slot| self.has_slot(slot) & accepts(slot);
+        let (mut batch, mut upcoming) = (HomeBatch::new(shard), HomeBatch::new(shard));
+        let (mut next, mut homes, mut wants_more) = (self.next, HOMES_PER_BATCH, true);
+        batch.collect(from, homes, accepts);
         for _ in 0..HOMES_PER_READ as u64 / HOMES_PER_BATCH {
-            let Some(from) = self.next.filter(|_| wants_more) else { return };
-            let next = owner.index.collect_homes(
-                index,
-                (from, homes),
-                |slot| self.has_slot(slot) && accepts(slot),
-                |location| prefetch(location, 0..2),
-                |location| view(location).hash(),
-                &mut found,
-            );
-            found.retain(|(at, hash)| shared.has_plausible_length(view(*at)) && range.has(*hash));
-            let bytes = || found.iter().map(|(at, _)| view(*at).total()).sum::<usize>();
-            if reads_values && homes > 1 && bytes() > BATCH_BYTES_MAX {
+            if reads_values && homes > 1 && batch.bytes() > BATCH_BYTES_MAX {
                 homes = homes.div_ceil(4);
+                batch.collect(batch.from, homes, accepts);
                 continue;
             }
-            for (at, (location, hash)) in found.iter().enumerate() {
-                if let Some((ahead, _)) = found.get(at + VALUES_AHEAD).filter(|_| reads_values) {
-                    let bytes = view(*ahead).total().min(VALUE_PREFETCH_BYTES) as u64;
-                    prefetch(*ahead, 2..bytes.div_ceil(LINE_BYTES) + 1);
-                }
-                wants_more &= visit(view(*location), *hash);
+            next = batch.end.filter(|end| end.0 <= self.range.last);
+            if let Some(from) = next {
+                upcoming.collect(from, homes, accepts);
             }
-            self.next = next.filter(|next| next.0 <= range.last);
+            batch.visit(&upcoming, reads_values, |view, hash| {
+                wants_more &= !self.range.has(hash) || visit(view, hash);
+            });
+            if next.is_none() || !wants_more {
+                break;
+            }
+            std::mem::swap(&mut batch, &mut upcoming);
         }
+        self.next = next;
     }
 
     /// Like [`SlotCursor::walk`], but skips the slots for which `accepts` returns false.

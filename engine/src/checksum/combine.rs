@@ -10,19 +10,20 @@ const POLYNOMIAL: u32 = 0x82f6_3b78;
 const ONE: u32 = 1 << 31;
 
 /// `x^(8 * digit * 256^place)` for each byte of a length.
-static POWERS: [[u32; 256]; 4] = {
-    let (mut powers, mut base, mut place) = ([[ONE; 256]; 4], ONE >> 8, 0);
-    while place < 4 {
-        let mut digit = 1;
-        while digit < 256 {
-            powers[place][digit] = multiply(powers[place][digit - 1], base);
-            digit += 1;
-        }
-        base = multiply(powers[place][255], base);
-        place += 1;
+static POWERS: [[u32; 256]; 4] = [powers(1), powers(1 << 8), powers(1 << 16), powers(1 << 24)];
+
+/// `x^(8 * step_bytes * index)` for each index. `step_bytes` is a power of two.
+pub(super) const fn powers<const N: usize>(mut step_bytes: usize) -> [u32; N] {
+    let (mut powers, mut base, mut index) = ([ONE; N], ONE >> 8, 1);
+    while step_bytes > 1 {
+        (base, step_bytes) = (multiply(base, base), step_bytes / 2);
+    }
+    while index < N {
+        powers[index] = multiply(powers[index - 1], base);
+        index += 1;
     }
     powers
-};
+}
 
 /// CRC32C of `first` followed by `second`, which is `second_bytes` long. Cost: a few hundred
 /// instructions.

@@ -11,7 +11,7 @@ use std::arch::x86_64::{
     _mm_cvtsi64_si128, _mm_cvtsi128_si64, _mm_prefetch,
 };
 
-use super::combine::powers_of;
+use super::combine::{powers, powers_of};
 
 const LINE_BYTES: usize = 64;
 /// The instruction takes three cycles, and a new one can start in each.
@@ -20,6 +20,8 @@ const STREAMS: usize = 3;
 const STREAMS_BYTES_MIN: usize = 2 * STREAMS * LINE_BYTES;
 /// Bytes that are prefetched before they are copied. They must fit into the cache twice.
 const BLOCK_BYTES: usize = STREAMS * 4096;
+/// The factors that shift a stream over the lines of the later ones.
+static LINE_POWERS: [u32; BLOCK_BYTES / LINE_BYTES] = powers(LINE_BYTES);
 
 #[inline]
 fn is_supported() -> bool {
@@ -31,6 +33,13 @@ fn is_supported() -> bool {
 pub(super) fn append(crc: u32, bytes: &[u8]) -> Option<u32> {
     // SAFETY: the processor has both features.
     is_supported().then(|| !unsafe { add_block(!crc, bytes, bytes) })
+}
+
+/// Like [`crc32c_of_parts`](super::crc32c_of_parts); `None` if the processor lacks the instructions.
+#[inline]
+pub(super) fn of_parts<const N: usize>(head: &[u8; N], rest: &[u8]) -> Option<u32> {
+    // SAFETY: the processor has both features.
+    is_supported().then(|| !unsafe { add_parts(head, rest) })
 }
 
 /// Like [`copy_with_crc32c`](super::copy_with_crc32c); `None` if it has done nothing.
@@ -67,7 +76,13 @@ fn copy_blocks(crc: u32, target: &mut [u8], source: &[u8]) -> u32 {
     !state
 }
 
-/// Adds `source` to the state of a checksum, and prefetches as many bytes of `target`.
+#[target_feature(enable = "sse4.2,pclmulqdq")]
+fn add_parts<const N: usize>(head: &[u8; N], rest: &[u8]) -> u32 {
+    add_block(add_short(!0, head), rest, rest)
+}
+
+/// Adds `source`, of at most [`BLOCK_BYTES`], to the state of a checksum, and prefetches as many
+/// bytes of `target`.
 #[inline]
 #[target_feature(enable = "sse4.2,pclmulqdq")]
 fn add_block(state: u32, target: &[u8], source: &[u8]) -> u32 {
@@ -78,8 +93,18 @@ fn add_block(state: u32, target: &[u8], source: &[u8]) -> u32 {
     };
     let (streams, rest) = source.split_at(in_streams);
     let state = if streams.is_empty() { state } else { add_streams(state, target, streams) };
-    let mut state = add_words(u64::from(state), rest) as u32;
-    for byte in rest.as_chunks::<8>().1 {
+    add_short(state, rest)
+}
+
+#[inline]
+#[target_feature(enable = "sse4.2")]
+fn add_short(state: u32, bytes: &[u8]) -> u32 {
+    let mut state = add_words(u64::from(state), bytes) as u32;
+    let (halves, rest) = bytes.as_chunks::<8>().1.as_chunks::<4>();
+    for half in halves {
+        state = _mm_crc32_u32(state, u32::from_le_bytes(*half));
+    }
+    for byte in rest {
         state = _mm_crc32_u8(state, *byte);
     }
     state
@@ -103,11 +128,8 @@ fn add_streams(state: u32, target: &[u8], source: &[u8]) -> u32 {
             *state = add_words(*state, line);
         }
     }
-    let mut state = states[0] as u32;
-    for next in &states[1..] {
-        state = shift_by(state, (count * LINE_BYTES) as u32) ^ *next as u32;
-    }
-    state
+    let [first, second, third] = states.map(|state| state as u32);
+    multiply(first, LINE_POWERS[2 * count]) ^ multiply(second, LINE_POWERS[count]) ^ third
 }
 
 #[inline]

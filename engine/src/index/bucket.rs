@@ -105,6 +105,19 @@ impl Bucket<'_> {
         (word != 0).then(|| ((word >> Location::BITS) as u32, Location::from_bits(word)))
     }
 
+    /// Appends the locations for whose tags `accepts` returns true. It is also called for free
+    /// places, because a branch per place would be mispredicted too often.
+    #[inline]
+    pub(super) fn select(self, accepts: impl Fn(u32) -> bool, selected: &mut Vec<Location>) {
+        let mut end = selected.len();
+        selected.extend([Location::from_bits(0); BUCKET_PLACES]);
+        for word in self.0.0[..BUCKET_PLACES].iter().map(|word| word.load(Ordering::Acquire)) {
+            selected[end] = Location::from_bits(word);
+            end += usize::from((word != 0) & accepts((word >> Location::BITS) as u32));
+        }
+        selected.truncate(end);
+    }
+
     /// The first free place.
     pub(super) fn free_place(self) -> Option<usize> {
         (0..BUCKET_PLACES).find(|&place| self.0.0[place].load(Ordering::Relaxed) == 0)

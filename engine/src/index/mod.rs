@@ -398,31 +398,20 @@ impl Index {
         stretch.next().into_iter().chain(boundary).min()
     }
 
-    /// Like [`Index::visit_home`] for up to `homes` homes, whose keys replace the contents of
-    /// `found`. All their records are prefetched before the first one is read.
+    /// Like [`Index::visit_home`] for up to `homes` homes, but reads no record. So `found` also gets
+    /// some keys of other homes: those before `from`, and those starting at the returned position.
     pub(crate) fn collect_homes(
         &self,
         shared: &IndexShared,
         (from, homes): (Order, u64),
         accepts: impl Fn(Slot) -> bool,
-        prefetch: impl Fn(Location),
-        read: impl Fn(Location) -> KeyHash,
-        found: &mut Vec<(Location, KeyHash)>,
+        found: &mut Vec<Location>,
     ) -> Option<Order> {
         let (table_number, table, _) = self.home(shared, from);
         let stretch = table.stretch(from, homes);
         found.clear();
         table.holders(stretch).for_each(|number| {
-            let bucket = table.bucket_or_leaf(number);
-            let entries = (0..BUCKET_PLACES).filter_map(|place| bucket.tagged(place));
-            for (_, location) in entries.filter(|&(tag, _)| accepts(slot_of_tag(tag))) {
-                prefetch(location);
-                found.push((location, KeyHash(0)));
-            }
-        });
-        found.retain_mut(|(location, hash)| {
-            *hash = read(*location);
-            stretch.has(*hash)
+            table.bucket_or_leaf(number).select(|tag| accepts(slot_of_tag(tag)), found);
         });
         let boundary = self.first_unmoved(shared, table_number);
         stretch.next().into_iter().chain(boundary).min()

@@ -1,6 +1,6 @@
 //! The fields of a new record, their layout, and how they are written.
 
-use crate::checksum::{combine, copy_with_crc32c, crc32c, crc32c_append};
+use crate::checksum::{combine, copy_with_crc32c, crc32c, crc32c_of_parts};
 use crate::heap::Span;
 use crate::limits::{SLAB_RECORD_BYTES_MAX, TOMBSTONE_SECONDS};
 use crate::record::{HAS_CAS, HAS_FLAGS, HEADER_BYTES, RECORD_ALIGN, RecordKind, stored_access};
@@ -242,6 +242,7 @@ impl Draft<'_> {
 
 /// CRC32C of the immutable bytes: version, value length, key length, kind, and everything after the
 /// header.
+#[inline]
 pub(super) fn checksum(
     version: Version,
     value_len: u32,
@@ -249,7 +250,7 @@ pub(super) fn checksum(
     kind: u8,
     rest: &[u8],
 ) -> u32 {
-    crc32c_append(crc32c_append(0, &checked_header(version, value_len, key_len, kind)), rest)
+    crc32c_of_parts(&checked_header(version, value_len, key_len, kind), rest)
 }
 
 /// The header fields that the checksum covers, in the order in which it reads them.

@@ -44,7 +44,9 @@ impl RecordView<'_> {
 
     /// Whether the record matches its checksum. Cost: one pass over the record.
     pub(crate) fn is_intact(self) -> bool {
-        self.checksum_step(&mut None, usize::MAX) == Some(true)
+        let (shape, [key_len, kind]) = (self.shape(), self.key_len_and_kind());
+        let rest = self.bytes(HEADER_BYTES, shape.end() - HEADER_BYTES);
+        checksum(self.version(), shape.value_len as u32, key_len, kind, rest) == self.crc()
     }
 
     /// The CRC32C of earlier bytes, whose checksum is `crc`, followed by the value as it was

@@ -1,0 +1,87 @@
+//! Reads the records of consecutive home buckets, with overlapping cache misses.
+//!
+//! The records of the next batch are prefetched while those of the present one are visited. A burst
+//! of prefetches would be slower, because processors drop those that exceed their queues.
+
+use std::ops::Range;
+
+use crate::hash::{KeyHash, Order, Slot};
+use crate::memory::LINE_BYTES;
+use crate::record::{Location, RecordView};
+use crate::shard::Shard;
+
+/// Records whose first lines are prefetched together, so that their TLB misses overlap.
+const HEADS_AT_ONCE: usize = 4;
+/// Values are prefetched this number of records ahead, up to [`VALUE_PREFETCH_BYTES`] each.
+const VALUES_AHEAD: usize = 2;
+const VALUE_PREFETCH_BYTES: usize = 2048;
+
+/// The records of some home buckets.
+pub(super) struct HomeBatch<'s> {
+    shard: &'s Shard,
+    /// The first position, and that of the next batch; `None` at the end of the index.
+    pub(super) from: Order,
+    pub(super) end: Option<Order>,
+    /// Includes some records of other homes, which only their keys reveal.
+    locations: Vec<Location>,
+}
+
+impl<'s> HomeBatch<'s> {
+    pub(super) fn new(shard: &'s Shard) -> Self {
+        Self { shard, from: Order(0), end: None, locations: Vec::new() }
+    }
+
+    /// Replaces the batch with the accepted slots of up to `homes` homes. Reads no record.
+    pub(super) fn collect(&mut self, from: Order, homes: u64, accepts: impl Fn(Slot) -> bool) {
+        let owner = &self.shard.owner;
+        let index = &owner.part(&self.shard.shared).index;
+        self.from = from;
+        self.end = owner.index.collect_homes(index, (from, homes), accepts, &mut self.locations);
+    }
+
+    /// The length of all records.
+    pub(super) fn bytes(&self) -> usize {
+        self.locations.iter().map(|location| self.view(*location).total()).sum()
+    }
+
+    /// Visits all records whose length is plausible, and prefetches those of the `next` batch.
+    pub(super) fn visit(
+        &self,
+        next: &Self,
+        reads_values: bool,
+        mut visit: impl FnMut(RecordView<'_>, KeyHash),
+    ) {
+        let head_lines = if reads_values { 3 } else { 2 };
+        let prefetch_head = |location: &Location| self.prefetch(*location, 0..head_lines);
+        let mut heads = next.locations.iter();
+        for (at, location) in self.locations.iter().enumerate() {
+            if at % HEADS_AT_ONCE == 0 {
+                heads.by_ref().take(HEADS_AT_ONCE).for_each(prefetch_head);
+            }
+            if let Some(ahead) = self.locations.get(at + VALUES_AHEAD).filter(|_| reads_values) {
+                let bytes = self.view(*ahead).total().min(VALUE_PREFETCH_BYTES) as u64;
+                let end = ahead.offset() % LINE_BYTES + bytes;
+                self.prefetch(*ahead, head_lines..end.div_ceil(LINE_BYTES));
+            }
+            let view = self.view(*location);
+            let hash = view.hash();
+            if self.has(hash.order()) && self.shard.shared.has_plausible_length(view) {
+                visit(view, hash);
+            }
+        }
+        heads.for_each(prefetch_head);
+    }
+
+    fn has(&self, position: Order) -> bool {
+        self.from <= position && self.end.is_none_or(|end| position < end)
+    }
+
+    fn view(&self, location: Location) -> RecordView<'s> {
+        RecordView::at(&self.shard.shared.arena, location)
+    }
+
+    fn prefetch(&self, location: Location, lines: Range<u64>) {
+        let arena = &self.shard.shared.arena;
+        lines.for_each(|line| arena.prefetch(location.offset() + line * LINE_BYTES));
+    }
+}
