@@ -7,6 +7,8 @@ mod x86;
 
 use crc_fast::{CrcAlgorithm, Digest};
 
+use crate::memory::{LINE_BYTES, prefetch};
+
 /// Starting at this length, the library is faster on processors with wide vectors.
 #[cfg(target_arch = "x86_64")]
 const LIBRARY_BYTES_MIN: usize = 2048;
@@ -31,16 +33,22 @@ pub fn crc32c_append(crc: u32, bytes: &[u8]) -> u32 {
     digest.finalize() as u32
 }
 
-/// The CRC32C of a short `head` followed by `rest`.
+/// The CRC32C of a short `head` followed by `rest`. Prefetches `upcoming` meanwhile.
 #[inline]
-pub(crate) fn crc32c_of_parts<const N: usize>(head: &[u8; N], rest: &[u8]) -> u32 {
+pub(crate) fn crc32c_of_parts<const N: usize>(head: &[u8; N], rest: &[u8], upcoming: &[u8]) -> u32 {
     #[cfg(target_arch = "x86_64")]
     if rest.len() < LIBRARY_BYTES_MIN
-        && let Some(crc) = x86::of_parts(head, rest)
+        && let Some(crc) = x86::of_parts(head, rest, upcoming)
     {
         return crc;
     }
+    prefetch_all(upcoming);
     crc32c_append(crc32c_append(0, head), rest)
+}
+
+#[inline]
+fn prefetch_all(bytes: &[u8]) {
+    bytes.iter().step_by(LINE_BYTES as usize).chain(bytes.last()).for_each(|byte| prefetch(byte));
 }
 
 /// The CRC32C of two parts, from the checksum of each. Cost: a few multiplications.
@@ -96,7 +104,11 @@ mod tests {
             let (first, rest) = bytes.split_at(length % 23);
             assert_eq!(crc32c_append(crc32c(first), rest), expected, "{length}");
             if let Some((head, rest)) = bytes.split_first_chunk::<14>() {
-                assert_eq!(crc32c_of_parts(head, rest), expected, "{length}");
+                assert_eq!(
+                    crc32c_of_parts(head, rest, &all[..length % 7 * 200]),
+                    expected,
+                    "{length}"
+                );
             }
         }
     }

@@ -19,7 +19,7 @@ use crate::marks::{CopyMark, Marks, SourceShard};
 use crate::record::{Location, RecordView};
 use crate::shard::{Owner, RemovalReason, Shard};
 use crate::shared::Shared;
-use crate::slot_cursor::{SlotCursor, scan_range};
+use crate::slot_cursor::{SlotCursor, VisitedRecord, scan_range};
 use crate::version::Version;
 
 /// The node whose records and flushes replace those of this node in a full copy.
@@ -144,7 +144,7 @@ impl Shard {
     ) {
         let (mut in_memory, mut on_flash, from) = (Vec::new(), Vec::new(), cursor.position());
         let reads = |segment: &Segment| of_segment(segment).is_none();
-        cursor.walk_batches(self, (|_| true, reads), false, |view, _| {
+        cursor.walk_batches(self, (|_| true, reads), false, |VisitedRecord { view, .. }| {
             match view.is_in(&self.shared.arena) {
                 _ if !is_unwanted(view) => {}
                 true => in_memory.push(view.location()),

@@ -15,7 +15,7 @@ use crate::limits::{DIGEST_BYTES, DIGEST_RECORDS, SHARDS_MAX, SLOTS};
 use crate::reader::{RecordState, state};
 use crate::record::{RecordKind, RecordView};
 use crate::shard::Shard;
-use crate::slot_cursor::SlotCursor;
+use crate::slot_cursor::{SlotCursor, VisitedRecord};
 use crate::time::{Expiry, Now};
 use crate::version::Version;
 
@@ -199,8 +199,9 @@ impl FromIterator<SlotDigest> for SlotDigests {
 }
 
 impl RecordDigest {
-    fn of(view: RecordView<'_>, hash: KeyHash, checksums: Checksums) -> Self {
-        let is_damaged = checksums == Checksums::Recomputed && !view.is_intact();
+    fn of(VisitedRecord { view, hash, upcoming }: VisitedRecord<'_>, checksums: Checksums) -> Self {
+        let is_damaged =
+            checksums == Checksums::Recomputed && !view.is_intact_prefetching(upcoming);
         Self {
             hash,
             version: view.version(),
@@ -247,12 +248,13 @@ impl Shard {
         now: Now,
     ) -> bool {
         let seed = cursor.hasher().seed();
-        let add = |view: RecordView<'_>, hash, record_state| {
+        let add = |record: VisitedRecord<'_>, record_state| {
+            let VisitedRecord { view, hash, .. } = record;
             if record_state == RecordState::Alive
                 && self.owner.clock.logged_at(view.version(), view.explicit_cas())
                     <= cut.up_to(view.key(), hash, seed)
             {
-                digests.add(&RecordDigest::of(view, hash, checksums));
+                digests.add(&RecordDigest::of(record, checksums));
             }
         };
         self.digest(cursor, |_| true, checksums, add, now)
@@ -271,9 +273,9 @@ impl Shard {
             cursor,
             |slot| slots.has(slot),
             Checksums::Recomputed,
-            |view, hash, record_state| {
+            |record, record_state| {
                 if matches!(record_state, RecordState::Alive | RecordState::Deleted) {
-                    out.push(RecordDigest::of(view, hash, Checksums::Recomputed));
+                    out.push(RecordDigest::of(record, Checksums::Recomputed));
                 }
             },
             now,
@@ -306,7 +308,8 @@ impl Shard {
             if matches!(state(view, self.flushed(), now), RecordState::Alive | RecordState::Deleted)
                 && !view.is_lock()
             {
-                out.push(RecordDigest::of(view, *hash, Checksums::Recomputed));
+                let record = VisitedRecord { view, hash: *hash, upcoming: &[] };
+                out.push(RecordDigest::of(record, Checksums::Recomputed));
                 bytes += view.total();
             }
         }
@@ -318,20 +321,19 @@ impl Shard {
         cursor: &mut SlotCursor,
         accepts: impl Fn(Slot) -> bool,
         checksums: Checksums,
-        mut take: impl FnMut(RecordView<'_>, KeyHash, RecordState),
+        mut take: impl FnMut(VisitedRecord<'_>, RecordState),
         now: Now,
     ) -> bool {
         let flushed = self.flushed();
         let (mut records, mut bytes) = (0, 0);
         let reads_values = checksums == Checksums::Recomputed;
-        cursor.walk_batches(self, (accepts, |_| true), reads_values, |view, hash| {
+        cursor.walk_batches(self, (accepts, |_| true), reads_values, |record| {
+            let view = record.view;
             // A record with impossible lengths is skipped, as if it were missing.
-            let record = match view.is_in(&self.shared.arena) {
-                true => self.owner.plausible_record(&self.shared, view.location()),
-                false => Some(view),
-            };
-            if let Some(view) = record.filter(|view| !view.is_lock()) {
-                take(view, hash, state(view, flushed, now));
+            let is_plausible = !view.is_in(&self.shared.arena)
+                || self.owner.plausible_record(&self.shared, view.location()).is_some();
+            if is_plausible && !view.is_lock() {
+                take(record, state(view, flushed, now));
                 bytes += if reads_values { view.total() } else { 0 };
             }
             records += 1;

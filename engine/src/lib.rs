@@ -20,8 +20,8 @@
 //!
 //! ```text
 //! limits sync stats time expiry hash version turn  limits, counters, and plain values
-//! checksum lock                                    CRC32C; the expiry and the count of locks
 //! memory pool table heap                           raw memory, its limit, and its allocators
+//! checksum lock                                    CRC32C; the expiry and the count of locks
 //! record slab extent home index metadata           record format and record locations
 //! marks                                            the marks of full copies
 //! flash                                            the log on disk and its index, without I/O

@@ -391,6 +391,16 @@ impl Arena {
     pub(crate) fn prefetch_ahead(&self, offset: u64) {
         (0..3).for_each(|line| self.prefetch(offset + PREFETCH_AHEAD_BYTES + line * LINE_BYTES));
     }
+
+    /// Like [`Arena::prefetch_ahead`], for all lines of a record with this many `bytes`.
+    #[inline]
+    pub(crate) fn prefetch_record_ahead(&self, offset: u64, bytes: u64) {
+        let mut at = 0;
+        while at < bytes {
+            self.prefetch_ahead(offset + at);
+            at += 3 * LINE_BYTES;
+        }
+    }
 }
 
 /// Allocates or releases disk space of a file. Retries if a signal interrupts the call.

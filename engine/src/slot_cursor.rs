@@ -8,11 +8,12 @@ mod tiers;
 
 use std::sync::Arc;
 
+pub(crate) use batch::VisitedRecord;
 pub(crate) use tiers::scan_range;
 
 use crate::SlotSet;
 use crate::flash::{Segment, first_order};
-use crate::hash::{HashRange, HashSeed, KeyHash, KeyHasher, Order, Slot};
+use crate::hash::{HashRange, HashSeed, KeyHasher, Order, Slot};
 use crate::log::LargeRecord;
 use crate::reader::{RecordRef, RecordState, state};
 use crate::record::RecordView;
@@ -107,7 +108,9 @@ impl SlotCursor {
     /// Whether the cursor includes this slot of its seed.
     pub(crate) fn has_slot(&self, slot: Slot) -> bool {
         // `&` instead of `&&`, because the slots in a bucket are random.
-        (self.first <= slot) & (slot <= self.last) & self.only.as_ref().is_none_or(|it| it.has(slot))
+        (self.first <= slot)
+            & (slot <= self.last)
+            & self.only.as_ref().is_none_or(|it| it.has(slot))
     }
 
     /// Whether the cursor has reached its end.
@@ -196,17 +199,19 @@ impl SlotCursor {
     }
 
     /// Like [`SlotCursor::walk_tiers`], but overlaps the cache misses of about 100 records, and
-    /// ends only after such a batch. `visit` also receives the key's hash under the cursor's seed.
+    /// ends only after such a batch.
     pub(crate) fn walk_batches(
         &mut self,
         shard: &Shard,
         (accepts, reads): (impl Fn(Slot) -> bool, impl Fn(&Segment) -> bool),
         reads_values: bool,
-        mut visit: impl FnMut(RecordView<'_>, KeyHash) -> bool,
+        mut visit: impl FnMut(VisitedRecord<'_>) -> bool,
     ) {
         if self.other.is_some() || shard.owner.flash.is_some() {
             let hasher = self.hasher();
-            let visit = |view: RecordView<'_>| visit(view, hasher.hash(view.key()));
+            let visit = |view: RecordView<'_>| {
+                visit(VisitedRecord { view, hash: hasher.hash(view.key()), upcoming: &[] })
+            };
             return self.walk_tiers(shard, (accepts, reads), visit);
         }
         let Some(from) = self.next else { return };
@@ -224,8 +229,8 @@ impl SlotCursor {
             if let Some(from) = next {
                 upcoming.collect(from, homes, accepts);
             }
-            batch.visit(&upcoming, reads_values, |view, hash| {
-                wants_more &= !self.range.has(hash) || visit(view, hash);
+            batch.visit(&upcoming, reads_values, |record| {
+                wants_more &= !self.range.has(record.hash) || visit(record);
             });
             if next.is_none() || !wants_more {
                 break;

@@ -7,11 +7,13 @@
 #![allow(unsafe_code)]
 
 use std::arch::x86_64::{
-    _MM_HINT_T0, _mm_clmulepi64_si128, _mm_crc32_u8, _mm_crc32_u32, _mm_crc32_u64,
-    _mm_cvtsi64_si128, _mm_cvtsi128_si64, _mm_prefetch,
+    _mm_clmulepi64_si128, _mm_crc32_u8, _mm_crc32_u32, _mm_crc32_u64, _mm_cvtsi64_si128,
+    _mm_cvtsi128_si64,
 };
 
 use super::combine::{powers, powers_of};
+use super::prefetch_all;
+use crate::memory::prefetch;
 
 const LINE_BYTES: usize = 64;
 /// The instruction takes three cycles, and a new one can start in each.
@@ -35,11 +37,15 @@ pub(super) fn append(crc: u32, bytes: &[u8]) -> Option<u32> {
     is_supported().then(|| !unsafe { add_block(!crc, bytes, bytes) })
 }
 
-/// Like [`crc32c_of_parts`](super::crc32c_of_parts); `None` if the processor lacks the instructions.
+/// Like [`crc32c_of_parts`](super::crc32c_of_parts); `None` without the instructions.
 #[inline]
-pub(super) fn of_parts<const N: usize>(head: &[u8; N], rest: &[u8]) -> Option<u32> {
+pub(super) fn of_parts<const N: usize>(
+    head: &[u8; N],
+    rest: &[u8],
+    upcoming: &[u8],
+) -> Option<u32> {
     // SAFETY: the processor has both features.
-    is_supported().then(|| !unsafe { add_parts(head, rest) })
+    is_supported().then(|| !unsafe { add_parts(head, rest, upcoming) })
 }
 
 /// Like [`copy_with_crc32c`](super::copy_with_crc32c); `None` if it has done nothing.
@@ -77,8 +83,9 @@ fn copy_blocks(crc: u32, target: &mut [u8], source: &[u8]) -> u32 {
 }
 
 #[target_feature(enable = "sse4.2,pclmulqdq")]
-fn add_parts<const N: usize>(head: &[u8; N], rest: &[u8]) -> u32 {
-    add_block(add_short(!0, head), rest, rest)
+fn add_parts<const N: usize>(head: &[u8; N], rest: &[u8], upcoming: &[u8]) -> u32 {
+    prefetch_all(upcoming.get(bytes_in_streams(rest)..).unwrap_or_default());
+    add_block(add_short(!0, head), if upcoming.is_empty() { rest } else { upcoming }, rest)
 }
 
 /// Adds `source`, of at most [`BLOCK_BYTES`], to the state of a checksum, and prefetches as many
@@ -86,14 +93,17 @@ fn add_parts<const N: usize>(head: &[u8; N], rest: &[u8]) -> u32 {
 #[inline]
 #[target_feature(enable = "sse4.2,pclmulqdq")]
 fn add_block(state: u32, target: &[u8], source: &[u8]) -> u32 {
-    let in_streams = if source.len() < STREAMS_BYTES_MIN {
-        0
-    } else {
-        source.len() - source.len() % (STREAMS * LINE_BYTES)
-    };
-    let (streams, rest) = source.split_at(in_streams);
+    let (streams, rest) = source.split_at(bytes_in_streams(source));
     let state = if streams.is_empty() { state } else { add_streams(state, target, streams) };
     add_short(state, rest)
+}
+
+#[inline]
+fn bytes_in_streams(source: &[u8]) -> usize {
+    match source.len() {
+        ..STREAMS_BYTES_MIN => 0,
+        bytes => bytes - bytes % (STREAMS * LINE_BYTES),
+    }
 }
 
 #[inline]
@@ -119,11 +129,7 @@ fn add_streams(state: u32, target: &[u8], source: &[u8]) -> u32 {
     let mut states = [u64::from(state), 0, 0];
     for ((first, second), third) in first.iter().zip(second).zip(third) {
         for (state, line) in states.iter_mut().zip([first, second, third]) {
-            #[allow(unused_unsafe, reason = "the function is unsafe in Rust 1.90")]
-            // SAFETY: A prefetch never faults, whatever the address.
-            unsafe {
-                _mm_prefetch::<_MM_HINT_T0>(prefetched.cast());
-            }
+            prefetch(prefetched);
             prefetched = prefetched.wrapping_add(LINE_BYTES);
             *state = add_words(*state, line);
         }

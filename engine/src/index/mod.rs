@@ -398,8 +398,8 @@ impl Index {
         stretch.next().into_iter().chain(boundary).min()
     }
 
-    /// Like [`Index::visit_home`] for up to `homes` homes, but reads no record. So `found` also gets
-    /// some keys of other homes: those before `from`, and those starting at the returned position.
+    /// Like [`Index::visit_home`] for up to `homes` homes, but reads no record. So `found` also
+    /// gets some keys that are before `from`, or at or after the returned position.
     pub(crate) fn collect_homes(
         &self,
         shared: &IndexShared,

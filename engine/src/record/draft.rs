@@ -250,12 +250,12 @@ pub(super) fn checksum(
     kind: u8,
     rest: &[u8],
 ) -> u32 {
-    crc32c_of_parts(&checked_header(version, value_len, key_len, kind), rest)
+    crc32c_of_parts(&checked_header(version, value_len, key_len, kind), rest, &[])
 }
 
 /// The header fields that the checksum covers, in the order in which it reads them.
 #[inline]
-fn checked_header(
+pub(super) fn checked_header(
     version: Version,
     value_len: u32,
     key_len: u8,

@@ -1,10 +1,10 @@
 //! Detection of corrupted records in memory: a quick check of the lengths, and a full check of the
 //! checksum.
 
-use crate::checksum::{combine, crc32c_append};
+use crate::checksum::{combine, crc32c_append, crc32c_of_parts};
 use crate::hash::KeyHash;
 use crate::limits::KEY_BYTES_MAX;
-use crate::record::draft::checksum;
+use crate::record::draft::{checked_header, checksum};
 use crate::record::{HAS_CAS, HAS_FLAGS, HEADER_BYTES, RecordKind, RecordView, Shape};
 
 /// A partially computed checksum.
@@ -44,9 +44,15 @@ impl RecordView<'_> {
 
     /// Whether the record matches its checksum. Cost: one pass over the record.
     pub(crate) fn is_intact(self) -> bool {
+        self.is_intact_prefetching(&[])
+    }
+
+    /// Like [`RecordView::is_intact`]. Prefetches `upcoming` while it computes the checksum.
+    pub(crate) fn is_intact_prefetching(self, upcoming: &[u8]) -> bool {
         let (shape, [key_len, kind]) = (self.shape(), self.key_len_and_kind());
         let rest = self.bytes(HEADER_BYTES, shape.end() - HEADER_BYTES);
-        checksum(self.version(), shape.value_len as u32, key_len, kind, rest) == self.crc()
+        let header = checked_header(self.version(), shape.value_len as u32, key_len, kind);
+        crc32c_of_parts(&header, rest, upcoming) == self.crc()
     }
 
     /// The CRC32C of earlier bytes, whose checksum is `crc`, followed by the value as it was

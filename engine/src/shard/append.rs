@@ -236,7 +236,7 @@ impl Owner {
                 self.count_lock(shared, draft);
             }
         }
-        shared.arena.prefetch_ahead(offset);
+        shared.arena.prefetch_record_ahead(offset, bytes as u64);
         Some(publish(&shared.arena, Reservation { offset, bytes }, draft))
     }
 

@@ -12,9 +12,21 @@ use crate::shard::Shard;
 
 /// Records whose first lines are prefetched together, so that their TLB misses overlap.
 const HEADS_AT_ONCE: usize = 4;
-/// Values are prefetched this number of records ahead, up to [`VALUE_PREFETCH_BYTES`] each.
-const VALUES_AHEAD: usize = 2;
-const VALUE_PREFETCH_BYTES: usize = 2048;
+/// Values are prefetched this number of records ahead.
+const VALUES_AHEAD: usize = 4;
+/// The prefetched part of a value. Earlier bytes usually arrive with the header, and the processor
+/// prefetches later ones by itself.
+const PREFETCHED: Range<usize> = 128..2048;
+
+/// A record that a walk visits.
+#[derive(Clone, Copy)]
+pub(crate) struct VisitedRecord<'a> {
+    pub(crate) view: RecordView<'a>,
+    /// The hash of its key under the cursor's seed.
+    pub(crate) hash: KeyHash,
+    /// A part of a later value, to be prefetched while this one is read.
+    pub(crate) upcoming: &'a [u8],
+}
 
 /// The records of some home buckets.
 pub(super) struct HomeBatch<'s> {
@@ -49,24 +61,25 @@ impl<'s> HomeBatch<'s> {
         &self,
         next: &Self,
         reads_values: bool,
-        mut visit: impl FnMut(RecordView<'_>, KeyHash),
+        mut visit: impl FnMut(VisitedRecord<'_>),
     ) {
         let head_lines = if reads_values { 3 } else { 2 };
-        let prefetch_head = |location: &Location| self.prefetch(*location, 0..head_lines);
+        let prefetch_head = |location: &Location| {
+            let lines = (0..head_lines).map(|line| location.offset() + line * LINE_BYTES);
+            lines.for_each(|line| self.shard.shared.arena.prefetch(line));
+        };
+        let mut values = self.locations.iter().chain(&next.locations).skip(VALUES_AHEAD);
         let mut heads = next.locations.iter();
         for (at, location) in self.locations.iter().enumerate() {
             if at % HEADS_AT_ONCE == 0 {
                 heads.by_ref().take(HEADS_AT_ONCE).for_each(prefetch_head);
             }
-            if let Some(ahead) = self.locations.get(at + VALUES_AHEAD).filter(|_| reads_values) {
-                let bytes = self.view(*ahead).total().min(VALUE_PREFETCH_BYTES) as u64;
-                let end = ahead.offset() % LINE_BYTES + bytes;
-                self.prefetch(*ahead, head_lines..end.div_ceil(LINE_BYTES));
-            }
+            let ahead = values.next().filter(|_| reads_values);
+            let upcoming = ahead.and_then(|it| self.prefetched_part(*it)).unwrap_or_default();
             let view = self.view(*location);
             let hash = view.hash();
             if self.has(hash.order()) && self.shard.shared.has_plausible_length(view) {
-                visit(view, hash);
+                visit(VisitedRecord { view, hash, upcoming });
             }
         }
         heads.for_each(prefetch_head);
@@ -80,8 +93,9 @@ impl<'s> HomeBatch<'s> {
         RecordView::at(&self.shard.shared.arena, location)
     }
 
-    fn prefetch(&self, location: Location, lines: Range<u64>) {
-        let arena = &self.shard.shared.arena;
-        lines.for_each(|line| arena.prefetch(location.offset() + line * LINE_BYTES));
+    fn prefetched_part(&self, location: Location) -> Option<&'s [u8]> {
+        let view = self.view(location);
+        let value = self.shard.shared.has_plausible_length(view).then(|| view.value())?;
+        value.get(PREFETCHED.start..value.len().min(PREFETCHED.end))
     }
 }

@@ -4,6 +4,7 @@
 use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
 
 use ringcache_engine::{
     Checksums, Cut, HashRange, HashSeed, KeyHash, KeyTrace, ShardId, ShardStats, SlotCursor,
@@ -18,8 +19,9 @@ use ringcache_uring::sys;
 use ringcache_worker::shared::WorkerShared;
 use ringcache_worker::tasks::{ShardContext, TaskSender};
 
-/// Steps of a digest in one task while slots move: about 512 KiB, less than a batch of their copy.
-const MOVE_DIGEST_STEPS: usize = 2;
+/// A task repeats the steps of its cursor for this long. After each task, a worker without clients
+/// is idle until this thread has woken up and sent the next one.
+const WALK_TASK_TIME: Duration = Duration::from_micros(500);
 
 /// The local node in a comparison.
 #[derive(Clone)]
@@ -94,9 +96,7 @@ impl ComparedNode for LocalNode {
     ) -> Result<SlotDigests, VerifyError> {
         let (cut, mut all) = (Arc::new(cut.clone()), SlotDigests::default());
         let step = move |context: &mut ShardContext<'_>, cursor: &mut _, digests: &mut _| {
-            for _ in 0..MOVE_DIGEST_STEPS {
-                context.shard.digest_step_with(cursor, digests, &cut, checksums, context.now);
-            }
+            context.shard.digest_step_with(cursor, digests, &cut, checksums, context.now);
         };
         let cursor = SlotCursor::new(slots.first, slots.last);
         self.walk_shards(cursor, step, |digests, is_done| {
@@ -209,7 +209,7 @@ impl LocalNode {
         })
     }
 
-    /// Moves a copy of `cursor` over each shard, on all workers at the same time. After each step,
+    /// Moves a copy of `cursor` over each shard, on all workers at the same time. After each task,
     /// `take` receives the shard's output and whether its cursor has ended. Returns false as soon
     /// as `take` does.
     fn walk_shards<T: Default + Send + 'static>(
@@ -218,11 +218,16 @@ impl LocalNode {
         step: impl Fn(&mut ShardContext<'_>, &mut SlotCursor, &mut T) + Clone + Send + 'static,
         mut take: impl FnMut(&mut T, bool) -> Result<bool, VerifyError>,
     ) -> Result<bool, VerifyError> {
-        let start = |shard, mut cursor, mut output| {
+        let start = |shard, mut cursor: SlotCursor, mut output| {
             let step = step.clone();
             self.tasks.start(shard, move |context| {
-                step(context, &mut cursor, &mut output);
-                (shard, cursor, output)
+                let end = Instant::now() + WALK_TASK_TIME;
+                loop {
+                    step(context, &mut cursor, &mut output);
+                    if cursor.is_done() || context.shard.is_walk_waiting() || Instant::now() > end {
+                        return (shard, cursor, output);
+                    }
+                }
             })
         };
         let cursor = cursor.with_seed(self.seed);
