@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::process::Command;
 use std::time::Duration;
 
+use ringcache_test_support::records::{await_complete_copy, await_equal};
 use ringcache_test_support::text;
 
 use crate::server::{Connection, Server, run};
@@ -96,10 +97,61 @@ fn writes_are_exact_while_shards_change_hands() {
 }
 
 #[test]
-fn a_node_that_replicates_lends_no_shard() {
+fn a_primary_without_links_lends_no_shard() {
     let server = Server::ringcached(&["-t", "4", "-m", "64", "--replication-port", "-1"]);
     assert_exact_totals(&server);
     assert_eq!(server.stat_number("ringcache_borrowed_writes"), 0);
+}
+
+/// A primary with these further `flags`, and its replica.
+fn replicated(flags: &[&str]) -> (Server, Server) {
+    let both = ["-t", "4", "-m", "64", "--replication-timeout-ms", "60000"];
+    let primary = Server::primary(&[&both, flags].concat());
+    let replica = Server::replica_of(primary.replication_port(), &both);
+    await_that("all links follow", || {
+        primary.connect().stat("stats replication", "links_following").as_deref() == Some("4")
+    });
+    (primary, replica)
+}
+
+#[test]
+fn borrowed_writes_reach_an_asynchronous_replica() {
+    let (primary, replica) = replicated(&[]);
+    assert_exact_totals(&primary);
+    assert!(primary.stat_number("ringcache_borrowed_writes") > 0);
+    await_equal(&primary, &replica);
+}
+
+#[test]
+fn no_shard_is_lent_if_writes_depend_on_replicas() {
+    for flags in [["--replication-mode", "semi-sync"], ["--min-replicas", "1"]] {
+        let (primary, replica) = replicated(&flags);
+        await_that("writes are accepted", || primary.ask("delete absent") == "NOT_FOUND");
+        assert_exact_totals(&primary);
+        assert_eq!(primary.stat_number("ringcache_borrowed_writes"), 0, "{flags:?}");
+        await_equal(&primary, &replica);
+    }
+}
+
+/// Method: the replica is paused, so that the links wait for it and the shards stay lent.
+#[test]
+fn a_demoted_primary_accepts_no_write_to_a_lent_shard() {
+    let ((primary, replica), successor) = (replicated(&[]), Server::primary(&[]));
+    let mut client = primary.connect();
+    successor.connect().set("key", "x");
+    client.set("key", "x");
+    await_complete_copy(&primary, &replica);
+    replica.signal("STOP");
+    await_that("writes are borrowed", || {
+        (0..KEYS).for_each(|key| client.set(&format!("key{key}"), "x"));
+        primary.stat_number("ringcache_borrowed_writes") > 100
+    });
+    primary.control(&["demote", "--of", &format!("127.0.0.1:{}", successor.replication_port())]);
+    for key in 0..KEYS {
+        let reply = client.ask(&format!("set key{key} 0 0 1\r\ny"));
+        assert!(reply.starts_with("SERVER_ERROR this node is a replica"), "{reply}");
+    }
+    replica.signal("CONT");
 }
 
 /// Goal: in a full cache, a key may be missing, but it never has an older value.

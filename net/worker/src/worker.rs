@@ -104,8 +104,7 @@ impl Worker {
         let upstream = WorkerUpstream::of(&shared);
         let flash = WorkerFlash::of(&shared);
         // These parts must learn of every write, so the owner has to wake anyway.
-        let lends =
-            links.is_none() && upstream.is_none() && flash.is_none() && shared.workers.len() > 1;
+        let lends = upstream.is_none() && flash.is_none() && shared.workers.len() > 1;
         accepting::count_cores(&shared.clients);
         let spin_time = Duration::from_micros(u64::from(options.spin_us));
         let local = Local::new(shared, init.control, init.shard, init.reader, mesh.outbox);
@@ -189,7 +188,8 @@ impl Worker {
             self.links.iter_mut().for_each(|links| links.yield_core());
         } else {
             let wait = self.next_timeout(needs_maintenance).map_or(Wait::Alarm, Wait::UpTo);
-            self.sleeper.sleep(wait, &mut self.local, &mut self.inbox, &mut self.driver);
+            let Self { sleeper, local, links, inbox, driver, .. } = self;
+            sleeper.sleep(wait, local, links.as_deref(), inbox, driver);
         }
     }
 

@@ -119,6 +119,22 @@ pub(super) struct ReleaseProgress {
 }
 
 impl WorkerLinks {
+    /// Whether other threads may write to the shard while its worker sleeps. They may if no write
+    /// depends on replicas, and every link collects writes until an acknowledgement wakes the
+    /// worker anyway. A writer must wake it after
+    /// [`LINK_EARLY_BYTES`](crate::limits::LINK_EARLY_BYTES) of long records.
+    pub fn allows_lending<R>(&self, writes: &WriteAdmission<R>, shard: &Shard) -> bool {
+        let Some(manual) = self.replication.control.manual() else { return false };
+        let mut links = self.table.iter().filter_map(|entry| entry.link.as_deref()).peekable();
+        writes.is_free()
+            && manual.guarantee().min_replicas == 0
+            && self.replication.role() == Role::Primary
+            && shard.site().is_none()
+            && !self.is_stopping
+            && links.peek().is_some()
+            && links.all(|link| link.end.sender().is_some_and(|it| it.can_ignore_writes(shard)))
+    }
+
     /// Returns the next reply that replicas have acknowledged or that has timed out. The flag is
     /// true if it has timed out, so the write is in doubt. Before it returns `None`, it asks
     /// replicas for the acknowledgements that the other replies wait for.

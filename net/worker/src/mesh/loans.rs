@@ -5,6 +5,7 @@
 //! executes the write itself.
 
 use ringcache_engine::{Now, Outcome, Shard, ShardId, Status, Write};
+use ringcache_replication::limits::LINK_EARLY_BYTES;
 use ringcache_uring::loan::Borrower;
 
 /// A worker's access to the shards of all others.
@@ -17,12 +18,15 @@ pub struct BorrowedShards {
     borrowers: Box<[Borrower<Shard>]>,
     /// Shards that this worker has written to, and whose maintenance it must do or hand over.
     in_care: Vec<u16>,
+    /// Shards whose long records have passed a multiple of [`LINK_EARLY_BYTES`] in this turn.
+    to_replicate: Vec<u16>,
     writes: u64,
 }
 
 impl BorrowedShards {
     pub(super) fn new(borrowers: Box<[Borrower<Shard>]>) -> Self {
-        Self { in_care: Vec::with_capacity(borrowers.len()), borrowers, writes: 0 }
+        let [in_care, to_replicate] = [(); 2].map(|()| Vec::with_capacity(borrowers.len()));
+        Self { borrowers, in_care, to_replicate, writes: 0 }
     }
 
     /// Executes a write if its shard is lent. `None`: nothing has changed, and the owner must
@@ -31,7 +35,12 @@ impl BorrowedShards {
     pub(super) fn write(&mut self, shard: ShardId, write: &Write<'_>, now: Now) -> Option<Outcome> {
         let borrower = &mut self.borrowers[usize::from(shard.0)];
         let was_held = borrower.is_holding();
-        let outcome = borrower.borrow()?.apply(write, now);
+        let lent = borrower.borrow()?;
+        let batches = |lent: &Shard| lent.extent_bytes_written() / LINK_EARLY_BYTES;
+        let (before, outcome) = (batches(lent), lent.apply(write, now));
+        if batches(lent) != before && !self.to_replicate.contains(&shard.0) {
+            self.to_replicate.push(shard.0);
+        }
         if !was_held && !self.in_care.contains(&shard.0) {
             self.in_care.push(shard.0);
         }
@@ -79,6 +88,12 @@ impl BorrowedShards {
             has_work
         });
         !self.in_care.is_empty()
+    }
+
+    /// The next shard whose links have enough long records for a batch.
+    #[inline]
+    pub fn next_to_replicate(&mut self) -> Option<u16> {
+        self.to_replicate.pop()
     }
 
     /// Number of writes since the last call.

@@ -179,6 +179,11 @@ impl Links {
         self.state.delays_restore(&local.shard, local.reader.has_flash())
     }
 
+    /// See [`WorkerLinks::allows_lending`].
+    pub fn allows_lending(&self, local: &Local) -> bool {
+        self.state.allows_lending(&local.gate.writes, &local.shard)
+    }
+
     /// See [`WorkerLinks::delays_stop`].
     pub fn delays_stop(&self) -> Option<u64> {
         self.state.delays_stop()

@@ -10,6 +10,7 @@ use ringcache_uring::sys;
 use ringcache_uring::wakers::Wakers;
 
 use super::Local;
+use super::links::Links;
 use super::message::WorkerInbox;
 use super::spin::Spin;
 use crate::limits::BUSY_PERCENT;
@@ -52,6 +53,7 @@ impl Sleeper {
         &mut self,
         wait: Wait,
         local: &mut Local,
+        links: Option<&Links>,
         inbox: &mut WorkerInbox,
         driver: &mut Driver,
     ) {
@@ -66,12 +68,14 @@ impl Sleeper {
             return flag.set_awake();
         }
         local.counters().sleeps.add(1);
+        let is_allowed = || links.is_none_or(|links| links.allows_lending(local));
+        let lending = self.lending.as_mut().filter(|lending| !lending.is_busy && is_allowed());
         let _asleep = local.reader.sleep();
         let mut sleep = || {
             driver.submit(wait);
             flag.set_awake();
         };
-        match self.lending.as_mut().filter(|lending| !lending.is_busy) {
+        match lending {
             Some(lending) => lending.lender.lend(&mut local.shard, sleep),
             None => sleep(),
         }
@@ -109,6 +113,11 @@ impl Sleeper {
     pub fn send_messages(&self, local: &mut Local, driver: &mut Driver) {
         if local.shard.is_memory_short() {
             local.other_workers().for_each(|worker| self.wake(worker, driver));
+        }
+        while let Some(worker) = local.outbox.borrowed.next_to_replicate() {
+            if local.shared.replication.is_some() {
+                self.wake(worker, driver);
+            }
         }
         local.outbox.flush(|worker| self.wake(worker, driver));
         let (writes, batches) = local.outbox.take_counts();
