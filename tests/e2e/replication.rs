@@ -6,7 +6,7 @@ use std::net::{TcpListener, TcpStream};
 use std::time::Duration;
 
 use ringcache_test_support::proxy::Proxy;
-use ringcache_test_support::records::{await_equal, records, write_some};
+use ringcache_test_support::records::{await_complete_copy, await_equal, records, write_some};
 use ringcache_test_support::text;
 
 use crate::ports::free_port;
@@ -384,4 +384,23 @@ fn a_replica_with_less_memory_evicts_and_reports_it() {
     assert_eq!(records(&primary).len(), 20_000);
     let kept = records(&replica).len();
     assert!((1_000..10_000).contains(&kept), "{kept} records in 8 MiB");
+}
+
+/// Goal: a client that retries its writes gets no confirmation in the former mode.
+#[test]
+fn the_mode_of_a_promotion_applies_to_the_first_write() {
+    let primary = Server::primary(&["-t", "1"]);
+    primary.connect().set("key", "old");
+    for _ in 0..10 {
+        let replica = Server::replica_of(primary.replication_port(), &["-t", "1"]);
+        await_complete_copy(&primary, &replica);
+        let mut client = replica.connect();
+        std::thread::scope(|scope| {
+            let promoting = scope.spawn(|| replica.control(&["promote", "--mode", "semi-sync"]));
+            while !promoting.is_finished() {
+                let reply = client.ask("set key 0 0 3\r\nnew");
+                assert!(reply.starts_with("SERVER_ERROR"), "{reply} without a replica");
+            }
+        });
+    }
 }

@@ -351,7 +351,8 @@ impl World {
     }
 
     fn promote(&mut self, index: usize, force: bool) -> bool {
-        let reply = self.nodes[index].command(RoleCommand::Promote { force }, self.at);
+        let reply =
+            self.nodes[index].command(RoleCommand::Promote { force, guarantee: None }, self.at);
         let reply = (0..10).find_map(|_| {
             self.step(QUIET_STEP);
             reply.try_recv().ok()

@@ -252,6 +252,7 @@ impl Node {
                 // All links to the former source are closed.
                 self.forget_positions();
             }
+            RoleAction::SetGuarantee(guarantee) => self.replication.set_guarantee(guarantee),
             RoleAction::SetHistories(histories) => self.replication.set_histories(histories),
             RoleAction::CloseLinksToSources => {
                 self.workers.iter_mut().for_each(|worker| worker.close_links(false, true))

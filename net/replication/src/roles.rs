@@ -23,6 +23,7 @@ use std::time::Duration;
 
 use ringcache_engine::{HashSeed, Version};
 
+use crate::guarantee::Guarantee;
 use crate::history::Progress;
 use crate::history::{Histories, HistoryId, OnNewHistory, ReplicationState};
 use crate::limits::LINK_PROMOTE_TIMEOUT;
@@ -93,6 +94,8 @@ pub enum RoleCommand {
     Promote {
         /// Promote even if a full copy is incomplete.
         force: bool,
+        /// Replaces the node's guarantee before it accepts a write.
+        guarantee: Option<Guarantee>,
     },
     /// Replace the primary because the cluster says so. An in-sync replica has every write that
     /// counts, even if it has never connected.
@@ -156,6 +159,8 @@ pub enum RoleAction {
     CloseLinksToReplicas,
     /// Change the role.
     SetRole(Role),
+    /// Change when writes are accepted and acknowledged.
+    SetGuarantee(Guarantee),
     /// Change the histories.
     SetHistories(Histories),
     /// Set whether this replica keeps its records because its primary restarted empty.
@@ -384,8 +389,10 @@ impl Roles {
         let source = self.sources.first().filter(|_| is_closed);
         let followed = source.map(|source| source.state.clone()).unwrap_or_default();
         match change.command {
-            RoleCommand::Promote { force } => self.promote(followed, force, at),
-            RoleCommand::TakeOver => self.promote(followed, true, at),
+            RoleCommand::Promote { force, guarantee } => {
+                self.promote(followed, force, guarantee, at)
+            }
+            RoleCommand::TakeOver => self.promote(followed, true, None, at),
             RoleCommand::Replicate { address, written } => {
                 let state = match self.role {
                     Role::Replica => followed,
@@ -405,7 +412,13 @@ impl Roles {
         self.actions.push_back(RoleAction::Answer(Ok(text)));
     }
 
-    fn promote(&mut self, followed: ReplicationState, force: bool, at: Duration) {
+    fn promote(
+        &mut self,
+        followed: ReplicationState,
+        force: bool,
+        guarantee: Option<Guarantee>,
+        at: Duration,
+    ) {
         let is_complete = followed.is_complete();
         if !is_complete && !force {
             let why =
@@ -419,6 +432,7 @@ impl Roles {
             former,
             began_empty: !is_complete,
         };
+        self.actions.extend(guarantee.map(RoleAction::SetGuarantee));
         self.change_role(Role::Primary, Vec::new());
         let text = format!("primary of history {}", self.histories.current);
         self.actions.push_back(RoleAction::Answer(Ok(text)));

@@ -209,11 +209,9 @@ impl ReplicationCommands {
             .all()
             .into_iter()
             .find(|source| source.connection == SourceConnection::Up);
-        let change = self.command(RoleCommand::Promote { force })?;
-        if let Some(ack_mode) = requested_mode {
-            replication.set_guarantee(Guarantee { ack_mode, ..Guarantee::default() });
-            self.await_workers()?;
-        }
+        let guarantee =
+            requested_mode.map(|ack_mode| Guarantee { ack_mode, ..Guarantee::default() });
+        let change = self.command(RoleCommand::Promote { force, guarantee })?;
         let warning = former.map(|former| {
             format!(
                 "{} was connected until now and still accepts writes, which will be lost: \

@@ -128,6 +128,7 @@ impl ThreadContext {
                 // Sleeping workers must apply the new role.
                 self.tasks.wake_all();
             }
+            RoleAction::SetGuarantee(guarantee) => self.replication.set_guarantee(guarantee),
             RoleAction::SetHistories(histories) => self.replication.set_histories(histories),
             RoleAction::SetRefusesEmpty(refuses) => self.replication.set_refuses_empty(refuses),
             RoleAction::Answer(result) => commands.answer(result),
