@@ -404,3 +404,19 @@ fn the_mode_of_a_promotion_applies_to_the_first_write() {
         });
     }
 }
+
+/// Goal: evicted values that the replica has received take little memory from live ones.
+#[test]
+fn a_full_primary_holds_nearly_as_many_records_as_a_single_node() {
+    let flags = ["-t", "1", "-m", "64"];
+    let single = Server::ringcached(&flags);
+    let primary = Server::primary(&[&flags[..], &["--replication-mode", "semi-sync"]].concat());
+    let _replica = Server::replica_of(primary.replication_port(), &flags);
+    await_that("writes are accepted", || primary.ask("set key 0 0 1\r\nx") == "STORED");
+    let [alone, replicated] = [&single, &primary].map(|node| {
+        let (mut client, value) = (node.connect(), "x".repeat(40_000));
+        (0..3_000).for_each(|key| client.set(&format!("key{key}"), &value));
+        node.stat_number("curr_items")
+    });
+    assert!(replicated * 100 >= alone * 97, "{replicated} records, and {alone} without a replica");
+}

@@ -39,6 +39,9 @@ pub(super) struct OpenSlab {
 impl Backlog {
     pub(super) fn read(&mut self, reading: &mut ReadStep<'_>) -> Option<LogStep> {
         reading.enter_backlog();
+        if self.is_read() {
+            return None;
+        }
         while let Some(part) = reading.log().first_from(self.sequence) {
             let sequence = part.sequence;
             if sequence >= self.end.until {

@@ -120,6 +120,15 @@ impl Shard {
         self.owner.release_held(&self.shared, |lost, _| followed.is_none_or(|it| lost <= it));
     }
 
+    /// Keeps only a tenth as many dead records as usual for followers below `version`. For a
+    /// version of [`Shard::set_followed`] that is lower only as a precaution.
+    pub fn trim_log(&mut self, version: Version) {
+        if self.owner.log.held.bytes() > 0 {
+            let bytes_max = self.shared.share_bytes() * LOG_HOLD_PERCENT / 1000;
+            self.owner.release_held(&self.shared, |lost, held| lost <= version && held > bytes_max);
+        }
+    }
+
     /// Promises that all positions of followers above `max` were issued by this shard. That holds
     /// while its node is the only one that accepts writes. The default is `None`: no promise.
     ///

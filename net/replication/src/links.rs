@@ -297,7 +297,7 @@ impl WorkerLinks {
         self.replicas.note_position(context.shard.latest(), moment);
         let needed = self.replicas.needs_after(senders(&self.table));
         let needed = needed.into_iter().chain(context.host.log_needed_after()).min();
-        context.shard.set_followed(needed);
+        self.replicas.retain_log(context.shard, needed, &self.replication);
         let refusal = refusal(context.shard, senders(&self.table), &self.replication, moment);
         writes.update(refusal, &self.replication);
     }

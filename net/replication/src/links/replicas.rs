@@ -220,13 +220,32 @@ impl Replicas {
         }
     }
 
-    /// The log must keep all changes after this version.
+    /// The known replicas need all changes after this version.
     pub fn needs_after<'f>(&self, senders: impl Iterator<Item = &'f LogSender>) -> Option<Version> {
         let needed = senders.filter_map(LogSender::needs_after);
         let suspended = self.suspended.iter().map(|(suspended, _)| suspended.needs_after());
         let disconnected = self.disconnected.iter().map(|disconnected| disconnected.position);
+        needed.chain(suspended).chain(disconnected).min()
+    }
+
+    /// Makes the log keep the changes after `needed`, and the recent ones for unknown replicas.
+    ///
+    /// A primary that evicts fast cannot keep all recent ones. Once it has lost a change since its
+    /// promotion, no replica of its predecessor can resume, so it keeps only a few.
+    pub fn retain_log(
+        &self,
+        shard: &mut Shard,
+        needed: Option<Version>,
+        replication: &Replication,
+    ) {
         let recent = self.recent.map(|recent| recent.older);
-        needed.chain(suspended).chain(disconnected).chain(recent).min()
+        shard.set_followed(needed.into_iter().chain(recent).min());
+        if replication.role() == Role::Primary
+            && shard.site().is_none()
+            && recent.is_some_and(|recent| shard.forgotten() > recent.max(replication.floor()))
+        {
+            shard.trim_log(needed.unwrap_or(Version(u64::MAX)));
+        }
     }
 
     /// Must be called before the links are polled. Raises the shard's clock if other workers wait
