@@ -123,8 +123,8 @@ fn borrowed_writes_reach_an_asynchronous_replica() {
 }
 
 #[test]
-fn no_shard_is_lent_if_writes_depend_on_replicas() {
-    for flags in [["--replication-mode", "semi-sync"], ["--min-replicas", "1"]] {
+fn no_shard_is_lent_if_it_is_small_or_writes_depend_on_replicas() {
+    for flags in [["-m", "24"], ["--replication-mode", "semi-sync"], ["--min-replicas", "1"]] {
         let (primary, replica) = replicated(&flags);
         await_that("writes are accepted", || primary.ask("delete absent") == "NOT_FOUND");
         assert_exact_totals(&primary);

@@ -153,6 +153,9 @@ pub const LINK_TURN_BYTES: usize = 256 * 1024;
 pub const BUSY_LINK_TURN_BYTES: [usize; 2] = [32 * 1024, 128 * 1024];
 /// Records per turn while clients are active. Up to about 1 KB, length adds little to their cost.
 pub const BUSY_LINK_TURN_RECORDS: usize = 128;
+/// A primary lends no shard with less memory. Borrowed writes leave up to a batch later, and a
+/// small shard could evict them before that.
+pub const LENT_PRIMARY_BYTES_MIN: u64 = 8 << 20;
 /// A worker that yields during a copy expects its core back within this time.
 pub const LINK_YIELD_TIME_MAX: Duration = Duration::from_micros(1500);
 /// Otherwise it does not yield for this multiple of the time that it has lost.

@@ -22,7 +22,7 @@ use super::message::{LinkPermit, NewLink, WorkerMessage, WorkerOutbox};
 use super::peer_connection::PeerConnection;
 use super::writes::{PendingOutcome, ReplicationGate};
 use crate::endpoint::Endpoint;
-use crate::limits::{LINK_YIELD_BACKOFF, LINK_YIELD_TIME_MAX};
+use crate::limits::{LENT_PRIMARY_BYTES_MIN, LINK_YIELD_BACKOFF, LINK_YIELD_TIME_MAX};
 use crate::shared::WorkerShared;
 use crate::tls::ends::EstablishedChannel;
 
@@ -179,9 +179,11 @@ impl Links {
         self.state.delays_restore(&local.shard, local.reader.has_flash())
     }
 
-    /// See [`WorkerLinks::allows_lending`].
+    /// See [`WorkerLinks::allows_lending`]. The shard must also be large enough.
     pub fn allows_lending(&self, local: &Local) -> bool {
-        self.state.allows_lending(&local.gate.writes, &local.shard)
+        let share = local.shared.engine.memory_limit() / local.shared.workers.len() as u64;
+        share >= LENT_PRIMARY_BYTES_MIN
+            && self.state.allows_lending(&local.gate.writes, &local.shard)
     }
 
     /// See [`WorkerLinks::delays_stop`].
