@@ -395,7 +395,8 @@ impl Arena {
     /// Like [`Arena::prefetch_ahead`], for all lines of a record with this many `bytes`.
     #[inline]
     pub(crate) fn prefetch_record_ahead(&self, offset: u64, bytes: u64) {
-        let mut at = 0;
+        self.prefetch_ahead(offset);
+        let mut at = 3 * LINE_BYTES;
         while at < bytes {
             self.prefetch_ahead(offset + at);
             at += 3 * LINE_BYTES;

@@ -31,9 +31,6 @@ pub const LINK_REWIND_PINGS_MAX: u32 = 8;
 /// Received bytes of a link that may wait to be applied. Above this receiving stops, except for the
 /// rest of a large record.
 pub const LINK_WAITING_BYTES_MAX: usize = 4 << 20;
-/// Further processed bytes that a link's buffer may keep, so that it moves the waiting ones to its
-/// front less often.
-pub const LINK_READ_SLACK_BYTES: usize = 1 << 20;
 /// The window of a link that moves slots is the normal window divided by this. A larger one would
 /// delay the clients of the target, and the fence would last longer.
 pub const MOVE_WINDOW_DIVISOR: usize = 8;

@@ -14,7 +14,7 @@
 use ringcache_engine::checksum::crc32c;
 use ringcache_engine::limits::ITEM_BYTES_MAX;
 
-use crate::limits::{LINK_LARGE_SLACK_BYTES, LINK_PAYLOAD_BYTES_MAX, LINK_READ_SLACK_BYTES};
+use crate::limits::{LINK_LARGE_SLACK_BYTES, LINK_PAYLOAD_BYTES_MAX};
 use crate::wire::message::{Ack, CLEAR_BYTES, FollowRequest, RelayRequest, Welcome};
 
 /// Length of the header, in bytes.
@@ -284,7 +284,7 @@ impl FrameReader {
         if self.consumed == self.buffer.len() {
             self.buffer.clear();
             self.consumed = 0;
-        } else if self.consumed > self.len() + (3 * self.len()).min(LINK_READ_SLACK_BYTES) {
+        } else if self.consumed > self.buffer.len() / 2 {
             self.buffer.drain(..self.consumed);
             self.consumed = 0;
         }
