@@ -65,6 +65,8 @@ fn damage_is_a_gap_and_a_spool_has_one_bridge() {
         east.gate.cut();
         west.delete("k", 1000);
         wait_for("the spool", || monitor.metric("spool_bytes") > Some(1000.0 * 20.0));
+        // Damage in blocks that are not synced yet is no gap: their changes are read again.
+        west.wait_for_checkpoint();
         bridge.stop();
         let spool = west.folder.path().join("state/other.spool");
         let files = spool.read_dir().unwrap().map(|entry| entry.unwrap().path());
