@@ -120,8 +120,8 @@ impl Shard {
         self.owner.release_held(&self.shared, |lost, _| followed.is_none_or(|it| lost <= it));
     }
 
-    /// Keeps only a tenth as many dead records as usual for followers below `version`. For a
-    /// version of [`Shard::set_followed`] that is lower only as a precaution.
+    /// Releases held records that only followers below `version` need, until the held ones take at
+    /// most 1 % of the shard's memory. Such followers may then need a full copy.
     pub fn trim_log(&mut self, version: Version) {
         if self.owner.log.held.bytes() > 0 {
             let bytes_max = self.shared.share_bytes() * LOG_HOLD_PERCENT / 1000;

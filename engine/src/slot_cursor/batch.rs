@@ -1,7 +1,7 @@
 //! Reads the records of consecutive home buckets, with overlapping cache misses.
 //!
 //! The records of the next batch are prefetched while those of the present one are visited. A burst
-//! of prefetches would be slower, because processors drop those that exceed their queues.
+//! of prefetches is slower: on Zen 3, many of its records still miss the cache.
 
 use std::ops::Range;
 
@@ -34,7 +34,7 @@ pub(super) struct HomeBatch<'s> {
     /// The first position, and that of the next batch; `None` at the end of the index.
     pub(super) from: Order,
     pub(super) end: Option<Order>,
-    /// Includes some records of other homes, which only their keys reveal.
+    /// Can include records of other homes. They are skipped after their keys are hashed.
     locations: Vec<Location>,
 }
 

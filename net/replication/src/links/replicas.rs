@@ -230,8 +230,8 @@ impl Replicas {
 
     /// Makes the log keep the changes after `needed`, and the recent ones for unknown replicas.
     ///
-    /// A primary that evicts fast cannot keep all recent ones. Once it has lost a change since its
-    /// promotion, no replica of its predecessor can resume, so it keeps only a few.
+    /// A primary that evicts fast cannot keep all recent changes. After it has lost one, replicas
+    /// of the former primary need a full copy anyway, so the primary trims its log.
     pub fn retain_log(
         &self,
         shard: &mut Shard,

@@ -157,8 +157,8 @@ impl LogSender {
             && self.unread.new_extent_bytes(shard) < LINK_EARLY_BYTES
     }
 
-    /// Whether the link need not be polled after a write. Its counters must already show a lag, or
-    /// they would claim that the other end has that write.
+    /// Whether a write can wait for the next poll. The link's counters must already show a lag,
+    /// or they would claim that the other end has that write.
     pub(crate) fn can_ignore_writes(&self, shard: &Shard) -> bool {
         self.awaits_acknowledgement(shard) && self.counters.lag_records() != Some(0)
     }
