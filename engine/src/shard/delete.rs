@@ -59,7 +59,7 @@ impl Owner {
             let view = RecordView::at(&shared.arena, place.location);
             view.kind() != RecordKind::Tombstone || tombstone_cause(view.token()) != TOKEN_EVICTED
         });
-        if !has_entry && self.part(shared).counters.snapshot().lost() > 0 {
+        if !has_entry && shared.has_lost_records(self.id) {
             self.remove(shared, write, TOKEN_DISCARDED, now);
         }
     }

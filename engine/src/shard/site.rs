@@ -165,12 +165,11 @@ fn wins(draft: &Draft<'_>, present: RecordView<'_>) -> bool {
 
 impl Owner {
     fn review_site(&mut self, shared: &Shared, has_received_value: bool, now: Now) {
-        let counters = &self.part(shared).counters;
         let Some(site) = &mut self.site else { return };
         if site.reviewed != now.seconds || has_received_value && !site.receives_values {
             site.receives_values |= has_received_value;
             site.reviewed = now.seconds;
-            self.exchanged = Some(site.tombstones_above(counters.snapshot().lost() > 0, now));
+            self.exchanged = Some(site.tombstones_above(shared.has_lost_records(self.id), now));
         }
     }
 

@@ -23,3 +23,24 @@ fn a_full_cache_evicts_nothing_while_idle_or_after_a_restart() {
         assert_eq!(node.items(), items, "{shards} shards, restarted");
     }
 }
+
+/// A replica may still have the value that the client wanted to change.
+#[test]
+fn every_shard_logs_missed_changes_after_a_restart() {
+    let options = EngineOptions { memory_bytes: 16 << 20, shards: 3, ..EngineOptions::default() };
+    let options = EngineOptions { log_changes: true, ..options };
+    let mut node = Node::open(&options);
+    for number in 0..3_000 {
+        node.set(format!("key{number}").as_bytes(), &[b'v'; 10_000]);
+        node.maintain(0);
+    }
+    let roomy = EngineOptions { memory_bytes: 32 << 20, ..options };
+    let (mut node, _) = Node::start(&roomy, node.stop(), true);
+    let changes = |node: &Node| node.shards.iter().map(Shard::changes).sum::<u64>();
+    let before = changes(&node);
+    for number in 0..100 {
+        let touch = Op::Touch { expiry: Expiry::NEVER, fetches: false };
+        assert_eq!(node.apply(format!("key{number}").as_bytes(), touch).status, Status::NotFound);
+    }
+    assert_eq!(changes(&node) - before, 100);
+}
