@@ -262,6 +262,7 @@ impl ReplicationCommands {
         let result = self.command(RoleCommand::Replicate { address: of.to_owned(), written });
         if result.is_err() && former == Role::Primary {
             replication.set_role(former);
+            self.await_workers()?;
         }
         result
     }
