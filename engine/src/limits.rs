@@ -90,6 +90,10 @@ pub const TOMBSTONE_PERCENT: u64 = 10;
 /// Share of a shard's memory, in percent, that dead slabs may use while log readers still need
 /// them.
 pub const LOG_HOLD_PERCENT: u64 = 10;
+/// That share in a trimmed log, for records that no known follower needs.
+pub(crate) const LOG_TRIMMED_PERCENT: u64 = 1;
+/// Above this share, an abridged log holds only the keys of evicted values.
+pub(crate) const LOG_VALUES_PERCENT: u64 = 2;
 /// Minimum number of slab bytes that one step of a log cursor scans, even if it finds few records.
 pub const SCAN_BYTES_MIN: u64 = 1 << 20;
 /// Like [`SCAN_BYTES_MIN`], for a cursor over a range of slots, which finds few records in each

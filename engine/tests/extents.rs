@@ -299,3 +299,17 @@ fn other_threads_receive_into_a_busy_heap() {
         found.map(|(number, it)| assert!(it.value == value(number, it.value.len() as u64)));
     assert!(intact.count() > 200);
 }
+
+/// Goal: a write does not go on evicting because the log holds what it has evicted.
+#[test]
+fn a_trimmed_log_takes_little_memory_at_any_time() {
+    let options = EngineOptions { memory_bytes: 64 << 20, shards: 1, ..EngineOptions::default() };
+    let mut node = Node::open(&EngineOptions { log_changes: true, ..options });
+    for number in 0..2_000 {
+        node.shards[0].set_followed(Some(Version::ZERO));
+        node.shards[0].trim_log(Version(u64::MAX));
+        set(&mut node, number, 100_000);
+        let percent = total(&node, |stats| stats.bytes) * 100 / (64 << 20);
+        assert!(number < 1_000 || percent >= 95, "{percent} % are live after {number} sets");
+    }
+}

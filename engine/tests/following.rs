@@ -33,12 +33,19 @@ struct Follower {
     copying: bool,
     /// Number of full copies so far.
     copies: u32,
+    /// Whether tombstones may replace the values that the source evicts.
+    is_abridged: bool,
 }
 
 impl Follower {
     fn new(source: &mut Node, target: &mut Node) -> Self {
-        let mut follower =
-            Self { links: Vec::new(), mark: CopyMark::FIRST, copying: false, copies: 0 };
+        let mut follower = Self {
+            links: Vec::new(),
+            mark: CopyMark::FIRST,
+            copying: false,
+            copies: 0,
+            is_abridged: false,
+        };
         follower.begin_copy(source, target);
         follower
     }
@@ -82,6 +89,7 @@ impl Follower {
             "a broken link resumes at its position"
         );
         source.shards[at].set_followed(Some(followed));
+        source.shards[at].abridge_log(self.is_abridged.then_some(followed));
         self.end_copy(target);
     }
 
@@ -183,11 +191,25 @@ struct Pace {
     pause: (u64, u64),
     /// The links break once in this many steps on average.
     breaks: u64,
+    /// The longest value in bytes.
+    longest: u64,
+    is_abridged: bool,
 }
+
+const KEEPING_UP: Pace = Pace {
+    writes: 8,
+    bytes: 40_000,
+    pause: (u64::MAX, 0),
+    breaks: 200,
+    longest: 12_000,
+    is_abridged: false,
+};
 
 struct Run {
     copies: u32,
     evictions: u64,
+    /// Whether the source and the follower know of values that tombstones have replaced.
+    is_abridged: [bool; 2],
 }
 
 /// Goal: whatever happens between two steps, a follower that has caught up has the records of its
@@ -197,10 +219,11 @@ fn run(seed: u64, pace: Pace, steps: u64) -> Run {
     let mut random = Random(seed);
     let (here, there) = (1 + random.below(3) as u16, 1 + random.below(3) as u16);
     let (mut source, mut target) = (Node::open(&small(here)), Node::open(&large(there, 2)));
-    let mix = WriteMix { keys: 20_000, longest: 12_000, flushes: 20_000 };
+    let mix = WriteMix { keys: 20_000, longest: pace.longest, flushes: 20_000 };
     let mut model = Model::default();
     (0..30_000).for_each(|_| model.write(&mut source, &mut random, mix));
     let mut follower = Follower::new(&mut source, &mut target);
+    follower.is_abridged = pace.is_abridged;
     for step in 0..steps {
         let is_pause = random.one_in(pace.pause.0);
         let writes = if is_pause { pace.pause.1 } else { random.below(2 * pace.writes) };
@@ -224,15 +247,16 @@ fn run(seed: u64, pace: Pace, steps: u64) -> Run {
     }
     follower.catch_up(&mut source, &mut target);
     model.compare(&source, &target, &format!("seed {seed}, end"));
-    Run { copies: follower.copies, evictions: source.evictions() }
+    let is_abridged =
+        [&source, &target].map(|node| node.shards.iter().any(|it| it.abridged() > Version::ZERO));
+    Run { copies: follower.copies, evictions: source.evictions(), is_abridged }
 }
 
 #[test]
 fn a_follower_that_keeps_up_is_equal_after_one_copy() {
-    let pace = Pace { writes: 8, bytes: 40_000, pause: (u64::MAX, 0), breaks: 200 };
     let mut evictions = 0;
     for seed in seeds(8) {
-        let run = run(seed, pace, 3_000);
+        let run = run(seed, KEEPING_UP, 3_000);
         evictions += run.evictions;
         assert_eq!(run.copies, 1, "seed {seed}: the log must keep unread changes");
     }
@@ -241,13 +265,25 @@ fn a_follower_that_keeps_up_is_equal_after_one_copy() {
 
 #[test]
 fn a_lagging_follower_is_equal_after_more_copies() {
-    let pace = Pace { writes: 40, bytes: 12_000, pause: (60, 4_000), breaks: 20 };
+    let pace = Pace { writes: 40, bytes: 12_000, pause: (60, 4_000), breaks: 20, ..KEEPING_UP };
     let mut copies = 0;
     for seed in seeds(12) {
         let run = run(seed, pace, 1_000);
         copies += run.copies - 1;
     }
     assert!(copies > 12, "the log has lost a change only {copies} times");
+}
+
+#[test]
+fn a_follower_of_an_abridged_log_is_equal_after_fewer_copies() {
+    let [whole, abridged] = [false, true].map(|is_abridged| {
+        let pace =
+            Pace { bytes: 400_000, pause: (60, 600), longest: 120_000, is_abridged, ..KEEPING_UP };
+        let runs: Vec<_> = seeds(4).map(|seed| run(seed, pace, 1_000)).collect();
+        assert!(runs.iter().all(|run| run.is_abridged == [is_abridged; 2]));
+        runs.iter().map(|run| run.copies - 1).sum::<u32>()
+    });
+    assert!(abridged * 2 < whole, "{abridged} copies, and {whole} with all values");
 }
 
 /// Goal: copies of a nearly full cache end on links that carry three times its writes, although the

@@ -55,6 +55,8 @@ mod http;
 mod inspection;
 /// The writers of the test kit, which must notice wrong records.
 mod kit;
+/// Replicas that fall behind a full primary.
+mod lagging_replicas;
 /// Clusters of more than 64 nodes.
 mod large;
 /// Writes to the shards of sleeping workers.

@@ -304,14 +304,18 @@ impl Owner {
     }
 
     /// Removes an expired or evicted key. Leaves a tombstone of its version if an older record may
-    /// still arrive from another node that accepts writes.
+    /// still arrive from another node that accepts writes, or if the log is abridged.
     pub(super) fn remove_or_tombstone(&mut self, shared: &Shared, place: Place, now: Now) {
         let view = RecordView::at(&shared.arena, place.location);
-        if self.may_be_restored(view)
+        let is_abridged = self.log.abridges(shared, view);
+        if (is_abridged || self.may_be_restored(view))
             && view.kind() == RecordKind::Value
             && !view.is_flushed(self.flushed(shared))
         {
             let token = if view.expiry().is_past(now) { TOKEN_EXPIRED } else { TOKEN_EVICTED };
+            if is_abridged {
+                return self.remove_abridged(shared, place, token, now);
+            }
             // It is new to the same followers as the record.
             let tombstone = Draft {
                 token: token | view.token() & TOKEN_LATE,

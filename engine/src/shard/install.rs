@@ -145,7 +145,7 @@ impl Owner {
             return InstallOutcome::WrongShard(home);
         }
         if draft.kind == RecordKind::Tombstone && tombstone_cause(draft.token) == TOKEN_EVICTED {
-            self.part(shared).counters.evicted_by_peers.add(1);
+            self.note_foreign_eviction(shared, draft.version);
         }
         self.clock.observe(draft.version);
         if is_flushed(draft.version, || draft.token, self.flushed(shared)) {

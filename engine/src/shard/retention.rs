@@ -4,13 +4,19 @@
 //! successor: touches, and records that were evicted or have expired. A dead slab or extent with
 //! such a record is held until followers have read it, up to a limit. Beyond that it is released,
 //! and [`Shard::forgotten`] reports which positions are too old to resume from.
+//!
+//! A few hundred long values would reach that limit. A replica needs only their keys, to remove its
+//! older values, so the log can be [abridged](Shard::abridge_log).
 
 use crate::extent::ExtentState;
 use crate::home::Home;
 use crate::index::Place;
-use crate::limits::LOG_HOLD_PERCENT;
+use crate::limits::{
+    LOG_HOLD_PERCENT, LOG_TRIMMED_PERCENT, LOG_VALUES_PERCENT, SLAB_RECORD_BYTES_MAX,
+};
 use crate::record::{
-    Draft, ExpiryChange, Location, RecordView, TOKEN_LATE, TOKEN_LOST, TOKEN_RESTORED,
+    DEAD_MARK, Draft, ExpiryChange, Location, RecordView, TOKEN_EVICTED, TOKEN_LATE, TOKEN_LOST,
+    TOKEN_RESTORED,
 };
 use crate::shard::confirmed::Confirmations;
 use crate::shard::held::HeldParts;
@@ -35,6 +41,12 @@ pub(crate) struct LogState {
     pub(super) followed: Option<Version>,
     /// The highest version of a change that is no longer in the log.
     forgotten: Version,
+    /// See [`Shard::trim_log`].
+    trimmed: Version,
+    /// See [`Shard::abridge_log`].
+    abridges_after: Option<Version>,
+    /// See [`Shard::abridged`].
+    abridged: Version,
     /// See [`Shard::extent_bytes_written`].
     pub(super) extent_bytes: u64,
     /// See [`Shard::untracked`].
@@ -44,6 +56,17 @@ pub(crate) struct LogState {
 }
 
 impl LogState {
+    /// Whether a tombstone should take the place of this evicted or expired record in the log.
+    #[inline]
+    pub(super) fn abridges(&self, shared: &Shared, view: RecordView<'_>) -> bool {
+        let bytes = || view.total() as u64;
+        self.abridges_after.is_some_and(|after| view.version() > after)
+            && bytes() > SLAB_RECORD_BYTES_MAX
+            && view.token() & (TOKEN_LATE | TOKEN_RESTORED) == 0
+            && !view.is_lock()
+            && self.held.bytes() + bytes() > shared.share_bytes() * LOG_VALUES_PERCENT / 100
+    }
+
     /// [`TOKEN_LATE`] if followers of this shard, or of a source at `known`, may be past a record
     /// that is being installed; otherwise zero. A late record also advances the clock, so that the
     /// positions of followers show their progress through such records.
@@ -116,17 +139,34 @@ impl Shard {
     /// [`LogCursor::followed`](crate::LogCursor::followed) that they have acknowledged. `None`:
     /// there are no followers.
     pub fn set_followed(&mut self, followed: Option<Version>) {
-        self.owner.log.followed = followed;
+        (self.owner.log.followed, self.owner.log.trimmed) = (followed, Version::ZERO);
         self.owner.release_held(&self.shared, |lost, _| followed.is_none_or(|it| lost <= it));
     }
 
-    /// Releases held records that only followers below `version` need, until the held ones take at
-    /// most 1 % of the shard's memory. Such followers may then need a full copy.
+    /// Until the next [`Shard::set_followed`], records that only followers below `version` need are
+    /// held in at most 1 % of the shard's memory. Such followers may then need a full copy.
     pub fn trim_log(&mut self, version: Version) {
+        self.owner.log.trimmed = version;
         if self.owner.log.held.bytes() > 0 {
-            let bytes_max = self.shared.share_bytes() * LOG_HOLD_PERCENT / 1000;
-            self.owner.release_held(&self.shared, |lost, held| lost <= version && held > bytes_max);
+            self.owner.release_excess(&self.shared);
         }
+    }
+
+    /// Lets the log replace evicted and expired values above 1.5 KiB by tombstones, if they are
+    /// newer than `after` and held records take 2 % of the shard's memory. Followers can then lag
+    /// much further before they need a full copy. With `None`, the default, they get all values.
+    /// This has no effect with flash, peers or sites, where an evicted version can return.
+    pub fn abridge_log(&mut self, after: Option<Version>) {
+        let Owner { log, flash, exchanged, site, .. } = &mut self.owner;
+        log.abridges_after =
+            after.filter(|_| flash.is_none() && exchanged.is_none() && site.is_none());
+    }
+
+    /// The highest version of an evicted value that this shard or its primary has
+    /// [replaced by a tombstone](Shard::abridge_log). A follower that needs every value cannot
+    /// resume below it.
+    pub fn abridged(&self) -> Version {
+        self.owner.log.abridged
     }
 
     /// Promises that all positions of followers above `max` were issued by this shard. That holds
@@ -175,6 +215,14 @@ impl Owner {
         self.log.untracked = self.log.untracked.max(version);
     }
 
+    /// Records that another node has sent a tombstone for a value that it has evicted.
+    pub(super) fn note_foreign_eviction(&mut self, shared: &Shared, version: Version) {
+        self.part(shared).counters.evicted_by_peers.add(1);
+        if self.exchanged.is_none() && self.site.is_none() {
+            self.log.abridged = self.log.abridged.max(version);
+        }
+    }
+
     /// Invalidates all positions returned so far, so that followers need a full copy.
     pub(crate) fn invalidate_positions(&mut self) {
         self.clock.next(0);
@@ -204,12 +252,44 @@ impl Owner {
             return self.forget(needed);
         };
         self.log.changes += 1;
+        self.hand_to_followers(shared, location, needed);
+    }
+
+    /// Removes a key, and logs a tombstone of its version instead of holding its value.
+    #[inline(never)]
+    pub(super) fn remove_abridged(&mut self, shared: &Shared, place: Place, cause: u8, now: Now) {
+        let view = RecordView::at(&shared.arena, place.location);
+        let version = view.version();
+        let tombstone = Draft {
+            token: cause | TOKEN_LOST,
+            mark: DEAD_MARK,
+            ..Draft::tombstone(version, view.key(), now)
+        };
+        let bytes_max = shared.pool.hard_limit();
+        // The tombstone gets a new checksum, which would hide a corrupted version.
+        if view.is_intact()
+            && let Some(location) = self.append(shared, &tombstone, Queue::Small, now, bytes_max)
+        {
+            self.hand_to_followers(shared, location, version);
+            // Of an expired value, every follower gets only a tombstone anyway.
+            if cause == TOKEN_EVICTED {
+                self.log.abridged = self.log.abridged.max(version);
+            }
+            self.untrack(version);
+            self.drop_record(shared, place);
+        } else {
+            self.remove_key(shared, place);
+        }
+    }
+
+    /// Counts a record that was just appended as dead. Followers below `needed` lack it.
+    fn hand_to_followers(&mut self, shared: &Shared, location: Location, needed: Version) {
         let Home::Slab(id) = self.home_of(shared, location) else {
             unreachable!("touches and tombstones are small")
         };
         let slab = self.slabs.get_mut(id);
         slab.records -= 1;
-        slab.live -= draft.shape().total() as u64;
+        slab.live -= RecordView::at(&shared.arena, location).total() as u64;
         slab.lost_max = slab.lost_max.max(needed);
     }
 
@@ -320,8 +400,15 @@ impl Owner {
             }
         };
         self.log.held.add(lost, home, bytes);
-        let bytes_max = shared.share_bytes() * LOG_HOLD_PERCENT / 100;
-        self.release_held(shared, |_, held_bytes| held_bytes > bytes_max);
+        self.release_excess(shared);
+    }
+
+    /// Must follow each addition at once. Otherwise a write would go on evicting, because none of
+    /// its evictions has freed memory.
+    fn release_excess(&mut self, shared: &Shared) {
+        let (share, trimmed) = (shared.share_bytes(), self.log.trimmed);
+        let percent = |lost| if lost <= trimmed { LOG_TRIMMED_PERCENT } else { LOG_HOLD_PERCENT };
+        self.release_held(shared, |lost, held_bytes| held_bytes > share * percent(lost) / 100);
     }
 
     /// Releases the oldest held slabs and extents until at most `bytes_kept` bytes remain held.

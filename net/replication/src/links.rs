@@ -295,9 +295,9 @@ impl WorkerLinks {
         // No node receives this position, so `latest` suffices: records with a lower version that
         // arrive afterwards need not count as late.
         self.replicas.note_position(context.shard.latest(), moment);
-        let needed = self.replicas.needs_after(senders(&self.table));
-        let needed = needed.into_iter().chain(context.host.log_needed_after()).min();
-        self.replicas.retain_log(context.shard, needed, &self.replication);
+        let backup = context.host.log_needed_after();
+        self.replicas.retain_log(context.shard, senders(&self.table), backup, &self.replication);
+        self.replicas.update_outage(context.shard, senders(&self.table), &self.replication);
         let refusal = refusal(context.shard, senders(&self.table), &self.replication, moment);
         writes.update(refusal, &self.replication);
     }

@@ -41,7 +41,7 @@ use crate::wire::message::{Ack, FollowRequest, Refuse, RelayRequest, Welcome};
 pub use options::SenderOptions;
 use rate_limit::RateLimiter;
 use relay::Relay;
-use sending::step_cost;
+use sending::{InFlight, step_cost};
 use unread::UnreadLog;
 
 /// The result of a frame, for the owner of a [`LogSender`].
@@ -80,6 +80,8 @@ pub struct LogSender {
     pub(crate) is_subscriber: bool,
     /// It is a subscriber that sends the records to another site.
     pub(crate) is_for_site: bool,
+    /// The other end does not accept tombstones instead of evicted values.
+    pub(crate) needs_values: bool,
     /// The ID of the copy, if the other end is a primary that is about to own some slots.
     pub(crate) export: Option<u64>,
     rate_limiter: Option<RateLimiter>,
@@ -91,7 +93,7 @@ pub struct LogSender {
     position: Version,
     /// The shard's change count and the time when the newest acknowledged batch reached the end of
     /// the log. `None` before the replica has caught up once.
-    applied: Option<(u64, Duration)>,
+    pub(crate) applied: Option<(u64, Duration)>,
     /// Records were sent after the last position, so a new position must follow.
     owes_position: bool,
     /// The last read reached the end of the log.
@@ -123,17 +125,6 @@ enum Phase {
     Refused,
 }
 
-/// An unacknowledged frame of records.
-struct InFlight {
-    sequence: u64,
-    bytes: usize,
-    /// The cursor at the end of its records.
-    after: LogCursor,
-    /// The shard's change count and the time, if the frame reached the end of the log.
-    changes: Option<(u64, Duration)>,
-    ends_copy: bool,
-}
-
 impl LogSender {
     /// Creates the sender for a new link. The replica must send the first frame.
     pub fn new(
@@ -154,6 +145,7 @@ impl LogSender {
             is_peer: false,
             is_subscriber: false,
             is_for_site: false,
+            needs_values: false,
             export: None,
             rate_limiter: None,
             nacks: 0,
@@ -265,6 +257,7 @@ impl LogSender {
 
     fn accept(&mut self, request: &FollowRequest, copy_id: u64) {
         (self.is_peer, self.export) = (request.is_peer, request.slots.and(Some(copy_id)));
+        self.needs_values = !request.accepts_abridged;
         self.rate_limiter = RateLimiter::of(request.bytes_per_second);
         if self.export.is_some() {
             self.options.window_bytes = self.options.window_bytes.div_ceil(MOVE_WINDOW_DIVISOR);

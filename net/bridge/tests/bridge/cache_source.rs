@@ -111,6 +111,21 @@ fn a_restart_resumes_and_a_gap_is_reported() {
     bridge.fails_with("no longer has all changes");
 }
 
+/// A replica that lags gets only the keys of evicted values.
+#[test]
+fn evicted_values_are_a_gap_also_beside_a_replica() {
+    let folder = Directory::create();
+    let primary = Node::start(&folder, &["-m", "16", "--replication-timeout-ms", "600000"]);
+    let _replica = Node::start(&folder, &["--replica-of", &primary.link_address()]);
+    let bridge = Bridge::start(&folder, &to_file(&primary.as_source(", on_gap = 'stop'")));
+    wait_for_position(&folder);
+    bridge.process.signal(Signal::STOP);
+    let (mut client, value) = (primary.connect(), "x".repeat(100_000));
+    (0..600).for_each(|key| client.set(&format!("key:{key}"), &value));
+    bridge.process.signal(Signal::CONT);
+    bridge.fails_with("no longer has all changes");
+}
+
 #[test]
 fn a_subscriber_is_no_replica() {
     let folder = Directory::create();

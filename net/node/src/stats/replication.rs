@@ -31,23 +31,22 @@ pub(super) fn write(shared: &WorkerShared, lines: &mut Lines<'_>) {
 
 /// Returns the lag of the slowest link from or to this node. `at` is the node's uptime.
 pub fn lag_millis(replication: &Replication, at: Duration) -> u64 {
-    let of_replicas = replication.links.all().into_iter().filter_map(|entry| match entry {
-        LinkInfo::Sender { counters, .. } => counters.lag_millis(at),
-        LinkInfo::Receiver { .. } | LinkInfo::Subscriber { .. } => None,
-    });
+    let links = replication.links.to_replicas();
+    let of_replicas = links.iter().filter_map(|counters| counters.lag_millis(at));
     of_replicas.fold(replication.sources.lag().as_millis() as u64, u64::max)
 }
 
 /// Writes the current state of the links. The lag is that of the slowest link.
 fn write_links(replication: &Replication, at: Duration, lines: &mut Lines<'_>) {
     let (mut replicas, mut following, mut sources) = (BTreeSet::new(), 0, BTreeSet::new());
-    let (mut lag_records, mut lag_bytes) = (0, 0);
+    let lag_records =
+        replication.links.to_replicas().iter().filter_map(|it| it.lag_records()).max();
+    let mut lag_bytes = 0;
     for entry in replication.links.all() {
         match entry {
             LinkInfo::Sender { node, counters, .. } => {
                 replicas.insert(node);
                 following += counters.following.load(Ordering::Relaxed);
-                lag_records = lag_records.max(counters.lag_records().unwrap_or(0));
                 lag_bytes = lag_bytes.max(counters.unacknowledged_bytes.load(Ordering::Relaxed));
             }
             LinkInfo::Receiver { node, .. } => drop(sources.insert(node)),
@@ -58,7 +57,7 @@ fn write_links(replication: &Replication, at: Duration, lines: &mut Lines<'_>) {
     lines.line("links_following", following);
     lines.line("sources", sources.len());
     lines.line("lag_ms", lag_millis(replication, at));
-    lines.line("lag_records", lag_records);
+    lines.line("lag_records", lag_records.unwrap_or(0));
     lines.line("lag_bytes", lag_bytes);
 }
 

@@ -78,7 +78,13 @@ impl ReceiverSetup {
         match end {
             LinkEnd::Sender => None,
             LinkEnd::Receiver { source, shard, state, progress, is_peer, refuse_empty } => {
-                let request = FollowRequest { state, is_peer, refuse_empty, ..of_node };
+                let request = FollowRequest {
+                    state,
+                    is_peer,
+                    refuse_empty,
+                    accepts_abridged: true,
+                    ..of_node
+                };
                 Some(Self { owner: LinkOwner::Roles(source), shard, request, progress })
             }
             LinkEnd::Import { import, shard } => {

@@ -1,11 +1,13 @@
 //! Tracks the replicas of one shard. Decides where each of them resumes, whether writes are
 //! accepted, when they are acknowledged, and how much of the log is kept for disconnected replicas.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use ringcache_engine::send_buffer::SendBuffer;
 use ringcache_engine::{OncePerSecond, Seconds, Shard, Version, WriteRefusal};
 
+use crate::counters::SenderCounters;
 use crate::guarantee::AckMode;
 use crate::history::{Cause, HistoryStart, ShardSnapshot};
 use crate::limits::{LINK_RETENTION_TIME, REPLICAS_MAX, SUSPENDED_COPIES_MAX};
@@ -25,6 +27,7 @@ pub struct Replicas {
     /// Interrupted full copies, and the time until which they are kept.
     suspended: Vec<(SuspendedCopy, Duration)>,
     disconnected: Vec<DisconnectedReplica>,
+    outage: Option<Outage>,
     positions: Vec<Version>,
     marks: Vec<u64>,
     recent: Option<RecentPositions>,
@@ -43,6 +46,14 @@ struct DisconnectedReplica {
     until: Duration,
     /// The replica was shut down or is a subscriber, so writes do not wait for it.
     has_left: bool,
+    needs_values: bool,
+}
+
+/// The link whose failure has left the shard without a replica.
+struct Outage {
+    /// [`Shard::changes`] up to which the replica had confirmed them.
+    applied: u64,
+    counters: Arc<SenderCounters>,
 }
 
 /// Two earlier positions of the log, recorded at least half of `LINK_RETENTION_TIME` apart.
@@ -87,7 +98,7 @@ impl Replicas {
         {
             return sender.resume(suspended, follow_request, histories.current, shard, out);
         }
-        let snapshot = ShardSnapshot::of(shard);
+        let snapshot = snapshot_for(follow_request, shard);
         let start = histories.start(&follow_request.state, snapshot);
         let is_from_before =
             follow_request.state.highest().unix_millis() < replication.emptied_at();
@@ -163,9 +174,19 @@ impl Replicas {
         }
         let until = moment.at + replication.options.timeout.max(LINK_RETENTION_TIME);
         if sender.is_following() && sender.export.is_none() {
-            let (position, has_left) =
-                (sender.position(), sender.is_leaving || sender.is_subscriber);
-            self.add_disconnected(DisconnectedReplica { node: peer, position, until, has_left });
+            let has_left = sender.is_leaving || sender.is_subscriber;
+            self.add_disconnected(DisconnectedReplica {
+                node: peer,
+                position: sender.position(),
+                until,
+                has_left,
+                needs_values: sender.needs_values,
+            });
+            if let Some((applied, _)) = sender.applied.filter(|_| !has_left) {
+                let counters = Arc::clone(&sender.counters);
+                replication.links.add_failed(&counters);
+                self.outage = Some(Outage { applied, counters });
+            }
         }
         if !sender.is_subscriber
             && let Some(suspended) = sender.suspend()
@@ -221,23 +242,30 @@ impl Replicas {
     }
 
     /// The known replicas need all changes after this version.
-    pub fn needs_after<'f>(&self, senders: impl Iterator<Item = &'f LogSender>) -> Option<Version> {
+    fn needs_after<'f>(&self, senders: impl Iterator<Item = &'f LogSender>) -> Option<Version> {
         let needed = senders.filter_map(LogSender::needs_after);
         let suspended = self.suspended.iter().map(|(suspended, _)| suspended.needs_after());
         let disconnected = self.disconnected.iter().map(|disconnected| disconnected.position);
         needed.chain(suspended).chain(disconnected).min()
     }
 
-    /// Makes the log keep the changes after `needed`, and the recent ones for unknown replicas.
+    /// Makes the log keep the changes that known replicas lack, those after the last `backup`, and
+    /// the recent ones for unknown replicas. It is abridged if all known followers accept that.
     ///
     /// A primary that evicts fast cannot keep all recent changes. After it has lost one, replicas
     /// of the former primary need a full copy anyway, so the primary trims its log.
-    pub fn retain_log(
+    pub fn retain_log<'f>(
         &self,
         shard: &mut Shard,
-        needed: Option<Version>,
+        mut senders: impl Iterator<Item = &'f LogSender> + Clone,
+        backup: Option<Version>,
         replication: &Replication,
     ) {
+        let replicated = self.needs_after(senders.clone());
+        let needs_values = senders.any(|sender| sender.needs_values)
+            || self.disconnected.iter().any(|disconnected| disconnected.needs_values);
+        shard.abridge_log(replicated.filter(|_| !needs_values));
+        let needed = replicated.into_iter().chain(backup).min();
         let recent = self.recent.map(|recent| recent.older);
         shard.set_followed(needed.into_iter().chain(recent).min());
         if replication.role() == Role::Primary
@@ -245,6 +273,26 @@ impl Replicas {
             && recent.is_some_and(|recent| shard.forgotten() > recent.max(replication.floor()))
         {
             shard.trim_log(needed.unwrap_or(Version(u64::MAX)));
+        }
+    }
+
+    /// Keeps the lag of the last failed link up to date, until a replica has caught up, or none is
+    /// expected any more. Otherwise a primary would show no lag while no replica has its writes.
+    pub fn update_outage<'f>(
+        &mut self,
+        shard: &Shard,
+        senders: impl Iterator<Item = &'f LogSender> + Clone,
+        replication: &Replication,
+    ) {
+        let Some(Outage { applied, counters }) = &self.outage else { return };
+        counters.note_lag(shard.changes() - applied);
+        let mut replicas = senders.filter(|it| !it.is_subscriber && it.export.is_none());
+        let is_expected = replicas.clone().next().is_some()
+            || self.disconnected.iter().any(|disconnected| !disconnected.has_left)
+            || self.suspended.iter().any(|(copy, _)| !copy.is_export);
+        let has_caught_up = replicas.any(|sender| sender.counters.lag_records().is_some());
+        if has_caught_up || !is_expected || replication.role() == Role::Replica {
+            self.outage = None;
         }
     }
 
@@ -324,6 +372,15 @@ impl Replicas {
     }
 }
 
+/// The part of the log from which this follower could resume.
+fn snapshot_for(request: &FollowRequest, shard: &mut Shard) -> ShardSnapshot {
+    let mut snapshot = ShardSnapshot::of(shard);
+    if !request.accepts_abridged {
+        snapshot.forgotten = snapshot.forgotten.max(shard.abridged());
+    }
+    snapshot
+}
+
 /// Why clients' writes to `shard` are refused, or `None` if they are accepted. Must be called in
 /// every turn, and before the first write after a promotion.
 pub fn refusal<'f>(
@@ -388,6 +445,7 @@ mod tests {
             position: Version(1),
             until: Duration::MAX,
             has_left,
+            needs_values: false,
         };
         followers.add_disconnected(disconnected(0, false));
         (1..1000).for_each(|node| followers.add_disconnected(disconnected(node, true)));

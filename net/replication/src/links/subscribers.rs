@@ -33,8 +33,9 @@ pub(super) fn welcome(
     }
     let histories = replication.histories().clone();
     // A subscriber keeps the records of slots that have moved, so it needs no full copy if it has
-    // missed that they were cleared.
-    let snapshot = ShardSnapshot { forgotten: shard.forgotten(), ..ShardSnapshot::of(shard) };
+    // missed that they were cleared. But it needs the values of evicted records.
+    let forgotten = shard.forgotten().max(shard.abridged());
+    let snapshot = ShardSnapshot { forgotten, ..ShardSnapshot::of(shard) };
     let state = without_lost_writes(request.state, &histories);
     let start = match request.skips_copy {
         true => HistoryStart::After(snapshot.position),

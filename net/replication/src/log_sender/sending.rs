@@ -1,11 +1,13 @@
 //! Packs records into frames. A large record gets its own frame, and the others are sent in
 //! batches. Only short values are copied.
 
+use std::time::Duration;
+
 use ringcache_engine::checksum::crc32c;
 use ringcache_engine::send_buffer::SendBuffer;
 use ringcache_engine::{LargeRecord, LogCursor, LogStep, Shard, SlotClear, Version};
 
-use super::{InFlight, LogSender, Phase};
+use super::{LogSender, Phase};
 use crate::guarantee::AckMode;
 use crate::limits::{IMPORT_LEAD_BYTES, LINK_BATCH_BYTES, LINK_EARLY_BYTES};
 use crate::wire::frame::{
@@ -13,6 +15,17 @@ use crate::wire::frame::{
 };
 use crate::wire::liveness::Moment;
 use crate::wire::message::clear_to_bytes;
+
+/// An unacknowledged frame of records.
+pub(super) struct InFlight {
+    pub(super) sequence: u64,
+    pub(super) bytes: usize,
+    /// The cursor at the end of its records.
+    pub(super) after: LogCursor,
+    /// The shard's change count and the time, if the frame reached the end of the log.
+    pub(super) changes: Option<(u64, Duration)>,
+    pub(super) ends_copy: bool,
+}
 
 /// The part of a turn's bytes that the last step of `cursor` has used up.
 pub(super) fn step_cost(cursor: &LogCursor, sent_bytes: usize) -> usize {

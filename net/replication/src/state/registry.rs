@@ -2,7 +2,7 @@
 //! it.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 
 use super::lock;
 use crate::counters::{ReceiverCounters, SenderCounters, Totals};
@@ -64,6 +64,8 @@ pub struct LinkRegistry {
     /// released the lock. Otherwise a thread with a low priority could block workers.
     open: Mutex<Arc<Vec<(u64, LinkInfo)>>>,
     closed: Mutex<Totals>,
+    /// Closed links whose workers still count their lag.
+    failed: Mutex<Vec<Weak<SenderCounters>>>,
     last_number: AtomicU64,
 }
 
@@ -82,6 +84,24 @@ impl LinkRegistry {
             let (_, link) = Arc::make_mut(&mut open).remove(index);
             link.add_to(&mut lock(&self.closed));
         }
+    }
+
+    /// Includes a failed link in [`LinkRegistry::to_replicas`] until its counters are dropped.
+    pub(crate) fn add_failed(&self, counters: &Arc<SenderCounters>) {
+        let mut failed = lock(&self.failed);
+        failed.retain(|other| other.strong_count() > 0);
+        failed.push(Arc::downgrade(counters));
+    }
+
+    /// The counters that determine the lag of this node's replicas: those of open links, and of
+    /// failed ones that nothing has replaced yet.
+    pub fn to_replicas(&self) -> Vec<Arc<SenderCounters>> {
+        let open = self.all().into_iter().filter_map(|link| match link {
+            LinkInfo::Sender { counters, .. } => Some(counters),
+            LinkInfo::Receiver { .. } | LinkInfo::Subscriber { .. } => None,
+        });
+        let failed = lock(&self.failed).clone();
+        open.chain(failed.iter().filter_map(Weak::upgrade)).collect()
     }
 
     /// The totals of all links since the start.

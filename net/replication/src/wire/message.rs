@@ -75,6 +75,9 @@ pub struct FollowRequest {
     /// The follower of a site wants every delete, even if a newer record has replaced it. Earlier
     /// releases ignore this.
     pub wants_replaced_deletes: bool,
+    /// The replica accepts tombstones instead of evicted values. One of an earlier release would
+    /// pass them to subscribers as if nothing were missing.
+    pub accepts_abridged: bool,
     /// The slots to import, if the request comes from another primary. `None` for a replica or
     /// peer, which follows all slots.
     pub slots: Option<SlotSpan>,
@@ -99,6 +102,7 @@ impl FollowRequest {
             self.slots.is_some(),
             self.skips_copy,
             self.wants_replaced_deletes,
+            self.accepts_abridged,
         ];
         bytes.push((0..).zip(flags).map(|(bit, is_set)| u8::from(is_set) << bit).sum());
         bytes.extend_from_slice(&(self.state.offsets.len() as u16).to_le_bytes());
@@ -140,6 +144,7 @@ impl FollowRequest {
             refuse_empty,
             skips_copy,
             wants_replaced_deletes,
+            accepts_abridged: flags & 32 != 0,
             slots,
             bytes_per_second,
         })
@@ -362,6 +367,7 @@ mod tests {
             is_peer: false,
             skips_copy: true,
             wants_replaced_deletes: true,
+            accepts_abridged: true,
             refuse_empty: true,
             slots: Some(slots),
             bytes_per_second: 1 << 40,
