@@ -164,3 +164,22 @@ fn unread_replies_from_flash_are_limited() {
     let peak = server.peak_mib();
     assert!(peak <= OVERHEAD_MIB + 16, "{peak} MiB were resident");
 }
+
+/// A buffer that the allocator maps for each reply would take 35 page faults per request.
+#[test]
+fn long_replies_reuse_their_memory() {
+    let server = Server::ringcached(&["-t", "1"]);
+    let page_faults = || -> u64 {
+        let stat = std::fs::read_to_string(format!("/proc/{}/stat", server.pid())).unwrap();
+        stat.rsplit(") ").next().unwrap().split(' ').nth(7).unwrap().parse().unwrap()
+    };
+    let mut client = server.connect();
+    client.set("key", "x".repeat(8_000));
+    let before = page_faults();
+    for _ in 0..500 {
+        client.send(format!("get{}\r\n", " key".repeat(20)));
+        assert!(client.receive_until(b"END\r\n").len() > 160_000);
+    }
+    let faults = page_faults() - before;
+    assert!(faults < 2_000, "{faults} page faults");
+}

@@ -47,9 +47,8 @@ fn measure(_: &ClusterSetup) -> Result<RowOutcome, BenchError> {
     if std::thread::available_parallelism().map_or(1, usize::from) < 2 {
         return not_tested("it needs two CPUs");
     }
-    // After this, glibc keeps freed buffers. Otherwise zero-copy sends, which hold several at a
-    // time, would pay for more page faults.
-    drop(std::hint::black_box(Vec::<u8>::with_capacity(HEAP_BYTES_KEPT)));
+    // Otherwise zero-copy sends, which hold several buffers at a time, would pay for page faults.
+    ringcache_uring::sys::keep_freed_buffers(HEAP_BYTES_KEPT);
     match measure_sizes(&VirtualNetwork::new(2)?) {
         Err(BenchError::Os { source, .. }) if source.kind() == io::ErrorKind::Unsupported => {
             not_tested(&source.to_string())
@@ -228,6 +227,5 @@ const ROUNDS: u32 = 3;
 const ROUND_TIME: Duration = Duration::from_millis(500);
 const TIMEOUT: Duration = Duration::from_secs(10);
 const RECEIVE_BYTES: usize = 256 << 10;
-/// glibc raises its thresholds for `mmap` and for trimming to the largest freed block.
 const HEAP_BYTES_KEPT: usize = 16 << 20;
 const CONNECTION: ConnectionId = ConnectionId { connection: 0, generation: 0 };

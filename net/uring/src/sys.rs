@@ -4,6 +4,7 @@
 use std::io;
 
 mod address;
+mod allocator;
 mod children;
 mod clocks;
 mod events;
@@ -17,6 +18,7 @@ mod resources;
 mod sockets;
 
 pub use address::RawAddress;
+pub use allocator::keep_freed_buffers;
 pub use children::{Reaped, adopt_orphans, reap, send_signal};
 pub use clocks::{boot_time, cpu_times, monotonic_millis, thread_cpu_time, unix_millis};
 pub use events::{Poller, await_input, drain_event, event, signal_event};

@@ -37,8 +37,9 @@ use std::time::{Duration, Instant};
 use ringcache_engine::Shard;
 use ringcache_uring::connection::ConnectionId;
 use ringcache_uring::driver::{Completion, Driver, Wait};
+use ringcache_uring::sys;
 
-use crate::limits::TASKS_PER_TURN;
+use crate::limits::{TASKS_PER_TURN, TURN_OUTPUT_BYTES_MAX};
 use accepting::Acceptor;
 pub use accepting::{AdmittedClient, Listener};
 use datagrams::DatagramServer;
@@ -134,6 +135,7 @@ impl Worker {
 
     /// Serves until the node has stopped, then returns the shard, which nothing accesses any more.
     pub fn run(mut self) -> Shard {
+        sys::keep_freed_buffers(TURN_OUTPUT_BYTES_MAX);
         while !self.has_stopped() {
             self.turn();
             self.clients.note_turn_start(Instant::now());

@@ -23,6 +23,8 @@ pub struct CpuLoad {
     pub connections: usize,
     /// Requests in flight on each connection.
     pub depth: usize,
+    /// Keys in each get, in a load without sets. Every key counts as a request.
+    pub keys_per_get: u32,
     /// Requests per second and connection. In a closed loop, the faster server sleeps more often
     /// and pays for the wake-ups. With a rate, all servers get the same load.
     pub rate: Option<u32>,
@@ -179,6 +181,8 @@ const LOADS: &[CpuLoad] = &[
     load!("get1k", 1.0, GETS, "GET 1 KB, depth 1", sizes: Fixed(1024)),
     load!("set1k", 1.0, SETS, "SET 1 KB, depth 1", sizes: Fixed(1024)),
     load!("get16k", 1.0, GETS, "GET 16 KB, depth 1", sizes: Fixed(16_384), keys: 12_000),
+    load!("multiget8k", 1.0, (0, 20), "GET of 20 keys of 8 KB, per key, 10 connections",
+        keys_per_get: 20, connections: 10, sizes: Fixed(8_000), keys: 25_000),
     load!("get1m", 1.0, GETS, "GET 1 MB, depth 1, 10 connections",
         connections: 10, sizes: Fixed(1_000_000), keys: 200),
     load!("get16-1m", 1.0, GETS, "GET 100 B, depth 16, 1,000,000 records, -m 4096",
@@ -197,6 +201,7 @@ const BASE: CpuLoad = CpuLoad {
     title: "",
     goal: 1.0,
     sets_to_gets: GETS,
+    keys_per_get: 1,
     connections: 50,
     depth: 1,
     rate: None,

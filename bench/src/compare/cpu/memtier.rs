@@ -60,6 +60,10 @@ pub fn measure(
     if let Some(error) = first_error(&output).or(ended) {
         return Err(BenchError::InvalidRound(format!("memtier_benchmark: {error}")));
     }
+    // These two count commands instead of keys.
+    if matches!(peer.kind, PeerKind::Valkey | PeerKind::Pelikan) {
+        counts.requests *= u64::from(load.keys_per_get);
+    }
     if load.may_miss {
         counts.misses = 0;
     }
@@ -78,10 +82,12 @@ fn options(load: &CpuLoad, kind: PeerKind, port: u16, seconds: u64) -> String {
     let ttl = load.ttl_seconds.map(|(least, most)| format!(" --expiry-range {least}-{most}"));
     let (ttl, sizes) = (ttl.unwrap_or_default(), load.sizes.memtier_option());
     let pattern = if load.is_skewed { " --key-pattern G:G" } else { "" };
+    let multi = (load.keys_per_get > 1).then(|| format!(" --multi-key-get {}", load.keys_per_get));
+    let multi = multi.unwrap_or_default();
     format!(
         "-s 127.0.0.1 -p {port} -P {protocol} -t 1 --key-maximum {keys} {sizes} \
          --hide-histogram --distinct-client-seed --test-time {seconds} \
-         --ratio {sets}:{gets} -c {connections} --pipeline {depth}{rate}{ttl}{pattern}"
+         --ratio {sets}:{gets} -c {connections} --pipeline {depth}{rate}{ttl}{pattern}{multi}"
     )
 }
 

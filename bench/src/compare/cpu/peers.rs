@@ -285,17 +285,17 @@ impl RunningPeer {
 
 /// `None` without a count of misses. Valkey lists a command only after its first call.
 fn parse_counts(kind: PeerKind, lines: &[String]) -> Option<RequestCounts> {
-    let (requests, misses, refused): ([&str; 2], _, &[&str]) = match kind {
+    let (requests, misses, refused): (&[&str], _, &[&str]) = match kind {
         PeerKind::Valkey => (
-            ["cmdstat_get:calls=", "cmdstat_set:calls="],
+            &["cmdstat_get:calls=", "cmdstat_mget:calls=", "cmdstat_set:calls="],
             "keyspace_misses:",
             &["total_error_replies:"],
         ),
         PeerKind::Pelikan => {
-            (["STAT get ", "STAT set "], "STAT get_key_miss ", &["STAT get_ex ", "STAT set_ex "])
+            (&["STAT get ", "STAT set "], "STAT get_key_miss ", &["STAT get_ex ", "STAT set_ex "])
         }
         _ => (
-            ["STAT cmd_get ", "STAT cmd_set "],
+            &["STAT cmd_get ", "STAT cmd_set "],
             "STAT get_misses ",
             &["STAT store_no_memory ", "STAT store_too_large "],
         ),
