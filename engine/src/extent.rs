@@ -294,8 +294,9 @@ impl Extents {
         let Extent { in_log, in_queue, .. } = self.get(id);
         let neighbours = [in_log.previous(), in_log.next(), in_queue.previous(), in_queue.next()];
         neighbours.into_iter().flatten().for_each(|other| self.table.prefetch(other));
-        arena.prefetch(self.get(id).span().end());
-        arena.prefetch(self.get(id).span().end() - TAG_BYTES);
+        let span = self.get(id).span();
+        let tags = [span.offset - TAG_BYTES, span.end() - TAG_BYTES, span.end()];
+        tags.into_iter().for_each(|tag| arena.prefetch(tag));
     }
 
     /// Prefetches the record that a queue would evict next.

@@ -47,6 +47,28 @@ pub struct IncomingRecord {
     is_detached: AtomicBool,
 }
 
+/// The boxes of stored records, for the next ones.
+#[derive(Default)]
+#[expect(clippy::vec_box, reason = "the boxes are what is reused")]
+pub(crate) struct SpareRecords(Vec<Box<IncomingRecord>>);
+
+impl SpareRecords {
+    const MAX: usize = 64;
+
+    /// Drops a record that still owns its extent, which frees it.
+    pub(crate) fn keep(&mut self, mut record: Box<IncomingRecord>) {
+        if *record.is_detached.get_mut() && self.0.len() < Self::MAX {
+            self.0.push(record);
+        }
+    }
+
+    pub(crate) fn boxed(&mut self, record: IncomingRecord) -> Box<IncomingRecord> {
+        let Some(mut spare) = self.0.pop() else { return Box::new(record) };
+        *spare = record;
+        spare
+    }
+}
+
 impl Shared {
     /// Charges an unfinished record to the limit for uploads. Returns false if the limit is
     /// reached. A single record may exceed the limit, so that a large one does not wait until all

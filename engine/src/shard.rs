@@ -69,6 +69,7 @@ pub use site::SiteOrigin;
 use crate::extent::Extents;
 use crate::hash::{KeyHash, ShardId};
 use crate::home::{Home, LogOrder};
+use crate::incoming::SpareRecords;
 use crate::index::{Index, Place};
 use crate::lock::LockLedger;
 use crate::marks::Marks;
@@ -123,6 +124,7 @@ const IDLE_RETIRED_BYTES: u64 = 4 << 20;
 pub struct Shard {
     pub(crate) shared: Arc<Shared>,
     pub(crate) owner: Owner,
+    spare_records: SpareRecords,
     _not_sync: PhantomData<Cell<()>>,
 }
 
@@ -186,7 +188,8 @@ impl Shard {
             bulk_load: BulkLoad::default(),
             flash: None,
         };
-        let shard = Self { shared, owner, _not_sync: PhantomData };
+        let shard =
+            Self { shared, owner, spare_records: SpareRecords::default(), _not_sync: PhantomData };
         shard.owner.publish_sizes(&shard.shared);
         shard
     }

@@ -66,6 +66,12 @@ impl Shard {
                 };
             }
         };
-        Receive::Into(Box::new(IncomingRecord::new(shared, (shard, span), &draft, shape)))
+        let record = IncomingRecord::new(shared, (shard, span), &draft, shape);
+        Receive::Into(self.spare_records.boxed(record))
+    }
+
+    /// Like dropping the record, but a later [`Shard::receive`] needs no allocation.
+    pub fn reuse(&mut self, record: Box<IncomingRecord>) {
+        self.spare_records.keep(record);
     }
 }

@@ -64,6 +64,10 @@ pub const INPUT_UNIT_BYTES: usize = 256;
 pub const LONG_WRITE_BYTES: usize = 1024;
 /// Largest input buffer that a worker keeps for reuse. Longer values are received in place.
 pub const SPARE_INPUT_BYTES_MAX: usize = 20 * 1024;
+/// Short input buffers that a worker keeps for the commands of large values.
+pub const SPARE_HEADS_MAX: usize = 64;
+/// The search for long writes passes over one other command per this many bytes of input.
+pub const BYTES_PER_PASSED_COMMAND: usize = 4096;
 /// Smallest argument of `cache_memlimit`, in MiB.
 pub const MEMORY_LIMIT_MIB_MIN: u32 = 8;
 /// Largest argument of `cache_memlimit`, in MiB. A larger one was probably meant in bytes.

@@ -31,9 +31,10 @@ pub mod dialect;
 mod long_line;
 mod outcomes;
 pub mod relayed;
+pub mod spare;
 #[cfg(test)]
 mod tests;
-pub mod upload;
+mod upload;
 
 use dialect::Dialect;
 
@@ -120,7 +121,20 @@ impl Session {
             }
             return SessionProgress::Hold;
         }
-        let input = self.upload.fill(input);
+        let mut input = self.upload.fill(input);
+        // Otherwise one write that arrives in parts would make all later ones of a pipeline pass
+        // through the buffer.
+        if !self.input.is_empty()
+            && let Some(end) = self.rest_of_long_write().filter(|end| *end < input.len())
+        {
+            self.buffer_input(&input[..end]);
+            let progress = self.resume(context, output);
+            input = self.upload.fill(&input[end..]);
+            if progress != SessionProgress::Receive {
+                self.buffer_input(if self.is_watching() { &[] } else { input });
+                return progress;
+            }
+        }
         if self.input.is_empty() {
             let (consumed, progress) = self.run(input, context, output);
             if consumed < input.len() {
@@ -239,7 +253,7 @@ impl Session {
         let (processed, progress) = self.run(&buffered[from..], context, output);
         let done = from + processed;
         if done == buffered.len() || progress == SessionProgress::Close {
-            upload::keep_spare(buffered);
+            spare::keep(buffered);
             return progress;
         }
         if progress == SessionProgress::Hold && 2 * done < buffered.len() {
@@ -263,18 +277,18 @@ impl Session {
     fn run(
         &mut self,
         input: &[u8],
-        context: &mut SessionContext<'_>,
+        session: &mut SessionContext<'_>,
         output: &mut SendBuffer,
     ) -> (usize, SessionProgress) {
         let mut pending_replies = std::mem::take(&mut self.pending_replies);
         let mut slots: ReadSlots<'_, '_> = [const { None }; LOOKUP_BATCH];
         let uploaded = self.upload.take_complete();
-        let read_context = context.read_context();
+        let read_context = session.read_context();
         // A datagram is answered immediately or not at all.
         let fetchable = read_context.fetchable.filter(|_| !self.is_datagram);
         let mut context = CommandContext {
             read_context: ReadContext { fetchable, may_wait: !self.is_datagram, ..read_context },
-            session: context,
+            session,
             output,
             pending_replies: &mut pending_replies,
             reads: ReadBatch::new(&mut slots),
@@ -301,8 +315,10 @@ impl Session {
         self.stream = context.stream;
         self.upload = context.upload;
         self.pending_replies = pending_replies;
-        if let (Some(record), 0) = (uploaded, consumed) {
-            self.upload = Upload::Receiving(record);
+        match uploaded {
+            Some(record) if consumed == 0 => self.upload = Upload::Receiving(record),
+            Some(record) => session.shard.reuse(record),
+            None => {}
         }
         if self.close_reason.is_some() {
             progress = self.close();

@@ -23,7 +23,7 @@ pub const RECEIVE_BUFFERS_MIN: u16 = 16;
 /// Maximum number of `iovec`s in one send; `UIO_MAXIOV` of the kernel is 1024.
 pub const SEND_PIECES_MAX: usize = 64;
 
-/// Lists of `iovec`s that a ring keeps for its next sends.
+/// Lists of `iovec`s that a ring keeps for its next sends, and for its next receives.
 pub const SPARE_GATHER_LISTS_MAX: usize = 64;
 
 /// Buffers that one multishot receive fills per submission under epoll.

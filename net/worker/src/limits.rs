@@ -74,6 +74,8 @@ pub const HELD_BYTES_MAX: usize = 64 * 1024;
 pub const FAST_TURN_BYTES: usize = 32 * 1024;
 /// Bytes received from a fast sender per turn: about 0.3 ms of small commands.
 pub const FAST_RECEIVE_BYTES: u32 = 16 * 1024;
+/// The same while it sends long values, which are only copied.
+pub const FAST_VALUE_RECEIVE_BYTES: u32 = 64 * 1024;
 /// Bytes received from any client per turn while memory for buffers is short.
 pub const SCARCE_RECEIVE_BYTES: u32 = 4 * 1024;
 /// Connections whose receive requests are shortened in one turn when memory for buffers gets short.

@@ -12,30 +12,17 @@
 //! When the value is complete, the command is parsed again. It then finds the value in
 //! `CommandContext::uploaded`.
 
-use std::cell::Cell;
-
 use ringcache_engine::IncomingRecord;
 use ringcache_engine::send_buffer::SendBuffer;
 
 use super::dialect::Dialect;
-use super::{Session, SessionProgress};
+use super::{Session, SessionProgress, spare};
 use crate::context::SessionContext;
 use crate::context::upload::Upload;
-use crate::limits::{INPUT_STEP_BYTES, INPUT_UNIT_BYTES, LONG_WRITE_BYTES, SPARE_INPUT_BYTES_MAX};
-use crate::wire::peek;
-
-thread_local! {
-    /// An empty buffer for the next value of this worker that arrives in parts.
-    static SPARE: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
-}
-
-/// Keeps a used input buffer if it is the longest so far.
-pub(super) fn keep_spare(mut buffer: Vec<u8>) {
-    if (LONG_WRITE_BYTES..=SPARE_INPUT_BYTES_MAX).contains(&buffer.capacity()) {
-        buffer.clear();
-        SPARE.set(std::cmp::max_by_key(buffer, SPARE.take(), Vec::capacity));
-    }
-}
+use crate::limits::{
+    BYTES_PER_PASSED_COMMAND, INPUT_STEP_BYTES, INPUT_UNIT_BYTES, LONG_WRITE_BYTES,
+};
+use crate::wire::{peek, scan};
 
 impl Session {
     /// Bytes that are still missing from a large value; 0 if the session is not receiving one.
@@ -98,8 +85,8 @@ impl Session {
         matches!(self.dialect, Dialect::Text(_))
     }
 
-    /// Of the unread bytes and `input`, those at the start that belong to long writes. They are
-    /// only copied, which costs much less than parsing and executing them.
+    /// Of the unread bytes and `input`, at least this many belong to long writes. They are only
+    /// copied, which costs much less than parsing and executing them.
     #[inline]
     pub fn value_bytes_in(&self, input: &[u8]) -> usize {
         if input.len() < LONG_WRITE_BYTES { 0 } else { self.count_value_bytes(input) }
@@ -114,12 +101,30 @@ impl Session {
             _ if self.needed > unread + 1 => self.needed - unread,
             _ => return 0,
         };
-        while let Some(write) = input.get(at..).and_then(peek::write)
-            && write.bytes >= LONG_WRITE_BYTES
-        {
-            at += write.bytes;
+        let mut value_bytes = unread + at.min(input.len());
+        let mut passes = 0..input.len() / BYTES_PER_PASSED_COMMAND;
+        while let Some(rest @ [_, ..]) = input.get(at..) {
+            at += match peek::write(rest) {
+                Some(write) if write.bytes >= LONG_WRITE_BYTES => {
+                    value_bytes += write.bytes.min(rest.len());
+                    write.bytes
+                }
+                _ if passes.next().is_none() => break,
+                Some(write) => write.bytes,
+                None => scan::find(b'\n', rest).unwrap_or(rest.len()) + 1,
+            };
         }
-        unread + at.min(input.len())
+        value_bytes
+    }
+
+    /// The bytes that complete a long write in the input buffer, if it is known to have one.
+    pub(super) fn rest_of_long_write(&self) -> Option<usize> {
+        let missing = self.needed.checked_sub(self.unread_bytes());
+        match self.upload {
+            Upload::Receiving(_) if self.speaks_text() => missing.or(Some(b"\r\n".len())),
+            Upload::Receiving(_) => Some(0),
+            _ => missing.filter(|bytes| *bytes > 1 && self.needed >= LONG_WRITE_BYTES),
+        }
     }
 
     /// Keeps the unprocessed end of received bytes. The start of a large value goes to its record.
@@ -127,6 +132,7 @@ impl Session {
         match std::mem::take(&mut self.upload) {
             Upload::Allocated { mut record, head_bytes } => {
                 let (head, value) = rest.split_at(head_bytes);
+                self.input = spare::for_head();
                 self.input.reserve_exact(head_bytes + b"\r\n".len());
                 self.buffer_input(head);
                 self.buffer_input(record.fill(value));
@@ -135,7 +141,7 @@ impl Session {
             upload => {
                 self.upload = upload;
                 if self.needed > rest.len().max(LONG_WRITE_BYTES) + 1 {
-                    self.input = SPARE.take();
+                    self.input = spare::for_value();
                 }
                 self.buffer_input(rest);
             }

@@ -31,8 +31,7 @@ use io_uring::{CompletionQueue, EnterFlags, IoUring, SubmissionQueue, Submitter,
 use ringcache_engine::{FlashIo, IncomingRecord};
 
 use super::{
-    Chunk, Completion, DatagramEnds, Outgoing, OutgoingDatagram, ReceivedValue, UnsupportedMachine,
-    Wait, ZeroCopy,
+    Chunk, Completion, DatagramEnds, Outgoing, OutgoingDatagram, UnsupportedMachine, Wait, ZeroCopy,
 };
 use crate::connection::ConnectionId;
 use crate::limits::{COMPLETIONS_MAX, SUBMISSIONS_MAX};
@@ -40,8 +39,7 @@ use crate::wakers::Wakers;
 use buffers::{BUFFER_GROUP, Buffering, ReceiveBuffers};
 use datagrams::DatagramRing;
 use files::FileRing;
-use in_flight::{IncomingValue, Sends};
-use request_table::RequestTable;
+use in_flight::{IncomingValues, Sends};
 use tag::Tag;
 
 /// Executes the requests of a [`Driver`](super::Driver) with io_uring.
@@ -57,7 +55,7 @@ pub(super) struct UringDriver {
     pub(super) buffers: ReceiveBuffers,
     datagrams: Option<Box<DatagramRing>>,
     sends: Sends,
-    values: RequestTable<Box<IncomingValue>>,
+    values: IncomingValues,
     pub(super) files: FileRing,
     event: Event,
     alarm: Alarm,
@@ -115,7 +113,7 @@ impl UringDriver {
             buffers,
             datagrams: None,
             sends: Sends::default(),
-            values: RequestTable::default(),
+            values: IncomingValues::default(),
             files: FileRing::default(),
             event: Event { descriptor: event.as_raw_fd(), counter: Box::leak(Box::new(0)) },
             alarm: Alarm { time: Box::leak(Box::new(Timespec::new())), is_set: false },
@@ -169,10 +167,8 @@ impl UringDriver {
         socket: BorrowedFd<'_>,
         record: Box<IncomingRecord>,
     ) -> u32 {
-        let (index, value) = self.values.insert(IncomingValue::new(connection_id, record));
-        let entry = value.entry(Fd(socket.as_raw_fd()));
-        // SAFETY: the pointers point into the value and its record, which do not move before the
-        // completion (2).
+        let (index, entry) = self.values.start(connection_id, Fd(socket.as_raw_fd()), record);
+        // SAFETY: `values` keeps the memory in place until the completion (2).
         unsafe { self.enqueue(entry, Tag::ReceiveValue(index)) }
         index
     }
@@ -387,13 +383,7 @@ impl UringDriver {
                     into.extend(self.sends.complete_zero_copy(index, &entry))
                 }
                 Tag::ReceiveValue(index) => {
-                    let IncomingValue { connection_id, record, next, .. } =
-                        *self.values.take(index);
-                    let result = result.map(|bytes| bytes as usize);
-                    into.push_back(Completion::ReceivedValue {
-                        connection_id,
-                        value: ReceivedValue { record, next, result },
-                    });
+                    into.push_back(self.values.complete(index, result.map(|bytes| bytes as usize)));
                 }
                 Tag::File(index) => self.files.complete(index, result),
                 Tag::ReceiveDatagrams(socket) => {

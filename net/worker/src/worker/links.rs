@@ -39,7 +39,7 @@ pub(super) struct Links {
 struct LinkConnections {
     open: Vec<Option<LinkConnection>>,
     /// Wraps a link's output while it is passed to the connection.
-    scratch: Box<Outgoing>,
+    scratch: Option<Box<Outgoing>>,
 }
 
 struct LinkConnection {
@@ -92,7 +92,7 @@ impl LinkHost for LinkAccess<'_> {
         output: &mut SendBuffer,
         is_full: bool,
     ) -> Result<bool, String> {
-        let mut scratch = mem::take(&mut self.connections.scratch);
+        let mut scratch = self.connections.scratch.take().unwrap_or_default();
         let (id, connection) = (connection_id(link), self.connections.find(link));
         connection.apply_backpressure(id, is_full, self.driver);
         mem::swap(&mut scratch.output, output);
@@ -103,7 +103,7 @@ impl LinkHost for LinkAccess<'_> {
             Some(reason) => Err(reason.to_owned()),
             None => Ok(connection.has_sent_all() && output.is_empty()),
         };
-        self.connections.scratch = scratch;
+        self.connections.scratch = Some(scratch);
         result
     }
 

@@ -251,3 +251,30 @@ fn a_bad_key_late_in_a_long_list_gets_an_error() {
         assert_eq!(reply, b"CLIENT_ERROR bad command line format\r\n");
     }
 }
+
+/// Method: the pieces end at each place around the end of the first value, and far from it.
+#[test]
+fn a_pipeline_of_long_writes_may_be_cut_anywhere() {
+    for (shards, bytes) in [(1, 3_000), (1, 40_000), (3, 3_000), (3, 40_000)] {
+        let (mut requests, mut replies) = (String::new(), String::new());
+        for key in ["a", "b", "c", "d"] {
+            let value = key.repeat(bytes);
+            requests += &format!("set {key} 0 0 {bytes}\r\n{value}\r\nget {key}\r\n");
+            replies += &format!("STORED\r\nVALUE {key} 0 {bytes}\r\n{value}\r\nEND\r\n");
+        }
+        let mut world = World::new(shards);
+        for fragment in (bytes..bytes + 50).chain([700, bytes / 2, bytes * 5 / 2]) {
+            world.send(requests.as_bytes(), fragment);
+            world.complete_all();
+            assert!(std::mem::take(&mut world.received) == replies.as_bytes(), "{fragment}");
+        }
+    }
+}
+
+#[test]
+fn long_writes_are_counted_between_reads() {
+    let set = format!("set a 0 0 9000\r\n{}\r\n", "x".repeat(9_000));
+    let count = |input: String| Session::new().value_bytes_in(input.as_bytes());
+    assert_eq!(count(format!("get a\r\n{set}").repeat(3)), 3 * set.len());
+    assert_eq!(count("get a\r\n".repeat(100) + &set), 0, "the search is bounded");
+}

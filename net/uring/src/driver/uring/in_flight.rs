@@ -10,7 +10,7 @@ use ringcache_engine::IncomingRecord;
 
 use super::request_table::RequestTable;
 use crate::connection::ConnectionId;
-use crate::driver::{Completion, Outgoing, ZeroCopy};
+use crate::driver::{Completion, Outgoing, ReceivedValue, ZeroCopy};
 use crate::limits::{SEND_PIECES_MAX, SPARE_GATHER_LISTS_MAX, UPLOAD_STEP_BYTES};
 
 /// `IORING_RECVSEND_POLL_FIRST`: without it, a receive ignores the low-water mark.
@@ -42,13 +42,19 @@ struct GatherList {
     header: libc::msghdr,
 }
 
-/// A large value that is being received. Boxed, because the kernel has pointers into it.
-pub(super) struct IncomingValue {
-    pub(super) connection_id: ConnectionId,
-    pub(super) record: Box<IncomingRecord>,
+/// The large values that are being received. Starting a receive allocates nothing, once the table
+/// has grown.
+#[derive(Default)]
+pub(super) struct IncomingValues {
+    table: RequestTable<(ConnectionId, Box<IncomingRecord>, Box<ScatterList>)>,
+    #[expect(clippy::vec_box, reason = "the kernel has pointers into a list that is in use")]
+    spare_lists: Vec<Box<ScatterList>>,
+}
+
+struct ScatterList {
     /// Space for the two bytes after the value. In the text protocol they are its `\r\n`, which
     /// then needs no separate receive.
-    pub(super) next: [u8; 2],
+    next: [u8; 2],
     pieces: [libc::iovec; 2],
     header: libc::msghdr,
 }
@@ -151,16 +157,38 @@ impl GatherList {
     }
 }
 
-impl IncomingValue {
-    pub(super) fn new(connection_id: ConnectionId, record: Box<IncomingRecord>) -> Box<Self> {
-        // SAFETY: all-zero is a valid msghdr: no name, no pieces, no control data.
-        let header = unsafe { mem::zeroed() };
-        Box::new(Self { connection_id, record, next: [0; 2], pieces: [NO_PIECE; 2], header })
+impl IncomingValues {
+    /// Stores a record, and returns its index and the request for its next part. The request points
+    /// to heap memory and into the record, which do not move until its completion.
+    pub(super) fn start(
+        &mut self,
+        connection_id: ConnectionId,
+        socket: Fd,
+        record: Box<IncomingRecord>,
+    ) -> (u32, Entry) {
+        let list = self.spare_lists.pop().unwrap_or_else(ScatterList::new);
+        let (index, (_, record, list)) = self.table.insert((connection_id, record, list));
+        (index, list.entry(socket, record.room()))
     }
 
-    /// Builds the request that receives the next part, with pointers into `self` and the record.
-    pub(super) fn entry(&mut self, socket: Fd) -> Entry {
-        let room = self.record.room();
+    pub(super) fn complete(&mut self, index: u32, result: Result<usize, i32>) -> Completion {
+        let (connection_id, record, list) = self.table.take(index);
+        let value = ReceivedValue { record, next: list.next, result };
+        if self.spare_lists.len() < SPARE_GATHER_LISTS_MAX {
+            self.spare_lists.push(list);
+        }
+        Completion::ReceivedValue { connection_id, value }
+    }
+}
+
+impl ScatterList {
+    fn new() -> Box<Self> {
+        // SAFETY: all-zero is a valid msghdr: no name, no pieces, no control data.
+        Box::new(Self { next: [0; 2], pieces: [NO_PIECE; 2], header: unsafe { mem::zeroed() } })
+    }
+
+    /// Builds the request that receives the next part, with pointers into `self` and `room`.
+    fn entry(&mut self, socket: Fd, room: &mut [u8]) -> Entry {
         let bytes = room.len().min(UPLOAD_STEP_BYTES);
         let is_last = bytes == room.len();
         self.pieces = [

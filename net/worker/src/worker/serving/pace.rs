@@ -3,8 +3,8 @@
 use ringcache_uring::limits::UPLOAD_HEAD_BYTES;
 
 use crate::limits::{
-    FAST_RECEIVE_BYTES, FAST_TURN_BYTES, RECEIVED_BYTE_WORK, SCARCE_RECEIVE_BYTES,
-    SHORT_RECEIVES_MAX,
+    FAST_RECEIVE_BYTES, FAST_TURN_BYTES, FAST_VALUE_RECEIVE_BYTES, RECEIVED_BYTE_WORK,
+    SCARCE_RECEIVE_BYTES, SHORT_RECEIVES_MAX,
 };
 
 /// How a client has been sending lately.
@@ -15,6 +15,8 @@ pub struct ReceivePace {
     /// The client has sent more than [`FAST_TURN_BYTES`] in one turn, and more is waiting. Each
     /// receive is then limited to [`FAST_RECEIVE_BYTES`], so that other clients are not delayed.
     sends_fast: bool,
+    /// Its last receive had hardly anything but long values.
+    sends_values: bool,
     /// The byte limit of the active receive request, if it is single-shot. `None`: the request is
     /// multishot and runs until it is canceled.
     limit: Option<u32>,
@@ -37,6 +39,8 @@ impl ReceivePace {
             Some(UPLOAD_HEAD_BYTES)
         } else if lacks_buffers {
             Some(SCARCE_RECEIVE_BYTES)
+        } else if self.sends_values {
+            self.sends_fast.then_some(FAST_VALUE_RECEIVE_BYTES)
         } else {
             self.sends_fast.then_some(FAST_RECEIVE_BYTES)
         };
@@ -55,6 +59,7 @@ impl ReceivePace {
     /// single one may only have reached the end of a buffer.
     #[inline]
     pub fn note_received(&mut self, turn: u32, bytes: usize, value_bytes: usize) {
+        self.sends_values = value_bytes >= bytes - bytes / 8;
         if let Some(most) = self.limit {
             let is_short = bytes < most as usize / 2;
             self.short_receives = if is_short { self.short_receives.saturating_add(1) } else { 0 };
@@ -82,6 +87,16 @@ mod tests {
         assert!(!pace.needs_limit(false));
         pace.note_received(1, 200_000, 200_000);
         assert!(pace.needs_limit(false));
+    }
+
+    #[test]
+    fn a_fast_sender_gets_long_receives_only_for_values() {
+        let mut pace = ReceivePace::default();
+        pace.note_received(1, 300_000, 299_000);
+        assert_eq!(pace.next_limit(true), Some(SCARCE_RECEIVE_BYTES));
+        assert_eq!(pace.next_limit(false), Some(FAST_VALUE_RECEIVE_BYTES));
+        pace.note_received(2, 60_000, 30_000);
+        assert_eq!(pace.next_limit(false), Some(FAST_RECEIVE_BYTES));
     }
 
     #[test]
