@@ -303,8 +303,8 @@ impl Shared {
     /// Whether other nodes may have records that a shard has lost without a delete. The losses of
     /// an earlier process are counted in shard 0, but may have been in any shard.
     pub(crate) fn has_lost_records(&self, shard: ShardId) -> bool {
-        self.shards[0].counters.lost_before_start.value() > 0
-            || self.shards[usize::from(shard.0)].counters.snapshot().lost() > 0
+        self.shards[usize::from(shard.0)].counters.snapshot().lost() > 0
+            || self.shards[0].counters.lost_before_start.value() > 0
     }
 
     /// Whether a write that found no memory for `bytes` should be retried.

@@ -3,7 +3,7 @@
 use ringcache_test_support::records::await_complete_copy;
 use ringcache_test_support::text;
 
-use crate::server::Server;
+use crate::server::{Directory, Server};
 use crate::wait::await_that;
 
 fn number(node: &Server, name: &str) -> u64 {
@@ -24,6 +24,10 @@ fn evictions_cost_neither_a_full_copy_nor_memory() {
         keys.iter().for_each(|key| client.set(key, "old"));
         await_complete_copy(&primary, &replica);
         await_that("the copy is confirmed", || number(&primary, "links_following") == 1);
+        let directory = Directory::create();
+        let [full, later] =
+            ["full", "later"].map(|it| directory.path().join(it).display().to_string());
+        replica.control(&["backup", &full]);
         replica.signal("STOP");
         await_that("the link fails", || timeout_ms != "1000" || number(&primary, "replicas") == 0);
         keys.iter().for_each(|key| client.set(key, &value));
@@ -42,6 +46,12 @@ fn evictions_cost_neither_a_full_copy_nor_memory() {
         }
         let verified = replica.ringctl(&["verify"]);
         assert!(verified.status.success(), "{}", text(&verified.stdout));
+
+        // A restore fails if it evicts, but these evictions are the primary's.
+        replica.control(&["backup", &later, "--since", &full]);
+        let restored = Server::ringcached(&["-t", "1", "-m", "256"]);
+        restored.control(&["restore", &full, &later]);
+        assert_eq!(restored.stat_number("curr_items"), replica.stat_number("curr_items"));
     }
 }
 

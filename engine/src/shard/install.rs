@@ -15,8 +15,8 @@ use crate::limits::TOMBSTONE_SECONDS;
 use crate::marks::CopyMark;
 use crate::record::{
     Draft, ExpiryChange, ParsedRecord, RecordError, RecordKind, RecordView, SourceLosses,
-    TOKEN_EVICTED, TOKEN_LOCK, TOKEN_RESTORED, is_flushed, parse, parse_without_checksum,
-    stored_access, token_after_expiry, tombstone_cause,
+    TOKEN_LOCK, TOKEN_RESTORED, is_flushed, parse, parse_without_checksum, stored_access,
+    token_after_expiry,
 };
 use crate::shard::{Owner, RemovalReason, Shard};
 use crate::shared::{Shared, Shortage};
@@ -144,8 +144,8 @@ impl Owner {
         if home != self.shard_id() {
             return InstallOutcome::WrongShard(home);
         }
-        if draft.kind == RecordKind::Tombstone && tombstone_cause(draft.token) == TOKEN_EVICTED {
-            self.note_foreign_eviction(shared, draft.version);
+        if draft.kind == RecordKind::Tombstone && !mode.is_backup {
+            self.note_received_tombstone(shared, draft);
         }
         self.clock.observe(draft.version);
         if is_flushed(draft.version, || draft.token, self.flushed(shared)) {

@@ -16,7 +16,7 @@ use crate::limits::{
 };
 use crate::record::{
     DEAD_MARK, Draft, ExpiryChange, Location, RecordView, TOKEN_EVICTED, TOKEN_LATE, TOKEN_LOST,
-    TOKEN_RESTORED,
+    TOKEN_RESTORED, tombstone_cause,
 };
 use crate::shard::confirmed::Confirmations;
 use crate::shard::held::HeldParts;
@@ -64,6 +64,7 @@ impl LogState {
             && bytes() > SLAB_RECORD_BYTES_MAX
             && view.token() & (TOKEN_LATE | TOKEN_RESTORED) == 0
             && !view.is_lock()
+            && shared.options.evictions
             && self.held.bytes() + bytes() > shared.share_bytes() * LOG_VALUES_PERCENT / 100
     }
 
@@ -155,7 +156,8 @@ impl Shard {
     /// Lets the log replace evicted and expired values above 1.5 KiB by tombstones, if they are
     /// newer than `after` and held records take 2 % of the shard's memory. Followers can then lag
     /// much further before they need a full copy. With `None`, the default, they get all values.
-    /// This has no effect with flash, peers or sites, where an evicted version can return.
+    /// This has no effect without evictions, nor with flash, peers or sites, where an evicted
+    /// version can return.
     pub fn abridge_log(&mut self, after: Option<Version>) {
         let Owner { log, flash, exchanged, site, .. } = &mut self.owner;
         log.abridges_after =
@@ -215,11 +217,14 @@ impl Owner {
         self.log.untracked = self.log.untracked.max(version);
     }
 
-    /// Records that another node has sent a tombstone for a value that it has evicted.
-    pub(super) fn note_foreign_eviction(&mut self, shared: &Shared, version: Version) {
+    /// Counts a tombstone that another node has sent, if it replaces an evicted value.
+    pub(super) fn note_received_tombstone(&mut self, shared: &Shared, tombstone: &Draft<'_>) {
+        if tombstone_cause(tombstone.token) != TOKEN_EVICTED {
+            return;
+        }
         self.part(shared).counters.evicted_by_peers.add(1);
         if self.exchanged.is_none() && self.site.is_none() {
-            self.log.abridged = self.log.abridged.max(version);
+            self.log.abridged = self.log.abridged.max(tombstone.version);
         }
     }
 

@@ -31,10 +31,10 @@ pub mod dialect;
 mod long_line;
 mod outcomes;
 pub mod relayed;
-pub mod spare;
+mod spare;
 #[cfg(test)]
 mod tests;
-mod upload;
+pub mod upload;
 
 use dialect::Dialect;
 

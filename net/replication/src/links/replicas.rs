@@ -263,7 +263,8 @@ impl Replicas {
     ) {
         let replicated = self.needs_after(senders.clone());
         let needs_values = senders.any(|sender| sender.needs_values)
-            || self.disconnected.iter().any(|disconnected| disconnected.needs_values);
+            || self.disconnected.iter().any(|disconnected| disconnected.needs_values)
+            || backup.is_some_and(|backup| shard.forgotten() <= backup);
         shard.abridge_log(replicated.filter(|_| !needs_values));
         let needed = replicated.into_iter().chain(backup).min();
         let recent = self.recent.map(|recent| recent.older);
