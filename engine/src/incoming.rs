@@ -55,7 +55,7 @@ pub(crate) struct SpareRecords(Vec<Box<IncomingRecord>>);
 impl SpareRecords {
     const MAX: usize = 64;
 
-    /// Drops a record that still owns its extent, which frees it.
+    /// Keeps the box of a stored record. Any other record is dropped, which frees its extent.
     pub(crate) fn keep(&mut self, mut record: Box<IncomingRecord>) {
         if *record.is_detached.get_mut() && self.0.len() < Self::MAX {
             self.0.push(record);

@@ -90,9 +90,9 @@ pub const TOMBSTONE_PERCENT: u64 = 10;
 /// Share of a shard's memory, in percent, that dead slabs may use while log readers still need
 /// them.
 pub const LOG_HOLD_PERCENT: u64 = 10;
-/// That share in a trimmed log, for records that no known follower needs.
+/// Like [`LOG_HOLD_PERCENT`], for records in a trimmed log that no known follower needs.
 pub(crate) const LOG_TRIMMED_PERCENT: u64 = 1;
-/// Above this share, an abridged log holds only the keys of evicted values.
+/// Once held records take this percentage, an abridged log keeps only the keys of evicted values.
 pub(crate) const LOG_VALUES_PERCENT: u64 = 2;
 /// Minimum number of slab bytes that one step of a log cursor scans, even if it finds few records.
 pub const SCAN_BYTES_MIN: u64 = 1 << 20;

@@ -408,8 +408,8 @@ impl Owner {
         self.release_excess(shared);
     }
 
-    /// Must follow each addition at once. Otherwise a write would go on evicting, because none of
-    /// its evictions has freed memory.
+    /// Releases held records beyond their limit. Call it after each addition, or a write would go
+    /// on evicting because its evictions free no memory.
     fn release_excess(&mut self, shared: &Shared) {
         let (share, trimmed) = (shared.share_bytes(), self.log.trimmed);
         let percent = |lost| if lost <= trimmed { LOG_TRIMMED_PERCENT } else { LOG_HOLD_PERCENT };

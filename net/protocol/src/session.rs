@@ -122,8 +122,7 @@ impl Session {
             return SessionProgress::Hold;
         }
         let mut input = self.upload.fill(input);
-        // Otherwise one write that arrives in parts would make all later ones of a pipeline pass
-        // through the buffer.
+        // Finish a buffered write first, so that the rest of a pipeline is parsed without a copy.
         if !self.input.is_empty()
             && let Some(end) = self.rest_of_long_write().filter(|end| *end < input.len())
         {
