@@ -104,20 +104,23 @@ fn the_tools_show_both_tiers() {
     let file = FlashFile::new();
     let node = file.start(&["--http", "-1"]);
     Ledger::filled(&node);
-    let on_flash = node.stat_number("extstore_objects_used");
+    // With a busy disk, records still move to flash after the last write.
+    let on_flash = || node.stat_number("extstore_objects_used");
     let is_on_flash = |key: u64| {
         let answer = result(&node, &["explain-miss", &format!("key{key}")]);
         assert_eq!(answer["state"], "present", "{answer}");
         answer["record"]["on_flash"] == true
     };
     assert!((0..RECORDS).step_by(500).any(is_on_flash) && !is_on_flash(RECORDS - 1));
-    assert_eq!(result(&node, &["status"])["flash"]["records"], on_flash);
-    let memory = result(&node, &["memory"]);
-    let sampled = memory["flash"]["records"].as_u64().expect("a count");
-    assert!(sampled.abs_diff(on_flash) < on_flash / 5, "{sampled} of {on_flash}");
+    await_that("the status agrees", || {
+        result(&node, &["status"])["flash"]["records"] == on_flash()
+    });
+    let sampled = result(&node, &["memory"])["flash"]["records"].as_u64().expect("a count");
+    let counted = on_flash();
+    assert!(sampled.abs_diff(counted) < counted / 5, "{sampled} of {counted}");
     assert!(text(&node.ringctl(&["memory"]).stdout).contains("On flash: "));
-    let metric = format!("\nmemcached_extstore_objects_used {on_flash}\n");
-    await_that("the metric is there", || http::get(&node, "/metrics", &[]).1.contains(&metric));
+    let metric = || format!("\nmemcached_extstore_objects_used {}\n", on_flash());
+    await_that("the metric agrees", || http::get(&node, "/metrics", &[]).1.contains(&metric()));
     let mut connection = node.connect();
     connection.send("lru_crawler metadump all\r\n");
     let dump = text(&connection.receive_until(b"END\r\n"));
