@@ -110,6 +110,11 @@ impl Engine {
         self.shared.shards[usize::from(shard.0)].counters.snapshot()
     }
 
+    /// The [merged](ShardStats::merge) counters of all shards. Any thread may call this.
+    pub fn node_stats(&self) -> ShardStats {
+        self.shared.node_stats()
+    }
+
     /// The evictions of all shards by age. Any thread may call this.
     pub fn eviction_ages(&self) -> EvictionAges {
         let mut ages = EvictionAges::default();

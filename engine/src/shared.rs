@@ -15,7 +15,7 @@ use crate::memory::{Arena, AtomicU32Array, page_bytes, whole_pages};
 use crate::pool::Pool;
 use crate::record::RecordView;
 use crate::slab::Queue;
-use crate::stats::ShardCounters;
+use crate::stats::{ShardCounters, ShardStats};
 use crate::time::{Expiry, Now};
 use crate::turn::Turns;
 use crate::version::Version;
@@ -298,6 +298,11 @@ impl Shared {
                 || shard.has_surplus.load(Ordering::Relaxed)
                 || is_overdrawn && !shard.is_drained.load(Ordering::Relaxed)
         })
+    }
+
+    pub(crate) fn node_stats(&self) -> ShardStats {
+        let shards = self.shards.iter().map(|shard| shard.counters.snapshot());
+        shards.fold(ShardStats::default(), |all, shard| all.merge(&shard))
     }
 
     /// Whether other nodes may have records that a shard has lost without a delete. The losses of

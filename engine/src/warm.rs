@@ -169,7 +169,7 @@ impl Engine {
             arena_bytes: shared.arena.bytes(),
             slab_bytes: shared.slab_bytes,
             seed: Some(HashSeed::own()),
-            lost: shared.shards.iter().map(|shard| shard.counters.snapshot().lost()).sum(),
+            lost: shared.node_stats().lost(),
             shards,
         };
         Ok(metadata.encode())

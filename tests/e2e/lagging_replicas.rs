@@ -2,11 +2,14 @@
 
 use ringcache_test_support::records::await_complete_copy;
 use ringcache_test_support::text;
+use serde_json::{Value, json};
 
+use crate::scrubbing::VALUE;
 use crate::server::{Directory, Server};
+use crate::verified_moves::{damage, expiry_before_value};
 use crate::wait::await_that;
 
-fn number(node: &Server, name: &str) -> u64 {
+pub fn number(node: &Server, name: &str) -> u64 {
     node.connect().stat("stats replication", name).expect("a line").parse().expect("a number")
 }
 
@@ -52,6 +55,52 @@ fn evictions_cost_neither_a_full_copy_nor_memory() {
         let restored = Server::ringcached(&["-t", "1", "-m", "256"]);
         restored.control(&["restore", &full, &later]);
         assert_eq!(restored.stat_number("curr_items"), replica.stat_number("curr_items"));
+    }
+}
+
+/// One replica lags while its primary evicts, and another one starts afterwards.
+#[test]
+fn verify_tells_a_lost_record_from_evictions_of_the_primary() {
+    let flags = ["-t", "1", "--replication-timeout-ms", "600000", "--scrub-seconds", "0", "-m"];
+    let primary = Server::primary(&[&flags[..], &["8", "--replication-window", "1"]].concat());
+    let start = || Server::replica_of(primary.replication_port(), &[&flags[..], &["64"]].concat());
+    let (complete, lagging) = (start(), start());
+    await_that("both follow", || number(&primary, "links_following") == 2);
+    let (mut client, value) = (primary.connect(), "x".repeat(20_000));
+    lagging.signal("STOP");
+    for key in 0..1_000 {
+        client.set(&format!("key{key}"), &value);
+        if key % 20 == 0 {
+            await_that("it has arrived", || complete.stat_number("curr_items") > key);
+        }
+    }
+    lagging.signal("CONT");
+    let replicas = [lagging, start()];
+    await_that("all follow", || number(&primary, "links_following") == 3);
+    let verify = |replica: &Server| {
+        let output = replica.ringctl(&["verify", "--json"]);
+        let report: Value = serde_json::from_slice(&output.stdout).expect("JSON");
+        (output.status.code(), report["by_kind"].clone())
+    };
+    client.set("victim", VALUE);
+    for replica in &replicas {
+        assert_eq!(verify(replica), (Some(0), json!({})));
+        assert!(damage(replica, VALUE, expiry_before_value("victim")));
+        assert_eq!(verify(replica), (Some(3), json!({ "missing": 1 })));
+    }
+
+    // The successor has values that were evicted before the others got them.
+    client.set("victim", "repaired");
+    await_that("all have it", || number(&primary, "lag_records") == 0);
+    drop(primary);
+    complete.control(&["promote"]);
+    for replica in &replicas {
+        replica.control(&["replicate", &format!("127.0.0.1:{}", complete.replication_port())]);
+    }
+    await_that("both follow it", || number(&complete, "links_following") == 2);
+    for replica in &replicas {
+        assert_eq!(verify(replica), (Some(0), json!({})));
+        assert!(replica.stat_number("curr_items") < complete.stat_number("curr_items"));
     }
 }
 

@@ -9,9 +9,11 @@ use std::thread;
 use std::time::Duration;
 
 use ringcache_test_support::cluster::{Cluster, status};
+use ringcache_test_support::error::or_panic;
 use ringcache_test_support::records::{await_received, fill, fill_megabytes, read_filled};
 
 use crate::http::get;
+use crate::lagging_replicas::number;
 use crate::scrubbing::VALUE;
 use crate::server::{Connection, Server};
 use crate::verify::SetOnDrop;
@@ -50,7 +52,7 @@ fn counters(nodes: &Cluster, at: usize) -> [u64; 2] {
 
 /// Flips a bit `before` bytes before each `text` in the memory for a node's records. Returns
 /// whether there was one.
-fn damage(server: &Server, text: &str, before: u64) -> bool {
+pub fn damage(server: &Server, text: &str, before: u64) -> bool {
     let path = format!("/proc/{}", server.pid());
     let memory = File::options().read(true).write(true).open(format!("{path}/mem"));
     let memory = memory.expect("the node is a child of this process");
@@ -75,14 +77,31 @@ fn damage(server: &Server, text: &str, before: u64) -> bool {
     is_found
 }
 
-/// Moves the slots to the second node, and damages its copy of the value that `store` returns.
-fn move_damaged(nodes: &Cluster, store: impl Fn() -> String, before: u64) -> (String, String) {
+/// With this distance, [`damage`] makes a record expire unnoticed, because no checksum covers that.
+pub fn expiry_before_value(key: &str) -> u64 {
+    key.len() as u64 + 20
+}
+
+/// Keys that [`move_half`] moves.
+fn moved_keys(nodes: &Cluster, count: usize) -> Vec<String> {
+    let is_moved =
+        |key: &String| nodes.json(&format!("explain {key}"))["slot"].as_u64() < Some(8192);
+    (0..).map(|key| format!("victim{key}")).filter(is_moved).take(count).collect()
+}
+
+/// Moves the slots to a node, and damages its copy of the value that `store` returns.
+fn move_damaged(
+    nodes: &Cluster,
+    to: usize,
+    store: impl Fn() -> String,
+    before: u64,
+) -> (String, String) {
     thread::scope(|scope| {
-        let moving = scope.spawn(|| move_half(nodes, 1, "--move-rate 1"));
+        let moving = scope.spawn(|| move_half(nodes, to, "--move-rate 1"));
         // A write during the copy overtakes the existing records.
         await_received(nodes, 1);
         let value = store();
-        await_that("the record has arrived", || damage(nodes.node(1), &value, before));
+        await_that("the record has arrived", || damage(nodes.node(to), &value, before));
         nodes.set("move-rate", "0");
         (value, moving.join().expect("ringctl has run").expect_err("the copy differs"))
     })
@@ -92,9 +111,7 @@ fn move_damaged(nodes: &Cluster, store: impl Fn() -> String, before: u64) -> (St
 fn a_damaged_copy_cancels_its_move_and_a_damaged_source_does_not() {
     let nodes = pair(["-t 2 -m 64", "-t 1 -m 64"]);
     let (mut connection, target) = (nodes.node(0).connect(), &nodes.node(1));
-    let is_moved =
-        |key: &String| nodes.json(&format!("explain {key}"))["slot"].as_u64() < Some(8192);
-    let keys: Vec<_> = (0..).map(|key| format!("victim{key}")).filter(is_moved).take(4).collect();
+    let keys = moved_keys(&nodes, 4);
     let store = |at: usize, padding: usize| {
         let value = format!("#{at}{VALUE}{}", "x".repeat(padding));
         let set = format!("set {} 0 0 {}\r\n{value}", keys[at], value.len());
@@ -107,7 +124,7 @@ fn a_damaged_copy_cancels_its_move_and_a_damaged_source_does_not() {
 
     // With a damaged key, the record is lost.
     for (at, before, kind) in [(0, 0, ":damaged"), (1, 1, ":missing")] {
-        let (value, error) = move_damaged(&nodes, || store(at, 0), before);
+        let (value, error) = move_damaged(&nodes, 1, || store(at, 0), before);
         assert!(error.contains("differed") && error.contains("verify-moves off"), "{error}");
         nodes.await_that("the move is cancelled and reported", |status| {
             status["handovers"][0].is_null()
@@ -136,6 +153,35 @@ fn a_damaged_copy_cancels_its_move_and_a_damaged_source_does_not() {
     let before = comparisons();
     move_half(&nodes, 0, "").expect("nothing is compared");
     assert_eq!(comparisons(), before);
+}
+
+/// Method: the source was a lagging replica, so it has tombstones of its primary's evictions.
+#[test]
+fn evictions_elsewhere_hide_no_loss_of_the_target() {
+    let flags = "-t 1 -m 24 --replicas 1 --replication-window 1 --scrub-seconds 0 --balance off";
+    let mut nodes = Cluster::formed(4, &flags.split(' ').collect::<Vec<_>>());
+    or_panic(nodes.await_healthy());
+    let mut groups = or_panic(nodes.groups());
+    groups.sort();
+    let (target, primary, replica) = (groups[0][0], groups[1][0], groups[1][1]);
+    nodes.json(&format!("move 16383 {}", nodes.address(target)));
+    nodes.json(&format!("move 0-16382 {}", nodes.address(primary)));
+    let (mut client, value) = (nodes.node(primary).connect(), "x".repeat(50_000));
+    nodes.node(replica).signal("STOP");
+    (0..800).for_each(|key| client.set(&format!("key{key}"), &value));
+    nodes.node(replica).signal("CONT");
+    await_that("the replica has caught up", || number(nodes.node(primary), "lag_records") == 0);
+    or_panic(nodes.await_healthy());
+    nodes.kill(primary);
+    nodes.await_groups("the replica has taken over", Some(primary), false);
+
+    let key = moved_keys(&nodes, 1).remove(0);
+    let store = || {
+        nodes.node(replica).connect().set(&key, VALUE);
+        VALUE.to_owned()
+    };
+    move_damaged(&nodes, target, store, expiry_before_value(&key));
+    assert!(nodes.node(target).stderr().contains(":missing"), "{}", nodes.node(target).stderr());
 }
 
 /// Changes 50 keys in ways that return to an earlier state, and adds records that must be evicted.

@@ -389,7 +389,7 @@ impl Node {
 
     /// Number of records that were evicted for lack of memory.
     pub fn evictions(&self) -> u64 {
-        self.workers.iter().map(|worker| self.engine.stats(worker.shard.id()).evictions).sum()
+        self.engine.node_stats().evictions
     }
 
     /// The node's position in each of the `shards` shards of its primary; zero if it has none.

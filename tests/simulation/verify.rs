@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use ringcache_engine::limits::SLOTS;
 use ringcache_engine::{
-    Cut, HashRange, HashSeed, KeyHash, KeyTrace, Now, RecordDigest, ShardStats, SlotDigests,
-    SlotSet, SlotSpan, Version,
+    Cut, HashRange, HashSeed, KeyHash, KeyTrace, Now, RecordDigest, SlotDigests, SlotSet, SlotSpan,
+    Version,
 };
 use ringcache_replication::state::LinkInfo;
 use ringcache_replication::state::import::Import;
@@ -85,8 +85,7 @@ struct Snapshot {
 
 impl Snapshot {
     fn of(node: &Node, now: Now) -> Self {
-        let stats: Vec<_> =
-            node.workers.iter().map(|worker| node.engine.stats(worker.shard.id())).collect();
+        let stats = node.engine.node_stats();
         let position = NodePosition {
             node: node.replication.node,
             role: node.role(),
@@ -100,8 +99,8 @@ impl Snapshot {
                 .unwrap_or_default(),
             seconds: now.seconds,
             wall: now.wall,
-            lost: stats.iter().map(ShardStats::lost).sum(),
-            records: stats.iter().map(|shard| shard.items).sum(),
+            lost: node.replication.losses.held_elsewhere(node.role(), &stats),
+            records: stats.items,
             seed: HashSeed::own(),
         };
         Self { position, records: node.records(now) }

@@ -12,6 +12,7 @@ use crate::record::HEADER_BYTES;
 use crate::shard::room::Relief;
 use crate::shard::{Owner, Shard};
 use crate::shared::Shared;
+use crate::stats::ShardStats;
 use crate::time::Now;
 
 /// The copies that have filled this shard since it was empty. Discarded if there were other writes
@@ -47,10 +48,14 @@ impl Shard {
         self.owner.part(&self.shared).counters.bytes.value() / self.owner.index.keys().max(1)
     }
 
-    /// Number of records that this shard lost without a delete:
-    /// [`ShardStats::lost`](crate::ShardStats::lost).
+    /// Number of records that this shard lost without a delete: [`ShardStats::lost`].
     pub fn lost(&self) -> u64 {
         self.owner.part(&self.shared).counters.snapshot().lost()
+    }
+
+    /// The same as [`Engine::node_stats`](crate::Engine::node_stats).
+    pub fn node_stats(&self) -> ShardStats {
+        self.shared.node_stats()
     }
 
     /// Prepares the shard for the copy of `part` with this mark and about `keys` keys. Call it

@@ -331,6 +331,7 @@ impl LogReceiver {
         }
         self.counters.history.store(welcome.history.0 as u64, Ordering::Relaxed);
         self.part.seed = welcome.seed;
+        shards.note_history(welcome.history);
         on_event(ReceiverEvent::Welcomed(welcome));
         if !copies {
             self.phase = Phase::Following;

@@ -6,6 +6,7 @@ pub mod control;
 mod copy_ids;
 pub mod import;
 pub mod in_sync;
+pub mod losses;
 mod options;
 mod registry;
 pub mod sources;
@@ -27,6 +28,7 @@ use crate::roles::requests::RoleChannel;
 use crate::state::absent_peers::{AbsentPeers, exchanged_with};
 use crate::state::control::Control;
 use crate::state::copy_ids::CopyIds;
+use crate::state::losses::LossOrigins;
 use crate::state::sources::Sources;
 
 /// The replication state that the threads of a node share. All methods may be called from any
@@ -50,6 +52,8 @@ pub struct Replication {
     pub links: LinkRegistry,
     /// The comparisons of slots that have moved to this node.
     pub comparisons: import::ComparisonCounters,
+    /// The origin of lost records, for comparisons.
+    pub losses: LossOrigins,
     /// The channel to the thread that decides the role.
     pub roles: RoleChannel,
     pub(crate) copy_ids: CopyIds,
@@ -87,6 +91,7 @@ impl Replication {
             absent_peers: AbsentPeers::default(),
             links: LinkRegistry::default(),
             comparisons: import::ComparisonCounters::default(),
+            losses: LossOrigins::default(),
             roles: RoleChannel::default(),
             copy_ids: CopyIds::new((random >> 64) as u64),
             options,

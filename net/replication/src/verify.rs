@@ -87,7 +87,7 @@ pub struct NodePosition {
     pub wall: Seconds,
     /// Its hash seed.
     pub seed: HashSeed,
-    /// Records that were lost since its start, for lack of memory or because they were corrupted.
+    /// Records that it lacks for want of memory, and that the other node may have.
     pub lost: u64,
     /// Number of records.
     pub records: u64,

@@ -7,8 +7,8 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use ringcache_engine::{
-    Checksums, Cut, HashRange, HashSeed, KeyHash, KeyTrace, ShardId, ShardStats, SlotCursor,
-    SlotDigests, SlotSet, SlotSpan, Version,
+    Checksums, Cut, HashRange, HashSeed, KeyHash, KeyTrace, SlotCursor, SlotDigests, SlotSet,
+    SlotSpan, Version,
 };
 use ringcache_replication::limits::VERIFY_LIST_RECORDS_MAX;
 use ringcache_replication::state::{LinkInfo, Replication};
@@ -34,6 +34,8 @@ pub struct LocalNode {
     pub tasks: TaskSender,
     /// The seed for the hashes that identify keys.
     seed: HashSeed,
+    /// Whether the other node is the source of a move.
+    is_importing: bool,
 }
 
 impl ComparedNode for LocalNode {
@@ -44,17 +46,22 @@ impl ComparedNode for LocalNode {
     fn position(&mut self) -> Result<NodePosition, VerifyError> {
         let node_positions =
             self.tasks.run_on_all(|context| (context.shard.latest(), context.shard.flushed()))?;
-        let (stats, now) = (self.shard_stats(), self.shared.clock.now());
+        let (stats, now) = (self.shared.engine.node_stats(), self.shared.clock.now());
+        let (role, losses) = (self.replication.role(), &self.replication.losses);
         Ok(NodePosition {
             node: self.replication.node,
-            role: self.replication.role(),
+            role,
             positions: node_positions.iter().map(|(latest, _)| *latest).collect(),
             follows: self.follows(),
             flushed: node_positions.iter().map(|(_, flushed)| *flushed).max().unwrap_or_default(),
             seconds: now.seconds,
             wall: now.wall,
-            lost: stats.iter().map(ShardStats::lost).sum(),
-            records: stats.iter().map(|shard| shard.items).sum(),
+            lost: if self.is_importing {
+                losses.own(&stats)
+            } else {
+                losses.held_elsewhere(role, &stats)
+            },
+            records: stats.items,
             seed: HashSeed::own(),
         })
     }
@@ -178,17 +185,18 @@ impl LocalNode {
         replication: Arc<Replication>,
         tasks: TaskSender,
     ) -> Self {
-        Self { shared, replication, tasks, seed: HashSeed::own() }
+        Self { shared, replication, tasks, seed: HashSeed::own(), is_importing: false }
+    }
+
+    /// The same node as the target of a move.
+    #[must_use]
+    pub fn importing(self) -> Self {
+        Self { is_importing: true, ..self }
     }
 
     /// Bytes of the records on flash, which the counters of the shards lack.
     pub fn flash_bytes(&self) -> u64 {
         self.shared.engine.flash_stats().unwrap_or_default().live_bytes
-    }
-
-    /// Returns the counters of each shard.
-    pub fn shard_stats(&self) -> Vec<ShardStats> {
-        (0..self.tasks.workers()).map(|id| self.shared.engine.stats(ShardId(id))).collect()
     }
 
     /// Passes the records and tombstones of `slots` whose hashes are in `range` to `take`, a few

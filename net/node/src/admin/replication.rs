@@ -349,10 +349,8 @@ fn describe_source(source: &Source) -> SourceStatus {
 
 /// The number of records of a node, and their size in bytes.
 fn record_totals(local: &LocalNode) -> (u64, u64) {
-    let shards = local.shard_stats().into_iter();
-    shards.fold((0, local.flash_bytes()), |(records, bytes), shard| {
-        (records + shard.items, bytes + shard.bytes)
-    })
+    let stats = local.shared.engine.node_stats();
+    (stats.items, stats.bytes + local.flash_bytes())
 }
 
 /// The address of a node that this one follows, if possible a connected one.

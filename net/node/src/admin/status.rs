@@ -2,7 +2,6 @@
 
 use std::sync::atomic::Ordering;
 
-use ringcache_engine::ShardId;
 use ringcache_monitor::admin::{CertificateStatus, FlashStatus, NodeStatus};
 use ringcache_monitor::memory::FlashUsage;
 use ringcache_protocol::MEMCACHED_VERSION;
@@ -20,8 +19,7 @@ pub fn report(
     logs_changes: bool,
 ) -> NodeStatus {
     let workers = shared.workers.len() as u16;
-    let shards: Vec<_> = (0..workers).map(|shard| shared.engine.stats(ShardId(shard))).collect();
-    let sum = |of: fn(&ringcache_engine::ShardStats) -> u64| shards.iter().map(of).sum::<u64>();
+    let stats = shared.engine.node_stats();
     let connections: u64 =
         shared.workers.iter().map(|worker| worker.curr_connections.value()).sum();
     let replication = commands.map(ReplicationCommands::status);
@@ -43,10 +41,10 @@ pub fn report(
         uptime_seconds: shared.clock.now().seconds.0.saturating_sub(shared.started.0).into(),
         workers,
         connections,
-        records: sum(|shard| shard.items),
-        record_bytes: sum(|shard| shard.bytes) + flash.map_or(0, |flash| flash.usage.bytes),
-        evictions: sum(|shard| shard.evictions),
-        damaged_records: sum(|shard| shard.damaged),
+        records: stats.items,
+        record_bytes: stats.bytes + flash.map_or(0, |flash| flash.usage.bytes),
+        evictions: stats.evictions,
+        damaged_records: stats.damaged,
         memory_used_bytes: shared.engine.memory_used(),
         memory_limit_bytes: shared.engine.memory_limit(),
         memory_usable_bytes: shared.engine.restricted_limit(),

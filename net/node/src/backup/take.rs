@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ringcache_engine::limits::SLOTS;
-use ringcache_engine::{Engine, LogCursor, ShardId, Slot, SlotCursor, SlotSet, Version};
+use ringcache_engine::{Engine, LogCursor, Slot, SlotCursor, SlotSet, Version};
 use ringcache_monitor::admin::{BackupExtent, BackupResult};
 use ringcache_uring::driver::IoInterface;
 use ringcache_worker::backup_state::Backups;
@@ -50,7 +50,7 @@ pub struct BackupSource<'a> {
 impl BackupSource<'_> {
     /// Size of all records of the node.
     pub fn record_bytes(&self) -> u64 {
-        (0..self.tasks.workers()).map(|id| self.engine.stats(ShardId(id)).bytes).sum()
+        self.engine.node_stats().bytes
     }
 }
 

@@ -225,8 +225,7 @@ impl LockedMemoryFile {
             if flash_seed.is_some() { Engine::open_whole_file } else { Engine::open_in_file };
         let (engine, shards, outcome) = open(options, options.shards, memory, saved, clock.now())?;
         let loaded = if let StartOutcome::Loaded(summary) = outcome { Some(summary) } else { None };
-        let evictions = shards.iter().map(|shard| engine.stats(shard.id()).evictions).sum();
-        log_outcome(&path, outcome, evictions);
+        log_outcome(&path, outcome, engine.node_stats().evictions);
         let replication_state = replication_state.filter(|_| loaded.is_some()).unwrap_or_default();
         Ok(InitialState {
             engine,

@@ -43,7 +43,7 @@ use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use ringcache_engine::{HashSeed, Shard, ShardId};
+use ringcache_engine::{HashSeed, Shard};
 use ringcache_monitor::admin::SaveOutcome;
 use ringcache_replication::credential_text::secret_warning;
 use ringcache_uring::queued_stderr;
@@ -139,7 +139,7 @@ pub fn serve(mut config: Config) -> Result<(), ServeError> {
     let InitialState { engine, shards, replication_state, loaded, lacks_records, memory_file } =
         records.open(&mut sources, &config.tuning, has_replicas)?;
     let saving = SavingFiles { memory: memory_file, flash: sources.flash, trace: sources.trace };
-    let is_empty = (0..config.workers).all(|id| engine.stats(ShardId(id)).items == 0);
+    let is_empty = engine.node_stats().items == 0;
     let emptied_at = replication_state.emptied_at_start(is_empty || lacks_records);
     if loaded.is_some() || !is_empty && config.restore.paths.is_empty() {
         warming::end_for_saved_records(&mut config);

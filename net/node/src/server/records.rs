@@ -191,7 +191,7 @@ fn move_excess(engine: &Engine, shards: &mut [Shard], files: &[File], clock: &Cl
         idle_rounds = if engine.memory_used() < least { 0 } else { idle_rounds + 1 };
         least = least.min(engine.memory_used());
     }
-    let dropped: u64 = shards.iter().map(|shard| engine.stats(shard.id()).evictions).sum();
+    let dropped = engine.node_stats().evictions;
     if dropped > 0 {
         tracing::warn!(dropped, "saved records fit neither into the memory of -m nor on flash");
     }
@@ -285,8 +285,7 @@ pub(super) fn save(
             return outcome;
         }
     };
-    let stats = shards.iter().map(|shard| shared.engine.stats(shard.id()));
-    let records = stats.map(|shard| shard.items).sum();
+    let records = shared.engine.node_stats().items;
     let (stop_clock, at) = files.begin(stop, shared);
     let file = files.memory.as_mut().expect("checked above");
     let on_flash = files.flash.as_mut().map_or(Ok(()), |flash| {

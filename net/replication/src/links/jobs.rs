@@ -81,6 +81,14 @@ impl Shards for LinkShards<'_, '_> {
         self.replication.copy_ids.authority(history)
     }
 
+    fn note_history(&self, history: HistoryId) {
+        self.replication.losses.note_history(history, &self.context.shard.node_stats());
+    }
+
+    fn note_too_large(&self) {
+        self.replication.losses.note_too_large();
+    }
+
     fn relay_request(&self) -> RelayRequest {
         self.replication.absent_peers.relay_request(self.replication.options.node_number)
     }

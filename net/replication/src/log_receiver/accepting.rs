@@ -40,6 +40,7 @@ impl LogReceiver {
             return Ok(());
         }
         if frame.is_too_large() {
+            shards.note_too_large();
             let bytes = header.payload_bytes;
             self.counters.note_refused(
                 moment.now,

@@ -57,6 +57,12 @@ pub trait Shards {
     /// Returns the number of the [`Authority`](ringcache_engine::Authority) for a history.
     fn authority(&mut self, history: HistoryId) -> u64;
 
+    /// A link is about to install records of this history.
+    fn note_history(&self, _: HistoryId) {}
+
+    /// A received record is too large for this node.
+    fn note_too_large(&self) {}
+
     /// The writes that this node requests from peers because it can't reach their origin.
     fn relay_request(&self) -> RelayRequest {
         RelayRequest::default()

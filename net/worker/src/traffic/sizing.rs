@@ -3,7 +3,7 @@
 use std::sync::mpsc::Receiver;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use ringcache_engine::{Engine, KeyAccess, Now, Seconds, ShardId, SizingModel, Version};
+use ringcache_engine::{Engine, KeyAccess, Now, Seconds, SizingModel, Version};
 use ringcache_monitor::memory::{RecentReads, SizingReport};
 use ringcache_protocol::sampler::AccessFeed;
 
@@ -72,7 +72,7 @@ impl Sizing {
         extra_misses.iter_mut().for_each(|count| *count *= offered as f64 / received.max(1) as f64);
         let seconds = now.seconds.0.saturating_sub(before.seconds.0);
         replay.reads.add(seconds, hits, misses, &extra_misses);
-        let records = (0..engine.shards()).map(|shard| engine.stats(ShardId(shard)).items).sum();
+        let records = engine.node_stats().items;
         replay.adapt_sample(offered, records, now.seconds);
         self.feed.set_sample(replay.model.sample());
     }

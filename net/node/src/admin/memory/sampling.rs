@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use ringcache_engine::{Engine, HashRange, LargeRecordCursor, Now, RecordRef, ShardId, SlotCursor};
+use ringcache_engine::{Engine, HashRange, LargeRecordCursor, Now, RecordRef, SlotCursor};
 use ringcache_monitor::memory::{Census, FlashUsage, MemoryQuery, MemoryReport, SampledRecord};
 use ringcache_worker::routes::Routes;
 use ringcache_worker::tasks::{ShardContext, Stopped, TaskSender};
@@ -42,7 +42,7 @@ pub(super) fn sample(
     for worker in 0..tasks.workers() {
         large = large.scan(tasks, worker, LargeRecordCursor::default(), Tally::step_large)?;
     }
-    let records: u64 = (0..engine.shards()).map(|shard| engine.stats(ShardId(shard)).items).sum();
+    let records = engine.node_stats().items;
     let flash = engine.flash_stats().map(FlashUsage::of);
     let records = records.saturating_sub(flash.unwrap_or_default().records);
     let (rounds, mut fraction) = (records.div_ceil(ROUND_RECORDS).max(1) as u32, 0.0);

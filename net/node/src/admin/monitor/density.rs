@@ -59,8 +59,7 @@ impl RecordDensity {
         match self.last.as_ref().filter(|(sampled, ..)| Arc::ptr_eq(sampled, &routes)) {
             _ if routes.served.is_empty() => self.per_slot = None,
             Some((_, _, false)) if !has_moves => {
-                let records = (0..engine.shards()).map(|shard| engine.stats(ShardId(shard)).items);
-                self.per_slot = per_slot(records.sum(), &routes);
+                self.per_slot = per_slot(engine.node_stats().items, &routes);
             }
             Some((_, at, _)) if at.elapsed() < SAMPLE_EVERY => {}
             _ => self.pending = Some(ServedSample::start(engine, tasks, routes)),

@@ -7,7 +7,6 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use ringcache_cluster::NodeId;
-use ringcache_engine::ShardId;
 use ringcache_replication::links::LinkEnd;
 use ringcache_replication::role::{Role, SourceId};
 use ringcache_replication::roles::requests::{PendingCommands, RoleRequest};
@@ -106,8 +105,8 @@ impl ThreadContext {
         if self.replication.role() != Role::Replica {
             return *before = None;
         }
-        let shards = (0..self.tasks.workers()).map(|id| self.shared.engine.stats(ShardId(id)));
-        let lost: u64 = shards.map(|shard| shard.evictions + shard.no_memory).sum();
+        let stats = self.shared.engine.node_stats();
+        let lost = stats.evictions + stats.no_memory;
         let (before, has_warned) = before.get_or_insert((lost, false));
         if !*has_warned && lost > *before {
             tracing::warn!(

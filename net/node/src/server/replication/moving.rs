@@ -11,7 +11,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
 use ringcache_cluster::{NodeId, NodeLoad};
-use ringcache_engine::{ShardId, SlotSpan};
+use ringcache_engine::SlotSpan;
 use ringcache_protocol::sampler::Volume;
 use ringcache_replication::links::LinkEnd;
 use ringcache_replication::state::import::Import;
@@ -46,11 +46,11 @@ impl MoveHost for ThreadContext {
 
     fn local_node(&self) -> Box<dyn ComparedNode> {
         let (shared, replication) = (Arc::clone(&self.shared), Arc::clone(&self.replication));
-        Box::new(LocalNode::new(shared, replication, self.tasks.clone()))
+        Box::new(LocalNode::new(shared, replication, self.tasks.clone()).importing())
     }
 
     fn lost_records(&self) -> u64 {
-        (0..self.tasks.workers()).map(|shard| self.shared.engine.stats(ShardId(shard)).lost()).sum()
+        self.replication.losses.own(&self.shared.engine.node_stats())
     }
 
     fn close_links(&self) {
@@ -77,9 +77,7 @@ impl MoveHost for ThreadContext {
     }
 
     fn record_bytes(&self) -> u64 {
-        let shards = 0..self.tasks.workers();
-        let in_memory: u64 =
-            shards.map(|shard| self.shared.engine.stats(ShardId(shard)).bytes).sum();
+        let in_memory = self.shared.engine.node_stats().bytes;
         in_memory + self.shared.engine.flash_stats().unwrap_or_default().live_bytes
     }
 
