@@ -2,11 +2,12 @@
 
 use ringcache_test_support::records::await_complete_copy;
 use ringcache_test_support::text;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::scrubbing::VALUE;
 use crate::server::{Directory, Server};
 use crate::verified_moves::{damage, expiry_before_value};
+use crate::verify::verify;
 use crate::wait::await_that;
 
 pub fn number(node: &Server, name: &str) -> u64 {
@@ -77,16 +78,15 @@ fn verify_tells_a_lost_record_from_evictions_of_the_primary() {
     lagging.signal("CONT");
     let replicas = [lagging, start()];
     await_that("all follow", || number(&primary, "links_following") == 3);
-    let verify = |replica: &Server| {
-        let output = replica.ringctl(&["verify", "--json"]);
-        let report: Value = serde_json::from_slice(&output.stdout).expect("JSON");
-        (output.status.code(), report["by_kind"].clone())
+    let differences = |replica: &Server| {
+        let (code, report) = verify(replica, &[]);
+        (code, report["by_kind"].clone())
     };
     client.set("victim", VALUE);
     for replica in &replicas {
-        assert_eq!(verify(replica), (Some(0), json!({})));
+        assert_eq!(differences(replica), (0, json!({})));
         assert!(damage(replica, VALUE, expiry_before_value("victim")));
-        assert_eq!(verify(replica), (Some(3), json!({ "missing": 1 })));
+        assert_eq!(differences(replica), (3, json!({ "missing": 1 })));
     }
 
     // The successor has values that were evicted before the others got them.
@@ -99,7 +99,7 @@ fn verify_tells_a_lost_record_from_evictions_of_the_primary() {
     }
     await_that("both follow it", || number(&complete, "links_following") == 2);
     for replica in &replicas {
-        assert_eq!(verify(replica), (Some(0), json!({})));
+        assert_eq!(differences(replica), (0, json!({})));
         assert!(replica.stat_number("curr_items") < complete.stat_number("curr_items"));
     }
 }

@@ -14,7 +14,7 @@ use crate::server::{Directory, Server};
 use crate::wait::await_that;
 
 /// Runs `ringctl verify`. Returns its exit code and its output.
-fn verify(node: &Server, arguments: &[&str]) -> (i32, Value) {
+pub fn verify(node: &Server, arguments: &[&str]) -> (i32, Value) {
     let output = node.ringctl(&[&["verify", "--json"], arguments].concat());
     let report = serde_json::from_slice(&output.stdout)
         .unwrap_or_else(|_| panic!("{}", text(&output.stderr)));

@@ -5,7 +5,7 @@
 //! as a baseline that later reports subtract.
 
 use crossbeam_utils::CachePadded;
-use ringcache_engine::{Counter, Engine, ShardId, ShardStats};
+use ringcache_engine::{Counter, Engine, ShardStats};
 use ringcache_monitor::latency::LatencyHistogram;
 use ringcache_monitor::statistic::{StatScope, StatUnit, Statistic};
 use ringcache_protocol::counters::{CommandCounters, CommandSums};
@@ -208,11 +208,8 @@ pub struct Baseline {
 impl Baseline {
     /// Sums the counters of all workers and of their shards.
     pub fn take(workers: &[WorkerStats], engine: &Engine) -> Self {
-        let mut now = Self::default();
-        for (shard, worker) in (0..).zip(workers) {
-            now.counters.add(worker);
-            now.records = now.records.merge(&engine.stats(ShardId(shard)));
-        }
+        let mut now = Self { records: engine.node_stats(), ..Self::default() };
+        workers.iter().for_each(|worker| now.counters.add(worker));
         now
     }
 
