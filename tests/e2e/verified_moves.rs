@@ -77,7 +77,8 @@ pub fn damage(server: &Server, text: &str, before: u64) -> bool {
     is_found
 }
 
-/// With this distance, [`damage`] makes a record expire unnoticed, because no checksum covers that.
+/// Bytes from a record's expiry to its value. No checksum covers the expiry, so [`damage`] there
+/// removes the record unnoticed.
 pub fn expiry_before_value(key: &str) -> u64 {
     key.len() as u64 + 20
 }

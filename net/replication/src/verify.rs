@@ -87,7 +87,7 @@ pub struct NodePosition {
     pub wall: Seconds,
     /// Its hash seed.
     pub seed: HashSeed,
-    /// Records that it lacks for want of memory, and that the other node may have.
+    /// An upper bound of the evicted or refused records that the other node may still have.
     pub lost: u64,
     /// Number of records.
     pub records: u64,

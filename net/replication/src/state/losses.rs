@@ -1,7 +1,7 @@
 //! Decides which lost records can explain a difference in a comparison.
 //!
 //! A node's counters include the evictions of the nodes that it has copied from. Those records are
-//! absent on both sides, so they do not explain why it lacks a record that its source has.
+//! absent on both sides, so they cannot explain why only this node lacks a record.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,12 +12,13 @@ use crate::history::HistoryId;
 use crate::role::Role;
 use crate::state::lock;
 
-/// What the counters of the shards do not tell about the origin of their losses.
+/// Separates this node's own losses from those of its sources.
 #[derive(Default)]
 pub struct LossOrigins {
     /// Received records that were too large. Shards count them like evictions of the sender.
     too_large: AtomicU64,
-    /// The followed history, and the losses before it. Its primary may have those records.
+    /// The current history, and the count of losses when this node began to follow it. The current
+    /// primary may still have those records.
     before: Mutex<(HistoryId, u64)>,
 }
 
