@@ -1,0 +1,9 @@
+//! The flash tier, with a disk in memory.
+
+mod capacity;
+mod disk;
+mod errors;
+mod following;
+mod model;
+mod node;
+mod stress;
