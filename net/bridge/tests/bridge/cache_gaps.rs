@@ -33,6 +33,7 @@ fn the_recipe_fills_a_mirror_that_restarts_or_is_flushed() {
     wait_for("the repair", || monitor.metric("gaps_total") == Some(1.0) && monitor.is_healthy());
     mirror.wait_for_value("session:1", Some("1"));
     assert_eq!(mirror.ask("flush_all"), "OK");
+    wait_for("the second gap", || monitor.metric("gaps_total") == Some(2.0));
     mirror.wait_for_value("session:1", Some("1"));
     assert_eq!(monitor.metric("gaps_total"), Some(2.0));
 

@@ -147,7 +147,7 @@ pub fn an_emptied_cache_gets_only_the_newest_values(case: &mut Case<'_>) {
     bridge.process.wait_for_log("has restarted empty, so records are missing");
     case.node.wait_for_value("filler", Some("new"));
     case.node.wait_for_value("other", Some("1"));
-    assert_eq!(case.node.stat_number("cmd_set"), 2);
+    wait_for("exactly two writes", || case.node.stat_number("cmd_set") == 2);
 }
 
 pub fn a_new_topic_gets_all_records_again(case: &mut Case<'_>) {

@@ -157,7 +157,9 @@ fn an_edge_receives_its_prefixes_through_the_hub() {
     edge.wait_for_value("product:1", None);
     assert_eq!(edge.connect().get("user:1"), None);
     // Each value has arrived once: none has returned to its origin.
-    assert_eq!([&hub, &east, &edge].map(|site| site.stat_number("cmd_set")), [4, 4, 3]);
+    wait_for("one write of each value", || {
+        [&hub, &east, &edge].map(|site| site.stat_number("cmd_set")) == [4, 4, 3]
+    });
     assert!(monitor.get("/health").unwrap().contains("\nedge: lag "));
 }
 
