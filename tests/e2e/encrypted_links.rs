@@ -32,7 +32,9 @@ fn an_encrypted_replica_is_equal_after_an_interruption() {
         let mut connection = primary.connect();
         write_some(&mut connection, 0, 3_000);
         for (key, size) in [("large", 1_500_000), ("huge", 40_000_000)] {
-            let value: Vec<u8> = (0..size).map(|at| b'a' + (at * 31 % 23) as u8).collect();
+            let period: Vec<u8> = (0..23).map(|at| b'a' + (at * 31 % 23) as u8).collect();
+            let mut value = period.repeat(size / period.len() + 1);
+            value.truncate(size);
             connection
                 .send([format!("set {key} 0 0 {size}\r\n").as_bytes(), &value, b"\r\n"].concat());
             assert_eq!(connection.receive(8), b"STORED\r\n");

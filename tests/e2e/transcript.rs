@@ -108,9 +108,11 @@ impl Transcript {
     }
 
     fn play_stream(&self, mut connection: Connection, is_older: bool, fragment: usize) {
-        let sent: Vec<u8> = self.steps.iter().flat_map(|step| step.send.iter().copied()).collect();
-        let expected: Vec<u8> =
-            self.steps.iter().flat_map(|step| step.expected(is_older).iter().copied()).collect();
+        let (mut sent, mut expected) = (Vec::new(), Vec::new());
+        for step in &self.steps {
+            sent.extend_from_slice(&step.send);
+            expected.extend_from_slice(step.expected(is_older));
+        }
         let mut sender = connection.duplicate();
         std::thread::scope(|scope| {
             scope.spawn(|| {
@@ -236,6 +238,9 @@ fn matches(
     replied: &[u8],
     numbers: &mut HashMap<Vec<u8>, Vec<u8>>,
 ) -> Result<(), usize> {
+    if expected == replied && !has_names(expected) {
+        return Ok(());
+    }
     let (mut left, mut at) = (expected, 0);
     while let Some((&byte, after)) = left.split_first() {
         let Some((name, after_name)) = name_at(left) else {
@@ -258,6 +263,9 @@ fn matches(
 }
 
 fn with_numbers(sent: &[u8], numbers: &HashMap<Vec<u8>, Vec<u8>>) -> Vec<u8> {
+    if !has_names(sent) {
+        return sent.to_vec();
+    }
     let mut filled = Vec::with_capacity(sent.len());
     let mut left = sent;
     while let Some((&byte, after)) = left.split_first() {
@@ -278,7 +286,7 @@ fn with_numbers(sent: &[u8], numbers: &HashMap<Vec<u8>, Vec<u8>>) -> Vec<u8> {
 }
 
 fn has_names(sent: &[u8]) -> bool {
-    (0..sent.len()).any(|at| name_at(&sent[at..]).is_some())
+    memchr::memchr_iter(b'{', sent).any(|at| name_at(&sent[at..]).is_some())
 }
 
 /// If `bytes` starts with `{name}`, returns the name and the remaining bytes.

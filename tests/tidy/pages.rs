@@ -1,5 +1,6 @@
 //! Rules for README.md and the other Markdown pages: what they name exists, and they stay short.
 
+use std::collections::HashSet;
 use std::path::Path;
 
 use crate::{COLUMNS_MAX, Source, files, read, report, root, sources};
@@ -61,7 +62,7 @@ fn quoted_source_files_exist() {
 #[test]
 fn quoted_tests_exist() {
     let claims = read(&root().join("tests/claims.tsv")).text;
-    let declared: Vec<String> = sources().map(|source| source.text).collect();
+    let declared = names_after(&["fn "]);
     let mut named = Vec::new();
     for line in claims.lines().skip(1) {
         let [page, _claim, tests] = line.split('\t').collect::<Vec<_>>()[..] else {
@@ -71,20 +72,15 @@ fn quoted_tests_exist() {
         named.extend(tests.split(' ').filter_map(|test| test.rsplit("::").next()));
     }
     assert!(named.len() > 90, "only {} tests are named", named.len());
-    let is_missing =
-        |name: &&&str| !declared.iter().any(|text| text.contains(&format!("fn {name}(")));
+    let is_missing = |name: &&&str| !declared.contains(**name);
     report(named.iter().filter(is_missing).map(|name| format!("tests/claims.tsv: {name}")));
 }
 
 #[test]
 fn pages_for_users_name_no_tests() {
-    let tests = sources().filter(|source| source.text.contains("#[test]"));
-    let tests: Vec<String> = tests.map(|source| source.text).collect();
+    let tests = names_after(&["#[test]\nfn ", "#[test]\n    fn "]);
     let is_test = |code: &str| {
-        let declaration = format!("#[test]\nfn {}(", code.rsplit("::").next().unwrap_or(code));
-        let indented = declaration.replace('\n', "\n    ");
-        code.contains(['_', ':'])
-            && tests.iter().any(|text| text.contains(&declaration) || text.contains(&indented))
+        code.contains(['_', ':']) && tests.contains(code.rsplit("::").next().unwrap_or(code))
     };
     let is_for_users = |page: &Source| !FOR_DEVELOPERS.iter().any(|at| page.name.starts_with(at));
     report(pages().filter(is_for_users).flat_map(|page| {
@@ -106,6 +102,17 @@ fn pages_have_no_dates() {
 fn no_page_is_long() {
     let long = pages().filter(|page| page.text.len() > PAGE_BYTES_MAX);
     report(long.map(|page| format!("{}: {} bytes", page.name, page.text.len())));
+}
+
+/// The names of the functions in all sources whose declarations have one of these starts.
+fn names_after(starts: &[&str]) -> HashSet<String> {
+    let mut names = HashSet::new();
+    for source in sources() {
+        let rests = starts.iter().flat_map(|start| source.text.split(start).skip(1));
+        names.extend(rests.filter_map(|rest| Some(rest.split_once('(')?.0.to_owned())));
+    }
+    assert!(names.len() > 1_000, "only {} functions were found", names.len());
+    names
 }
 
 /// Whether the line contains a date of the form 2000-12-31.
