@@ -374,7 +374,7 @@ fn invalid_replies_of_the_upstream_end_its_connection() {
     asked.write_all(b"VA 3 f0 t-1 kcool\r\nbad\r\n").expect("the node is connected");
     assert_eq!(receive(&mut client, "END\r\n"), "END\r\n");
     assert_eq!(receive(&mut client, "END\r\n"), "END\r\n");
-    assert_eq!(node.stat_number("ringcache_warm_errors"), 1);
+    await_stat(&node, "ringcache_warm_errors", 1);
     assert_eq!(node.stat_number("curr_items"), 0);
 }
 
