@@ -1,5 +1,7 @@
 //! Third-party memcached clients, used as in their documentation, against a node and a cluster.
 //!
+//! They need the node's programs: `cargo test --no-run && cargo test -p ringcache-client-tests`.
+//!
 //! Rust clients are dev-dependencies. `.ci/run peers` installs the others; those for Python and
 //! Node go to the folder in `RINGCACHE_PEERS`, by default `target/peers`. A missing client is
 //! reported, and is an error in CI. `docs/reference/clients.md` lists the tested versions.
@@ -43,5 +45,5 @@ fn peers() -> PathBuf {
 
 /// The path of a file in this folder.
 fn script(name: &str) -> PathBuf {
-    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../tests/clients").join(name)
+    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(name)
 }

@@ -1,8 +1,8 @@
 //! End-to-end tests: the built binary over real sockets, compared with expected bytes.
 //!
-//! There is a single test binary, so that it links once and its tests run in parallel. Expected
-//! bytes are those of memcached 1.6.45. If a stock memcached is installed, every transcript is also
-//! run against it.
+//! They are one program, so that it links once and its tests run in parallel; the slowest are in
+//! `tests/long`. Expected bytes are those of memcached 1.6.45. If a stock memcached is installed,
+//! every transcript is also run against it.
 
 /// Requests and their expected replies, over every transport and in fragments of every size.
 mod transcript;
@@ -13,20 +13,14 @@ mod addresses;
 mod admin;
 /// SASL, users of the text protocol, and their files.
 mod auth;
-/// Backups during operation, and restores.
-mod backup;
 /// The binary protocol.
 mod binary;
 /// System clocks that are wrong, or are set while nodes run.
 mod clocks;
 /// Nodes that form a cluster.
 mod cluster;
-/// Nodes of a cluster that restart with their records.
-mod cluster_restarts;
 /// The memory limit for unfinished requests and unread replies.
 mod connection_memory;
-/// Nodes that leave a cluster.
-mod departures;
 /// The choice between io_uring and epoll, and nodes that have chosen differently.
 mod drivers;
 /// Dumps of all keys, which are complete and do not delay other clients.
@@ -37,16 +31,6 @@ mod empty_primary;
 mod encrypted_links;
 /// Invalid input and its error replies.
 mod errors;
-/// Clusters whose topology is in etcd.
-mod etcd;
-/// Promotions, and the guarantees that remain after them.
-mod failovers;
-/// `-o ext_path`: records on flash.
-mod flash;
-/// Forwarded commands when nodes fail: their order, their errors and their CAS uniques.
-mod forwarding;
-/// The recipes of the README and the guides.
-mod guides;
 /// The secret seed of key hashes.
 mod hash_seed;
 /// The port of `--http`: probes, access and attacks.
@@ -63,38 +47,23 @@ mod large;
 mod lent_shards;
 /// Many connections, too many, idle ones, and ones that never read.
 mod limits;
-/// `ringctl lock` and `ringctl locks`, and locks in statistics and metrics.
-mod lock_commands;
 /// Locks with fencing tokens.
 mod locks;
 /// Malformed requests, which are derived from valid ones.
 mod malformed;
-/// Eviction, the memory limit, and the reclaiming of expired records.
-mod memory;
 /// What fills the memory, and whether more would help.
 mod memory_report;
 /// The meta commands and their flags.
 mod meta;
-/// `/metrics`, with a real Prometheus.
-mod metrics;
-/// Nodes of a cluster with a wrong secret, voter file or clock.
-mod misconfigured_nodes;
-/// Slots that move between the nodes of a cluster while clients use them.
-mod moves;
 /// Certificates and keys as `openssl` writes them.
 mod openssl;
 /// A connection reads its own writes, whichever worker owns the key.
 mod ordering;
-/// The live page and `ringctl top`.
-mod page;
 /// A panic in one worker ends the process.
 mod panic;
 /// Several nodes that all accept writes.
 mod peers;
-/// Manual moves of slots, and automatic balancing by load.
-mod placement;
 /// The files and names of earlier releases.
-mod reads;
 mod released;
 /// `ringctl` from another machine.
 mod remote_operators;
@@ -124,10 +93,6 @@ mod untrusted_peers;
 mod upgrades;
 /// `--warm-from`: missing keys are fetched from another server.
 mod upstream;
-/// Long values that a primary sends without a copy.
-mod values_in_place;
-/// The health of a cluster in `ringctl`, the probes, the metrics and the log.
-mod verdict;
 /// The comparison that precedes the end of each move.
 mod verified_moves;
 /// Comparing the records of two nodes with `ringctl verify`.

@@ -1,11 +1,11 @@
 //! `ringctl memory` and `/api/memory`, for one node and in a cluster.
 
 use ringcache_test_support::cluster::Cluster;
+use ringcache_test_support::http::get;
 use ringcache_test_support::random::Random;
 use ringcache_test_support::text;
 use serde_json::{Value, json};
 
-use crate::http::get;
 use crate::server::Server;
 use crate::wait::await_value;
 

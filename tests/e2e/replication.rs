@@ -10,7 +10,7 @@ use ringcache_test_support::records::{await_complete_copy, await_equal, records,
 use ringcache_test_support::text;
 
 use crate::ports::free_port;
-use crate::server::Server;
+use crate::server::{Server, send_signal};
 use crate::wait::await_that;
 
 const REPLICA: &str = "SERVER_ERROR this node is a replica: write to its primary";
@@ -283,10 +283,7 @@ fn no_acknowledged_write_is_lost_with_a_killed_primary() {
             let pid = primary.pid().to_string();
             move || {
                 std::thread::sleep(Duration::from_millis(20 + 13 * round));
-                std::process::Command::new("kill")
-                    .args(["-s", "KILL", &pid])
-                    .status()
-                    .expect("kill is installed");
+                send_signal("KILL", pid);
             }
         });
         let mut acknowledged = Vec::new();

@@ -5,7 +5,7 @@ pub mod machine;
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::time::Duration;
 
 use ringcache_test_support::process::Process;
@@ -13,7 +13,7 @@ use ringcache_test_support::process::Process;
 use crate::frames::{Frame, code};
 use crate::server::{
     Connection, Directory, REPLY_TIMEOUT, Server, ServerAddress, Transport, is_root,
-    ringcached_command, run, run_ringcached,
+    ringcached_command, run, run_ringcached, send_signal,
 };
 use crate::wait::holds_within;
 
@@ -132,7 +132,7 @@ fn a_daemon_detaches_and_removes_its_pid_file() {
         let pid = fs::read_to_string(&pid_file).expect("written").trim().to_owned();
         let cwd = fs::read_link(format!("/proc/{pid}/cwd")).expect("the process is running");
         assert_eq!(cwd, if stays { directory.path() } else { Path::new("/") }, "{flags}");
-        assert!(run(Command::new("kill").args(["-s", "TERM", &pid])).status.success());
+        send_signal("TERM", pid);
         assert!(holds_within(REPLY_TIMEOUT, || !pid_file.exists()), "the pid file is removed");
     }
 }
@@ -160,13 +160,13 @@ fn a_closed_log_pipe_does_not_end_the_server() {
     };
     let starts = holds_within(REPLY_TIMEOUT, answers);
     drop(child.stderr.take());
-    let hangup = run(Command::new("kill").args(["-s", "HUP", &child.id().to_string()]));
+    send_signal("HUP", child.id());
     // The server logs another line. If that caused a panic, the process would end slightly later.
     std::thread::sleep(Duration::from_millis(200));
     let still_serves = answers();
     child.kill().expect("it is a child process");
     child.wait().expect("it is a child process");
-    assert!(starts && hangup.status.success() && still_serves);
+    assert!(starts && still_serves);
 }
 
 #[test]

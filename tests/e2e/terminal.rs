@@ -1,58 +1,18 @@
 //! `ringctl` on a pseudo-terminal, which `script` provides: short answers, keys as text, and no
 //! control characters from outside. Pipes get all fields.
 
-use std::path::PathBuf;
-use std::process::{Command, Stdio};
-
 use ringcache_test_support::cluster::Cluster;
 use ringcache_test_support::records::await_complete_copy;
+use ringcache_test_support::terminal::Terminal;
 use ringcache_test_support::text;
 use serde_json::Value;
 
-use crate::server::{Directory, Server, peer_program, ringctl_path, run};
+use crate::server::{Directory, Server};
 use crate::wait::await_value;
 
 /// Sets the title of the window, and starts a control sequence with a character outside ASCII.
 const CONTROLS: &str = "\x1b]0;title\x07\u{9b}2J";
 const SHOWN_CONTROLS: &str = r"\x1b]0;title\x07\xc2\x9b2J";
-
-pub struct Terminal(PathBuf);
-
-impl Terminal {
-    pub fn open() -> Option<Self> {
-        peer_program("script").map(Self)
-    }
-
-    /// The exit code, and the output to both streams. `TERM=dumb` turns progress bars and colors
-    /// off, so every control character is a fault.
-    #[track_caller]
-    pub fn run(&self, prefix: &str, node: &Server, arguments: &[&str]) -> (i32, String) {
-        let (program, socket) = (ringctl_path(), node.admin.socket().display().to_string());
-        let words = [&[program.to_str().expect("UTF-8"), "--socket", &socket], arguments].concat();
-        let mut command = Command::new(&self.0);
-        let line = format!("{prefix} '{}'", words.join("' '"));
-        command.args(["--quiet", "--return", "--command", &line, "/dev/null"]);
-        let output = run(command.env("TERM", "dumb").env("SHELL", "/bin/sh").stdin(Stdio::null()));
-        let screen = text(&output.stdout).replace("\r\n", "\n");
-        assert!(!screen.contains(|it: char| it.is_control() && it != '\n'), "{screen:?}");
-        (output.status.code().expect("no signal"), screen)
-    }
-
-    /// Runs a command that succeeds with a short answer, which has this start.
-    #[track_caller]
-    pub fn expect(&self, node: &Server, arguments: &[&str], start: &str) -> String {
-        let (code, screen) = self.run("", node, arguments);
-        let lines = screen.lines().filter(|line| !line.starts_with("waiting: "));
-        let answer = lines.collect::<Vec<_>>().join("\n");
-        assert!(code == 0 && answer.starts_with(start), "{arguments:?}, code {code}: {screen}");
-        assert!(answer.lines().count() <= 12, "{screen}");
-        answer
-    }
-
-    pub fn await_status(&self, node: &Server, start: &str) -> String {
-        await_value(|| self.run("", node, &["status"]).1, |screen| screen.starts_with(start))
-    }
-}
 
 #[test]
 fn a_single_node_answers_in_sentences_and_pipes_get_all_fields() {

@@ -7,8 +7,7 @@ use std::time::Duration;
 
 use crate::frames::{Frame, code};
 use crate::ports::free_port;
-use crate::server::{REPLY_TIMEOUT, Server, run, run_ringcached};
-use crate::startup::machine::in_namespace;
+use crate::server::{REPLY_TIMEOUT, Server, in_namespace, run, run_ringcached};
 use crate::wait::await_that;
 
 /// A reply counts as absent if nothing arrives for this long.

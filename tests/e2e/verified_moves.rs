@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use ringcache_test_support::cluster::{Cluster, status};
 use ringcache_test_support::error::or_panic;
+use ringcache_test_support::http::get;
 use ringcache_test_support::records::{await_received, fill, fill_megabytes, read_filled};
 
-use crate::http::get;
 use crate::lagging_replicas::number;
 use crate::scrubbing::VALUE;
 use crate::server::{Connection, Server};

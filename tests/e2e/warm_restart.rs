@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::server::{
     Connection, Directory, REPLY_TIMEOUT, Server, io_flags, is_root, ringcached_command,
-    ringcached_path, run, run_ringcached,
+    ringcached_path, run, run_ringcached, send_signal,
 };
 use crate::wait::holds_within;
 
@@ -368,17 +368,13 @@ fn a_daemon_keeps_its_records_too() {
     for _ in 0..2 {
         let pid = fs::read_to_string(&pid_file).expect("written").trim().to_owned();
         fs::remove_file(&port_file).expect("written");
-        let status = std::process::Command::new("kill").args(["-s", "USR1", &pid]).status();
-        assert!(status.expect("kill is installed").success());
+        send_signal("USR1", pid);
         assert!(holds_within(REPLY_TIMEOUT, || !pid_file.exists()), "the daemon ends");
         connection = start();
         check(&mut connection, 100, 0);
     }
     let pid = fs::read_to_string(&pid_file).expect("written").trim().to_owned();
-    std::process::Command::new("kill")
-        .args(["-s", "TERM", &pid])
-        .status()
-        .expect("kill is installed");
+    send_signal("TERM", pid);
     assert!(holds_within(REPLY_TIMEOUT, || !pid_file.exists()), "the daemon ends");
 }
 

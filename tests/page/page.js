@@ -1,4 +1,4 @@
-// Tests the live page in Chromium, with a cluster under load. `cargo test` runs this file.
+// Tests the live page in Chromium, with a cluster under load. `cargo test --test long` runs this file.
 //
 // It prints how long the page took, but asserts no time. For pictures such as
 // docs/monitoring/page.png, add `--nodes 6 --history 40 --screenshots FOLDER`:

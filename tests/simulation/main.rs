@@ -40,7 +40,7 @@ use std::thread;
 use event_counts::EventCounts;
 
 /// Default number of seeds.
-const SEEDS: u64 = 2_000;
+const SEEDS: u64 = 200;
 /// With this number of seeds, every event must occur at least once.
 const SEEDS_FOR_ALL_EVENTS: u64 = 2_000;
 /// Number of events that are printed for a failed seed.

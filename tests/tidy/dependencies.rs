@@ -42,19 +42,13 @@ fn every_dependency_has_a_reason() {
     crate::report(offenders.into_iter());
 }
 
+/// Cargo downloads the libraries that no build has needed yet, such as those of the bridge.
 #[test]
 fn licences_permit_the_use() {
     let cargo = std::env::var("CARGO").unwrap_or_else(|_| "cargo".to_owned());
     let mut command = Command::new(cargo);
     let platform = format!("{}-unknown-linux-gnu", std::env::consts::ARCH);
-    command.args([
-        "metadata",
-        "--format-version",
-        "1",
-        "--offline",
-        "--filter-platform",
-        &platform,
-    ]);
+    command.args(["metadata", "--format-version", "1", "--locked", "--filter-platform", &platform]);
     command.current_dir(root());
     let output = command.output().expect("cargo runs this test");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));

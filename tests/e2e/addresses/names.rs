@@ -12,9 +12,9 @@ use serde_json::Value;
 use super::{assert_filled, discover, fill};
 use crate::certificates::Authority;
 use crate::server::{
-    Connection, Directory, ServerAddress, ringcached_command, ringctl_path, run, run_within,
+    Connection, Directory, ServerAddress, in_namespace, ringcached_command, ringctl_path, run,
+    run_within,
 };
-use crate::startup::machine::in_namespace;
 use crate::wait::await_that;
 
 /// Returns true inside the namespaces. Outside, runs the current test in them.

@@ -9,13 +9,13 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use ringcache_test_support::cluster::{Cluster, status};
+use ringcache_test_support::http::exchange;
 use ringcache_test_support::records::{await_complete_copy, write_some};
 use ringcache_test_support::text;
 use serde_json::{Map, Value};
 
 use super::list::NameList;
 use crate::certificates::Authority;
-use crate::http::exchange;
 use crate::ports::free_port;
 use crate::server::{Connection, Directory, Server, ServerAddress, ringctl_path};
 use crate::wait::await_that;
@@ -207,7 +207,7 @@ fn no_name_of_a_primary_or_replica_disappears() {
 fn no_name_of_a_cluster_disappears() {
     let mut list = NameList::read("cluster.txt");
     let nodes = Cluster::formed(4, &["--http", "-1", "--replicas", "1", "-t", "1"]);
-    nodes.running().for_each(crate::http::await_ready);
+    nodes.running().for_each(ringcache_test_support::http::await_ready);
     let groups = status(nodes.node(0))["groups"].take();
     let [from, to] = [0, 1].map(|at| groups[at]["primary"].as_str().expect("an address"));
     let at = (0..4).find(|at| nodes.address(*at) == to).expect("a node of the cluster");

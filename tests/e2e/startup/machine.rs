@@ -5,25 +5,9 @@ use std::fs;
 use std::process::Command;
 
 use crate::server::{
-    Connection, Server, io_flags, is_root, peer_program, ringcached_path, run, skip,
+    Connection, Server, in_namespace, io_flags, is_root, peer_program, ringcached_path, run,
 };
 use crate::wait::await_some;
-
-/// A command that runs the shell script `setup` in a new namespace, such as `--net`, and then its
-/// further arguments. Returns `None` if this machine does not allow that.
-pub fn in_namespace(kind: &str, setup: &str) -> Option<Command> {
-    let command = || {
-        let mut unshare = Command::new("unshare");
-        unshare.args((!is_root()).then_some("--map-root-user"));
-        unshare.args([kind, "sh", "-ec", &format!("{setup}; exec \"$@\""), "sh"]);
-        unshare
-    };
-    if !command().arg("true").output().is_ok_and(|output| output.status.success()) {
-        skip(&format!("cannot set up a namespace with `{setup}`"));
-        return None;
-    }
-    Some(command())
-}
 
 #[test]
 fn a_low_limit_of_open_files_lowers_the_connection_limit() {

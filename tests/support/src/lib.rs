@@ -8,6 +8,7 @@
 //! error random wait ports frames     errors, and modules that use no others
 //! process network proxy admin        child processes, links between them, the admin socket
 //! server certificates etcd disk      one server, connections to it, and its disk
+//! http terminal                      its HTTP port, and `ringctl` on a terminal
 //! writers                            clients that check each reply against a model
 //! cluster                            several nodes, and when they are ready
 //! records                            fixed records, and waits until nodes have them
@@ -23,6 +24,7 @@ pub mod disk;
 pub mod error;
 pub mod etcd;
 pub mod frames;
+pub mod http;
 pub mod network;
 pub mod ports;
 pub mod process;
@@ -30,6 +32,7 @@ pub mod proxy;
 pub mod random;
 pub mod records;
 pub mod server;
+pub mod terminal;
 pub mod wait;
 pub mod writers;
 

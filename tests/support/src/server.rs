@@ -29,11 +29,13 @@ pub use connection::{Connection, REPLY_TIMEOUT};
 pub use directory::Directory;
 pub use launch::{Launch, Listen, Readiness};
 pub use programs::{
-    built, forced_io, io_flags, is_root, peer_program, ringcached_command, ringcached_path,
-    ringctl_path, run, run_limited, run_ringcached, run_within, skip,
+    built, forced_io, in_namespace, io_flags, is_root, peer_program, ringcached_command,
+    ringcached_path, ringctl_path, run, run_limited, run_ringcached, run_within, send_signal, skip,
 };
 
 const START_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a busy machine or disk may delay a line of the log.
+const LOG_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The kind of socket on which a server listens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -281,9 +283,13 @@ impl Server {
 
     /// Everything that it has written since its last start.
     pub fn stderr(&self) -> String {
+        self.log_from(self.earlier_log_bytes)
+    }
+
+    fn log_from(&self, offset: usize) -> String {
         // A thread writes the log, so a reply can overtake the line about its request.
-        _ = poll(Duration::from_secs(1), || self.is_logging(), |is_logging| !is_logging);
-        read_log(&self.launch.file("log"), self.earlier_log_bytes)
+        _ = poll(LOG_TIMEOUT, || self.is_logging(), |is_logging| !is_logging);
+        read_log(&self.launch.file("log"), offset)
     }
 
     fn is_logging(&self) -> bool {
@@ -296,7 +302,7 @@ impl Server {
 
     /// The output of all its processes.
     pub fn log(&self) -> String {
-        read_log(&self.launch.file("log"), 0)
+        self.log_from(0)
     }
 
     /// The message of a panic in any of its processes.

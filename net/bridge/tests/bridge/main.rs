@@ -1,7 +1,7 @@
 //! `ringcache-bridge` between real nodes, databases, brokers and files.
 //!
-//! The tests need `ringcached` and `ringctl` next to the bridge: run `cargo test --workspace`, or
-//! `cargo build` first.
+//! The tests need `ringcached` and `ringctl` next to the bridge:
+//! `cargo test --no-run && cargo test -p ringcache-bridge`.
 
 mod backup;
 mod cache_gaps;

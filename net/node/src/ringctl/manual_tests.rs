@@ -39,7 +39,7 @@ fn check(page: &str, mark: &str, generated: &str) {
     }
     assert!(
         present == generated,
-        "{page} is out of date: RINGCACHE_UPDATE_MANUALS=1 cargo test --workspace --bin ringctl"
+        "{page} is out of date: RINGCACHE_UPDATE_MANUALS=1 cargo test --bin ringctl"
     );
 }
 

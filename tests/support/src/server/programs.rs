@@ -1,5 +1,6 @@
 //! The programs under test and their peers: where they are, and how to run them to their end.
 
+use std::fmt::Display;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
@@ -83,6 +84,30 @@ pub fn run_within(timeout: Duration, command: &mut Command) -> Output {
         std::thread::sleep(Duration::from_millis(5));
     }
     child.wait_with_output().expect("it is a child process")
+}
+
+/// A command that runs the shell script `setup` in a new namespace, such as `--net`, and then its
+/// further arguments. Returns `None` if this machine does not allow that.
+pub fn in_namespace(kind: &str, setup: &str) -> Option<Command> {
+    let command = || {
+        let mut unshare = Command::new("unshare");
+        unshare.args((!is_root()).then_some("--map-root-user"));
+        unshare.args([kind, "sh", "-ec", &format!("{setup}; exec \"$@\""), "sh"]);
+        unshare
+    };
+    if !command().arg("true").output().is_ok_and(|output| output.status.success()) {
+        skip(&format!("cannot set up a namespace with `{setup}`"));
+        return None;
+    }
+    Some(command())
+}
+
+/// Sends the signal `name`, such as `TERM`, to a process. It uses the shell's `kill`, because
+/// minimal systems have no such program.
+#[track_caller]
+pub fn send_signal(name: &str, process: impl Display) {
+    let output = run(Command::new("sh").args(["-c", &format!("kill -s {name} {process}")]));
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
 /// Finds a third-party program in `PATH`. Returns `None` if it is not installed, which is an error

@@ -10,8 +10,7 @@ use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
 
 use super::ledger::{FlashFile, Ledger, RECORDS, borrowed};
-use crate::server::{Launch, Listen, Server, is_root};
-use crate::startup::machine::in_namespace;
+use crate::server::{Launch, Listen, Server, in_namespace, is_root};
 use crate::wait::await_that;
 
 pub fn stop(mut server: Server, signal: &str) {
@@ -271,7 +270,7 @@ pub fn with_all_on_flash(file: &FlashFile) -> (Server, Ledger) {
 #[test]
 fn the_files_of_each_format_open_with_all_records() {
     const NAMES: [&str; 2] = ["flash", "flash.meta"];
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/e2e/flash/format-1");
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/long/flash/format-1");
     let (file, packed) = (FlashFile::of_size("8m"), |name| folder.join(format!("{name}.gz")));
     if fs::create_dir(&folder).is_ok() {
         stop(with_all_on_flash(&file).0, "USR1");

@@ -4,16 +4,11 @@ use std::process::Command;
 use std::thread;
 
 use super::{HOLD, Job, client_address, cluster, is_alive, lock_at};
-use crate::server::{Server, peer_program, ringctl_path};
+use crate::server::{Server, peer_program, ringctl_path, send_signal};
 use crate::wait::{await_that, await_value};
 
 /// Leaves a daemon behind that ignores SIGTERM, and prints its ID.
 const DAEMON: &str = r#"(setsid sh -c 'trap "" TERM; echo $$; exec sleep 100' &)"#;
-
-fn signal(name: &str, process: impl ToString) {
-    let status = Command::new("kill").args(["-s", name, &process.to_string()]).status();
-    assert!(status.expect("kill is installed").success());
-}
 
 /// Starts a command with a daemon. Returns the job, and the IDs of the daemon, the command and the
 /// command's parent.
@@ -51,9 +46,9 @@ fn no_process_outlasts_the_lock() {
         });
         cases.spawn(|| {
             let (mut job, processes) = start_stubborn(node, "stopped --ttl 3");
-            signal("STOP", job.process.id());
+            send_signal("STOP", job.process.id());
             assert_dead_when_free(node, "lock:stopped", &processes[..2]);
-            signal("CONT", job.process.id());
+            send_signal("CONT", job.process.id());
             job.ends(76, "not renewed in time");
         });
         cases.spawn(|| {
@@ -61,20 +56,20 @@ fn no_process_outlasts_the_lock() {
             // As `killall -9 ringctl` does.
             let name = |id| std::fs::read_to_string(format!("/proc/{id}/comm")).expect("it runs");
             let both = [processes[2], job.process.id().into()].into_iter();
-            both.filter(|id| name(*id) == "ringctl\n").for_each(|id| signal("KILL", id));
+            both.filter(|id| name(*id) == "ringctl\n").for_each(|id| send_signal("KILL", id));
             assert_dead_when_free(node, "lock:killed", &processes[..2]);
         });
         cases.spawn(|| {
             let (mut job, processes) = start_stubborn(node, "unguarded");
-            signal("KILL", processes[2]);
+            send_signal("KILL", processes[2]);
             assert_dead_when_free(node, "lock:unguarded", &processes[..2]);
             job.ends(76, "guard");
         });
         cases.spawn(|| {
             let mut job = Job::start(&mut lock_at(node, "both", "echo $$; echo $PPID; exec cat"));
             let (command, guard) = (job.number(), job.number());
-            signal("STOP", job.process.id());
-            signal("KILL", guard);
+            send_signal("STOP", job.process.id());
+            send_signal("KILL", guard);
             await_that("the kernel kills the command", || !is_alive(command));
         });
         cases.spawn(|| {
@@ -110,7 +105,7 @@ fn signals_reach_the_command_once() {
         command.arg("--default-signal").arg(ringctl.get_program()).args(ringctl.get_args());
         let mut job = Job::start(&mut command);
         job.line();
-        signal(name, job.process.id());
+        send_signal(name, job.process.id());
         job.ends(code, "");
     }
 
@@ -138,6 +133,6 @@ fn signals_reach_the_command_once() {
     assert_eq!(job.line(), "read typed");
     job.type_in("\x03");
     job.line();
-    signal("USR1", ringctl);
+    send_signal("USR1", ringctl);
     job.ends(41, "");
 }

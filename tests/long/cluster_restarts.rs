@@ -10,13 +10,13 @@ use std::process::Output;
 use ringcache_test_support::cluster::{Cluster, status};
 use ringcache_test_support::error::or_panic;
 use ringcache_test_support::etcd::EtcdCluster;
+use ringcache_test_support::terminal::Terminal;
 use ringcache_test_support::text;
 use ringcache_test_support::writers::{WriterPlan, Writers};
 use serde_json::Value;
 
 use crate::ports::free_port;
 use crate::server::{Launch, Listen, run, run_ringcached};
-use crate::terminal::Terminal;
 use crate::wait::await_value;
 
 /// The nodes of a cluster, each with a memory file.

@@ -4,11 +4,11 @@ use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 
 use ringcache_test_support::cluster::{Cluster, status};
+use ringcache_test_support::http::get;
 use ringcache_test_support::proxy::Proxy;
 use ringcache_test_support::text;
 use serde_json::Value;
 
-use crate::http::get;
 use crate::server::{Directory, Server, ringctl_path};
 use crate::wait::{await_that, await_value};
 

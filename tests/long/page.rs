@@ -10,10 +10,10 @@ use ringcache_node::peer::PeerStream;
 use ringcache_node::peer::credentials::Credentials;
 use ringcache_replication::wire::greeting::{Hello, Purpose};
 use ringcache_test_support::cluster::Cluster;
+use ringcache_test_support::http::get;
 use ringcache_test_support::text;
 use serde_json::{Value, json};
 
-use crate::http::get;
 use crate::server::{
     Directory, Server, peer_program, ringcached_path, ringctl_path, run_within, skip,
 };

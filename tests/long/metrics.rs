@@ -1,15 +1,14 @@
 //! `/metrics`, and the dashboard and rules of `docs/monitoring/` in a real Prometheus.
 
-use std::collections::HashMap;
 use std::fs::{self, File};
 use std::process::Command;
 use std::time::Duration;
 
 use ringcache_test_support::cluster::Cluster;
+use ringcache_test_support::http::{await_ready, exchange, get, http_port, scrape};
 use ringcache_test_support::text;
 use serde_json::{Value, json};
 
-use crate::http::{await_ready, exchange, get, http_port};
 use crate::server::{Connection, Directory, Launch, Server, ServerAddress, peer_program};
 use crate::wait::await_value;
 
@@ -24,14 +23,6 @@ const EXPORTER_SERIES: &str = r#"up uptime_seconds version{version="1.6.45"} cur
     max_connections connections_total read_bytes_total written_bytes_total
     process_user_cpu_seconds_total process_system_cpu_seconds_total
     slab_items_outofmemory_total{slab="1"}"#;
-
-/// The values of all series.
-pub fn scrape(server: &Server) -> HashMap<String, f64> {
-    let (_, body) = get(server, "/metrics", &[]);
-    let samples =
-        body.lines().filter(|line| !line.starts_with('#')).filter_map(|line| line.split_once(' '));
-    samples.map(|(series, value)| (series.to_owned(), value.parse().expect("a number"))).collect()
-}
 
 /// Stores and reads 10 MB of new records.
 fn load(client: &mut Connection, round: usize) {

@@ -4,8 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::server::{peer_program, ringcached_path, run_within};
-use crate::startup::machine::in_namespace;
+use crate::server::{in_namespace, peer_program, ringcached_path, run_within};
 
 /// Gives a page the default ports and sockets, and an empty folder. It starts in the folder of the
 /// programs, which the new `/tmp` might hide.

@@ -7,10 +7,10 @@ mod restarts;
 
 use std::net::UdpSocket;
 
+use ringcache_test_support::http;
 use ringcache_test_support::text;
 use serde_json::Value;
 
-use crate::http;
 use crate::server::{REPLY_TIMEOUT, Server};
 use crate::wait::await_that;
 use ledger::{FlashFile, Ledger, RECORDS};

@@ -6,13 +6,13 @@ use std::process::Command;
 use std::thread;
 
 use ringcache_test_support::cluster::{Cluster, status};
+use ringcache_test_support::http::scrape;
+use ringcache_test_support::terminal::Terminal;
 use ringcache_test_support::text;
 use serde_json::{Value, json};
 
 use super::{assert_ends, cluster, lock_at};
-use crate::metrics::scrape;
 use crate::server::{Directory, Server, ringctl_path, run};
-use crate::terminal::Terminal;
 use crate::wait::await_value;
 
 const LOCKS: usize = 20;

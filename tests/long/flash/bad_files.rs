@@ -3,13 +3,12 @@
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 
+use ringcache_test_support::terminal::Terminal;
 use ringcache_test_support::text;
 
 use super::ledger::{FlashFile, Ledger, RECORDS, borrowed};
 use super::restarts::{assert_starts_empty, stop, with_all_on_flash};
-use crate::server::{Server, ringcached_path, run, run_ringcached};
-use crate::startup::machine::in_namespace;
-use crate::terminal::Terminal;
+use crate::server::{Server, in_namespace, ringcached_path, run, run_ringcached};
 use crate::wait::await_that;
 
 const PORT: [&str; 6] = ["-l", "127.0.0.1", "-p", "-1", "--admin-socket", "off"];

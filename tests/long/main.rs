@@ -1,0 +1,42 @@
+//! The end-to-end tests that take long, or need Chromium, Prometheus or etcd.
+//!
+//! `cargo test` leaves them out. `cargo test --test long` runs them, and so does every run of CI.
+
+/// Backups during operation, and restores.
+mod backup;
+/// Nodes of a cluster that restart with their records.
+mod cluster_restarts;
+/// Nodes that leave a cluster.
+mod departures;
+/// Clusters whose topology is in etcd.
+mod etcd;
+/// Promotions, and the guarantees that remain after them.
+mod failovers;
+/// `-o ext_path`: records on flash.
+mod flash;
+/// Forwarded commands when nodes fail: their order, their errors and their CAS uniques.
+mod forwarding;
+/// The recipes of the README and the guides.
+mod guides;
+/// `ringctl lock` and `ringctl locks`, and locks in statistics and metrics.
+mod lock_commands;
+/// Eviction, the memory limit, and the reclaiming of expired records.
+mod memory;
+/// `/metrics`, with a real Prometheus.
+mod metrics;
+/// Nodes of a cluster with a wrong secret, voter file or clock.
+mod misconfigured_nodes;
+/// Slots that move between the nodes of a cluster while clients use them.
+mod moves;
+/// The live page and `ringctl top`.
+mod page;
+/// Manual moves of slots, and automatic balancing by load.
+mod placement;
+/// Reads that copies, replicas and proxies answer.
+mod reads;
+/// Long values that a primary sends without a copy.
+mod values_in_place;
+/// The health of a cluster in `ringctl`, the probes, the metrics and the log.
+mod verdict;
+
+use ringcache_test_support::{certificates, ports, server, wait};
