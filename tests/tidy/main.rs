@@ -3,6 +3,7 @@
 //! Limits with a list of exceptions are ratchets: an exception may be removed or lowered, and a new
 //! one needs a reason in the list.
 
+mod ci;
 mod dependencies;
 mod layers;
 mod names;
@@ -385,19 +386,22 @@ fn is_target(name: &str) -> bool {
 /// with its name.
 fn is_declared(module: &str, directory: &Path, is_folder: bool, names: &[String]) -> bool {
     let parent = if is_folder { directory.parent().unwrap_or(directory) } else { directory };
-    let beside = parent.with_extension("rs");
+    let (beside, prefix) = (parent.with_extension("rs"), parent.to_str().expect("UTF-8"));
+    let declaration = format!("mod {module};");
     names
         .iter()
+        .filter(|name| name.starts_with(prefix))
         .filter(|name| Path::new(name).parent() == Some(parent) || Path::new(name) == beside)
         .any(|name| {
             let text = fs::read_to_string(root().join(name)).unwrap_or_default();
-            text.lines().any(|line| {
-                let code = line.trim_start();
-                !code.starts_with("//")
-                    && code.ends_with(';')
-                    && has_word(code, "mod")
-                    && has_word(code, module)
-            })
+            text.contains(&declaration)
+                && text.lines().any(|line| {
+                    let code = line.trim_start();
+                    !code.starts_with("//")
+                        && code.ends_with(';')
+                        && has_word(code, "mod")
+                        && has_word(code, module)
+                })
         })
 }
 
