@@ -5,7 +5,7 @@ use std::io::Read;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use crate::server::{Directory, is_root, run};
+use crate::server::{Directory, is_root, peer_program, run};
 
 /// A mounted ext4. Dropping it unmounts it.
 pub struct Disk {
@@ -20,10 +20,11 @@ impl Disk {
             crate::report_skipped("this machine cannot mount a loop device");
             return None;
         }
+        let mkfs = peer_program("mkfs.ext4")?;
         let directory = Directory::create();
         let image = directory.path().join("image");
         File::create(&image).and_then(|file| file.set_len(mib << 20)).expect("it is writable");
-        succeed(Command::new("mkfs.ext4").arg("-q").arg(&image));
+        succeed(Command::new(mkfs).arg("-q").arg(&image));
         succeed(Command::new("mount").arg("-oloop").arg(&image).arg(folder.path()));
         Some(Disk { folder: folder.clone(), _image: directory })
     }
