@@ -62,7 +62,7 @@ fn add_unknown_fields(value: &mut Value) {
 
 #[test]
 fn results_of_releases_keep_every_field_and_ignore_newer_ones() {
-    for (commit, kinds_min) in [("52dbbb8b", 13), ("b6559c46", 16)] {
+    for (commit, kinds_min) in [("52dbbb8b", 13), ("b6559c46", 16), ("b9031d4c", 16)] {
         let mut kinds = std::collections::HashSet::new();
         for (request, mut result) in results(commit) {
             let name = format!("{commit} {request:?}");
@@ -85,7 +85,7 @@ fn failures_of_releases_get_their_codes() {
         });
         failures.collect::<Vec<_>>()
     };
-    for commit in ["52dbbb8b", "b6559c46"] {
+    for commit in ["52dbbb8b", "b6559c46", "b9031d4c"] {
         assert!(codes(commit).contains(&(AdminRequest::ClusterStatus {}, FailureCode::NoCluster)));
     }
     let unknown = (AdminRequest::ClusterRepair {}, FailureCode::UnknownRequest);
