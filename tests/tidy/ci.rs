@@ -41,6 +41,15 @@ fn a_run_has_the_touched_groups_and_only_their_peers() {
 }
 
 #[test]
+fn groups_that_need_root_are_named_outside_ci() {
+    let Some(output) = output_of("commit tests/kubernetes/a; CI= CI_BASE=base .ci/run") else {
+        return;
+    };
+    assert!(output.contains("\nleft out without CI=true: kubernetes\n"), "{output}");
+    assert!(!output.contains("\npeers "), "{output}");
+}
+
+#[test]
 fn a_change_that_touches_no_group_gets_one() {
     let Some(output) = output_of("commit README.md; CI_BASE=base .ci/groups") else { return };
     assert_eq!(output.lines().count(), 1, "{output}");
