@@ -4,7 +4,6 @@
 pub mod memory;
 
 #[path = "../../../tests/support/src/random.rs"]
-#[allow(dead_code, reason = "other tests use the rest")]
 mod random;
 
 pub use random::Random;
