@@ -43,6 +43,8 @@ use reserve::ReservedMetadata;
 
 /// The metadata has the name of the memory file, followed by this.
 const METADATA_SUFFIX: &str = ".meta";
+/// Rounds of maintenance after which a start leaves the remaining evictions to the workers.
+const EVICTION_ROUNDS_MAX: u32 = 1_000;
 /// Size of the blocks that `st_blocks` counts.
 const STAT_BLOCK_BYTES: u64 = 512;
 
@@ -223,8 +225,12 @@ impl LockedMemoryFile {
         hash_seed::set(seed.or_else(|| saved.and_then(Engine::seed_in)).or(flash_seed.flatten()));
         let open =
             if flash_seed.is_some() { Engine::open_whole_file } else { Engine::open_in_file };
-        let (engine, shards, outcome) = open(options, options.shards, memory, saved, clock.now())?;
+        let (engine, mut shards, outcome) =
+            open(options, options.shards, memory, saved, clock.now())?;
         let loaded = if let StartOutcome::Loaded(summary) = outcome { Some(summary) } else { None };
+        if flash_seed.is_none() && engine.node_stats().evictions > 0 {
+            finish_evictions(&mut shards, clock);
+        }
         log_outcome(&path, outcome, engine.node_stats().evictions);
         let replication_state = replication_state.filter(|_| loaded.is_some()).unwrap_or_default();
         Ok(InitialState {
@@ -277,6 +283,18 @@ impl OpenMemoryFile {
 
 fn refusal(file: &Path, reason: impl ToString) -> MemoryFileError {
     MemoryFileError::Refused { reason: reason.to_string(), file: file.to_owned() }
+}
+
+/// A load can end while memory is still short. If the workers evicted the rest, the log would
+/// report too few dropped records.
+fn finish_evictions(shards: &mut [Shard], clock: &Clock) {
+    for _ in 0..EVICTION_ROUNDS_MAX {
+        let mut has_work = false;
+        shards.iter_mut().for_each(|shard| has_work |= shard.maintain(clock.now()));
+        if !has_work {
+            break;
+        }
+    }
 }
 
 fn log_outcome(path: &Path, outcome: StartOutcome, evictions: u64) {
