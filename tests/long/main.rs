@@ -1,6 +1,6 @@
 //! The end-to-end tests that take long, or need Chromium, Prometheus or etcd.
 //!
-//! `cargo test` leaves them out. `cargo test --test long` runs them, and so does every run of CI.
+//! `cargo test` leaves them out. `cargo test --test long` runs them.
 
 /// Backups during operation, and restores.
 mod backup;

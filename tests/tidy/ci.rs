@@ -37,7 +37,7 @@ fn a_run_has_the_touched_groups_and_only_their_peers() {
     let peers: Vec<_> = output.lines().filter_map(|line| line.strip_prefix("peers ")).collect();
     assert_eq!(peers, ["core", "clients", "bridge"]);
     assert!(output.contains("\ncargo test --no-fail-fast\n"), "{output}");
-    assert!(output.contains("\nleft out as untouched: instructions epoll "), "{output}");
+    assert!(output.contains("\nleft out as untouched: long simulators "), "{output}");
 }
 
 #[test]
@@ -51,7 +51,7 @@ fn groups_that_need_root_are_named_outside_ci() {
 
 #[test]
 fn a_change_that_touches_no_group_gets_one() {
-    let Some(output) = output_of("commit README.md; CI_BASE=base .ci/groups") else { return };
+    let Some(output) = output_of("commit LICENSE; CI_BASE=base .ci/groups") else { return };
     assert_eq!(output.lines().count(), 1, "{output}");
 }
 
@@ -64,7 +64,7 @@ fn groups_that_would_end_too_late_are_named() {
         let Some(output) = output_of(&script) else { return };
         let summary = "\nran: core bridge\nleft out as untouched: none\n";
         assert!(output.contains(summary), "{output}");
-        assert!(output.contains("\nrun them with: .ci/run instructions epoll "), "{output}");
+        assert!(output.contains("\nrun them with: .ci/run long simulators "), "{output}");
     }
 }
 
