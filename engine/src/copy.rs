@@ -59,11 +59,11 @@ impl Shard {
         while !self.free_mark(&mut cursor, mark) {}
         let (owner, shared) = (&mut self.owner, &*self.shared);
         owner.marks.add(mark);
-        owner.clock.observe(authority.flushed);
+        owner.log.clock.observe(authority.flushed);
         let lost = &owner.part(shared).counters.lost_before_start;
         lost.set(lost.value().max(authority.lost));
         // Flushed segments must be gone before a lower flush version could show them again.
-        let before = owner.flushed(shared);
+        let before = owner.log.flushed(shared);
         owner.flash.iter_mut().for_each(|flash| flash.tier.check_segments(before, flash.polled));
         let flushed = &owner.part(shared).flushed;
         if owner.authority == authority.number {
@@ -74,7 +74,7 @@ impl Shard {
             shared.pending_flush.forget();
         }
         owner.authority = authority.number;
-        owner.invalidate_positions();
+        owner.log.invalidate_positions();
     }
 
     /// Removes a mark from the records that still have it, so that it can be reused. This is needed
@@ -126,7 +126,7 @@ impl Shard {
             owner.marks = Marks::only(mark);
         }
         if cursor.0.is_done() {
-            owner.invalidate_positions();
+            owner.log.invalidate_positions();
             owner.end_bulk_copy(mark);
         }
         cursor.0.is_done()
@@ -175,9 +175,7 @@ impl Owner {
     fn remove_at(&mut self, shared: &Shared, location: Location, reason: RemovalReason) {
         let view = RecordView::at(&shared.arena, location);
         let hash = view.hash();
-        if let Some(place) =
-            self.index.find(&self.part(shared).index, hash, |other| other == location)
-        {
+        if let Some(place) = self.records.place_of(shared, hash, location) {
             let reason = RemovalReason::of_tombstone(view.kind(), view.token()).unwrap_or(reason);
             self.note_removal(hash, reason, None);
             // Not logged: followers start over, and must not receive records that the authority

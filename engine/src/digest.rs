@@ -251,7 +251,7 @@ impl Shard {
         let add = |record: VisitedRecord<'_>, record_state| {
             let VisitedRecord { view, hash, .. } = record;
             if record_state == RecordState::Alive
-                && self.owner.clock.logged_at(view.version(), view.explicit_cas())
+                && self.owner.log.clock.logged_at(view.version(), view.explicit_cas())
                     <= cut.up_to(view.key(), hash, seed)
             {
                 digests.add(&RecordDigest::of(record, checksums));
@@ -297,14 +297,15 @@ impl Shard {
             let has_hash = |location| {
                 owner.plausible_record(shared, location).is_some_and(|view| view.hash() == *hash)
             };
-            let view = match (owner.index.find(index, *hash, has_hash), owner.on_flash(*hash)) {
-                (Some(place), _) => RecordView::at(&shared.arena, place.location),
-                (None, None) => continue,
-                (None, Some(_)) => match owner.read_for_walk(&hashes[done..]) {
-                    Some(view) => view,
-                    None => return done,
-                },
-            };
+            let view =
+                match (owner.records.index().find(index, *hash, has_hash), owner.on_flash(*hash)) {
+                    (Some(place), _) => RecordView::at(&shared.arena, place.location),
+                    (None, None) => continue,
+                    (None, Some(_)) => match owner.read_for_walk(&hashes[done..]) {
+                        Some(view) => view,
+                        None => return done,
+                    },
+                };
             if matches!(state(view, self.flushed(), now), RecordState::Alive | RecordState::Deleted)
                 && !view.is_lock()
             {

@@ -198,7 +198,7 @@ impl LogCursor {
     /// cleared: a comparison.
     pub fn next_clear(&mut self, shard: &mut Shard) -> Option<SlotClear> {
         self.begin(shard);
-        let (number, clear) = shard.owner.clears.next(self.clears)?;
+        let (number, clear) = shard.owner.log.clears.next(self.clears)?;
         self.clears = number + 1;
         // A follower of a slot range is about to own those slots, and must not clear them.
         Some(clear).filter(|_| self.slots == SlotSpan::ALL)
@@ -267,7 +267,7 @@ impl LogCursor {
         bytes: usize,
         out: &mut SendBuffer,
     ) -> LogStep {
-        shard.owner.heaps.allow_medium_pins();
+        shard.owner.records.heaps.allow_medium_pins();
         self.step(shard, now, (bytes, true), out)
     }
 
@@ -324,7 +324,8 @@ impl LogCursor {
                     && !large.is_intact() =>
             {
                 let location = large.value.view().location();
-                damaged = Some((shard.owner.home_of(&shard.shared, location), location.offset()));
+                damaged =
+                    Some((shard.owner.records.home_of(&shard.shared, location), location.offset()));
                 Some(LogStep::Full)
             }
             step => step,
@@ -354,8 +355,8 @@ impl LogCursor {
             return;
         }
         let began = shard.position();
-        self.clears = shard.owner.clears.end();
-        let slabs = &shard.owner.slabs;
+        self.clears = shard.owner.log.clears.end();
+        let slabs = &shard.owner.records.slabs;
         let open = slabs.all_open().map(|(id, slab)| OpenSlab {
             home: Home::Slab(id),
             sequence: slab.sequence,

@@ -25,7 +25,7 @@ impl Shard {
         for _ in 0..HOMES_PER_STEP {
             let Some(from) = next.filter(|from| from.0 <= trace.last) else { break };
             let view = |location| RecordView::at(&shared.arena, location);
-            next = owner.index.visit_home(
+            next = owner.records.index().visit_home(
                 &owner.part(shared).index,
                 from,
                 |slot| slot == slot_of_tag(trace.tag),
@@ -86,7 +86,7 @@ impl Owner {
     fn can_repeat(&self, shared: &Shared, location: Location, now: Now) -> bool {
         self.plausible_record(shared, location).is_some_and(|view| {
             matches!(
-                state(view, self.flushed(shared), now),
+                state(view, self.log.flushed(shared), now),
                 RecordState::Alive | RecordState::Deleted
             ) && view.is_intact()
         })
@@ -94,14 +94,14 @@ impl Owner {
 
     fn repeat(&mut self, shared: &Shared, key: &[u8], now: Now) {
         let hash = KeyHash::of(key);
-        if let Some(place) = self.find(shared, hash, key) {
+        if let Some(place) = self.records.find(shared, hash, key) {
             let view = RecordView::at(&shared.arena, place.location);
             if self.make_room(shared, view.total(), view.expiry(), now).is_err() {
                 return;
             }
         }
         // Making room may have moved, demoted or evicted it.
-        if let Some(place) = self.find(shared, hash, key) {
+        if let Some(place) = self.records.find(shared, hash, key) {
             self.append_as_new(shared, place, now);
         } else if let Some(place) = self.on_flash(hash) {
             self.load(place, Purpose::Repeat);

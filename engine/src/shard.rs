@@ -26,7 +26,6 @@ mod evictor;
 mod flash;
 mod flash_writes;
 mod flush;
-mod growth;
 mod heaps;
 mod held;
 mod hole_policy;
@@ -36,6 +35,7 @@ mod locks;
 mod price;
 mod receive;
 mod reclaim;
+mod records;
 mod relocate;
 mod removals;
 mod retention;
@@ -44,6 +44,7 @@ mod room;
 mod save;
 mod scrub;
 mod search;
+mod shard_log;
 mod site;
 mod store;
 mod touch;
@@ -66,31 +67,24 @@ pub use removals::{EvictedRecord, KeyHistory, RemovalCause, RemovalReason};
 pub use scrub::{ScrubCursor, ScrubProgress};
 pub use site::SiteOrigin;
 
-use crate::extent::Extents;
+use crate::flash::FlashPlace;
 use crate::hash::{KeyHash, ShardId};
-use crate::home::{Home, LogOrder};
 use crate::incoming::SpareRecords;
-use crate::index::{Index, Place};
-use crate::lock::LockLedger;
+use crate::index::Place;
 use crate::marks::Marks;
 use crate::reader::{RecordState, state};
-use crate::record::{Location, RecordView};
+use crate::record::RecordView;
 use crate::shard::bulk_load::BulkLoad;
-use crate::shard::clears::Clears;
-use crate::shard::compaction::Compactor;
 use crate::shard::damage::Damage;
-use crate::shard::evictor::Evictor;
-use crate::shard::flush::FlushRules;
-use crate::shard::heaps::{SHRINK_ENTRIES, ShardHeaps};
+use crate::shard::heaps::SHRINK_ENTRIES;
 use crate::shard::reclaim::Reclaimer;
+use crate::shard::records::Records;
 use crate::shard::removals::Removals;
-use crate::shard::retention::LogState;
-use crate::shard::retired::RetiredMemory;
+use crate::shard::shard_log::ShardLog;
 use crate::shard::site::SiteState;
 use crate::shared::{ShardShared, Shared};
-use crate::slab::{Queue, SlabId, Slabs};
 use crate::time::Now;
-use crate::version::{Version, VersionClock};
+use crate::version::Version;
 use crate::write::{Op, Outcome, Status, Write};
 
 /// Home buckets that each turn moves while the index grows.
@@ -128,24 +122,14 @@ pub struct Shard {
     _not_sync: PhantomData<Cell<()>>,
 }
 
-/// The state of a shard that only its owner accesses. All operations use the index, the slabs, the
-/// extents and the clock. Every other field belongs to the module that defines its type.
+/// The state of a shard that only its owner accesses. All operations use `records` and
+/// `log`. Every other field belongs to the module that defines its type.
 pub(crate) struct Owner {
     id: ShardId,
-    pub(crate) index: Index,
-    pub(crate) slabs: Slabs,
-    pub(crate) extents: Extents,
-    pub(crate) clock: VersionClock,
-    pub(crate) heaps: ShardHeaps,
-    compactor: Compactor,
+    pub(crate) records: Records,
+    pub(crate) log: ShardLog,
     reclaimer: Reclaimer,
-    evictor: Evictor,
-    retired: RetiredMemory,
     removals: Removals,
-    pub(crate) log: LogState,
-    flushes: FlushRules,
-    /// The slots that were cleared, for followers.
-    pub(crate) clears: Clears,
     /// If other nodes also accept writes: all their writes up to this version have arrived.
     pub(crate) exchanged: Option<Version>,
     /// Set if these nodes are other sites, and not peers.
@@ -156,35 +140,33 @@ pub(crate) struct Owner {
     /// none.
     pub(crate) authority: u64,
     damage: Damage,
-    locks: LockLedger,
     /// The full copies that this shard has received since it was empty.
     bulk_load: BulkLoad,
     pub(crate) flash: Option<Box<ShardFlash>>,
+}
+
+/// The result of [`Shard::change`].
+enum Changed<T> {
+    InMemory(T),
+    /// The change has replaced a record on flash.
+    OnFlash(T),
+    /// Nothing has changed, because this record must be loaded first.
+    Unread(FlashPlace),
 }
 
 impl Shard {
     pub(crate) fn new(shared: Arc<Shared>, id: ShardId) -> Self {
         let owner = Owner {
             id,
-            index: Index::new(&shared.shards[usize::from(id.0)].index),
-            slabs: Slabs::new(shared.slab_bytes),
-            clock: VersionClock::new(shared.options.node, id, shared.options.shards),
-            extents: Extents::new(),
-            heaps: ShardHeaps::new(id),
-            compactor: Compactor::default(),
+            records: Records::new(&shared, id),
+            log: ShardLog::new(&shared, id),
             reclaimer: Reclaimer::default(),
-            evictor: Evictor::default(),
-            retired: RetiredMemory::default(),
             removals: Removals::new(&shared.options),
-            log: LogState::default(),
-            flushes: FlushRules::default(),
-            clears: Clears::default(),
             exchanged: None,
             site: None,
             marks: Marks::default(),
             authority: 0,
             damage: Damage::default(),
-            locks: LockLedger::default(),
             bulk_load: BulkLoad::default(),
             flash: None,
         };
@@ -206,38 +188,49 @@ impl Shard {
     }
 
     /// Executes one write. The key must be 1 to 250 bytes long, except for a flush.
-    #[inline]
     pub fn apply(&mut self, write: &Write<'_>, now: Now) -> Outcome {
-        match self.owner.flash {
-            None => self.apply_in_memory(write, now),
-            Some(_) => self.apply_with_flash(write, now),
+        debug_assert!(write.key.len() <= crate::limits::KEY_BYTES_MAX);
+        debug_assert!(
+            matches!(write.op, Op::Flush { .. }) || write.hash.shard(self.shards()) == self.id()
+        );
+        self.owner.log.observe_flush(&self.shared, now);
+        let changed = self.change(
+            || Some(write.hash),
+            |owner, shared, place| owner.needs_record(shared, place, &write.op, now),
+            |owner, shared| owner.apply(shared, write, now),
+            |outcome| !matches!(outcome.status, Status::TryAgain | Status::Flushed),
+        );
+        match changed {
+            Changed::InMemory(outcome) => outcome,
+            Changed::OnFlash(outcome) => self.owner.end_write_on_flash(write, outcome, now),
+            Changed::Unread(place) => self.wait_for_record(write, place, now),
         }
     }
 
-    fn apply_in_memory(&mut self, write: &Write<'_>, now: Now) -> Outcome {
+    /// Runs `change`, which sees only the memory, and publishes its effects. Every write and
+    /// install passes through here. If the record of `key` is on flash, nothing runs if the change
+    /// `needs_record`. Otherwise that record is removed if the result `replaces` it.
+    #[inline(always)]
+    fn change<T>(
+        &mut self,
+        key: impl FnOnce() -> Option<KeyHash>,
+        needs_record: impl FnOnce(&Owner, &Shared, FlashPlace) -> bool,
+        change: impl FnOnce(&mut Owner, &Shared) -> T,
+        replaces: impl FnOnce(&T) -> bool,
+    ) -> Changed<T> {
         let (owner, shared) = (&mut self.owner, &*self.shared);
-        debug_assert!(write.key.len() <= crate::limits::KEY_BYTES_MAX);
-        debug_assert!(
-            matches!(write.op, Op::Flush { .. })
-                || write.hash.shard(shared.options.shards) == owner.id
-        );
-        owner.observe_flush(shared, now);
-        let outcome = match &write.op {
-            Op::Store(store) => owner.store(shared, write, store, now),
-            Op::Delete(delete) => owner.delete(shared, write, delete, now),
-            Op::Arithmetic(arithmetic) => owner.arithmetic(shared, write, arithmetic, now),
-            Op::Touch { expiry, fetches } => owner.touch(shared, write, *expiry, *fetches, now),
-            Op::Vivify { expiry, explicit_cas } => {
-                owner.vivify(shared, write, *expiry, *explicit_cas, now)
-            }
-            Op::Flush { at } => owner.flush(shared, *at, now),
-        };
-        if matches!(outcome.status, Status::NotFound | Status::NotStored) {
-            owner.log_miss(shared, write, now);
+        if owner.flash.is_some()
+            && let Some(hash) = key()
+            && let Err(place) =
+                owner.begin_change(hash, |it, place| needs_record(it, shared, place))
+        {
+            return Changed::Unread(place);
         }
+        let result = change(owner, shared);
+        let was_on_flash = owner.flash.is_some() && owner.end_change(shared, replaces(&result));
         owner.publish_items(shared);
         owner.publish_latest(shared);
-        outcome
+        if was_on_flash { Changed::OnFlash(result) } else { Changed::InMemory(result) }
     }
 
     /// Does a bounded amount of background work: index growth, expiry, cleaning and reclamation.
@@ -245,28 +238,28 @@ impl Shard {
     /// so that the worker should not sleep long.
     pub fn maintain(&mut self, now: Now) -> bool {
         let (owner, shared) = (&mut self.owner, &*self.shared);
-        owner.flush_if_due(shared, now);
-        owner.expire_locks(shared, now);
+        owner.log.flush_if_due(shared, now);
+        owner.records.expire_locks(shared, now);
         owner.reclaimer.rounds.in_turn = 0;
-        owner.recycle_blocks(shared);
-        let is_shrinking = owner.heaps.maintain(shared, now.seconds)
-            | owner.extents.shrink(&shared.arena, SHRINK_ENTRIES);
+        owner.records.recycle_blocks(shared);
+        let is_shrinking = owner.records.heaps.maintain(shared, now.seconds)
+            | owner.records.extents.shrink(&shared.arena, SHRINK_ENTRIES);
         shared.lower_limit();
         shared.pool.tick(&shared.arena, now.seconds);
-        owner.shrink_index(shared);
+        owner.records.shrink_index(shared);
         let homes =
             if shared.pool.is_falling() { GROW_HOMES_WHILE_SHRINKING } else { GROW_HOMES_PER_TURN };
         let is_growing = owner.grow_index(shared, homes, now);
         let is_reclaiming = owner.reclaim_in_background(shared, now);
         let is_evacuating = owner.evacuate(shared, now);
-        owner.heaps.stamp(shared);
+        owner.records.heaps.stamp(shared);
         owner.publish_sizes(shared);
-        let swept = owner.reclaimer.search.swept().min(owner.extents.swept());
+        let swept = owner.reclaimer.search.swept().min(owner.records.extents.swept());
         owner.part(shared).swept.store(swept.0, Ordering::Relaxed);
-        let is_sweeping = swept < owner.flushed(shared);
+        let is_sweeping = swept < owner.log.flushed(shared);
         // A few retired extents are no reason to wake up: the next write recycles them.
-        let is_recycling =
-            !owner.retired.is_empty() || owner.heaps.retired_bytes() > IDLE_RETIRED_BYTES;
+        let is_recycling = !owner.records.retired.is_empty()
+            || owner.records.heaps.retired_bytes() > IDLE_RETIRED_BYTES;
         is_growing || is_reclaiming || is_evacuating || is_sweeping || is_shrinking || is_recycling
     }
 
@@ -312,6 +305,24 @@ impl Shard {
 }
 
 impl Owner {
+    #[inline(always)]
+    fn apply(&mut self, shared: &Shared, write: &Write<'_>, now: Now) -> Outcome {
+        let outcome = match &write.op {
+            Op::Store(store) => self.store(shared, write, store, now),
+            Op::Delete(delete) => self.delete(shared, write, delete, now),
+            Op::Arithmetic(arithmetic) => self.arithmetic(shared, write, arithmetic, now),
+            Op::Touch { expiry, fetches } => self.touch(shared, write, *expiry, *fetches, now),
+            Op::Vivify { expiry, explicit_cas } => {
+                self.vivify(shared, write, *expiry, *explicit_cas, now)
+            }
+            Op::Flush { at } => self.log.flush(shared, *at, now),
+        };
+        if matches!(outcome.status, Status::NotFound | Status::NotStored) {
+            self.log_miss(shared, write, now);
+        }
+        outcome
+    }
+
     /// The part of this shard that other threads can read.
     pub(crate) fn part<'s>(&self, shared: &'s Shared) -> &'s ShardShared {
         &shared.shards[usize::from(self.id.0)]
@@ -326,20 +337,10 @@ impl Owner {
         self.id
     }
 
-    /// Finds the record of a key, whatever its state.
-    pub(crate) fn find(&self, shared: &Shared, hash: KeyHash, key: &[u8]) -> Option<Place> {
-        let same_key = |location| RecordView::at(&shared.arena, location).has_key(key);
-        self.index.find(&self.part(shared).index, hash, same_key)
-    }
-
-    pub(crate) fn flushed(&self, shared: &Shared) -> Version {
-        Version(self.part(shared).flushed.load(Ordering::Relaxed))
-    }
-
     /// Finds the live record of a key. Removes the record if it is expired or flushed, but keeps a
     /// tombstone.
     fn find_live(&mut self, shared: &Shared, write: &Write<'_>, now: Now) -> Option<Place> {
-        let place = self.find(shared, write.hash, write.key)?;
+        let place = self.records.find(shared, write.hash, write.key)?;
         self.keep_if_live(shared, write, place, now)
     }
 
@@ -353,7 +354,7 @@ impl Owner {
         now: Now,
     ) -> Option<Place> {
         let view = RecordView::at(&shared.arena, place.location);
-        match state(view, self.flushed(shared), now) {
+        match state(view, self.log.flushed(shared), now) {
             RecordState::Alive if shared.has_plausible_length(view) => Some(place),
             RecordState::Alive => {
                 self.mark_corrupt_at(shared, place.location);
@@ -377,10 +378,10 @@ impl Owner {
         }
     }
 
-    /// Must be called before the result of a write is returned: see [`Owner::flush`].
+    /// Must be called before the result of a write is returned: see [`ShardLog::flush`].
     #[inline]
     pub(crate) fn publish_latest(&self, shared: &Shared) {
-        self.part(shared).latest.store(self.clock.latest().0, Ordering::Release);
+        self.part(shared).latest.store(self.log.clock.latest().0, Ordering::Release);
     }
 
     #[inline]
@@ -392,52 +393,25 @@ impl Owner {
     /// Number of keys in both tiers.
     #[inline]
     pub(crate) fn keys(&self) -> u64 {
-        self.index.keys() + self.flash.as_ref().map_or(0, |flash| flash.tier.records())
+        self.records.index().keys() + self.flash.as_ref().map_or(0, |flash| flash.tier.records())
     }
 
     /// Bytes of the indexes of both tiers.
     #[inline]
     fn index_bytes(&self) -> u64 {
-        self.index.bytes() + self.flash.as_ref().map_or(0, |flash| flash.charged)
+        self.records.index().bytes() + self.flash.as_ref().map_or(0, |flash| flash.charged)
     }
 
     /// Updates the size counters.
     fn publish_sizes(&self, shared: &Shared) {
         self.publish_items(shared);
         let ShardShared { index, counters, .. } = self.part(shared);
-        counters
-            .slabs_used
-            .set(self.slabs.used() + self.heaps.bytes_held().div_ceil(shared.slab_bytes));
+        counters.slabs_used.set(
+            self.records.slabs.used() + self.records.heaps.bytes_held().div_ceil(shared.slab_bytes),
+        );
         counters.committed_bytes.set(self.bytes_held());
         counters.index_bytes.set(self.index_bytes());
-        counters.index_buckets.set(self.index.buckets(index));
-        counters.index_growing.set(u64::from(self.index.is_growing(index)));
-    }
-
-    /// The slab or extent of a record in the log.
-    #[inline]
-    pub(crate) fn home_of(&self, shared: &Shared, location: Location) -> Home {
-        match shared.slab_id_at(location.offset()).load(Ordering::Relaxed).checked_sub(1) {
-            Some(id) => Home::Slab(SlabId(id)),
-            None => Home::Extent(self.extents.of(&shared.arena, location)),
-        }
-    }
-
-    /// The small or the main queue: the one that a record is in.
-    #[inline]
-    fn queue_of(&self, shared: &Shared, location: Location) -> Queue {
-        match self.home_of(shared, location) {
-            Home::Slab(id) => self.slabs.get(id).queue.base(),
-            Home::Extent(id) => {
-                // The caller is about to replace the record.
-                self.extents.prefetch_neighbours(&shared.arena, id);
-                self.extents.get(id).queue
-            }
-        }
-    }
-
-    #[inline]
-    pub(crate) fn log_order(&self) -> LogOrder<'_> {
-        LogOrder { slabs: &self.slabs, extents: &self.extents }
+        counters.index_buckets.set(self.records.index().buckets(index));
+        counters.index_growing.set(u64::from(self.records.index().is_growing(index)));
     }
 }

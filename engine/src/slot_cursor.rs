@@ -123,7 +123,7 @@ impl SlotCursor {
     /// the old or the new record, or leave the new one to the log. Locks are left out: a file
     /// could bring back a released one.
     pub fn read(&mut self, shard: &Shard, now: Now, bytes: usize, out: &mut Vec<u8>) {
-        let flushed = shard.owner.flushed(&shard.shared);
+        let flushed = shard.owner.log.flushed(&shard.shared);
         self.walk(shard, |view| {
             if matches!(state(view, flushed, now), RecordState::Alive | RecordState::Deleted)
                 && !view.is_lock()
@@ -145,7 +145,7 @@ impl SlotCursor {
         out: &mut Vec<u8>,
         large: &mut Vec<LargeRecord>,
     ) {
-        let flushed = shard.owner.flushed(&shard.shared);
+        let flushed = shard.owner.log.flushed(&shard.shared);
         let mut pinned_bytes = 0;
         self.walk(shard, |view| {
             if state(view, flushed, now) == RecordState::Alive && !view.is_lock() {
@@ -166,7 +166,7 @@ impl SlotCursor {
     /// calls, a key is visited at most once; a key that exists throughout the scan is visited
     /// exactly once, even if it is overwritten.
     pub fn visit(&mut self, shard: &Shard, now: Now, mut visit: impl FnMut(RecordRef<'_>) -> bool) {
-        let flushed = shard.owner.flushed(&shard.shared);
+        let flushed = shard.owner.log.flushed(&shard.shared);
         self.walk(shard, |view| match state(view, flushed, now) {
             RecordState::Alive => visit(RecordRef::new(&shard.shared, view)),
             RecordState::Deleted | RecordState::Expired | RecordState::Flushed => true,
@@ -280,7 +280,7 @@ impl SlotCursor {
             let is_allowed = |from: &Order| on_flash.as_ref().is_none_or(|it| it.allows(*from));
             let Some(from) = next.filter(|from| wants_more && is_allowed(from)) else { break };
             let stop = on_flash.as_ref().and_then(FlashRecords::next_stop);
-            let after_home = owner.index.visit_home(
+            let after_home = owner.records.index().visit_home(
                 &owner.part(shared).index,
                 from,
                 |slot| other.is_some() || accepts(slot),

@@ -119,7 +119,7 @@ impl<'a> ReadStep<'a> {
     }
 
     pub(super) fn log(&self) -> LogOrder<'a> {
-        self.shard.owner.log_order()
+        self.shard.owner.records.log_order()
     }
 
     pub(super) fn flash(&self) -> Option<&'a FlashTier> {
@@ -138,7 +138,7 @@ impl<'a> ReadStep<'a> {
     /// Whether a slab or an extent may contain records that are new to the follower.
     pub(super) fn may_have_new_records(&self, home: Home) -> bool {
         let Home::Slab(id) = home else { return true };
-        let slab = self.shard.owner.slabs.get(id);
+        let slab = self.shard.owner.records.slabs.get(id);
         slab.version_max > self.filter.above
             || slab.late_at != Version::ZERO && self.may_lack_late_records(home)
     }
@@ -228,7 +228,7 @@ impl<'a> ReadStep<'a> {
             let token = token_after_expiry(view.kind(), view.token() & TOKEN_ON_WIRE);
             let explicit_cas = match view.is_delete() {
                 true => view.explicit_cas(),
-                false => self.parts().0.clock.stamp_of(view.version(), view.explicit_cas()),
+                false => self.parts().0.log.clock.stamp_of(view.version(), view.explicit_cas()),
             };
             Draft { token, explicit_cas, ..Draft::tombstone(view.version(), view.key(), self.now) }
                 .append_to(&mut self.out.bytes);
@@ -295,7 +295,7 @@ impl<'a> ReadStep<'a> {
         let (version, above) = (view.version(), self.filter.above);
         version > above
             || view.token() & self.late != 0
-            || self.parts().0.clock.logged_at(version, view.explicit_cas()) > above
+            || self.parts().0.log.clock.logged_at(version, view.explicit_cas()) > above
     }
 
     /// Whether a record that was not selected is a delete that other sites may lack. If it is not
@@ -357,6 +357,10 @@ impl<'a> ReadStep<'a> {
 
     fn find(&self, view: RecordView<'_>, accept: impl FnMut(Location) -> bool) -> Option<Location> {
         let (owner, shared) = self.parts();
-        owner.index.find(&owner.part(shared).index, view.hash(), accept).map(|place| place.location)
+        owner
+            .records
+            .index()
+            .find(&owner.part(shared).index, view.hash(), accept)
+            .map(|place| place.location)
     }
 }

@@ -5,10 +5,7 @@
 //! without a lock meanwhile, so a record is complete before the index points to it, and free memory
 //! is retired instead of being reused at once.
 
-use std::sync::atomic::Ordering;
-
 use crate::expiry::ttl_class;
-use crate::extent::{ExtentId, ExtentState};
 use crate::hash::KeyHash;
 use crate::heap::HeapKind;
 use crate::home::Home;
@@ -16,12 +13,11 @@ use crate::index::Place;
 use crate::index::scan::IndexEntry;
 use crate::limits::{GROW_HOMES_PER_INSERT, SLAB_RECORD_BYTES_MAX, TOMBSTONE_PERCENT};
 use crate::memory::Reservation;
-use crate::pool::SlabNumber;
 use crate::record::{
     CREDIT_OF_A_STORE, CREDIT_OF_AN_ACCESS, Draft, Location, RecordKind, RecordView, TOKEN_EVICTED,
     TOKEN_EXPIRED, TOKEN_LATE, TOKEN_LOCK, publish, with_credit,
 };
-use crate::shard::retired::RetiredBlock;
+use crate::shard::records::{DeadRecord, NewRecord};
 use crate::shard::{Owner, RemovalReason};
 use crate::shared::{Shared, Shortage};
 use crate::slab::{Queue, SlabId, SlabState};
@@ -33,12 +29,6 @@ const SLABS_FOR_ALL_CLASSES: u64 = 512;
 const INSERTS_PER_GROWTH_STEP: u64 = 8;
 
 impl Owner {
-    pub(super) fn class(&self, shared: &Shared, expiry: Expiry, now: Now) -> usize {
-        let slabs_bytes =
-            SLABS_FOR_ALL_CLASSES * shared.slab_bytes * u64::from(shared.options.shards);
-        ttl_class(expiry, now, shared.pool.limit() < slabs_bytes)
-    }
-
     /// Publishes `draft` as the record of its key, replacing any existing one. Call
     /// [`Owner::make_room`] first, and note that it may move or evict the existing record.
     pub(crate) fn put(
@@ -48,7 +38,7 @@ impl Owner {
         draft: &Draft<'_>,
         now: Now,
     ) -> Result<Location, Shortage> {
-        self.put_over(shared, hash, draft, self.find(shared, hash, draft.key), now)
+        self.put_over(shared, hash, draft, self.records.find(shared, hash, draft.key), now)
     }
 
     /// Like [`Owner::put`], without the search: `present` is the key's place, if it has one.
@@ -79,7 +69,14 @@ impl Owner {
         }
         let reserved = self.index_bytes_held(shared);
         let bytes_max = shared.pool.hard_limit_for_large().saturating_sub(reserved);
-        self.put_within(shared, hash, draft, self.find(shared, hash, draft.key), bytes_max, now)
+        self.put_within(
+            shared,
+            hash,
+            draft,
+            self.records.find(shared, hash, draft.key),
+            bytes_max,
+            now,
+        )
     }
 
     /// Like [`Owner::put_over`], unless the node would then use more than `bytes_max` bytes.
@@ -98,18 +95,14 @@ impl Owner {
         let location = self.append(shared, draft, queue, now, bytes_max);
         let location = location.ok_or_else(|| shared.shortage(draft.shape().total() as u64))?;
         self.log.changes += 1;
-        let counters = &self.part(shared).counters;
-        counters.total_items.add(1);
-        counters.bytes.add(draft.shape().total() as u64);
-        if draft.kind == RecordKind::Tombstone {
-            counters.tombstones.add(1);
-        }
+        self.part(shared).counters.total_items.add(1);
+        let new = NewRecord::of(draft, location);
         match present {
             Some(place) => {
-                self.index.replace(&self.part(shared).index, place, location);
-                self.mark_dead(shared, place.location);
+                let dead = self.records.replace(shared, place, new);
+                self.bury(shared, dead);
             }
-            None => self.insert(shared, hash, location, now)?,
+            None => self.insert(shared, hash, new, now)?,
         }
         Ok(location)
     }
@@ -125,18 +118,18 @@ impl Owner {
         access: u32,
         present: Option<Place>,
     ) -> (Queue, u32) {
-        let ghost = || self.index.take_ghost(&self.part(shared).index, hash);
+        let ghost = || self.records.index().take_ghost(&self.part(shared).index, hash);
         match present {
             Some(place) => {
                 let credit = RecordView::at(&shared.arena, place.location).credit() / 2;
                 (
-                    self.queue_of(shared, place.location),
+                    self.records.queue_of(shared, place.location),
                     with_credit(access, credit.max(CREDIT_OF_A_STORE)),
                 )
             }
             None => match ghost() {
                 Some(queue) => {
-                    self.evictor.balance.count_return(queue);
+                    self.reclaimer.evictor.balance.count_return(queue);
                     (Queue::Main, with_credit(access, CREDIT_OF_A_STORE + CREDIT_OF_AN_ACCESS))
                 }
                 None => (Queue::Small, access),
@@ -152,42 +145,57 @@ impl Owner {
         &mut self,
         shared: &Shared,
         hash: KeyHash,
-        location: Location,
+        new: NewRecord,
         now: Now,
     ) -> Result<(), Shortage> {
-        if !self.try_insert(shared, hash, location) {
+        if !self.records.insert(shared, hash, new) {
             self.part(shared).counters.crowded.add(1);
             if !shared.options.evictions || !self.evict_neighbour(shared, hash, now) {
-                self.mark_dead(shared, location);
+                let dead = self.records.abandon(shared, new);
+                self.bury(shared, dead);
                 return Err(Shortage::Permanent);
             }
             assert!(
-                self.try_insert(shared, hash, location),
+                self.records.insert(shared, hash, new),
                 "the eviction freed a place in the key's bucket"
             );
         }
-        if self.index.insertions().is_multiple_of(INSERTS_PER_GROWTH_STEP) {
+        if self.records.index().insertions().is_multiple_of(INSERTS_PER_GROWTH_STEP) {
             self.grow_index(shared, INSERTS_PER_GROWTH_STEP * GROW_HOMES_PER_INSERT, now);
         }
         Ok(())
     }
 
-    fn try_insert(&mut self, shared: &Shared, hash: KeyHash, location: Location) -> bool {
-        let read = |location| RecordView::at(&shared.arena, location).hash();
-        self.index.insert(&self.part(shared).index, hash, location, read).is_ok()
+    /// Moves `homes` home buckets of a growing index. Returns false if none can move.
+    pub(super) fn grow_index(&mut self, shared: &Shared, homes: u64, now: Now) -> bool {
+        let mut lost = Vec::new();
+        let Some(growth) = self.records.grow_index(shared, homes, &mut lost) else { return false };
+        for entry in lost {
+            let hash = RecordView::at(&shared.arena, entry.location).hash();
+            if hash.tag() != entry.tag {
+                self.remove_unreadable(shared, &entry);
+                continue;
+            }
+            self.part(shared).counters.crowded.add(1);
+            self.note_eviction(shared, hash, entry.location, RemovalReason::EqualHashes, now);
+            self.log_removal(shared, entry.location);
+            let dead = self.records.mark_dead(shared, entry.location);
+            self.bury(shared, dead);
+        }
+        self.records.end_growth_step(shared, growth)
     }
 
     /// Evicts the least recently accessed record in the full bucket of `hash`. Returns false if the
     /// bucket has only locks.
     fn evict_neighbour(&mut self, shared: &Shared, hash: KeyHash, now: Now) -> bool {
         let record = |entry: &IndexEntry| RecordView::at(&shared.arena, entry.location);
-        let neighbours = self.index.neighbours(&self.part(shared).index, hash);
+        let neighbours = self.records.index().neighbours(&self.part(shared).index, hash);
         let evictable = neighbours.filter(|entry| !record(entry).is_held_lock());
         let Some(victim) = evictable.max_by_key(|it| record(it).idle_seconds(now.seconds)) else {
             return false;
         };
         let own_hash = record(&victim).hash();
-        match self.index.find(&self.part(shared).index, own_hash, |it| it == victim.location) {
+        match self.records.place_of(shared, own_hash, victim.location) {
             None => self.remove_unreadable(shared, &victim),
             Some(place) => {
                 let reason = RemovalReason::EqualHashes;
@@ -196,6 +204,12 @@ impl Owner {
             }
         }
         true
+    }
+
+    pub(super) fn class(&self, shared: &Shared, expiry: Expiry, now: Now) -> usize {
+        let slabs_bytes =
+            SLABS_FOR_ALL_CLASSES * shared.slab_bytes * u64::from(shared.options.shards);
+        ttl_class(expiry, now, shared.pool.limit() < slabs_bytes)
     }
 
     /// Appends a record to the open slab of its queue and class, or as an extent. Returns `None` if
@@ -213,27 +227,27 @@ impl Owner {
             return self.append_extent(shared, draft, queue, bytes_max);
         }
         let class = self.class(shared, draft.expiry, now);
-        let id = match self.slabs.open(queue, class) {
-            Some(id) if self.slabs.get(id).filled + bytes as u64 <= shared.slab_bytes => id,
+        let id = match self.records.slabs.open(queue, class) {
+            Some(id) if self.records.slabs.get(id).filled + bytes as u64 <= shared.slab_bytes => id,
             _ => self.open_slab(shared, queue, class, bytes_max)?,
         };
-        let slab = self.slabs.get_mut(id);
+        let slab = self.records.slabs.get_mut(id);
         let offset = slab.start(shared.slab_bytes) + slab.filled;
         slab.filled += bytes as u64;
         slab.records += 1;
         slab.live += bytes as u64;
         slab.expiry.include(draft.expiry);
-        let logged_at = self.clock.logged_at(draft.version, draft.explicit_cas);
+        let logged_at = self.log.clock.logged_at(draft.version, draft.explicit_cas);
         slab.version_max = slab.version_max.max(logged_at);
         if draft.kind == RecordKind::Tombstone {
             slab.tombstone_bytes += bytes as u64;
         }
         if draft.token & (TOKEN_LATE | TOKEN_LOCK) != 0 {
             if draft.token & TOKEN_LATE != 0 {
-                slab.late_at = self.clock.latest();
+                slab.late_at = self.log.clock.latest();
             }
             if draft.token & TOKEN_LOCK != 0 {
-                self.count_lock(shared, draft);
+                self.records.count_lock(shared, draft);
             }
         }
         shared.arena.prefetch_record_ahead(offset, bytes as u64);
@@ -251,23 +265,11 @@ impl Owner {
             shared.pool.warm_up(&shared.arena);
         }
         let number = shared.pool.take_slab(&shared.arena, bytes_max)?;
-        if let Some(full) = self.slabs.open(queue, class) {
-            self.slabs.seal(queue, class);
+        if let Some(full) = self.records.slabs.open(queue, class) {
+            self.records.slabs.seal(queue, class);
             self.retire_if_dead(shared, full);
         }
-        Some(self.add_slab(shared, number, queue, class))
-    }
-
-    pub(super) fn add_slab(
-        &mut self,
-        shared: &Shared,
-        number: SlabNumber,
-        queue: Queue,
-        class: usize,
-    ) -> SlabId {
-        let id = self.slabs.add(number, queue, class);
-        shared.slab_ids.as_slice()[number.0 as usize].store(id.0 + 1, Ordering::Relaxed);
-        id
+        Some(self.records.add_slab(shared, number, queue, class))
     }
 
     #[inline(never)]
@@ -281,23 +283,23 @@ impl Owner {
         let bytes = draft.shape().total() as u64;
         let (heap, span) = match draft.received {
             Some(received) => {
-                self.heaps.take_received(shared, received.span);
+                self.records.heaps.take_received(shared, received.span);
                 (HeapKind::Shared, received.span)
             }
-            None => self.heaps.allocate(shared, bytes, bytes_max)?,
+            None => self.records.heaps.allocate(shared, bytes, bytes_max)?,
         };
-        let sequence = self.slabs.take_sequence();
+        let sequence = self.records.slabs.take_sequence();
         self.log.extent_bytes += bytes;
         let place = ((heap, span), bytes);
-        let id = self.extents.add(&shared.arena, place, (sequence, queue), draft.expiry);
+        let id = self.records.extents.add(&shared.arena, place, (sequence, queue), draft.expiry);
         if bytes > shared.medium_bytes_max {
-            self.evictor.note_large(sequence, bytes);
+            self.reclaimer.evictor.note_large(sequence, bytes);
         }
         if draft.token & TOKEN_LATE != 0 {
-            self.extents.get_mut(id).late_at = self.clock.latest();
+            self.records.extents.get_mut(id).late_at = self.log.clock.latest();
         }
         if draft.token & TOKEN_LOCK != 0 {
-            self.count_lock(shared, draft);
+            self.records.count_lock(shared, draft);
         }
         let reservation = Reservation { offset: span.record_offset(), bytes: bytes as usize };
         Some(publish(&shared.arena, reservation, draft))
@@ -310,7 +312,7 @@ impl Owner {
         let is_abridged = self.log.abridges(shared, view);
         if (is_abridged || self.may_be_restored(view))
             && view.kind() == RecordKind::Value
-            && !view.is_flushed(self.flushed(shared))
+            && !view.is_flushed(self.log.flushed(shared))
         {
             let token = if view.expiry().is_past(now) { TOKEN_EXPIRED } else { TOKEN_EVICTED };
             if is_abridged {
@@ -319,18 +321,15 @@ impl Owner {
             // It is new to the same followers as the record.
             let tombstone = Draft {
                 token: token | view.token() & TOKEN_LATE,
-                explicit_cas: self.clock.stamp_of(view.version(), view.explicit_cas()),
+                explicit_cas: self.log.clock.stamp_of(view.version(), view.explicit_cas()),
                 ..Draft::tombstone(view.version(), view.key(), now)
             };
             if self.has_room_for_tombstones(shared, tombstone.shape().total())
                 && let Some(location) =
                     self.append(shared, &tombstone, Queue::Small, now, shared.pool.hard_limit())
             {
-                let part = self.part(shared);
-                part.counters.bytes.add(tombstone.shape().total() as u64);
-                part.counters.tombstones.add(1);
-                self.index.replace(&part.index, place, location);
-                return self.mark_dead(shared, place.location);
+                let dead = self.records.replace(shared, place, NewRecord::of(&tombstone, location));
+                return self.bury(shared, dead);
             }
         }
         self.remove_key(shared, place);
@@ -365,56 +364,27 @@ impl Owner {
 
     /// Removes a key without logging the removal.
     pub(crate) fn drop_record(&mut self, shared: &Shared, place: Place) {
-        self.index.remove(&self.part(shared).index, place);
-        self.mark_dead(shared, place.location);
+        let dead = self.records.remove(shared, place);
+        self.bury(shared, dead);
     }
 
-    /// Marks a record as dead after its index entry is gone. Its length may be corrupted, so the
-    /// last record of a slab releases all remaining bytes.
-    pub(super) fn mark_dead(&mut self, shared: &Shared, location: Location) {
-        let view = RecordView::at(&shared.arena, location);
-        if view.is_lock() {
-            self.uncount_lock(shared, view);
+    /// Frees the memory of a dead record, unless followers need it.
+    #[inline(always)]
+    pub(super) fn bury(&mut self, shared: &Shared, dead: DeadRecord) {
+        if let Some(tombstone) = dead.tombstone.filter(|_| self.site.is_some()) {
+            self.keep_delete(shared, RecordView::at(&shared.arena, tombstone));
         }
-        let counters = &self.part(shared).counters;
-        if view.kind() == RecordKind::Tombstone {
-            counters.tombstones.lower(1);
-            if self.site.is_some() {
-                self.keep_delete(shared, view);
-            }
-        }
-        view.set_dead();
-        let id = match self.home_of(shared, location) {
-            Home::Slab(id) => id,
-            Home::Extent(id) => return self.mark_extent_dead(shared, id),
-        };
-        let slab = self.slabs.get_mut(id);
-        assert!(slab.records > 0, "a record is marked dead only once");
-        slab.records -= 1;
-        let bytes = if slab.records == 0 { slab.live } else { slab.live.min(view.total() as u64) };
-        slab.live -= bytes;
-        counters.bytes.sub(bytes);
-        if slab.live < slab.live_min {
-            self.slabs.rerank(id);
-        }
-        self.retire_if_dead(shared, id);
-    }
-
-    #[inline(never)]
-    fn mark_extent_dead(&mut self, shared: &Shared, id: ExtentId) {
-        let extent = self.extents.get(id);
-        self.part(shared).counters.bytes.sub(extent.bytes());
-        match extent.state {
-            ExtentState::Live => self.hold_or_retire(shared, Home::Extent(id)),
-            ExtentState::Damaged => self.extents.set_aside(id, ExtentState::Evacuated),
-            ExtentState::Evacuated | ExtentState::Held => panic!("a record is marked dead twice"),
+        match dead.emptied {
+            Some(Home::Slab(id)) => self.retire_if_dead(shared, id),
+            Some(extent) => self.hold_or_retire(shared, extent),
+            None => {}
         }
     }
 
     /// Retires a sealed slab without live records, unless a job is walking it or followers need it.
     #[inline]
     pub(super) fn retire_if_dead(&mut self, shared: &Shared, id: SlabId) {
-        let slab = self.slabs.get(id);
+        let slab = self.records.slabs.get(id);
         let in_job = self.reclaimer.job.as_ref().is_some_and(|job| job.id == id);
         if slab.state != SlabState::Sealed || slab.records != 0 || in_job {
             return;
@@ -424,17 +394,7 @@ impl Owner {
 
     /// Takes a slab or an extent without live records out of the log.
     pub(super) fn retire(&mut self, shared: &Shared, home: Home) {
-        self.forget(self.lost(home));
-        match home {
-            Home::Slab(id) => {
-                self.slabs.retire(id);
-                shared.pool.retire_slab();
-                self.retired.push(shared, RetiredBlock::Slab(id));
-            }
-            Home::Extent(id) => {
-                let extent = self.extents.remove(id);
-                self.heaps.retire(shared, extent.memory(), extent.bytes());
-            }
-        }
+        self.log.forget(self.lost(home));
+        self.records.retire(shared, home);
     }
 }

@@ -5,7 +5,7 @@
 //! several times, page faults would cost more than the writes, and a sweep afterwards would read
 //! each record again only to find that it came with the copy.
 
-use crate::index::{buckets_for, table_bytes};
+use crate::index::buckets_for;
 use crate::limits::GROWTH_STRIDE;
 use crate::marks::{CopyMark, Marks, SourceShard};
 use crate::record::HEADER_BYTES;
@@ -45,7 +45,8 @@ impl Shard {
     /// The mean length of the records in memory; zero without records.
     #[inline]
     pub fn mean_record_bytes(&self) -> u64 {
-        self.owner.part(&self.shared).counters.bytes.value() / self.owner.index.keys().max(1)
+        self.owner.part(&self.shared).counters.bytes.value()
+            / self.owner.records.index().keys().max(1)
     }
 
     /// Number of records that this shard lost without a delete: [`ShardStats::lost`].
@@ -83,17 +84,11 @@ impl Shard {
     /// Call it until it returns true. Each call moves up to about 6,000 keys.
     pub fn reserve(&mut self, keys: u64, now: Now) -> bool {
         let (owner, shared) = (&mut self.owner, &*self.shared);
-        let index = &owner.part(shared).index;
-        if !owner.index.is_growing(index) {
-            let keys = owner.keys_in_memory(keys);
-            let buckets = shared.buckets_for(owner.index.keys().saturating_add(keys));
-            let is_large_enough =
-                owner.index.buckets(index) >= buckets || !owner.index.can_grow(index);
-            if is_large_enough || owner.index.start_growth_to(index, buckets).is_err() {
-                return true;
-            }
+        let keys = owner.records.index().keys().saturating_add(owner.keys_in_memory(keys));
+        if !owner.records.grow_to(shared, shared.buckets_for(keys)) {
+            return true;
         }
-        owner.recycle(shared);
+        owner.records.recycle(shared);
         // If no memory can be freed for a larger index, use the present one.
         !owner.grow_index(shared, GROWTH_STRIDE, now)
             && owner.relieve(shared, now, RECLAIMED_PER_CALL, false) != Relief::Progress
@@ -152,24 +147,11 @@ impl Owner {
         if self.flash.is_some() { 0 } else { keys }
     }
 
-    /// Switches to a table for `keys` keys, if the present one is small enough to be moved at once
-    /// and there is memory. Otherwise the index grows with its keys as usual.
+    /// Sizes a small index for `keys` keys. Any other grows with its keys as usual.
     fn reserve_index(&mut self, shared: &Shared, keys: u64) {
-        let index = &self.part(shared).index;
         let keys = self.keys_in_memory(keys);
         let buckets = shared.buckets_for(keys.saturating_add(keys / RESERVED_SHARE));
-        let (present, bytes) = (self.index.buckets(index), table_bytes(buckets));
-        let is_worth_it =
-            present < buckets && present <= GROWTH_STRIDE && self.index.can_grow(index);
-        if !is_worth_it || !shared.pool.charge(bytes, shared.pool.used() + shared.pool.left() / 2) {
-            return;
-        }
-        if self.index.start_growth_to(index, buckets).is_ok() {
-            self.index.grant(index);
-            index.populate();
-        } else {
-            shared.pool.release_table(bytes);
-        }
+        self.records.reserve_index(shared, buckets);
     }
 }
 

@@ -118,7 +118,7 @@ impl Shard {
     /// The version of the latest clear. A follower with a lower position that connects now needs a
     /// full copy, because it may have records that were cleared.
     pub fn cleared(&self) -> Version {
-        self.owner.clears.latest
+        self.owner.log.clears.latest
     }
 }
 
@@ -131,26 +131,26 @@ impl Owner {
         part: SourceShard,
         version: Option<Version>,
     ) {
-        let version = version.unwrap_or_else(|| self.clock.next(0));
-        self.clock.observe(version);
+        let version = version.unwrap_or_else(|| self.log.clock.next(0));
+        self.log.clock.observe(version);
         let clear = SlotClear { slots, version };
         let followed = self.log.followed.unwrap_or(version);
-        let log = LogOrder { slabs: &self.slabs, extents: &self.extents };
-        if !self.clears.add(clear, part, log, followed) {
-            self.invalidate_positions();
+        let log = LogOrder { slabs: &self.records.slabs, extents: &self.records.extents };
+        if !self.log.clears.add(clear, part, log, followed) {
+            self.log.invalidate_positions();
         }
     }
 
     /// Whether a dead record was written before its slot was cleared. Such records stay in the log
     /// until their slab is reused.
     pub(crate) fn was_cleared(&self, shared: &Shared, view: RecordView<'_>) -> bool {
-        if self.clears.recent.is_empty() {
+        if self.log.clears.recent.is_empty() {
             return false;
         }
-        let home = self.log_order().get(self.home_of(shared, view.location()));
+        let home = self.records.log_order().get(self.records.home_of(shared, view.location()));
         let offset = view.location().offset() - home.start;
         let (slot, key) = (view.hash().slot(), view.key());
-        self.clears.recent.iter().any(|cleared| {
+        self.log.clears.recent.iter().any(|cleared| {
             cleared.clear.slots.has(slot)
                 && cleared.log_end.is_after(home.sequence, offset)
                 && cleared.part.filter()(key)

@@ -11,8 +11,8 @@
 
 use crate::extent::{ExtentId, ExtentState, Extents};
 use crate::heap::{Heap, HeapKind, Span, TAG_BYTES};
-use crate::memory::{Reservation, page_bytes};
-use crate::record::{CREDIT_OF_A_STORE, RecordKind, RecordView, publish};
+use crate::memory::page_bytes;
+use crate::record::{CREDIT_OF_A_STORE, RecordKind, RecordView};
 use crate::shard::Owner;
 use crate::shared::Shared;
 use crate::time::Now;
@@ -143,33 +143,36 @@ impl Owner {
         kind: HeapKind,
         now: Now,
     ) -> bool {
-        let before = self.compactor.work;
-        let is_joined = self.compactor.allowance > 0 && self.compact(shared, kind, now);
-        self.compactor.allowance -= price * (self.compactor.work - before) as i64;
+        let before = self.reclaimer.compactor.work;
+        let is_joined = self.reclaimer.compactor.allowance > 0 && self.compact(shared, kind, now);
+        self.reclaimer.compactor.allowance -=
+            price * (self.reclaimer.compactor.work - before) as i64;
         is_joined
     }
 
     /// Clears a window of a heap, which becomes one hole when all readers have ended their turns.
     /// Returns false if none was found, or if there is no memory for its records.
     pub(super) fn compact(&mut self, shared: &Shared, kind: HeapKind, now: Now) -> bool {
-        let is_full = shared.pool.left() + self.heaps.usage(kind).free
+        let is_full = shared.pool.left() + self.records.heaps.usage(kind).free
             < shared.pool.reserve_bytes() + self.bytes_held() / FULL_SHARE;
         // Flash must get the chance to keep a record, which may mean waiting for the disk.
         let may_evict = is_full && shared.options.evictions && self.flash.is_none();
         let search = WindowSearch {
             shared,
-            extents: &self.extents,
+            extents: &self.records.extents,
             bytes: self
+                .records
                 .heaps
                 .useful_bytes(kind)
                 .min(MOVED_BYTES_MAX)
                 .max(shared.release_bytes_min()),
-            evicted_age: may_evict.then(|| self.extents.middle_ages(self.slabs.next_sequence())),
-            next_sequence: self.slabs.next_sequence(),
+            evicted_age: may_evict
+                .then(|| self.records.extents.middle_ages(self.records.slabs.next_sequence())),
+            next_sequence: self.records.slabs.next_sequence(),
         };
-        let mut pieces = std::mem::take(&mut self.compactor.pieces);
+        let mut pieces = std::mem::take(&mut self.reclaimer.compactor.pieces);
         // The holes are claimed first, so that no record is moved into the window.
-        self.heaps.with(shared, kind, |heap| {
+        self.records.heaps.with(shared, kind, |heap| {
             let Some(first) = search.best(heap) else { return };
             search.walk(heap, first, |piece, _| pieces.push(piece));
             pieces.retain(|piece| match piece {
@@ -178,34 +181,25 @@ impl Owner {
             });
         });
         self.reclaimer.steps += 1;
-        self.compactor.work += (CANDIDATES * pieces.len().max(1)) as u64 * VISIT_BYTES;
+        self.reclaimer.compactor.work += (CANDIDATES * pieces.len().max(1)) as u64 * VISIT_BYTES;
         let mut is_cleared = !pieces.is_empty();
         for piece in pieces.drain(..) {
             match piece {
-                Piece::Hole(hole) => self.heaps.retire_span(kind, hole),
+                Piece::Hole(hole) => self.records.heaps.retire_span(kind, hole),
                 Piece::Moved(id) => is_cleared = is_cleared && self.move_extent(shared, id),
                 Piece::Evicted(id) => self.evict_extent(shared, id, now, true),
             }
         }
-        self.compactor.pieces = pieces;
+        self.reclaimer.compactor.pieces = pieces;
         is_cleared
     }
 
-    /// Copies a record to another extent. It keeps its place in the log and in its queue, and its
-    /// checksum: a new one would hide corruption.
     fn move_extent(&mut self, shared: &Shared, id: ExtentId) -> bool {
         let Some((view, place)) = self.find_extent(shared, id) else { return false };
-        let (old, bytes) = (self.extents.get(id).memory(), self.extents.get(id).bytes());
-        let draft = view.exact_draft();
-        let Some(new) = self.heaps.allocate(shared, bytes, shared.pool.hard_limit()) else {
+        if !self.records.relocate_extent(shared, id, place) {
             return false;
-        };
-        let reservation = Reservation { offset: new.1.record_offset(), bytes: bytes as usize };
-        let location = publish(&shared.arena, reservation, &draft);
-        self.extents.move_to(&shared.arena, id, new);
-        self.index.replace(&self.part(shared).index, place, location);
-        self.heaps.retire(shared, old, bytes);
-        self.compactor.work += bytes;
+        }
+        self.reclaimer.compactor.work += view.total() as u64;
         self.part(shared).counters.records_moved.add(1);
         true
     }

@@ -79,11 +79,11 @@ impl Owner {
     #[cold]
     pub(crate) fn mark_corrupt(&mut self, shared: &Shared, home: Home, offset: u64) {
         let is_held = match home {
-            Home::Slab(id) => match self.slabs.get(id).state {
+            Home::Slab(id) => match self.records.slabs.get(id).state {
                 SlabState::Damaged | SlabState::Retired => return,
                 state => state == SlabState::Held,
             },
-            Home::Extent(id) => match self.extents.get(id).state {
+            Home::Extent(id) => match self.records.extents.get(id).state {
                 ExtentState::Damaged | ExtentState::Evacuated => return,
                 state => state == ExtentState::Held,
             },
@@ -95,8 +95,8 @@ impl Owner {
             // Its records are no longer reliable for followers, and retiring it invalidates their
             // positions.
             _ if is_held => return self.force_retire(shared, home),
-            Home::Slab(id) => self.slabs.discard(id),
-            Home::Extent(id) => self.extents.set_aside(id, ExtentState::Damaged),
+            Home::Slab(id) => self.records.slabs.discard(id),
+            Home::Extent(id) => self.records.extents.set_aside(id, ExtentState::Damaged),
         }
         self.damage.slabs.push(home);
     }
@@ -104,7 +104,7 @@ impl Owner {
     /// Like [`Owner::mark_corrupt`], for the home of a record.
     #[cold]
     pub(crate) fn mark_corrupt_at(&mut self, shared: &Shared, location: Location) {
-        self.mark_corrupt(shared, self.home_of(shared, location), location.offset());
+        self.mark_corrupt(shared, self.records.home_of(shared, location), location.offset());
     }
 
     /// The record at a location, unless its lengths are impossible there.
@@ -113,7 +113,7 @@ impl Owner {
         shared: &'s Shared,
         location: Location,
     ) -> Option<RecordView<'s>> {
-        let home = self.log_order().get(self.home_of(shared, location));
+        let home = self.records.log_order().get(self.records.home_of(shared, location));
         let end = home.start + home.filled;
         let view = RecordView::at(&shared.arena, location);
         view.is_plausible(end - location.offset()).then_some(view)
@@ -161,7 +161,7 @@ impl Owner {
         let is_inside =
             |location: Location| slabs.iter().any(|(_, bytes)| bytes.contains(&location.offset()));
         let mut entries = Vec::new();
-        let is_done = self.index.scan_step(index, scan, is_inside, &mut entries);
+        let is_done = self.records.index().scan_step(index, scan, is_inside, &mut entries);
         for entry in entries {
             self.move_or_remove(shared, &entry, now);
         }
@@ -180,20 +180,19 @@ impl Owner {
         }
         let count = self.damage.slabs.len().min(DAMAGED_SLABS_PER_PASS);
         let with_bytes = |home: Home| {
-            let part = self.log_order().get(home);
+            let part = self.records.log_order().get(home);
             (home, part.start..part.start + part.filled)
         };
         let slabs = self.damage.slabs.iter().take(count).copied().map(with_bytes).collect();
         self.damage.slabs.drain(..count);
-        Some(Evacuation { scan: self.index.start_scan(&self.part(shared).index), slabs })
+        Some(Evacuation { scan: self.records.index().start_scan(&self.part(shared).index), slabs })
     }
 
     /// Copies a live record out of a corrupted slab, or removes it.
     fn move_or_remove(&mut self, shared: &Shared, entry: &IndexEntry, now: Now) {
-        let index = &self.part(shared).index;
         // If a lookup of the record's key does not find this entry, the key is corrupted.
         let found = self.plausible_record(shared, entry.location).and_then(|view| {
-            Some((view, self.index.find(index, view.hash(), |other| other == entry.location)?))
+            Some((view, self.records.place_of(shared, view.hash(), entry.location)?))
         });
         let Some((view, place)) = found else { return self.remove_unreadable(shared, entry) };
         if !view.is_intact() {
@@ -204,7 +203,7 @@ impl Owner {
             return self.report_lost(shared, entry.location, lost);
         }
         if matches!(
-            state(view, self.flushed(shared), now),
+            state(view, self.log.flushed(shared), now),
             RecordState::Expired | RecordState::Flushed
         ) {
             self.remember_removal(shared, view.hash(), view, now);
@@ -219,11 +218,11 @@ impl Owner {
     /// Removes an index entry whose record has a corrupted key.
     pub(super) fn remove_unreadable(&mut self, shared: &Shared, entry: &IndexEntry) {
         let index = &self.part(shared).index;
-        let trace = self.index.trace(index, entry);
-        self.index.remove_entry(index, entry);
-        self.mark_dead(shared, entry.location);
+        let trace = self.records.index().trace(index, entry);
+        let dead = self.records.remove_entry(shared, entry);
+        self.bury(shared, dead);
         // Followers with an older record of that key would not learn of the loss otherwise.
-        self.invalidate_positions();
+        self.log.invalidate_positions();
         self.removals.note_unknown_key();
         self.report_lost(shared, entry.location, LostRecord { key: None, trace });
     }
@@ -232,25 +231,14 @@ impl Owner {
         self.part(shared).counters.damaged.add(1);
         if self.damage.found.len() >= DAMAGED_MAX {
             // This loss will not be reported, so followers would not learn of it.
-            self.invalidate_positions();
+            self.log.invalidate_positions();
         }
         self.note_damage(CorruptionReport { offset: location.offset(), lost: Some(lost) });
     }
 
     /// Retires an emptied slab. Changes in it that followers have not read are lost.
     fn retire_evacuated(&mut self, shared: &Shared, home: Home) {
-        let (keys, bytes) = match home {
-            Home::Slab(id) => {
-                let slab = self.slabs.get_mut(id);
-                (std::mem::take(&mut slab.records), std::mem::take(&mut slab.live))
-            }
-            Home::Extent(id) if self.extents.get(id).state == ExtentState::Damaged => {
-                (1, self.extents.get(id).bytes())
-            }
-            Home::Extent(_) => (0, 0),
-        };
-        self.index.subtract_keys(u64::from(keys));
-        self.part(shared).counters.bytes.sub(bytes);
+        self.records.write_off(shared, home);
         self.retire(shared, home);
     }
 }

@@ -55,7 +55,7 @@ impl Owner {
             return;
         }
         // The tombstone of an eviction does not count, because peers keep their record despite it.
-        let has_entry = self.find(shared, write.hash, write.key).is_some_and(|place| {
+        let has_entry = self.records.find(shared, write.hash, write.key).is_some_and(|place| {
             let view = RecordView::at(&shared.arena, place.location);
             view.kind() != RecordKind::Tombstone || tombstone_cause(view.token()) != TOKEN_EVICTED
         });
@@ -69,14 +69,14 @@ impl Owner {
     /// tombstone is logged but not indexed. `token` is the cause that the tombstone records.
     pub(super) fn remove(&mut self, shared: &Shared, write: &Write<'_>, token: u8, now: Now) {
         if !shared.options.log_changes {
-            self.untrack(Version::last_of(now.unix_millis));
+            self.log.untrack(Version::last_of(now.unix_millis));
             return self.remove_if_present(shared, write, token, now);
         }
         // A follower may not have seen a client's delete yet.
         let hides_delete =
             tombstone_cause(token) != TOKEN_DELETED && self.is_deleted(shared, write);
         let token = if hides_delete { TOKEN_DELETED } else { token };
-        let version = self.clock.next(now.unix_millis);
+        let version = self.log.clock.next(now.unix_millis);
         let tombstone = Draft { token, ..Draft::tombstone(version, write.key, now) };
         let bytes = tombstone.shape().total();
         let mut has_room = self.make_room(shared, bytes, tombstone.expiry, now).is_ok();
@@ -88,7 +88,7 @@ impl Owner {
         let may_fit = has_room || shared.options.evictions;
         if !may_fit || self.put(shared, write.hash, &tombstone, now).is_err() {
             self.remove_if_present(shared, write, token, now);
-            self.untrack(tombstone.version);
+            self.log.untrack(tombstone.version);
             let token = token | TOKEN_LOST | TOKEN_REPLACED;
             self.append_dead(shared, &Draft { token, mark: DEAD_MARK, ..tombstone }, version, now);
         }
@@ -96,14 +96,14 @@ impl Owner {
 
     /// Whether the key has the tombstone of a client's delete.
     fn is_deleted(&self, shared: &Shared, write: &Write<'_>) -> bool {
-        self.find(shared, write.hash, write.key).is_some_and(|place| {
+        self.records.find(shared, write.hash, write.key).is_some_and(|place| {
             let view = RecordView::at(&shared.arena, place.location);
             view.kind() == RecordKind::Tombstone && tombstone_cause(view.token()) == TOKEN_DELETED
         })
     }
 
     fn remove_if_present(&mut self, shared: &Shared, write: &Write<'_>, token: u8, now: Now) {
-        let Some(place) = self.find(shared, write.hash, write.key) else { return };
+        let Some(place) = self.records.find(shared, write.hash, write.key) else { return };
         self.note_removal(write.hash, RemovalReason::of_token(token), Some(now.wall));
         match shared.options.log_changes {
             // Followers receive the tombstone, so the log need not keep the record for them.
@@ -126,7 +126,7 @@ impl Owner {
         let room = |view: RecordView<'_>| view.total() + 16;
         // Other sites cannot tell from the replacement that a client has deleted the value.
         if self.site.is_some() {
-            let tombstone = Draft::tombstone(self.clock.next(now.unix_millis), write.key, now);
+            let tombstone = Draft::tombstone(self.log.clock.next(now.unix_millis), write.key, now);
             if self.log_delete(shared, &tombstone, Version::ZERO, now) == InstallOutcome::TryAgain {
                 return Outcome::bare(Status::TryAgain);
             }
@@ -160,8 +160,12 @@ impl Owner {
         now: Now,
     ) -> Draft<'s> {
         let view = RecordView::at(&shared.arena, place.location);
-        let mut replacement =
-            Draft { version: self.clock.next(now.unix_millis), expiry, mark: 0, ..view.draft() };
+        let mut replacement = Draft {
+            version: self.log.clock.next(now.unix_millis),
+            expiry,
+            mark: 0,
+            ..view.draft()
+        };
         replacement.explicit_cas = delete.explicit_cas;
         if delete.clear {
             replacement.flags = delete.flags;

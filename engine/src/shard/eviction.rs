@@ -17,14 +17,14 @@ impl Owner {
     /// does not count.
     pub(super) fn evict_extent(&mut self, shared: &Shared, id: ExtentId, now: Now, force: bool) {
         let Some((view, place)) = self.find_extent(shared, id) else { return };
-        let (hash, queue) = (view.hash(), self.extents.get(id).queue);
+        let (hash, queue) = (view.hash(), self.records.extents.get(id).queue);
         if self.remove_if_expired(shared, hash, place, now) {
             return;
         }
         let tally = self.evict_or_keep(shared, (hash, place), queue, now, force);
-        self.extents.prefetch_oldest(&shared.arena, queue);
-        let queues = Queues { slabs: &mut self.slabs, extents: &mut self.extents };
-        self.evictor.count_extent(queues, queue, tally);
+        self.records.extents.prefetch_oldest(&shared.arena, queue);
+        let queues = Queues { slabs: &mut self.records.slabs, extents: &mut self.records.extents };
+        self.reclaimer.evictor.count_extent(queues, queue, tally);
     }
 
     /// Evicts a record at the end of the small or the main queue, or moves it to the main queue if
@@ -40,12 +40,12 @@ impl Owner {
     ) -> Tally {
         let view = RecordView::at(&shared.arena, place.location);
         let bytes = view.total() as u64;
-        let price = self.evictor.prices.price(bytes);
+        let price = self.reclaimer.evictor.prices.price(bytes);
         let kept_access = match force {
             _ if view.is_held_lock() => Some(view.access()),
             true => None,
             false if self.is_tombstone_needed(shared, view) => Some(view.access()),
-            false => self.evictor.charge(view, price, queue),
+            false => self.reclaimer.evictor.charge(view, price, queue),
         };
         if let Some(access) = kept_access {
             let is_in_use = view.credit() > CREDIT_OF_A_STORE + CREDIT_OF_AN_ACCESS;
@@ -56,8 +56,8 @@ impl Owner {
             Some(Demotion::Done) => {}
             Some(Demotion::Kept) => self.relocate(shared, place, Queue::Main, view.access(), now),
             Some(Demotion::Refused) | None => {
-                self.evictor.balance.count_eviction(queue);
-                self.index.remember_ghost(&self.part(shared).index, hash, queue);
+                self.reclaimer.evictor.balance.count_eviction(queue);
+                self.records.index().remember_ghost(&self.part(shared).index, hash, queue);
                 self.evict_record(shared, hash, place, now);
             }
         }

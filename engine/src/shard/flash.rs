@@ -14,6 +14,7 @@ use crate::record::{
     CREDIT_OF_A_STORE, CREDIT_OF_AN_ACCESS, Draft, Location, RecordKind, RecordView, TOKEN_LATE,
     TOKEN_LOADED, with_credit,
 };
+use crate::shard::records::NewRecord;
 use crate::shard::{Owner, RemovalReason, Shard};
 use crate::shared::{Shared, Shortage};
 use crate::slab::Queue;
@@ -75,7 +76,7 @@ impl Shard {
     /// of each turn. Returns whether work is left that does not wait for the disk.
     pub fn poll_flash(&mut self, now: Now) -> bool {
         let (owner, shared) = (&mut self.owner, &*self.shared);
-        let flushed = owner.flushed(shared);
+        let flushed = owner.log.flushed(shared);
         let Some(flash) = &mut owner.flash else { return false };
         let last_poll = std::mem::replace(&mut flash.polled, now);
         if flash.started_millis == 0 {
@@ -160,13 +161,14 @@ impl Shard {
         let (mut next, mut found) = (Some(Order(0)), Vec::new());
         while let Some(from) = next {
             let hash = |at| view(at).hash();
-            next = owner.index.visit_home(index, from, |_| true, hash, |at| found.push(at));
+            next =
+                owner.records.index().visit_home(index, from, |_| true, hash, |at| found.push(at));
         }
         for location in found {
             let hash = view(location).hash();
-            if state(view(location), owner.flushed(shared), now) == RecordState::Alive
+            if state(view(location), owner.log.flushed(shared), now) == RecordState::Alive
                 && owner.admission(shared, view(location), hash, now) == Some(Admission::Ready)
-                && let Some(place) = owner.index.find(index, hash, |other| other == location)
+                && let Some(place) = owner.records.place_of(shared, hash, location)
             {
                 owner.demote(shared, hash, (place, false), now);
             }
@@ -250,7 +252,7 @@ impl Owner {
     pub(super) fn awaits_flash(&mut self, shared: &Shared, location: Location, now: Now) -> bool {
         let view = RecordView::at(&shared.arena, location);
         !view.is_dead()
-            && state(view, self.flushed(shared), now) == RecordState::Alive
+            && state(view, self.log.flushed(shared), now) == RecordState::Alive
             && self.admission(shared, view, view.hash(), now) == Some(Admission::Later)
     }
 
@@ -336,9 +338,8 @@ impl Owner {
         let bytes = draft.shape().total() as u64;
         let location = self.append(shared, &draft, queue, now, shared.limit_for_writes());
         let location = location.ok_or_else(|| shared.shortage(bytes))?;
-        self.part(shared).counters.bytes.add(bytes);
         self.hold_for_copies(shared, location);
-        self.insert(shared, view.hash(), location, now).map(|()| true)
+        self.insert(shared, view.hash(), NewRecord::of(&draft, location), now).map(|()| true)
     }
 
     /// Keeps a record with an old version in the log until full copies have read it there. It may
@@ -346,8 +347,8 @@ impl Owner {
     #[inline(never)]
     pub(super) fn hold_for_copies(&mut self, shared: &Shared, location: Location) {
         if self.flash.as_ref().is_some_and(|flash| Arc::strong_count(&flash.copies) > 1) {
-            let version = self.clock.next(0);
-            self.raise_lost(self.home_of(shared, location), version);
+            let version = self.log.clock.next(0);
+            self.raise_lost(self.records.home_of(shared, location), version);
         }
     }
 
@@ -366,7 +367,7 @@ impl Owner {
         let (losses, counters) = (flash.tier.take_losses(), &self.part(shared).counters);
         counters.lost_on_flash.add(losses.evicted);
         counters.reclaimed.add(losses.reclaimed);
-        self.untrack(losses.version);
+        self.log.untrack(losses.version);
         let bytes = flash.tier.index_bytes();
         let before = std::mem::replace(&mut flash.charged, bytes);
         shared.pool.add_table(bytes.saturating_sub(before));

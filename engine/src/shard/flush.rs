@@ -8,7 +8,8 @@
 
 use std::sync::atomic::Ordering;
 
-use crate::shard::{Owner, Shard};
+use crate::shard::Shard;
+use crate::shard::shard_log::ShardLog;
 use crate::shared::Shared;
 use crate::time::{Expiry, Now, Seconds};
 use crate::version::Version;
@@ -27,7 +28,7 @@ impl Shard {
     /// Sets whether this node is a replica. A replica leaves a delayed flush to its primary: a
     /// version issued here could hide later writes of the primary.
     pub fn set_replica(&mut self, is_replica: bool) {
-        self.owner.flushes.is_replica = is_replica;
+        self.owner.log.flushes.is_replica = is_replica;
     }
 
     /// Makes the next flush of this shard delete everything up to exactly `version`, as agreed with
@@ -36,10 +37,10 @@ impl Shard {
     ///
     /// Errors: this node has a version above `version`. The error is its latest version.
     pub fn agree_on_flush(&mut self, version: Version) -> Result<(), Version> {
-        self.owner.observe_all(&self.shared);
-        let latest = self.owner.clock.latest();
-        self.owner.flushes.agreed = (latest <= version).then_some(version);
-        self.owner.flushes.agreed.map(drop).ok_or(latest)
+        self.owner.log.observe_all(&self.shared);
+        let latest = self.owner.log.clock.latest();
+        self.owner.log.flushes.agreed = (latest <= version).then_some(version);
+        self.owner.log.flushes.agreed.map(drop).ok_or(latest)
     }
 
     /// The time of the pending flush, if there is one.
@@ -48,10 +49,10 @@ impl Shard {
     }
 }
 
-impl Owner {
+impl ShardLog {
     /// Flushes every write that any shard has answered before this call returns, because its
     /// version is published by then. Writes after this call are not flushed, on any shard (see
-    /// [`Owner::observe_flush`]).
+    /// [`ShardLog::observe_flush`]).
     pub(super) fn flush(&mut self, shared: &Shared, at: Option<Seconds>, now: Now) -> Outcome {
         self.observe_all(shared);
         let agreed = self.flushes.agreed.take().filter(|agreed| *agreed >= self.clock.latest());

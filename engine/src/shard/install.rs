@@ -9,6 +9,7 @@ mod mode;
 use std::cmp::Ordering;
 use std::sync::atomic::Ordering::Relaxed;
 
+use crate::flash::Purpose;
 use crate::hash::KeyHash;
 use crate::index::Place;
 use crate::limits::TOMBSTONE_SECONDS;
@@ -18,7 +19,7 @@ use crate::record::{
     TOKEN_LOCK, TOKEN_RESTORED, is_flushed, parse, parse_without_checksum, stored_access,
     token_after_expiry,
 };
-use crate::shard::{Owner, RemovalReason, Shard};
+use crate::shard::{Changed, Owner, RemovalReason, Shard};
 use crate::shared::{Shared, Shortage};
 use crate::time::{Expiry, Now};
 use crate::version::Version;
@@ -109,25 +110,41 @@ impl Shard {
                 mode.expiry(draft.expiry, now)
             }
         };
-        if owner.flash.is_some() && !owner.begin_install(shared, &draft, mode, now) {
-            return Ok((InstallOutcome::TryAgain, total));
-        }
-        let changes = owner.log.changes;
-        let installed = match draft.kind {
-            RecordKind::Flush => owner.install_flush(shared, &draft, mode)?,
-            RecordKind::Touch => owner.install_touch(shared, &draft, mode, now)?,
-            RecordKind::Value | RecordKind::Tombstone => {
-                owner.install_value(shared, &draft, mode, now)
-            }
-        };
-        if owner.flash.is_some() {
-            owner.end_change(shared, installed != InstallOutcome::TryAgain);
-        }
+        Ok((self.install_converted(&draft, mode, now)?, total))
+    }
+
+    /// Installs a record whose times are those of this node's clocks.
+    #[inline(always)]
+    fn install_converted(
+        &mut self,
+        draft: &Draft<'_>,
+        mode: InstallMode,
+        now: Now,
+    ) -> Result<InstallOutcome, RecordError> {
+        let (changes, id, shards) = (self.changes(), self.id(), self.shards());
+        let is_own = |hash: &KeyHash| draft.kind != RecordKind::Flush && hash.shard(shards) == id;
+        let changed = self.change(
+            || Some(KeyHash::of(draft.key)).filter(is_own),
+            |owner, _, place| owner.must_compare(place, draft, mode, now),
+            |owner, shared| match draft.kind {
+                RecordKind::Flush => owner.install_flush(shared, draft, mode),
+                RecordKind::Touch => owner.install_touch(shared, draft, mode, now),
+                RecordKind::Value | RecordKind::Tombstone => {
+                    Ok(owner.install_value(shared, draft, mode, now))
+                }
+            },
+            |installed| installed.is_ok_and(|it| it != InstallOutcome::TryAgain),
+        );
         if let Some(mark) = mode.copy {
-            owner.note_copied(mark, changes);
+            self.owner.note_copied(mark, changes);
         }
-        owner.publish_latest(shared);
-        Ok((installed, total))
+        match changed {
+            Changed::InMemory(installed) | Changed::OnFlash(installed) => installed,
+            Changed::Unread(place) => {
+                self.owner.load(place, Purpose::Command);
+                Ok(InstallOutcome::TryAgain)
+            }
+        }
     }
 }
 
@@ -147,8 +164,8 @@ impl Owner {
         if draft.kind == RecordKind::Tombstone && !mode.is_backup {
             self.note_received_tombstone(shared, draft);
         }
-        self.clock.observe(draft.version);
-        if is_flushed(draft.version, || draft.token, self.flushed(shared)) {
+        self.log.clock.observe(draft.version);
+        if is_flushed(draft.version, || draft.token, self.log.flushed(shared)) {
             return match self.site.is_some() && !mode.is_backup {
                 true => self.log_delete(shared, draft, mode.known, now),
                 false => InstallOutcome::Older,
@@ -156,7 +173,7 @@ impl Owner {
         }
         let stamp = draft.explicit_cas.map(|_| self.observe_stamp(shared, draft, mode.known, now));
         let logged_at = stamp.unwrap_or(draft.version);
-        let found = self.find(shared, hash, draft.key);
+        let found = self.records.find(shared, hash, draft.key);
         if let Some(place) = found {
             let view = RecordView::at(&shared.arena, place.location);
             let is_restored = view.token() & TOKEN_RESTORED != 0;
@@ -186,7 +203,7 @@ impl Owner {
         }
         let draft = &Draft {
             token: draft.token
-                | self.log.late_token(logged_at, mode.known, &mut self.clock)
+                | self.log.late_token(logged_at, mode.known)
                 | if mode.is_backup { TOKEN_RESTORED } else { 0 },
             mark: mode.copy.map_or(0, |mark| mark.0),
             ..*draft
@@ -213,7 +230,7 @@ impl Owner {
     ) -> InstallOutcome {
         let room = self.make_room(shared, draft.shape().total(), draft.expiry, now);
         // Making room can move or remove the key's record, but it adds no key.
-        let present = found.and_then(|_| self.find(shared, hash, draft.key));
+        let present = found.and_then(|_| self.records.find(shared, hash, draft.key));
         let stored = room.and_then(|()| self.put_over(shared, hash, draft, present, now));
         // The sender had room for the record, and has told its client so. Its layout differs from
         // this node's, and the overdraft makes up for that.
@@ -223,15 +240,15 @@ impl Owner {
             Err(Shortage::Temporary) => return InstallOutcome::TryAgain,
             Err(Shortage::Permanent) => {}
         }
-        if let Some(place) = self.find(shared, hash, draft.key) {
+        if let Some(place) = self.records.find(shared, hash, draft.key) {
             self.remove_key(shared, place);
         }
         let reason =
             RemovalReason::of_tombstone(draft.kind, draft.token).unwrap_or(RemovalReason::NoRoom);
         self.note_removal(hash, reason, Some(now.wall));
-        self.forget(self.clock.logged_at(draft.version, draft.explicit_cas));
+        self.log.forget(self.log.clock.logged_at(draft.version, draft.explicit_cas));
         if self.site.is_some() {
-            self.untrack(draft.version);
+            self.log.untrack(draft.version);
         }
         if draft.kind == RecordKind::Tombstone {
             return InstallOutcome::Applied;
@@ -250,11 +267,11 @@ impl Owner {
         draft: &Draft<'_>,
         now: Now,
     ) -> InstallOutcome {
-        let present = self.find(shared, hash, draft.key);
+        let present = self.records.find(shared, hash, draft.key);
         let is_recent = !draft.expiry.is_past(now.minus(TOMBSTONE_SECONDS));
         if shared.options.log_changes && (present.is_some() || is_recent) {
             let (token, mark) = (token_after_expiry(draft.kind, draft.token), draft.mark);
-            let explicit_cas = self.clock.stamp_of(draft.version, draft.explicit_cas);
+            let explicit_cas = self.log.clock.stamp_of(draft.version, draft.explicit_cas);
             let tombstone = Draft {
                 token,
                 mark,
@@ -291,8 +308,8 @@ impl Owner {
         if home != self.shard_id() {
             return Ok(InstallOutcome::WrongShard(home));
         }
-        self.clock.observe(draft.version);
-        let place = self.find(shared, hash, draft.key);
+        self.log.clock.observe(draft.version);
+        let place = self.records.find(shared, hash, draft.key);
         let view = place.map(|place| RecordView::at(&shared.arena, place.location));
         let is_client_write =
             |view: RecordView<'_>| mode.is_backup && view.token() & TOKEN_RESTORED == 0;
@@ -328,7 +345,7 @@ impl Owner {
             return InstallOutcome::Older;
         }
         view.set_expiry(expiry);
-        self.widen_expiry(self.home_of(shared, view.location()), expiry);
+        self.widen_expiry(self.records.home_of(shared, view.location()), expiry);
         self.forward_touch(shared, key, change, now);
         InstallOutcome::Applied
     }
@@ -357,14 +374,16 @@ impl Owner {
         if version > draft.version {
             return Err(RecordError::Version(version.0));
         }
-        self.clock.observe(draft.version);
+        self.log.clock.observe(draft.version);
         // A backup's delayed flush is part of its records' expiry times, and must not delete newer
         // records of this node.
-        if draft.expiry != Expiry::NEVER && !mode.is_backup && draft.version > self.flushed(shared)
+        if draft.expiry != Expiry::NEVER
+            && !mode.is_backup
+            && draft.version > self.log.flushed(shared)
         {
             shared.pending_flush.request(draft.version, draft.expiry);
         }
-        Ok(if self.raise_flushed(shared, version) {
+        Ok(if self.log.raise_flushed(shared, version) {
             InstallOutcome::Applied
         } else {
             InstallOutcome::Older

@@ -19,6 +19,7 @@ use crate::record::{
 };
 use crate::shard::install::{InstallMode, InstallOutcome};
 use crate::shard::price::Prices;
+use crate::shard::records::NewRecord;
 use crate::shard::{Owner, Shard};
 use crate::shared::Shared;
 use crate::time::{Expiry, Now, Seconds};
@@ -53,10 +54,10 @@ impl Shard {
         now: Now,
     ) -> Result<LoadSummary, LoadRefusal> {
         let (owner, shared) = (&mut self.owner, &*self.shared);
-        owner.clock.observe(saved.position.max(saved.flushed));
-        owner.raise_flushed(shared, saved.flushed);
+        owner.log.clock.observe(saved.position.max(saved.flushed));
+        owner.log.raise_flushed(shared, saved.flushed);
         owner.continue_flush(shared, saved.flush_at);
-        owner.evictor.prices = Prices::from_words(saved.prices);
+        owner.reclaimer.evictor.prices = Prices::from_words(saved.prices);
         owner.begin_after(shared, saved.position);
         owner.part(shared).index.populate();
         let mut loaded = LoadSummary::default();
@@ -67,8 +68,8 @@ impl Shard {
                 false => owner.load_slab(shared, slab, now, &mut loaded)?,
             }
         }
-        owner.heaps.park(shared, 0);
-        owner.flush_if_due(shared, now);
+        owner.records.heaps.park(shared, 0);
+        owner.log.flush_if_due(shared, now);
         owner.publish_sizes(shared);
         Ok(loaded)
     }
@@ -95,19 +96,21 @@ impl Shard {
     /// Like [`Shard::continue_from`], without the rest of the metadata.
     pub(crate) fn continue_clocks(&mut self, metadata: &[SavedClock], now: Now) {
         let (owner, shared) = (&mut self.owner, &*self.shared);
-        metadata.iter().for_each(|saved| owner.clock.observe(saved.position.max(saved.flushed)));
+        metadata
+            .iter()
+            .for_each(|saved| owner.log.clock.observe(saved.position.max(saved.flushed)));
         // Use the lowest version: a later flush of another shard must not hide live records.
         let flushed = metadata.iter().map(|saved| saved.flushed).min();
-        owner.raise_flushed(shared, flushed.unwrap_or(Version::ZERO));
+        owner.log.raise_flushed(shared, flushed.unwrap_or(Version::ZERO));
         owner.continue_flush(shared, metadata.iter().filter_map(|saved| saved.flush_at).min());
-        owner.begin_after(shared, owner.clock.latest());
-        owner.flush_if_due(shared, now);
+        owner.begin_after(shared, owner.log.clock.latest());
+        owner.log.flush_if_due(shared, now);
     }
 
     /// Moves the clock to the present and publishes it. A flush on another shard must cover the
     /// loaded records, and positions must pass the versions that a replica gave its touches.
     pub(crate) fn end_load(&mut self, now: Now) {
-        self.owner.clock.next(now.unix_millis);
+        self.owner.log.clock.next(now.unix_millis);
         self.owner.publish_latest(&self.shared);
     }
 
@@ -189,7 +192,7 @@ impl Shard {
 impl Owner {
     fn continue_flush(&mut self, shared: &Shared, at: Option<Seconds>) {
         if let Some(at) = at {
-            shared.pending_flush.request(self.clock.latest(), Expiry::at(at));
+            shared.pending_flush.request(self.log.clock.latest(), Expiry::at(at));
         }
     }
 
@@ -198,14 +201,14 @@ impl Owner {
     fn begin_after(&mut self, shared: &Shared, position: Version) {
         shared.untracked_before.fetch_max(position.0, Ordering::Relaxed);
         self.log.issued = position;
-        self.forget(position);
+        self.log.forget(position);
         self.marks = Marks::ALL;
     }
 
     /// Rejects a version above the saved clock of the previous process, which cannot have issued
     /// it.
     fn check_version(&self, version: Version) -> Result<(), LoadRefusal> {
-        let is_later = version > self.clock.latest();
+        let is_later = version > self.log.clock.latest();
         if is_later {
             Err(LoadRefusal::Inconsistent("a record with a future version"))
         } else {
@@ -227,7 +230,7 @@ impl Owner {
             return Err(LoadRefusal::Mapping(spans.last().map_or(0, |span| span.end())));
         };
         shared.pool.add_table(loaded.usage().resident);
-        self.heaps.with(shared, kind, |heap| *heap = loaded);
+        self.records.heaps.with(shared, kind, |heap| *heap = loaded);
         Ok(())
     }
 
@@ -246,11 +249,15 @@ impl Owner {
             return Err(LoadRefusal::Inconsistent("the length of an extent"));
         }
         let place = ((saved.heap(), saved.span(shared.slab_bytes)), saved.filled);
-        let order = self.slabs.take_sequence();
+        let order = self.records.slabs.take_sequence();
         let expiry = RecordView::at(&shared.arena, found.location).expiry();
-        let home =
-            Home::Extent(self.extents.add(&shared.arena, place, (order, saved.queue), expiry));
-        self.heaps.adopt(shared, saved.filled);
+        let home = Home::Extent(self.records.extents.add(
+            &shared.arena,
+            place,
+            (order, saved.queue),
+            expiry,
+        ));
+        self.records.heaps.adopt(shared, saved.filled);
         if !self.load_record(shared, home, &found, now, loaded)? {
             self.retire(shared, home);
         }
@@ -270,8 +277,8 @@ impl Owner {
         if saved.form == SlabForm::Open && !shared.arena.commit(offset, shared.slab_bytes) {
             return Err(LoadRefusal::Mapping(offset + shared.slab_bytes));
         }
-        let id = self.add_slab(shared, saved.number, saved.queue, saved.class);
-        self.slabs.get_mut(id).filled = saved.filled;
+        let id = self.records.add_slab(shared, saved.number, saved.queue, saved.class);
+        self.records.slabs.get_mut(id).filled = saved.filled;
         let (mut at, mut records) = (0, 0);
         while at < filled {
             let mut batch = [const { None }; BATCH];
@@ -291,7 +298,7 @@ impl Owner {
             return Err(LoadRefusal::Inconsistent("the number of records in a slab"));
         }
         if saved.form == SlabForm::Sealed {
-            self.slabs.seal(saved.queue, saved.class);
+            self.records.slabs.seal(saved.queue, saved.class);
         }
         self.retire_if_dead(shared, id);
         Ok(())
@@ -343,11 +350,11 @@ impl Owner {
             continue_lock(&mut lock, now);
             view.set_expiry(lock.expiry);
             view.set_access(lock.access);
-            self.count_lock(shared, &lock);
+            self.records.count_lock(shared, &lock);
         }
         let expiry = view.expiry();
         if let Home::Slab(id) = home {
-            let slab = self.slabs.get_mut(id);
+            let slab = self.records.slabs.get_mut(id);
             slab.version_max = slab.version_max.max(*version);
             slab.expiry.include(expiry);
         }
@@ -360,22 +367,17 @@ impl Owner {
         {
             return Err(LoadRefusal::Inconsistent("a live record in the wrong place"));
         }
-        if view.is_flushed(self.flushed(shared)) || expiry.is_past(now) {
+        if view.is_flushed(self.log.flushed(shared)) || expiry.is_past(now) {
             view.set_dead();
             loaded.expired += 1;
             return Ok(false);
         }
         if let Home::Slab(id) = home {
-            let slab = self.slabs.get_mut(id);
+            let slab = self.records.slabs.get_mut(id);
             slab.records += 1;
             slab.live += total;
         }
-        let counters = &self.part(shared).counters;
-        counters.bytes.add(*total);
-        counters.total_items.add(1);
-        if *kind == RecordKind::Tombstone {
-            counters.tombstones.add(1);
-        }
+        self.part(shared).counters.total_items.add(1);
         loaded.records += 1;
         loaded.bytes += total;
         if view.is_dead() {
@@ -383,11 +385,11 @@ impl Owner {
             // checksum covers it.
             view.set_mark(0);
         }
-        let read = |location| RecordView::at(&shared.arena, location).hash();
-        if self.index.insert(&self.part(shared).index, *hash, *location, read).is_err() {
+        let new = NewRecord { location: *location, bytes: *total, kind: *kind };
+        if !self.records.insert(shared, *hash, new) {
             // If no place is free and none can be freed, this record is lost and counted as
             // evicted.
-            let _ = self.insert(shared, *hash, *location, now);
+            let _ = self.insert(shared, *hash, new, now);
         }
         Ok(true)
     }

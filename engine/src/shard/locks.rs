@@ -1,11 +1,12 @@
 //! Grants, renews and releases locks, and keeps their count.
 
+use crate::flash::Purpose;
 use crate::hash::KeyHash;
 use crate::limits::LOCK_PERCENT;
 use crate::lock::LockUsage;
-use crate::record::{Draft, RecordKind, RecordView, TOKEN_DELETED, TOKEN_LOCK};
+use crate::record::{Draft, RecordView, TOKEN_DELETED, TOKEN_LOCK};
 use crate::shard::store::draft;
-use crate::shard::{Owner, Shard};
+use crate::shard::{Changed, Owner, Shard};
 use crate::shared::{Shared, Shortage};
 use crate::time::{Expiry, Now};
 use crate::write::{Op, Outcome, Status, Store, StoreMode, Write};
@@ -43,13 +44,13 @@ impl Shard {
                 return Outcome::bare(Status::NotFound);
             };
             // Making room can move the record, so its value is copied.
-            let mut value = std::mem::take(&mut owner.locks.spare_value);
+            let mut value = std::mem::take(&mut owner.records.locks.spare_value);
             value.clear();
             value.extend_from_slice(held.value());
             let compare = Some(shared.cas_of(held));
             let renewal = Store { compare, ..Store::set(&value, held.flags(), expiry) };
             let outcome = owner.store_lock(shared, write, &renewal, 0, now);
-            owner.locks.spare_value = value;
+            owner.records.locks.spare_value = value;
             match outcome.status {
                 Status::Stored => Outcome { status: Status::Touched, ..outcome },
                 _ => outcome,
@@ -64,21 +65,20 @@ impl Shard {
         change: impl FnOnce(&mut Owner, &Shared) -> Outcome,
     ) -> Outcome {
         let (owner, shared) = (&mut self.owner, &*self.shared);
-        owner.observe_flush(shared, now);
-        owner.expire_locks(shared, now);
-        if !owner.begin_in_memory(hash) {
-            return Outcome::bare(Status::TryAgain);
+        owner.log.observe_flush(shared, now);
+        owner.records.expire_locks(shared, now);
+        match self.change(|| Some(hash), |_, _, _| true, change, |_| false) {
+            Changed::InMemory(outcome) | Changed::OnFlash(outcome) => outcome,
+            Changed::Unread(place) => {
+                self.owner.load(place, Purpose::Command);
+                Outcome::bare(Status::TryAgain)
+            }
         }
-        let outcome = change(owner, shared);
-        owner.end_change(shared, false);
-        owner.publish_items(shared);
-        owner.publish_latest(shared);
-        outcome
     }
 
     /// The locks of this shard, as of its latest lock command or [`Shard::maintain`].
     pub fn lock_usage(&self) -> LockUsage {
-        self.owner.locks.total()
+        self.owner.records.locks.total()
     }
 }
 
@@ -132,7 +132,7 @@ impl Owner {
             (StoreMode::Set, Some(_), Some(_)) => {}
             _ => return Outcome::bare(Status::NotStored),
         }
-        lock.version = self.clock.next(now.unix_millis);
+        lock.version = self.log.clock.next(now.unix_millis);
         match self.put_lock(shared, write.hash, &lock, now) {
             Ok(()) => lock.outcome(shared.cas_mask()),
             Err(Shortage::Temporary) => Outcome::bare(Status::TryAgain),
@@ -142,7 +142,7 @@ impl Owner {
 
     fn has_room_for_lock(&self, shared: &Shared, bytes: u64) -> bool {
         let share = shared.pool.configured() / u64::from(shared.options.shards);
-        self.locks.total().bytes + bytes <= share * LOCK_PERCENT / 100
+        self.records.locks.total().bytes + bytes <= share * LOCK_PERCENT / 100
     }
 
     fn release_lock(
@@ -178,37 +178,7 @@ impl Owner {
     ) -> Result<(), Shortage> {
         // A shortage shows again in the next step, unless the overdraft has room.
         _ = self.make_room(shared, lock.shape().total(), lock.expiry, now);
-        let present = self.find(shared, hash, lock.key);
+        let present = self.records.find(shared, hash, lock.key);
         self.put_within(shared, hash, lock, present, shared.pool.hard_limit(), now).map(drop)
-    }
-
-    /// Counts a record with the mark of a lock, which the index is about to refer to.
-    #[cold]
-    pub(super) fn count_lock(&mut self, shared: &Shared, lock: &Draft<'_>) {
-        if lock.kind == RecordKind::Value {
-            self.locks.add(lock.expiry, lock.shape().total() as u64);
-            self.publish_locks(shared);
-        }
-    }
-
-    #[cold]
-    pub(super) fn uncount_lock(&mut self, shared: &Shared, lock: RecordView<'_>) {
-        if lock.kind() == RecordKind::Value {
-            self.locks.remove(lock.expiry(), lock.total() as u64);
-            self.publish_locks(shared);
-        }
-    }
-
-    #[inline]
-    pub(super) fn expire_locks(&mut self, shared: &Shared, now: Now) {
-        if self.locks.expire(now) {
-            self.publish_locks(shared);
-        }
-    }
-
-    fn publish_locks(&self, shared: &Shared) {
-        let (counters, usage) = (&self.part(shared).counters, self.locks.total());
-        counters.locks.set(usage.count);
-        counters.lock_bytes.set(usage.bytes);
     }
 }

@@ -45,7 +45,7 @@ impl Shard {
         }
         let shard = write.hash.shard(shared.options.shards);
         if shard == owner.id {
-            owner.heaps.recycle(shared);
+            owner.records.heaps.recycle(shared);
         }
         let reserved = shared.reserve_extent(shard, bytes).or_else(|shortage| {
             if shared.options.evictions {

@@ -14,7 +14,9 @@ use crate::limits::TOMBSTONE_PERCENT;
 use crate::reader::{RecordState, state};
 use crate::record::{Location, RecordKind, RecordView};
 use crate::shard::Owner;
-use crate::shard::evictor::{Queues, Tally};
+use crate::shard::compaction::Compactor;
+use crate::shard::evictor::{Evictor, Queues, Tally};
+use crate::shard::records::Records;
 use crate::shard::room::ReclaimRounds;
 use crate::shard::search::SlabSearch;
 use crate::shared::{ShardShared, Shared};
@@ -67,6 +69,8 @@ pub(super) struct Reclaimer {
     /// The slab that is currently swept, cleaned or evicted.
     pub job: Option<Job>,
     pub search: SlabSearch,
+    pub evictor: Evictor,
+    pub compactor: Compactor,
     pub rounds: ReclaimRounds,
     /// Extents that may have expired. Kept to save an allocation.
     expired: Vec<ExtentId>,
@@ -126,10 +130,11 @@ impl Owner {
             swept += count;
         }
         if self.reclaimer.job.is_none() {
-            let (part, flushed) = (self.part(shared), self.flushed(shared));
-            let expired = self.reclaimer.find_expired(&mut self.slabs, flushed, now);
-            self.reclaimer.job =
-                expired.or_else(|| Reclaimer::find_sparse(part, &self.slabs, &self.extents));
+            let (part, flushed) = (self.part(shared), self.log.flushed(shared));
+            let expired = self.reclaimer.find_expired(&mut self.records.slabs, flushed, now);
+            self.reclaimer.job = expired.or_else(|| {
+                Reclaimer::find_sparse(part, &self.records.slabs, &self.records.extents)
+            });
         }
         if self.reclaimer.job.is_some() {
             self.step(shared, now, records, false);
@@ -151,15 +156,16 @@ impl Owner {
             if let count @ 1.. = self.sweep_extents(shared, now) {
                 return Some(count);
             }
-            let (part, flushed) = (self.part(shared), self.flushed(shared));
-            let Self { reclaimer, evictor, slabs, extents, index, .. } = self;
+            let (part, flushed) = (self.part(shared), self.log.flushed(shared));
+            let keys = self.records.index().keys();
+            let Self { reclaimer, records: Records { slabs, extents, .. }, .. } = self;
             let expired = reclaimer.find_expired(slabs, flushed, now);
             let job = expired.or_else(|| reclaimer.find_dead((shared, part), slabs, now));
             let queues = Queues { slabs, extents };
             self.reclaimer.job = match job {
                 Some(job) => Some(job),
                 None if !shared.options.evictions => return None,
-                None => match evictor.choose((shared, part), queues, index.keys())? {
+                None => match reclaimer.evictor.choose((shared, part), queues, keys)? {
                     Home::Slab(id) => Some(Job::new(id, Purpose::Evict)),
                     Home::Extent(id) => return Some(self.reclaim_extent(shared, id, now, force)),
                 },
@@ -174,7 +180,7 @@ impl Owner {
         self.step(shared, now, records, force);
         // If cleaning found no memory, it has left a slab with live records: nothing can be freed.
         let has_failed = |id| {
-            let slab = self.slabs.get(id);
+            let slab = self.records.slabs.get(id);
             self.reclaimer.job.is_none() && slab.state == SlabState::Sealed && slab.records > 0
         };
         (!cleaned.is_some_and(has_failed)).then_some(records)
@@ -182,7 +188,8 @@ impl Owner {
 
     /// Evicts or keeps the record of an extent, unless it has to wait for flash. Returns the work.
     fn reclaim_extent(&mut self, shared: &Shared, id: ExtentId, now: Now, force: bool) -> usize {
-        let (location, bytes) = (self.extents.get(id).location(), self.extents.get(id).bytes());
+        let (location, bytes) =
+            (self.records.extents.get(id).location(), self.records.extents.get(id).bytes());
         if self.flash.is_some()
             && self.plausible_record(shared, location).is_some()
             && self.awaits_flash(shared, location, now)
@@ -201,12 +208,14 @@ impl Owner {
         shared: &'s Shared,
         id: ExtentId,
     ) -> Option<(RecordView<'s>, Place)> {
-        let (location, bytes) = (self.extents.get(id).location(), self.extents.get(id).bytes());
+        let (location, bytes) =
+            (self.records.extents.get(id).location(), self.records.extents.get(id).bytes());
         let view = RecordView::at(&shared.arena, location);
         let is_whole = |(total, _): &_| *total == bytes && view.draft().shape() == view.shape();
-        let place = view.measure(bytes).filter(is_whole).and_then(|(_, hash)| {
-            self.index.find(&self.part(shared).index, hash, |other| other == location)
-        });
+        let place = view
+            .measure(bytes)
+            .filter(is_whole)
+            .and_then(|(_, hash)| self.records.place_of(shared, hash, location));
         if place.is_none() {
             self.mark_corrupt(shared, Home::Extent(id), location.offset());
         }
@@ -216,17 +225,21 @@ impl Owner {
     /// Removes some expired or flushed extents. Returns the number that it has checked.
     #[inline]
     fn sweep_extents(&mut self, shared: &Shared, now: Now) -> usize {
-        if self.extents.is_new_flush(self.flushed(shared)) {
-            self.heaps.forget_writes(shared, now.seconds);
+        if self.records.extents.is_new_flush(self.log.flushed(shared)) {
+            self.records.heaps.forget_writes(shared, now.seconds);
         }
-        self.extents.find_expired(self.flushed(shared), now, &mut self.reclaimer.expired);
+        self.records.extents.find_expired(
+            self.log.flushed(shared),
+            now,
+            &mut self.reclaimer.expired,
+        );
         let count = self.reclaimer.expired.len();
         while let Some(id) = self.reclaimer.expired.pop() {
             self.reclaimer.steps += 1;
             if let Some((view, place)) = self.find_extent(shared, id)
                 && !self.remove_if_expired(shared, view.hash(), place, now)
             {
-                self.extents.set_expiry(id, view.expiry());
+                self.records.extents.set_expiry(id, view.expiry());
             }
         }
         count
@@ -242,7 +255,7 @@ impl Owner {
         now: Now,
     ) -> bool {
         let view = RecordView::at(&shared.arena, place.location);
-        let state = state(view, self.flushed(shared), now);
+        let state = state(view, self.log.flushed(shared), now);
         let is_expired = matches!(state, RecordState::Expired | RecordState::Flushed);
         if is_expired {
             self.count_reclaimed(shared, view);
@@ -259,7 +272,7 @@ impl Owner {
         let mut left = records;
         while let Some(job) = &self.reclaimer.job {
             let (id, from) = (job.id, job.offset);
-            let slab = self.slabs.get(id);
+            let slab = self.records.slabs.get(id);
             if from >= slab.filled || slab.records == 0 {
                 return self.end_job(shared);
             }
@@ -339,13 +352,13 @@ impl Owner {
     pub(crate) fn widen_expiry(&mut self, home: Home, expiry: Expiry) {
         let id = match home {
             Home::Slab(id) => id,
-            Home::Extent(id) => return self.extents.set_expiry(id, expiry),
+            Home::Extent(id) => return self.records.extents.set_expiry(id, expiry),
         };
-        let span = &mut self.slabs.get_mut(id).expiry;
+        let span = &mut self.records.slabs.get_mut(id).expiry;
         let earliest = span.earliest();
         span.include(expiry);
         if span.earliest() != earliest {
-            self.slabs.rerank(id);
+            self.records.slabs.rerank(id);
         }
         if let Some(job) = self.reclaimer.job.as_mut().filter(|job| job.id == id) {
             job.remaining_expiry.include(expiry);
@@ -355,8 +368,8 @@ impl Owner {
     /// Removes, moves or keeps one record of the job's slab.
     fn decide(&mut self, shared: &Shared, location: Location, now: Now, force: bool) {
         let view = RecordView::at(&shared.arena, location);
-        let (index, hash) = (&self.part(shared).index, view.hash());
-        let Some(place) = self.index.find(index, hash, |other| other == location) else {
+        let hash = view.hash();
+        let Some(place) = self.records.place_of(shared, hash, location) else {
             return;
         };
         if self.remove_if_expired(shared, hash, place, now) {
@@ -366,7 +379,7 @@ impl Owner {
             view.kind() != RecordKind::Value && !(owner.has_peers() && owner.may_be_restored(view))
         };
         let job = self.reclaimer.job.as_ref().expect("records are only checked during a job");
-        let queue = self.slabs.get(job.id).queue;
+        let queue = self.records.slabs.get(job.id).queue;
         match job.purpose {
             Purpose::Purge if is_purgeable(self) => self.evict_record(shared, hash, place, now),
             Purpose::Sweep | Purpose::Purge => {
@@ -387,7 +400,7 @@ impl Owner {
 
     fn end_job(&mut self, shared: &Shared) {
         let Some(job) = self.reclaimer.job.take() else { return };
-        let slab = self.slabs.get_mut(job.id);
+        let slab = self.records.slabs.get_mut(job.id);
         let is_sweep = matches!(job.purpose, Purpose::Sweep | Purpose::Purge);
         if slab.records > 0 && (!is_sweep || job.remaining_expiry.is_empty()) {
             // The index refers to a record that the walk did not find, or whose key has changed.
@@ -398,11 +411,16 @@ impl Owner {
         match job.purpose {
             Purpose::Sweep | Purpose::Purge => {
                 slab.expiry = job.remaining_expiry;
-                self.slabs.rerank(job.id);
+                self.records.slabs.rerank(job.id);
             }
             Purpose::Evict => {
-                let queues = Queues { slabs: &mut self.slabs, extents: &mut self.extents };
-                self.evictor.end_walk(queues, queue, Tally { bytes: filled, ..job.tally });
+                let queues =
+                    Queues { slabs: &mut self.records.slabs, extents: &mut self.records.extents };
+                self.reclaimer.evictor.end_walk(
+                    queues,
+                    queue,
+                    Tally { bytes: filled, ..job.tally },
+                );
             }
             Purpose::Clean => self.part(shared).counters.slabs_cleaned.add(1),
         }

@@ -3,9 +3,10 @@
 use crate::home::Home;
 use crate::index::Place;
 use crate::limits::BEYOND_LIMIT;
-use crate::record::{Draft, RecordKind, RecordView, TOKEN_SENT};
+use crate::record::{Draft, RecordView, TOKEN_SENT};
 use crate::shard::Owner;
 use crate::shard::flash::Demotion;
+use crate::shard::records::NewRecord;
 use crate::shared::Shared;
 use crate::slab::Queue;
 use crate::time::Now;
@@ -23,16 +24,18 @@ impl Owner {
         now: Now,
     ) {
         let view = RecordView::at(&shared.arena, place.location);
-        let id = match self.home_of(shared, place.location) {
+        let id = match self.records.home_of(shared, place.location) {
             Home::Slab(id) => id,
             Home::Extent(id) => {
                 view.set_access(access);
-                return self.extents.requeue(id, queue, self.slabs.next_sequence());
+                return self.records.extents.requeue(id, queue, self.records.slabs.next_sequence());
             }
         };
         let mut draft = Draft { access, ..view.draft() };
         let confirmed = &self.log.confirmations;
-        if !confirmed.is_empty() && confirmed.include(self.log_order().get(Home::Slab(id)), view) {
+        if !confirmed.is_empty()
+            && confirmed.include(self.records.log_order().get(Home::Slab(id)), view)
+        {
             draft.token |= TOKEN_SENT;
         }
         match self.append_again(shared, place, &draft, queue, now) {
@@ -40,7 +43,7 @@ impl Owner {
                 self.part(shared).counters.records_moved.add(1);
                 if queue == Queue::Moved {
                     let class = self.class(shared, draft.expiry, now);
-                    self.slabs.include_age(class, self.slabs.get(id).age);
+                    self.records.slabs.include_age(class, self.records.slabs.get(id).age);
                 }
             }
             false if shared.options.evictions && shared.is_short() && !view.is_held_lock() => {
@@ -72,15 +75,8 @@ impl Owner {
         let Some(location) = self.append(shared, &draft, queue, now, bytes_max) else {
             return false;
         };
-        let part = self.part(shared);
-        part.counters.bytes.add(draft.shape().total() as u64);
-        if draft.kind == RecordKind::Tombstone {
-            part.counters.tombstones.add(1);
-            // Followers find the delete in the copy, so the log need not keep this one.
-            view.set_dead();
-        }
-        self.index.replace(&part.index, place, location);
-        self.mark_dead(shared, place.location);
+        let dead = self.records.relocate(shared, place, NewRecord::of(&draft, location));
+        self.bury(shared, dead);
         if self.flash.is_some() {
             self.hold_for_copies(shared, location);
         }

@@ -150,7 +150,7 @@ impl Shard {
         let (owner, shared, hash) = (&self.owner, &self.shared, KeyHash::of(key));
         let view = owner.record_of(shared, hash, key);
         if let Some(view) = view
-            && state(view, owner.flushed(shared), now) == RecordState::Alive
+            && state(view, owner.log.flushed(shared), now) == RecordState::Alive
         {
             return KeyHistory::Present(RecordRef::new(shared, view));
         }
@@ -169,7 +169,9 @@ impl Shard {
     pub fn removal_reason(&self, key: &[u8], now: Now) -> Option<RemovalReason> {
         let (owner, shared, hash) = (&self.owner, &self.shared, KeyHash::of(key));
         let view = owner.record_of(shared, hash, key);
-        if view.is_some_and(|view| state(view, owner.flushed(shared), now) == RecordState::Alive) {
+        if view
+            .is_some_and(|view| state(view, owner.log.flushed(shared), now) == RecordState::Alive)
+        {
             return None;
         }
         owner.last_removal(shared, hash, view, now).map(Removal::reason)
@@ -184,7 +186,7 @@ impl Owner {
         hash: KeyHash,
         key: &[u8],
     ) -> Option<RecordView<'s>> {
-        let view = RecordView::at(&shared.arena, self.find(shared, hash, key)?.location);
+        let view = RecordView::at(&shared.arena, self.records.find(shared, hash, key)?.location);
         shared.has_plausible_length(view).then_some(view)
     }
 
@@ -282,8 +284,8 @@ impl Owner {
                 (reason, None)
             }
             Some(reason) => (reason, Some(written)),
-            None if view.is_flushed(self.flushed(shared)) => {
-                (RemovalReason::Flushed, Some(seconds(self.flushed(shared).unix_millis())))
+            None if view.is_flushed(self.log.flushed(shared)) => {
+                (RemovalReason::Flushed, Some(seconds(self.log.flushed(shared).unix_millis())))
             }
             // Clients can set an expiry in the past.
             None => (

@@ -11,88 +11,22 @@
 use crate::extent::ExtentState;
 use crate::home::Home;
 use crate::index::Place;
-use crate::limits::{
-    LOG_HOLD_PERCENT, LOG_TRIMMED_PERCENT, LOG_VALUES_PERCENT, SLAB_RECORD_BYTES_MAX,
-};
+use crate::limits::{LOG_HOLD_PERCENT, LOG_TRIMMED_PERCENT};
 use crate::record::{
     DEAD_MARK, Draft, ExpiryChange, Location, RecordView, TOKEN_EVICTED, TOKEN_LATE, TOKEN_LOST,
     TOKEN_RESTORED, tombstone_cause,
 };
-use crate::shard::confirmed::Confirmations;
-use crate::shard::held::HeldParts;
 use crate::shard::{Owner, Shard};
 use crate::shared::Shared;
 use crate::slab::Queue;
 use crate::time::Now;
-use crate::version::{Version, VersionClock};
-
-/// The state of a shard's log, and how far its followers have read it.
-#[derive(Default)]
-pub(crate) struct LogState {
-    /// Number of changes that were ever logged.
-    pub(crate) changes: u64,
-    /// Version of the last logged change that no record's version shows.
-    pub(super) touched: Version,
-    /// See [`Shard::set_foreign_positions_max`].
-    foreign_positions_max: Option<Version>,
-    /// The latest position that was returned; followers may have it.
-    pub(crate) issued: Version,
-    /// All followers have read the log up to this version.
-    pub(super) followed: Option<Version>,
-    /// The highest version of a change that is no longer in the log.
-    forgotten: Version,
-    /// See [`Shard::trim_log`].
-    trimmed: Version,
-    /// See [`Shard::abridge_log`].
-    abridges_after: Option<Version>,
-    /// See [`Shard::abridged`].
-    abridged: Version,
-    /// See [`Shard::extent_bytes_written`].
-    pub(super) extent_bytes: u64,
-    /// See [`Shard::untracked`].
-    pub(super) untracked: Version,
-    held: HeldParts,
-    pub(crate) confirmations: Confirmations,
-}
-
-impl LogState {
-    /// Whether a tombstone should take the place of this evicted or expired record in the log.
-    #[inline]
-    pub(super) fn abridges(&self, shared: &Shared, view: RecordView<'_>) -> bool {
-        let bytes = || view.total() as u64;
-        self.abridges_after.is_some_and(|after| view.version() > after)
-            && bytes() > SLAB_RECORD_BYTES_MAX
-            && view.token() & (TOKEN_LATE | TOKEN_RESTORED) == 0
-            && !view.is_lock()
-            && shared.options.evictions
-            && self.held.bytes() + bytes() > shared.share_bytes() * LOG_VALUES_PERCENT / 100
-    }
-
-    /// [`TOKEN_LATE`] if followers of this shard, or of a source at `known`, may be past a record
-    /// that is being installed; otherwise zero. A late record also advances the clock, so that the
-    /// positions of followers show their progress through such records.
-    #[inline]
-    pub(super) fn late_token(
-        &self,
-        logged_at: Version,
-        known: Version,
-        clock: &mut VersionClock,
-    ) -> u8 {
-        if logged_at > self.issued.max(known) {
-            return 0;
-        }
-        if self.foreign_positions_max.is_some() {
-            clock.above(self.issued);
-        }
-        TOKEN_LATE
-    }
-}
+use crate::version::Version;
 
 impl Shard {
     /// The current position of the shard's log: every write so far has a version at or below it,
     /// and every later one a greater version. It does not change while the log is idle.
     pub fn position(&mut self) -> Version {
-        self.owner.log.issued = self.owner.clock.latest();
+        self.owner.log.issued = self.owner.log.clock.latest();
         self.owner.log.issued
     }
 
@@ -100,7 +34,7 @@ impl Shard {
     /// records with older versions that this shard has received from other nodes.
     /// [`position`](Self::position) does not guarantee that.
     pub fn new_position(&mut self) -> Version {
-        self.owner.clock.next(0);
+        self.owner.log.clock.next(0);
         self.owner.publish_latest(&self.shared);
         self.position()
     }
@@ -108,7 +42,7 @@ impl Shard {
     /// The highest version that this shard has assigned or received.
     #[inline]
     pub fn latest(&self) -> Version {
-        self.owner.clock.latest()
+        self.owner.log.clock.latest()
     }
 
     /// The local version of the last touch, or of the last write from another site. Such a record
@@ -133,7 +67,7 @@ impl Shard {
     /// Makes every later version of this shard greater than `version`. A node needs this when it
     /// takes over from another one, because followers still have the other node's positions.
     pub fn rise_above(&mut self, version: Version) {
-        self.owner.clock.observe(version);
+        self.owner.log.clock.observe(version);
     }
 
     /// Sets the version up to which all followers have read the log: the lowest
@@ -195,28 +129,17 @@ impl Shard {
 
     /// The version up to which all records are flushed, the same for all shards of a node.
     pub fn flushed(&self) -> Version {
-        self.owner.flushed(&self.shared)
+        self.owner.log.flushed(&self.shared)
     }
 
     /// Applies a flush by another node that accepts writes, in all shards of this one.
     pub fn observe_flushed(&mut self, version: Version) {
-        self.owner.clock.observe(version);
-        self.owner.raise_flushed(&self.shared, version);
+        self.owner.log.clock.observe(version);
+        self.owner.log.raise_flushed(&self.shared, version);
     }
 }
 
 impl Owner {
-    /// Records that the log does not contain a change of this version.
-    pub(crate) fn forget(&mut self, version: Version) {
-        self.log.forgotten = self.log.forgotten.max(version);
-    }
-
-    /// Records that the index has no trace of a change of this version.
-    #[inline]
-    pub(super) fn untrack(&mut self, version: Version) {
-        self.log.untracked = self.log.untracked.max(version);
-    }
-
     /// Counts a tombstone that another node has sent, if it replaces an evicted value.
     pub(super) fn note_received_tombstone(&mut self, shared: &Shared, tombstone: &Draft<'_>) {
         if tombstone_cause(tombstone.token) != TOKEN_EVICTED {
@@ -226,13 +149,6 @@ impl Owner {
         if self.exchanged.is_none() && self.site.is_none() {
             self.log.abridged = self.log.abridged.max(tombstone.version);
         }
-    }
-
-    /// Invalidates all positions returned so far, so that followers need a full copy.
-    pub(crate) fn invalidate_positions(&mut self) {
-        self.clock.next(0);
-        self.forget(self.clock.latest());
-        self.log.issued = Version::ZERO;
     }
 
     /// Appends a record that only followers of the log need. It is dead from the start and has no
@@ -254,7 +170,7 @@ impl Owner {
             (false, false) => (Queue::Moved, shared.pool.hard_limit_for_large()),
         };
         let Some(location) = self.append(shared, draft, queue, now, bytes_max) else {
-            return self.forget(needed);
+            return self.log.forget(needed);
         };
         self.log.changes += 1;
         self.hand_to_followers(shared, location, needed);
@@ -280,7 +196,7 @@ impl Owner {
             if cause == TOKEN_EVICTED {
                 self.log.abridged = self.log.abridged.max(version);
             }
-            self.untrack(version);
+            self.log.untrack(version);
             self.drop_record(shared, place);
         } else {
             self.remove_key(shared, place);
@@ -289,10 +205,10 @@ impl Owner {
 
     /// Counts a record that was just appended as dead. Followers below `needed` lack it.
     fn hand_to_followers(&mut self, shared: &Shared, location: Location, needed: Version) {
-        let Home::Slab(id) = self.home_of(shared, location) else {
+        let Home::Slab(id) = self.records.home_of(shared, location) else {
             unreachable!("touches and tombstones are small")
         };
-        let slab = self.slabs.get_mut(id);
+        let slab = self.records.slabs.get_mut(id);
         slab.records -= 1;
         slab.live -= RecordView::at(&shared.arena, location).total() as u64;
         slab.lost_max = slab.lost_max.max(needed);
@@ -309,7 +225,7 @@ impl Owner {
         if !shared.options.log_changes {
             return;
         }
-        let version = self.clock.next(now.unix_millis);
+        let version = self.log.clock.next(now.unix_millis);
         self.log.touched = version;
         self.append_dead(
             shared,
@@ -323,7 +239,7 @@ impl Owner {
     pub(super) fn log_removal(&mut self, shared: &Shared, location: Location) {
         let view = RecordView::at(&shared.arena, location);
         if view.token() & TOKEN_RESTORED == 0 {
-            self.untrack(view.version());
+            self.log.untrack(view.version());
         }
         self.keep_for_followers(shared, location);
     }
@@ -332,14 +248,16 @@ impl Owner {
     #[inline]
     pub(super) fn keep_for_followers(&mut self, shared: &Shared, location: Location) {
         let view = RecordView::at(&shared.arena, location);
-        if !shared.options.log_changes || view.is_flushed(self.flushed(shared)) {
+        if !shared.options.log_changes || view.is_flushed(self.log.flushed(shared)) {
             return;
         }
         view.add_token(TOKEN_LOST);
-        let (home, token) = (self.home_of(shared, location), view.token());
+        let (home, token) = (self.records.home_of(shared, location), view.token());
         let needed = match self.log.foreign_positions_max.filter(|_| token & TOKEN_LATE != 0) {
-            Some(foreign) => self.clock.above(self.late_at(home).max(view.version()).max(foreign)),
-            None => self.needed_until(view.version(), view.explicit_cas(), token),
+            Some(foreign) => {
+                self.log.clock.above(self.late_at(home).max(view.version()).max(foreign))
+            }
+            None => self.log.needed_until(view.version(), view.explicit_cas(), token),
         };
         self.raise_lost(home, needed);
     }
@@ -348,41 +266,24 @@ impl Owner {
     /// if it has a higher position of this shard.
     pub(crate) fn late_at(&self, home: Home) -> Version {
         match home {
-            Home::Slab(id) => self.slabs.get(id).late_at,
-            Home::Extent(id) => self.extents.get(id).late_at,
-        }
-    }
-
-    /// The position from which on a follower has a record with these fields.
-    #[inline]
-    pub(super) fn needed_until(
-        &mut self,
-        version: Version,
-        cas: Option<u64>,
-        token: u8,
-    ) -> Version {
-        // A late record has an old version, so only a new position proves that a follower has read
-        // it.
-        if token & TOKEN_LATE != 0 {
-            self.clock.next(0)
-        } else {
-            self.clock.logged_at(version, cas)
+            Home::Slab(id) => self.records.slabs.get(id).late_at,
+            Home::Extent(id) => self.records.extents.get(id).late_at,
         }
     }
 
     /// The version up to which followers need a slab or an extent, even when its records are dead.
     pub(super) fn lost(&self, home: Home) -> Version {
         match home {
-            Home::Slab(id) => self.slabs.get(id).lost_max,
-            Home::Extent(id) => self.extents.get(id).lost,
+            Home::Slab(id) => self.records.slabs.get(id).lost_max,
+            Home::Extent(id) => self.records.extents.get(id).lost,
         }
     }
 
     #[inline]
     pub(super) fn raise_lost(&mut self, home: Home, version: Version) {
         let lost = match home {
-            Home::Slab(id) => &mut self.slabs.get_mut(id).lost_max,
-            Home::Extent(id) => &mut self.extents.get_mut(id).lost,
+            Home::Slab(id) => &mut self.records.slabs.get_mut(id).lost_max,
+            Home::Extent(id) => &mut self.records.extents.get_mut(id).lost,
         };
         *lost = version.max(*lost);
     }
@@ -396,12 +297,12 @@ impl Owner {
         }
         let bytes = match home {
             Home::Slab(id) => {
-                self.slabs.hold(id);
+                self.records.slabs.hold(id);
                 shared.slab_bytes
             }
             Home::Extent(id) => {
-                self.extents.set_aside(id, ExtentState::Held);
-                self.extents.get(id).span().bytes
+                self.records.extents.set_aside(id, ExtentState::Held);
+                self.records.extents.get(id).span().bytes
             }
         };
         self.log.held.add(lost, home, bytes);
@@ -441,7 +342,7 @@ impl Owner {
     /// there is no memory.
     pub(crate) fn append_as_new(&mut self, shared: &Shared, place: Place, now: Now) -> bool {
         let view = RecordView::at(&shared.arena, place.location);
-        let queue = self.queue_of(shared, place.location);
+        let queue = self.records.queue_of(shared, place.location);
         let token = view.token() | if shared.options.log_changes { TOKEN_LATE } else { 0 };
         let draft = Draft { token, ..view.draft() };
         self.append_again(shared, place, &draft, queue, now)

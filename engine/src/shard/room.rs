@@ -63,7 +63,7 @@ pub(super) enum Relief {
 impl Owner {
     #[inline]
     pub(crate) fn bytes_held(&self) -> u64 {
-        self.slabs.committed() + self.heaps.bytes_held() + self.index_bytes()
+        self.records.slabs.committed() + self.records.heaps.bytes_held() + self.index_bytes()
     }
 
     /// Ensures that `bytes` can be appended. A shard that uses more than its share of the memory
@@ -106,10 +106,10 @@ impl Owner {
         let bytes = record_bytes.map_or(shared.slab_bytes, |it| whole_pages(Span::bytes_for(it)));
         let is_large = record_bytes.is_some_and(|it| it > shared.medium_bytes_max);
         let has_hole = |owner: &mut Self| {
-            record_bytes.is_some_and(|it| owner.heaps.with_hole(shared, it).is_some())
+            record_bytes.is_some_and(|it| owner.records.heaps.with_hole(shared, it).is_some())
         };
         while !has_hole(self) {
-            self.recycle(shared);
+            self.records.recycle(shared);
             let reserved = match shared.options.evictions {
                 true => 0,
                 false => self.index_bytes_held(shared) + shared.margin_bytes(),
@@ -119,7 +119,8 @@ impl Owner {
                 break;
             }
             shared.pool.add_demand(bytes + reserved);
-            let parts = self.slabs.used() + self.extents.count().div_ceil(RECORDS_PER_ROUND as u64);
+            let parts = self.records.slabs.used()
+                + self.records.extents.count().div_ceil(RECORDS_PER_ROUND as u64);
             let is_forced =
                 self.reclaimer.rounds.since_success > ROUNDS_BEFORE_FORCE * (parts + 16);
             let can_wait = shared.options.evictions && self.bytes_held() <= shared.share_bytes();
@@ -156,15 +157,15 @@ impl Owner {
     #[inline]
     fn fits_open_slabs(&self, shared: &Shared, bytes: u64, class: usize) -> [bool; 2] {
         [Queue::Small, Queue::Main].map(|queue| {
-            let open = self.slabs.open(queue, class);
-            open.is_some_and(|id| self.slabs.get(id).filled + bytes <= shared.slab_bytes)
+            let open = self.records.slabs.open(queue, class);
+            open.is_some_and(|id| self.records.slabs.get(id).filled + bytes <= shared.slab_bytes)
         })
     }
 
     /// Bytes reserved for the growth of the index. Without evictions slabs could use all memory,
     /// and the index could never grow: so memory is reserved once the next table is close.
     pub(super) fn index_bytes_held(&self, shared: &Shared) -> u64 {
-        self.index.upcoming_bytes(&self.part(shared).index, shared.small_table_bytes())
+        self.records.index().upcoming_bytes(&self.part(shared).index, shared.small_table_bytes())
     }
 
     /// Reclaims some records for a write while memory is short. Only shards above their share of
@@ -187,21 +188,21 @@ impl Owner {
         is_allocated: bool,
         now: Now,
     ) {
-        self.heaps.recycle(shared);
+        self.records.heaps.recycle(shared);
         let share = shared.share_bytes();
-        self.heaps.note_write(shared, bytes, share, now.seconds);
+        self.records.heaps.note_write(shared, bytes, share, now.seconds);
         self.reclaim_for_write(shared, now);
         if !shared.options.evictions {
             return;
         }
-        self.compactor.earn(bytes, self.heaps.take_regrown(), share);
+        self.reclaimer.compactor.earn(bytes, self.records.heaps.take_regrown(), share);
         let wanted =
-            self.heaps.total_headroom(shared, share) + if is_allocated { 0 } else { bytes };
+            self.records.heaps.total_headroom(shared, share) + if is_allocated { 0 } else { bytes };
         let mut left = (RECORDS_PER_WRITE + (bytes / BYTES_PER_RECLAIMED) as usize)
             .min(RECORDS_PER_TURN_OVER_LIMIT);
         let is_large = bytes > shared.medium_bytes_max;
         while left > 0
-            && HolePolicy::new(&self.heaps, shared, share)
+            && HolePolicy::new(&self.records.heaps, shared, share)
                 .lacks((wanted, is_large), self.bytes_held())
         {
             let work = self.provide_holes(shared, (wanted, is_large), share, now);
@@ -217,16 +218,18 @@ impl Owner {
         share: u64,
         now: Now,
     ) -> Option<usize> {
-        let holes = HolePolicy::new(&self.heaps, shared, share);
+        let holes = HolePolicy::new(&self.records.heaps, shared, share);
         let is_passed_on = match is_large.then(|| holes.for_large_records()).flatten() {
-            Some(Trim::Release(bytes)) => self.heaps.release(shared, HeapKind::Private, bytes),
+            Some(Trim::Release(bytes)) => {
+                self.records.heaps.release(shared, HeapKind::Private, bytes)
+            }
             Some(Trim::Join) => self.compact_at(1, shared, HeapKind::Private, now),
             None => false,
         };
         if is_passed_on {
             return Some(RECORDS_PER_WINDOW);
         }
-        let holes = HolePolicy::new(&self.heaps, shared, share);
+        let holes = HolePolicy::new(&self.records.heaps, shared, share);
         let is_urgent = holes.has_too_many(wanted);
         let price = if is_urgent { 1 } else { EARLY_PRICE };
         if holes.most_wasteful().is_some_and(|kind| self.compact_at(price, shared, kind, now)) {
@@ -239,7 +242,7 @@ impl Owner {
     pub(super) fn reclaim_in_background(&mut self, shared: &Shared, now: Now) -> bool {
         let has_work = self.evict_in_background(shared, now)
             || self.tidy(shared, now, RECORDS_PER_TURN)
-                | (!self.heaps.is_empty() && self.trim_heaps(shared, now));
+                | (!self.records.heaps.is_empty() && self.trim_heaps(shared, now));
         self.publish_surplus(shared);
         has_work
     }
@@ -286,7 +289,7 @@ impl Owner {
         records: usize,
         force: bool,
     ) -> Relief {
-        if self.heaps.is_empty() {
+        if self.records.heaps.is_empty() {
             let work = self.reclaim(shared, now, records, force);
             return work.map_or(Relief::Impossible, |_| Relief::Progress);
         }
@@ -295,16 +298,19 @@ impl Owner {
             let missing = self.missing_bytes(shared);
             let work = if self.release_surplus(shared, missing, true) {
                 RECORDS_PER_WINDOW
-            } else if self.heaps.pending_bytes() >= missing {
+            } else if self.records.heaps.pending_bytes() >= missing {
                 return if left == records { Relief::Pending } else { relief };
             } else if self.join_surplus(shared, now) {
                 RECORDS_PER_WINDOW
             } else if let Some(work) = self.reclaim(shared, now, left, force) {
                 work
-            } else if HeapKind::ALL.into_iter().any(|it| self.heaps.release(shared, it, missing)) {
+            } else if HeapKind::ALL
+                .into_iter()
+                .any(|it| self.records.heaps.release(shared, it, missing))
+            {
                 RECORDS_PER_WINDOW
             } else {
-                let is_pending = left == records && self.heaps.retired_bytes() > 0;
+                let is_pending = left == records && self.records.heaps.retired_bytes() > 0;
                 return if is_pending { Relief::Pending } else { relief };
             };
             (left, relief) = (left.saturating_sub(work), Relief::Progress);
@@ -326,16 +332,16 @@ impl Owner {
 
     /// Returns up to about `bytes` of unneeded holes to the kernel.
     fn release_surplus(&mut self, shared: &Shared, bytes: u64, must_evict: bool) -> bool {
-        let holes = HolePolicy::new(&self.heaps, shared, shared.share_bytes());
+        let holes = HolePolicy::new(&self.records.heaps, shared, shared.share_bytes());
         let surplus = holes.to_release(bytes, must_evict);
-        surplus.is_some_and(|(kind, bytes)| self.heaps.release(shared, kind, bytes))
+        surplus.is_some_and(|(kind, bytes)| self.records.heaps.release(shared, kind, bytes))
     }
 
     /// Joins short holes if there are too many, so that they can be returned to the kernel.
     fn join_surplus(&mut self, shared: &Shared, now: Now) -> bool {
-        let surplus = HolePolicy::new(&self.heaps, shared, shared.share_bytes()).to_join();
+        let surplus = HolePolicy::new(&self.records.heaps, shared, shared.share_bytes()).to_join();
         surplus.is_some_and(|(kind, bytes)| {
-            self.compact(shared, kind, now) || self.heaps.release(shared, kind, bytes)
+            self.compact(shared, kind, now) || self.records.heaps.release(shared, kind, bytes)
         })
     }
 
@@ -343,16 +349,18 @@ impl Owner {
     /// follows the data. Returns true if there is more to do.
     #[inline]
     fn trim_heaps(&mut self, shared: &Shared, now: Now) -> bool {
-        let has_holes = HeapKind::ALL.iter().any(|kind| self.heaps.usage(*kind).free > 0);
+        let has_holes = HeapKind::ALL.iter().any(|kind| self.records.heaps.usage(*kind).free > 0);
         if has_holes && shared.is_short() {
             let missing = self.missing_bytes(shared);
             return self.release_surplus(shared, missing, false)
-                || self.heaps.retired_bytes() < missing && self.join_surplus(shared, now);
+                || self.records.heaps.retired_bytes() < missing && self.join_surplus(shared, now);
         }
-        HeapKind::ALL.into_iter().any(|kind| match HolePolicy::to_trim(&self.heaps, shared, kind) {
-            Some(Trim::Release(bytes)) => self.heaps.release(shared, kind, bytes),
-            Some(Trim::Join) => self.compact(shared, kind, now),
-            None => false,
+        HeapKind::ALL.into_iter().any(|kind| {
+            match HolePolicy::to_trim(&self.records.heaps, shared, kind) {
+                Some(Trim::Release(bytes)) => self.records.heaps.release(shared, kind, bytes),
+                Some(Trim::Join) => self.compact(shared, kind, now),
+                None => false,
+            }
         })
     }
 
@@ -360,9 +368,9 @@ impl Owner {
     #[inline]
     pub(super) fn publish_surplus(&self, shared: &Shared) {
         let has_long_hole =
-            || HeapKind::ALL.into_iter().any(|it| self.heaps.has_long_hole(shared, it));
+            || HeapKind::ALL.into_iter().any(|it| self.records.heaps.has_long_hole(shared, it));
         let has_surplus =
-            self.heaps.retired_bytes() > 0 || !shared.options.evictions && has_long_hole();
+            self.records.heaps.retired_bytes() > 0 || !shared.options.evictions && has_long_hole();
         self.part(shared).has_surplus.store(has_surplus, Ordering::Relaxed);
     }
 }

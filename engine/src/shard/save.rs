@@ -19,11 +19,11 @@ impl Shard {
     /// with an index lookup for each.
     pub(crate) fn save(&mut self, now: Now) -> ShardMetadata {
         let (owner, shared) = (&mut self.owner, &*self.shared);
-        owner.flush_if_due(shared, now);
+        owner.log.flush_if_due(shared, now);
         owner.release_dead_slabs(shared);
         let slabs = loop {
             while owner.evacuate(shared, now) {}
-            owner.recycle(shared);
+            owner.records.recycle(shared);
             let metadata = owner.in_order().into_iter().filter_map(|home| match home {
                 Home::Slab(id) => Some(owner.slab_metadata(shared, id, now)),
                 Home::Extent(id) => owner.extent_metadata(shared, id, now).transpose(),
@@ -34,10 +34,10 @@ impl Shard {
             }
         };
         ShardMetadata {
-            position: owner.clock.latest(),
-            flushed: owner.flushed(shared),
+            position: owner.log.clock.latest(),
+            flushed: owner.log.flushed(shared),
             flush_at: shared.pending_flush.get().map(|(_, at)| Seconds(at.to_bits())),
-            prices: owner.evictor.prices.to_words(),
+            prices: owner.reclaimer.evictor.prices.to_words(),
             slabs,
         }
     }
@@ -47,28 +47,30 @@ impl Owner {
     /// Aborts the current job and releases all retired memory: there are no readers to wait for.
     fn release_dead_slabs(&mut self, shared: &Shared) {
         self.reclaimer.job = None;
-        self.slabs.seal_moved();
+        self.records.slabs.seal_moved();
         self.log.followed = None;
         self.release_beyond(shared, 0);
-        let dead: Vec<SlabId> = self.slabs.iter().map(|(id, _)| id).collect();
+        let dead: Vec<SlabId> = self.records.slabs.iter().map(|(id, _)| id).collect();
         dead.into_iter().for_each(|id| self.retire_if_dead(shared, id));
-        self.recycle(shared);
+        self.records.recycle(shared);
     }
 
     /// All slabs and extents in the order in which they can be added again: those of each queue,
     /// oldest first, then the open slabs.
     fn in_order(&self) -> Vec<Home> {
-        let (mut order, end) = (Vec::new(), self.slabs.next_sequence());
+        let (mut order, end) = (Vec::new(), self.records.slabs.next_sequence());
         for queue in [Queue::Small, Queue::Main] {
-            let mut extents = self.extents.in_queue(queue).peekable();
-            for slab in self.slabs.in_queue(queue) {
-                let is_older = |id: &_| self.extents.get(*id).age(end) < self.slabs.get(slab).age;
+            let mut extents = self.records.extents.in_queue(queue).peekable();
+            for slab in self.records.slabs.in_queue(queue) {
+                let is_older = |id: &_| {
+                    self.records.extents.get(*id).age(end) < self.records.slabs.get(slab).age
+                };
                 order.extend(std::iter::from_fn(|| extents.next_if(is_older)).map(Home::Extent));
                 order.push(Home::Slab(slab));
             }
             order.extend(extents.map(Home::Extent));
         }
-        order.extend(self.slabs.all_open().map(|(id, _)| Home::Slab(id)));
+        order.extend(self.records.slabs.all_open().map(|(id, _)| Home::Slab(id)));
         order
     }
 
@@ -79,7 +81,7 @@ impl Owner {
         id: ExtentId,
         now: Now,
     ) -> Result<Option<SlabMetadata>, (Home, u64)> {
-        let extent = self.extents.get(id);
+        let extent = self.records.extents.get(id);
         let (offset, filled) = (extent.location().offset(), extent.bytes());
         let shape = RecordView::at(&shared.arena, extent.location()).plausible_shape(filled);
         if shape.is_none_or(|shape| shape.total() as u64 != filled) {
@@ -108,7 +110,7 @@ impl Owner {
         id: SlabId,
         now: Now,
     ) -> Result<SlabMetadata, (Home, u64)> {
-        let slab = self.slabs.get(id);
+        let slab = self.records.slabs.get(id);
         let offset = slab.start(shared.slab_bytes);
         let (records, live) =
             self.live(shared, slab, offset, now).map_err(|CorruptSlab| (Home::Slab(id), offset))?;
@@ -159,8 +161,9 @@ impl Owner {
 
     fn is_kept(&self, shared: &Shared, location: Location, now: Now) -> bool {
         let view = RecordView::at(&shared.arena, location);
-        let index = &self.part(shared).index;
-        matches!(state(view, self.flushed(shared), now), RecordState::Alive | RecordState::Deleted)
-            && self.index.find(index, view.hash(), |other| other == location).is_some()
+        matches!(
+            state(view, self.log.flushed(shared), now),
+            RecordState::Alive | RecordState::Deleted
+        ) && self.records.place_of(shared, view.hash(), location).is_some()
     }
 }

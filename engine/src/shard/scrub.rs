@@ -27,7 +27,7 @@ impl Shard {
     /// mismatch its slab is emptied as in [`Shard::scrub_step`]. Cost: one pass over the record.
     pub fn verify_key(&mut self, key: &[u8]) {
         let (owner, shared) = (&mut self.owner, &*self.shared);
-        let Some(place) = owner.find(shared, KeyHash::of(key), key) else { return };
+        let Some(place) = owner.records.find(shared, KeyHash::of(key), key) else { return };
         owner.is_intact_at(shared, place.location);
     }
 
@@ -38,7 +38,7 @@ impl Shard {
         let (owner, shared) = (&mut self.owner, &*self.shared);
         let mut progress = ScrubProgress::default();
         while progress.bytes < bytes {
-            let Some(part) = owner.log_order().first_from(cursor.sequence) else {
+            let Some(part) = owner.records.log_order().first_from(cursor.sequence) else {
                 *cursor = ScrubCursor::default();
                 progress.is_done = true;
                 break;

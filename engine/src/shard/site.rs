@@ -7,6 +7,7 @@
 
 use std::sync::atomic::Ordering;
 
+use crate::flash::Purpose;
 use crate::limits::{SITE_AHEAD_MILLIS_MAX, SITE_TOMBSTONE_SECONDS};
 use crate::reader::{RecordState, state};
 use crate::record::{
@@ -14,7 +15,7 @@ use crate::record::{
     TOKEN_REPLACED, is_delete,
 };
 use crate::shard::store::draft;
-use crate::shard::{InstallMode, InstallOutcome, Owner, Shard};
+use crate::shard::{Changed, InstallMode, InstallOutcome, Owner, Shard};
 use crate::shared::{Shared, Shortage};
 use crate::time::{Now, Seconds};
 use crate::version::{STAMP_MASK, Version};
@@ -67,7 +68,7 @@ impl Shard {
         let (owner, shared) = (&mut self.owner, &*self.shared);
         if owner.site.is_none() {
             shared.cas_mask.store(STAMP_MASK, Ordering::Relaxed);
-            owner.clock.set_node(number);
+            owner.log.clock.set_node(number);
             owner.site = Some(SiteState { number, receives_values: false, reviewed: Seconds(0) });
         }
         owner.review_site(shared, false, now);
@@ -104,27 +105,30 @@ impl Shard {
         if owner.site.is_none() {
             return Outcome::bare(Status::TryAgain);
         }
-        owner.observe_flush(shared, now);
-        owner.clock.observe(origin.version);
-        owner.log.touched = owner.clock.next(now.unix_millis);
+        owner.log.observe_flush(shared, now);
+        owner.log.clock.observe(origin.version);
+        owner.log.touched = owner.log.clock.next(now.unix_millis);
         let Some(draft) = site_draft(write, origin, owner.log.touched, now) else {
             return Outcome::bare(Status::NotStored);
         };
         owner.review_site(shared, draft.kind == RecordKind::Value, now);
-        if owner.flash.is_some()
-            && !owner.begin_install(shared, &draft, InstallMode::default(), now)
-        {
-            let is_stalled = owner.is_flash_stalled();
-            return if is_stalled { Outcome::STALLED } else { Outcome::bare(Status::TryAgain) };
-        }
-        let status = owner.install_from_site(shared, write, &draft, origin, now);
-        let was_on_flash = owner.end_change(shared, status != Status::TryAgain);
-        owner.publish_items(shared);
-        owner.publish_latest(shared);
-        match status {
-            Status::Stored => draft.outcome(STAMP_MASK),
-            Status::NotFound if was_on_flash => Outcome::bare(Status::Deleted),
-            status => Outcome::bare(status),
+        let changed = self.change(
+            || Some(write.hash),
+            |owner, _, place| owner.must_compare(place, &draft, InstallMode::default(), now),
+            |owner, shared| owner.install_from_site(shared, write, &draft, origin, now),
+            |status| *status != Status::TryAgain,
+        );
+        match changed {
+            Changed::InMemory(Status::Stored) | Changed::OnFlash(Status::Stored) => {
+                draft.outcome(STAMP_MASK)
+            }
+            Changed::OnFlash(Status::NotFound) => Outcome::bare(Status::Deleted),
+            Changed::InMemory(status) | Changed::OnFlash(status) => Outcome::bare(status),
+            Changed::Unread(place) => {
+                self.owner.load(place, Purpose::Command);
+                let is_stalled = self.owner.is_flash_stalled();
+                if is_stalled { Outcome::STALLED } else { Outcome::bare(Status::TryAgain) }
+            }
         }
     }
 }
@@ -181,8 +185,8 @@ impl Owner {
         origin: SiteOrigin,
         now: Now,
     ) -> Status {
-        let (is_value, flushed) = (draft.kind == RecordKind::Value, self.flushed(shared));
-        let found = self.find(shared, write.hash, write.key);
+        let (is_value, flushed) = (draft.kind == RecordKind::Value, self.log.flushed(shared));
+        let found = self.records.find(shared, write.hash, write.key);
         let present = found.map(|place| RecordView::at(&shared.arena, place.location));
         if present.is_some_and(|present| !wins(draft, present)) {
             return Status::Exists;
@@ -236,26 +240,29 @@ impl Owner {
         now: Now,
     ) -> Version {
         // A client may have chosen any CAS unique, which must not carry the clock far ahead.
-        let latest = self.clock.latest().max(known).unix_millis().max(now.unix_millis);
+        let latest = self.log.clock.latest().max(known).unix_millis().max(now.unix_millis);
         let limit = Version::last_of(latest + 2 * SITE_AHEAD_MILLIS_MAX);
         if self.site.is_some()
             && let Some(stamp) = draft.version.stamp(draft.explicit_cas, limit)
         {
-            self.clock.observe(stamp);
+            self.log.clock.observe(stamp);
             self.review_site(shared, draft.kind == RecordKind::Value, now);
         }
-        self.clock.logged_at(draft.version, draft.explicit_cas)
+        self.log.clock.logged_at(draft.version, draft.explicit_cas)
     }
 
     /// Keeps a tombstone in the log although it is about to be replaced or removed: other sites
     /// need every delete.
     #[inline(never)]
     pub(super) fn keep_delete(&mut self, shared: &Shared, tombstone: RecordView<'_>) {
-        if tombstone.is_delete() && !tombstone.is_dead() {
+        if tombstone.is_delete() {
             tombstone.add_token(TOKEN_REPLACED);
-            let needed =
-                self.needed_until(tombstone.version(), tombstone.explicit_cas(), tombstone.token());
-            self.raise_lost(self.home_of(shared, tombstone.location()), needed);
+            let needed = self.log.needed_until(
+                tombstone.version(),
+                tombstone.explicit_cas(),
+                tombstone.token(),
+            );
+            self.raise_lost(self.records.home_of(shared, tombstone.location()), needed);
         }
     }
 
@@ -272,7 +279,7 @@ impl Owner {
         if !is_delete(delete.kind, delete.token) {
             return InstallOutcome::Older;
         }
-        self.clock.observe(delete.version);
+        self.log.clock.observe(delete.version);
         let is_late = self.observe_stamp(shared, delete, known, now) <= self.log.issued.max(known);
         let dead = Draft {
             token: TOKEN_REPLACED | if is_late { TOKEN_LATE } else { 0 },
@@ -285,7 +292,7 @@ impl Owner {
         {
             return InstallOutcome::TryAgain;
         }
-        let needed = self.needed_until(dead.version, dead.explicit_cas, dead.token);
+        let needed = self.log.needed_until(dead.version, dead.explicit_cas, dead.token);
         self.append_dead(shared, &dead, needed, now);
         InstallOutcome::Older
     }

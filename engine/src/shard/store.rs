@@ -54,7 +54,7 @@ impl Owner {
         store: &Store<'_>,
         now: Now,
     ) -> Outcome {
-        let found = self.find(shared, write.hash, write.key);
+        let found = self.records.find(shared, write.hash, write.key);
         let present = found.and_then(|place| self.keep_if_live(shared, write, place, now));
         let status = match (store.mode, present) {
             (StoreMode::Add, Some(place)) => {
@@ -150,7 +150,7 @@ impl Owner {
         if let Err(shortage) = has_room {
             return self.fail(shared, shortage);
         }
-        let search = || self.find(shared, write.hash, write.key);
+        let search = || self.records.find(shared, write.hash, write.key);
         let present = match known {
             Known::Absent => None,
             Known::At(place) if self.reclaimer.steps == steps => Some(place),
@@ -169,7 +169,7 @@ impl Owner {
         present: Option<Place>,
         now: Now,
     ) -> Outcome {
-        draft.version = self.clock.next(now.unix_millis);
+        draft.version = self.log.clock.next(now.unix_millis);
         if let Err(shortage) = self.put_over(shared, write.hash, &draft, present, now) {
             return self.fail(shared, shortage);
         }

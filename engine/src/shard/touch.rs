@@ -72,7 +72,7 @@ impl Owner {
         if view.token() & TOKEN_RESTORED != 0 {
             view.clear_restored();
         }
-        self.widen_expiry(self.home_of(shared, place.location), expiry);
+        self.widen_expiry(self.records.home_of(shared, place.location), expiry);
         self.log_touch(shared, write.key, change, now);
     }
 
@@ -91,7 +91,7 @@ impl Owner {
     ) -> Result<bool, Shortage> {
         let new_draft = |owner: &Self, place: Place| {
             let view = RecordView::at(&shared.arena, place.location);
-            let (token, version) = (view.token() & TOKEN_OF_CLIENTS, owner.clock.latest());
+            let (token, version) = (view.token() & TOKEN_OF_CLIENTS, owner.log.clock.latest());
             Draft {
                 version,
                 expiry,
@@ -108,7 +108,8 @@ impl Owner {
         }
         // Making room may have moved or evicted the record.
         let Some(place) = self.find_live(shared, write, now) else { return Ok(false) };
-        let draft = Draft { version: self.clock.next(now.unix_millis), ..new_draft(self, place) };
+        let draft =
+            Draft { version: self.log.clock.next(now.unix_millis), ..new_draft(self, place) };
         let stored = room.and_then(|()| self.put(shared, write.hash, &draft, now));
         stored.or_else(|it| self.overdraw(shared, write.hash, &draft, it, now)).map(|_| true)
     }

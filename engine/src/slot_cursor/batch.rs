@@ -48,7 +48,8 @@ impl<'s> HomeBatch<'s> {
         let owner = &self.shard.owner;
         let index = &owner.part(&self.shard.shared).index;
         self.from = from;
-        self.end = owner.index.collect_homes(index, (from, homes), accepts, &mut self.locations);
+        self.end =
+            owner.records.index().collect_homes(index, (from, homes), accepts, &mut self.locations);
     }
 
     /// The length of all records.

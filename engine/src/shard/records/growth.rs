@@ -1,14 +1,15 @@
 //! Grows and shrinks a shard's index incrementally: a few buckets per insertion and per turn.
 
-use super::retired::RetiredBlock;
-use super::{Owner, RemovalReason};
+use super::Records;
 use crate::index::growth::Growth;
 use crate::index::scan::IndexEntry;
+use crate::index::table_bytes;
+use crate::limits::GROWTH_STRIDE;
 use crate::record::{Location, RecordView};
+use crate::shard::retired::RetiredBlock;
 use crate::shared::Shared;
-use crate::time::Now;
 
-impl Owner {
+impl Records {
     /// Starts growing to the next larger table, if one is available.
     fn start_growth(&mut self, shared: &Shared) -> bool {
         let index = &self.part(shared).index;
@@ -18,7 +19,7 @@ impl Owner {
 
     /// Starts moving to a smaller table if the records need the memory of an index that has lost
     /// its keys, or if the limit falls: the index alone could exceed the new one.
-    pub(super) fn shrink_index(&mut self, shared: &Shared) {
+    pub(crate) fn shrink_index(&mut self, shared: &Shared) {
         let index = &self.part(shared).index;
         let is_wasted = self.index.has_emptied(index) && shared.is_short();
         if (is_wasted || shared.pool.is_falling() && shared.options.evictions)
@@ -30,9 +31,15 @@ impl Owner {
     }
 
     /// Moves `homes` home buckets to the new table, and starts growing the index if necessary.
-    /// Returns false if nothing can move: the index does not grow, the next part of the table needs
-    /// memory first, or a key has no place there and evictions are off.
-    pub(super) fn grow_index(&mut self, shared: &Shared, homes: u64, now: Now) -> bool {
+    /// Keys without a place there are added to `lost`. Remove them, and call
+    /// [`Records::end_growth_step`]. `None`: the index does not grow, or needs memory first.
+    #[inline]
+    pub(crate) fn grow_index(
+        &mut self,
+        shared: &Shared,
+        homes: u64,
+        lost: &mut Vec<IndexEntry>,
+    ) -> Option<Growth> {
         let part = self.part(shared);
         shared.pool.add_table(self.index.take_uncharged());
         if self.index.wants_growth(&part.index) {
@@ -42,10 +49,9 @@ impl Owner {
             let _ = self.index.start_growth_to(&part.index, self.index.buckets(&part.index));
         }
         if !self.index.is_growing(&part.index) || !self.grant_growth(shared) {
-            return false;
+            return None;
         }
         let arena = &shared.arena;
-        let mut lost: Vec<IndexEntry> = Vec::new();
         let note_lost = |entry: IndexEntry| {
             if lost.iter().all(|other| other.location != entry.location) {
                 lost.push(entry);
@@ -58,18 +64,12 @@ impl Owner {
         };
         let read = |location| RecordView::at(arena, location).hash();
         let must_keep_all = !shared.options.evictions;
-        let growth = self.index.grow(&part.index, homes, must_keep_all, prefetch, read, note_lost);
-        for entry in lost {
-            if read(entry.location).tag() != entry.tag {
-                self.remove_unreadable(shared, &entry);
-                continue;
-            }
-            part.counters.crowded.add(1);
-            let (hash, reason) = (read(entry.location), RemovalReason::EqualHashes);
-            self.note_eviction(shared, hash, entry.location, reason, now);
-            self.log_removal(shared, entry.location);
-            self.mark_dead(shared, entry.location);
-        }
+        Some(self.index.grow(&part.index, homes, must_keep_all, prefetch, read, note_lost))
+    }
+
+    /// Frees the part of the older table whose keys have moved. Returns whether any could move.
+    pub(crate) fn end_growth_step(&mut self, shared: &Shared, growth: Growth) -> bool {
+        let part = self.part(shared);
         let released = self.index.release_moved(&part.index);
         if released > 0 {
             shared.pool.release_table(released);
@@ -95,5 +95,32 @@ impl Owner {
             self.index.grant(index);
         }
         is_granted
+    }
+
+    /// Starts to grow to this many buckets. Returns whether the index is growing.
+    pub(crate) fn grow_to(&mut self, shared: &Shared, buckets: u64) -> bool {
+        let index = &self.part(shared).index;
+        self.index.is_growing(index)
+            || self.index.buckets(index) < buckets
+                && self.index.can_grow(index)
+                && self.index.start_growth_to(index, buckets).is_ok()
+    }
+
+    /// Switches to a table of this many buckets, if the present one is small enough to be moved at
+    /// once and there is memory.
+    pub(crate) fn reserve_index(&mut self, shared: &Shared, buckets: u64) {
+        let index = &self.part(shared).index;
+        let (present, bytes) = (self.index.buckets(index), table_bytes(buckets));
+        let is_worth_it =
+            present < buckets && present <= GROWTH_STRIDE && self.index.can_grow(index);
+        if !is_worth_it || !shared.pool.charge(bytes, shared.pool.used() + shared.pool.left() / 2) {
+            return;
+        }
+        if self.index.start_growth_to(index, buckets).is_ok() {
+            self.index.grant(index);
+            index.populate();
+        } else {
+            shared.pool.release_table(bytes);
+        }
     }
 }
