@@ -124,7 +124,7 @@ pub use record::{
     head_to_unix_time, record_bytes, records_to_unix_time, tombstone_of,
 };
 pub use shard::{
-    BackupTimes, ClockGap, CorruptionReport, EvictedRecord, InstallMode, InstallOutcome,
+    BackupTimes, ClockGap, CorruptionReport, EvictedRecord, Followers, InstallMode, InstallOutcome,
     KeyHistory, LostRecord, Receive, RemovalCause, RemovalReason, ScrubCursor, ScrubProgress,
     Shard, SiteOrigin, SlotClear,
 };

@@ -288,7 +288,7 @@ impl LogCursor {
         let before = out.len();
         self.emit_flush(shard, &mut out.bytes);
         let is_full_copy = self.position == Version::ZERO;
-        let is_for_site = self.has_replaced_deletes && shard.owner.site.is_some();
+        let is_for_site = self.has_replaced_deletes && shard.owner.writers.are_sites();
         if is_for_site && is_full_copy && !mem::replace(&mut self.has_announced_losses, true) {
             losses_of(shard).append_to(&mut out.bytes);
         }

@@ -26,6 +26,7 @@ mod evictor;
 mod flash;
 mod flash_writes;
 mod flush;
+mod followers;
 mod heaps;
 mod held;
 mod hole_policy;
@@ -48,6 +49,7 @@ mod shard_log;
 mod site;
 mod store;
 mod touch;
+mod writers;
 
 use std::cell::Cell;
 use std::marker::PhantomData;
@@ -59,6 +61,7 @@ pub(crate) use clears::LogEnd;
 pub use clears::SlotClear;
 pub use damage::{CorruptionReport, LostRecord};
 pub(crate) use flash::ShardFlash;
+pub use followers::Followers;
 pub use install::{BackupTimes, ClockGap, InstallMode, InstallOutcome};
 pub(crate) use load::SavedClock;
 pub(crate) use price::Prices;
@@ -81,7 +84,7 @@ use crate::shard::reclaim::Reclaimer;
 use crate::shard::records::Records;
 use crate::shard::removals::Removals;
 use crate::shard::shard_log::ShardLog;
-use crate::shard::site::SiteState;
+use crate::shard::writers::Writers;
 use crate::shared::{ShardShared, Shared};
 use crate::time::Now;
 use crate::version::Version;
@@ -130,10 +133,7 @@ pub(crate) struct Owner {
     pub(crate) log: ShardLog,
     reclaimer: Reclaimer,
     removals: Removals,
-    /// If other nodes also accept writes: all their writes up to this version have arrived.
-    pub(crate) exchanged: Option<Version>,
-    /// Set if these nodes are other sites, and not peers.
-    pub(crate) site: Option<SiteState>,
+    pub(crate) writers: Writers,
     /// Marks of full copies that records may have.
     pub(crate) marks: Marks,
     /// Source of the last full copy: [`Authority::number`](crate::Authority); zero if there was
@@ -162,8 +162,7 @@ impl Shard {
             log: ShardLog::new(&shared, id),
             reclaimer: Reclaimer::default(),
             removals: Removals::new(&shared.options),
-            exchanged: None,
-            site: None,
+            writers: Writers::One,
             marks: Marks::default(),
             authority: 0,
             damage: Damage::default(),
@@ -299,8 +298,12 @@ impl Shard {
     /// versions can't order two touches in place. Deletes write a tombstone even if the key does
     /// not exist, and records that expire or are evicted leave a tombstone if they are newer than
     /// `exchanged`. These tombstones prevent older writes that arrive later from restoring the key.
+    /// The shard of a [site](Shard::set_site) ignores this call.
     pub fn set_exchanged(&mut self, exchanged: Option<Version>) {
-        self.owner.exchanged = exchanged;
+        if !self.owner.writers.are_sites() {
+            self.owner.writers =
+                exchanged.map_or(Writers::One, |exchanged| Writers::Peers { exchanged });
+        }
     }
 }
 
@@ -326,11 +329,6 @@ impl Owner {
     /// The part of this shard that other threads can read.
     pub(crate) fn part<'s>(&self, shared: &'s Shared) -> &'s ShardShared {
         &shared.shards[usize::from(self.id.0)]
-    }
-
-    /// Whether this node and its peers all accept writes.
-    pub(crate) fn has_peers(&self) -> bool {
-        self.exchanged.is_some() && self.site.is_none()
     }
 
     pub(crate) fn shard_id(&self) -> ShardId {

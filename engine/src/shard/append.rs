@@ -310,7 +310,7 @@ impl Owner {
     pub(super) fn remove_or_tombstone(&mut self, shared: &Shared, place: Place, now: Now) {
         let view = RecordView::at(&shared.arena, place.location);
         let is_abridged = self.log.abridges(shared, view);
-        if (is_abridged || self.may_be_restored(view))
+        if (is_abridged || self.writers.may_restore(view))
             && view.kind() == RecordKind::Value
             && !view.is_flushed(self.log.flushed(shared))
         {
@@ -335,11 +335,6 @@ impl Owner {
         self.remove_key(shared, place);
     }
 
-    /// Whether an older record of this key may still arrive from another node that accepts writes.
-    pub(super) fn may_be_restored(&self, view: RecordView<'_>) -> bool {
-        self.exchanged.is_some_and(|exchanged| view.version() > exchanged && !view.is_lock())
-    }
-
     /// Whether tombstones of evicted records may use `bytes` more. While another node is
     /// disconnected, every removed record would leave one, until nothing else was left. `forgotten`
     /// covers those that are removed without a tombstone.
@@ -352,7 +347,7 @@ impl Owner {
     /// accepts writes.
     pub(super) fn is_tombstone_needed(&self, shared: &Shared, view: RecordView<'_>) -> bool {
         view.kind() == RecordKind::Tombstone
-            && self.may_be_restored(view)
+            && self.writers.may_restore(view)
             && self.has_room_for_tombstones(shared, view.total())
     }
 
@@ -371,7 +366,7 @@ impl Owner {
     /// Frees the memory of a dead record, unless followers need it.
     #[inline(always)]
     pub(super) fn bury(&mut self, shared: &Shared, dead: DeadRecord) {
-        if let Some(tombstone) = dead.tombstone.filter(|_| self.site.is_some()) {
+        if let Some(tombstone) = dead.tombstone.filter(|_| self.writers.are_sites()) {
             self.keep_delete(shared, RecordView::at(&shared.arena, tombstone));
         }
         match dead.emptied {

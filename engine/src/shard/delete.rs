@@ -23,7 +23,7 @@ impl Owner {
         let Some(place) = self.find_live(shared, write, now) else {
             // The key may have been evicted here and still exist on followers. A conditional delete
             // is not logged as a delete, because the CAS of their record is unknown.
-            let is_logged = self.exchanged.is_none() && self.is_deleted(shared, write);
+            let is_logged = !self.writers.are_several() && self.is_deleted(shared, write);
             if !is_logged && delete.compare.is_none() {
                 self.remove(shared, write, token, now);
             }
@@ -125,7 +125,7 @@ impl Owner {
     ) -> Outcome {
         let room = |view: RecordView<'_>| view.total() + 16;
         // Other sites cannot tell from the replacement that a client has deleted the value.
-        if self.site.is_some() {
+        if self.writers.are_sites() {
             let tombstone = Draft::tombstone(self.log.clock.next(now.unix_millis), write.key, now);
             if self.log_delete(shared, &tombstone, Version::ZERO, now) == InstallOutcome::TryAgain {
                 return Outcome::bare(Status::TryAgain);

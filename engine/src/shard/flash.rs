@@ -15,6 +15,7 @@ use crate::record::{
     TOKEN_LOADED, with_credit,
 };
 use crate::shard::records::NewRecord;
+use crate::shard::writers::Writers;
 use crate::shard::{Owner, RemovalReason, Shard};
 use crate::shared::{Shared, Shortage};
 use crate::slab::Queue;
@@ -212,7 +213,9 @@ impl Owner {
         if view.kind() != RecordKind::Value || view.is_lock() {
             return None;
         }
-        if self.has_peers() && self.may_be_restored(view) && self.needs_tombstone(shared, view, now)
+        if self.writers.are_peers()
+            && self.writers.may_restore(view)
+            && self.needs_tombstone(shared, view, now)
         {
             return (!self.flash.as_ref()?.tier.is_too_small(view)).then_some(Admission::Skipped);
         }
@@ -238,11 +241,10 @@ impl Owner {
     /// Whether a peer's record may be outdated, because flash may have dropped a newer one of its
     /// key. Call this only if the key has no record in memory.
     pub(super) fn may_have_dropped_newer(&self, hash: KeyHash, draft: &Draft<'_>) -> bool {
-        let Some((exchanged, flash)) = self.exchanged.zip(self.flash.as_ref()) else {
+        let (&Writers::Peers { exchanged }, Some(flash)) = (&self.writers, &self.flash) else {
             return false;
         };
-        self.has_peers()
-            && flash.tier.evicted_version() > exchanged.max(draft.version)
+        flash.tier.evicted_version() > exchanged.max(draft.version)
             && draft.kind == RecordKind::Value
             && self.on_flash(hash).is_none()
     }

@@ -166,7 +166,7 @@ impl Owner {
         }
         self.log.clock.observe(draft.version);
         if is_flushed(draft.version, || draft.token, self.log.flushed(shared)) {
-            return match self.site.is_some() && !mode.is_backup {
+            return match self.writers.are_sites() && !mode.is_backup {
                 true => self.log_delete(shared, draft, mode.known, now),
                 false => InstallOutcome::Older,
             };
@@ -182,7 +182,7 @@ impl Owner {
             if mode.is_backup && !is_restored && draft.version.unix_millis() > now.unix_millis {
                 return InstallOutcome::Older;
             }
-            match compare(view, draft, mode.copy, self.has_peers()) {
+            match compare(view, draft, mode.copy, self.writers.are_peers()) {
                 RelativeAge::Same if mode.is_backup && !is_restored => {
                     return InstallOutcome::Older;
                 }
@@ -247,7 +247,7 @@ impl Owner {
             RemovalReason::of_tombstone(draft.kind, draft.token).unwrap_or(RemovalReason::NoRoom);
         self.note_removal(hash, reason, Some(now.wall));
         self.log.forget(self.log.clock.logged_at(draft.version, draft.explicit_cas));
-        if self.site.is_some() {
+        if self.writers.are_sites() {
             self.log.untrack(draft.version);
         }
         if draft.kind == RecordKind::Tombstone {
@@ -353,7 +353,7 @@ impl Owner {
     /// Logs a received touch for followers of this node. If several nodes accept writes, touches
     /// are not forwarded, because the nodes would return them to each other endlessly.
     fn forward_touch(&mut self, shared: &Shared, key: &[u8], change: ExpiryChange, now: Now) {
-        if !self.has_peers() {
+        if !self.writers.are_peers() {
             self.log_touch(shared, key, change, now);
         }
     }

@@ -376,7 +376,8 @@ impl Owner {
             return;
         }
         let is_purgeable = |owner: &Self| {
-            view.kind() != RecordKind::Value && !(owner.has_peers() && owner.may_be_restored(view))
+            view.kind() != RecordKind::Value
+                && !(owner.writers.are_peers() && owner.writers.may_restore(view))
         };
         let job = self.reclaimer.job.as_ref().expect("records are only checked during a job");
         let queue = self.records.slabs.get(job.id).queue;

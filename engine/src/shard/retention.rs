@@ -11,11 +11,11 @@
 use crate::extent::ExtentState;
 use crate::home::Home;
 use crate::index::Place;
-use crate::limits::{LOG_HOLD_PERCENT, LOG_TRIMMED_PERCENT};
 use crate::record::{
     DEAD_MARK, Draft, ExpiryChange, Location, RecordView, TOKEN_EVICTED, TOKEN_LATE, TOKEN_LOST,
     TOKEN_RESTORED, tombstone_cause,
 };
+use crate::shard::followers::{Fate, Followers};
 use crate::shard::{Owner, Shard};
 use crate::shared::Shared;
 use crate::slab::Queue;
@@ -70,21 +70,32 @@ impl Shard {
         self.owner.log.clock.observe(version);
     }
 
+    /// Says what the followers of the log need, and releases the dead records that they don't.
+    pub fn set_followers(&mut self, followers: Followers) {
+        let owner = &mut self.owner;
+        let may_abridge = owner.flash.is_none() && !owner.writers.are_several();
+        let abridges_after = followers.abridges_after.filter(|_| may_abridge);
+        owner.log.followers = Followers { abridges_after, ..followers };
+        if owner.log.held.bytes() > 0 {
+            owner.release_excess(&self.shared);
+        }
+    }
+
     /// Sets the version up to which all followers have read the log: the lowest
     /// [`LogCursor::followed`](crate::LogCursor::followed) that they have acknowledged. `None`:
     /// there are no followers.
     pub fn set_followed(&mut self, followed: Option<Version>) {
-        (self.owner.log.followed, self.owner.log.trimmed) = (followed, Version::ZERO);
-        self.owner.release_held(&self.shared, |lost, _| followed.is_none_or(|it| lost <= it));
+        self.set_followers(Followers {
+            followed,
+            trimmed: Version::ZERO,
+            ..self.owner.log.followers
+        });
     }
 
     /// Until the next [`Shard::set_followed`], records that only followers below `version` need are
     /// held in at most 1 % of the shard's memory. Such followers may then need a full copy.
     pub fn trim_log(&mut self, version: Version) {
-        self.owner.log.trimmed = version;
-        if self.owner.log.held.bytes() > 0 {
-            self.owner.release_excess(&self.shared);
-        }
+        self.set_followers(Followers { trimmed: version, ..self.owner.log.followers });
     }
 
     /// Lets the log replace evicted and expired values above 1.5 KiB by tombstones, if they are
@@ -93,9 +104,7 @@ impl Shard {
     /// This has no effect without evictions, nor with flash, peers or sites, where an evicted
     /// version can return.
     pub fn abridge_log(&mut self, after: Option<Version>) {
-        let Owner { log, flash, exchanged, site, .. } = &mut self.owner;
-        log.abridges_after =
-            after.filter(|_| flash.is_none() && exchanged.is_none() && site.is_none());
+        self.set_followers(Followers { abridges_after: after, ..self.owner.log.followers });
     }
 
     /// The highest version of an evicted value that this shard or its primary has
@@ -146,7 +155,7 @@ impl Owner {
             return;
         }
         self.part(shared).counters.evicted_by_peers.add(1);
-        if self.exchanged.is_none() && self.site.is_none() {
+        if !self.writers.are_several() {
             self.log.abridged = self.log.abridged.max(tombstone.version);
         }
     }
@@ -292,7 +301,7 @@ impl Owner {
     /// ones if they exceed their limit.
     pub(super) fn hold_or_retire(&mut self, shared: &Shared, home: Home) {
         let lost = self.lost(home);
-        if self.log.followed.is_none_or(|followed| lost <= followed) {
+        if self.log.followers.have_read(lost) {
             return self.retire(shared, home);
         }
         let bytes = match home {
@@ -312,9 +321,10 @@ impl Owner {
     /// Releases held records beyond their limit. Call it after each addition, or a write would go
     /// on evicting because its evictions free no memory.
     fn release_excess(&mut self, shared: &Shared) {
-        let (share, trimmed) = (shared.share_bytes(), self.log.trimmed);
-        let percent = |lost| if lost <= trimmed { LOG_TRIMMED_PERCENT } else { LOG_HOLD_PERCENT };
-        self.release_held(shared, |lost, held_bytes| held_bytes > share * percent(lost) / 100);
+        let (share, followers) = (shared.share_bytes(), self.log.followers);
+        self.release_held(shared, |lost, held| {
+            followers.fate(lost, false, (held, share)) == Fate::Drop
+        });
     }
 
     /// Releases the oldest held slabs and extents until at most `bytes_kept` bytes remain held.

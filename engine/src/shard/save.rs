@@ -48,7 +48,7 @@ impl Owner {
     fn release_dead_slabs(&mut self, shared: &Shared) {
         self.reclaimer.job = None;
         self.records.slabs.seal_moved();
-        self.log.followed = None;
+        self.log.followers.followed = None;
         self.release_beyond(shared, 0);
         let dead: Vec<SlabId> = self.records.slabs.iter().map(|(id, _)| id).collect();
         dead.into_iter().for_each(|id| self.retire_if_dead(shared, id));

@@ -3,11 +3,12 @@
 use std::sync::atomic::Ordering;
 
 use crate::hash::ShardId;
-use crate::limits::{LOG_VALUES_PERCENT, SLAB_RECORD_BYTES_MAX};
+use crate::limits::SLAB_RECORD_BYTES_MAX;
 use crate::record::{RecordView, TOKEN_LATE, TOKEN_RESTORED};
 use crate::shard::clears::Clears;
 use crate::shard::confirmed::Confirmations;
 use crate::shard::flush::FlushRules;
+use crate::shard::followers::{Fate, Followers};
 use crate::shard::held::HeldParts;
 use crate::shared::Shared;
 use crate::version::{Version, VersionClock};
@@ -23,23 +24,18 @@ pub(crate) struct ShardLog {
     pub(crate) changes: u64,
     /// Version of the last logged change that no record's version shows.
     pub(super) touched: Version,
-    /// See [`Shard::set_foreign_positions_max`].
+    /// See `Shard::set_foreign_positions_max`.
     pub(super) foreign_positions_max: Option<Version>,
     /// The latest position that was returned; followers may have it.
     pub(crate) issued: Version,
-    /// All followers have read the log up to this version.
-    pub(super) followed: Option<Version>,
+    pub(super) followers: Followers,
     /// The highest version of a change that is no longer in the log.
     pub(super) forgotten: Version,
-    /// See [`Shard::trim_log`].
-    pub(super) trimmed: Version,
-    /// See [`Shard::abridge_log`].
-    pub(super) abridges_after: Option<Version>,
-    /// See [`Shard::abridged`].
+    /// See `Shard::abridged`.
     pub(super) abridged: Version,
-    /// See [`Shard::extent_bytes_written`].
+    /// See `Shard::extent_bytes_written`.
     pub(super) extent_bytes: u64,
-    /// See [`Shard::untracked`].
+    /// See `Shard::untracked`.
     pub(super) untracked: Version,
     pub(super) held: HeldParts,
     pub(crate) confirmations: Confirmations,
@@ -56,10 +52,8 @@ impl ShardLog {
             touched: Version::ZERO,
             foreign_positions_max: None,
             issued: Version::ZERO,
-            followed: None,
+            followers: Followers::default(),
             forgotten: Version::ZERO,
-            trimmed: Version::ZERO,
-            abridges_after: None,
             abridged: Version::ZERO,
             extent_bytes: 0,
             untracked: Version::ZERO,
@@ -110,13 +104,16 @@ impl ShardLog {
     /// Whether a tombstone should take the place of this evicted or expired record in the log.
     #[inline]
     pub(super) fn abridges(&self, shared: &Shared, view: RecordView<'_>) -> bool {
-        let bytes = || view.total() as u64;
-        self.abridges_after.is_some_and(|after| view.version() > after)
-            && bytes() > SLAB_RECORD_BYTES_MAX
+        if self.followers.abridges_after.is_none() {
+            return false;
+        }
+        let bytes = view.total() as u64;
+        let is_abridgeable = bytes > SLAB_RECORD_BYTES_MAX
             && view.token() & (TOKEN_LATE | TOKEN_RESTORED) == 0
             && !view.is_lock()
-            && shared.options.evictions
-            && self.held.bytes() + bytes() > shared.share_bytes() * LOG_VALUES_PERCENT / 100
+            && shared.options.evictions;
+        let held = (self.held.bytes() + bytes, shared.share_bytes());
+        self.followers.fate(view.version(), is_abridgeable, held) == Fate::Tombstone
     }
 
     /// [`TOKEN_LATE`] if followers of this shard, or of a source at `known`, may be past a record

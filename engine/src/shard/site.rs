@@ -8,16 +8,17 @@
 use std::sync::atomic::Ordering;
 
 use crate::flash::Purpose;
-use crate::limits::{SITE_AHEAD_MILLIS_MAX, SITE_TOMBSTONE_SECONDS};
+use crate::limits::SITE_AHEAD_MILLIS_MAX;
 use crate::reader::{RecordState, state};
 use crate::record::{
     DEAD_MARK, Draft, RecordKind, RecordView, TOKEN_DELETED, TOKEN_DISCARDED, TOKEN_LATE,
     TOKEN_REPLACED, is_delete,
 };
 use crate::shard::store::draft;
+use crate::shard::writers::Writers;
 use crate::shard::{Changed, InstallMode, InstallOutcome, Owner, Shard};
 use crate::shared::{Shared, Shortage};
-use crate::time::{Now, Seconds};
+use crate::time::Now;
 use crate::version::{STAMP_MASK, Version};
 use crate::write::{Op, Outcome, Status, Write};
 
@@ -39,37 +40,16 @@ impl SiteOrigin {
     }
 }
 
-/// The site of a shard.
-pub(crate) struct SiteState {
-    number: u8,
-    /// Whether other sites send values. Only those need the tombstones of evicted records.
-    receives_values: bool,
-    /// The second in which `Owner::exchanged` was last updated.
-    reviewed: Seconds,
-}
-
-impl SiteState {
-    /// Records above this version leave a tombstone when they expire or are evicted. Without one,
-    /// `Shard::untracked` rises, and older values of all absent keys are refused.
-    fn tombstones_above(&self, has_evicted: bool, now: Now) -> Version {
-        match (self.receives_values, has_evicted) {
-            (false, _) => Version(u64::MAX),
-            (true, false) => Version::ZERO,
-            (true, true) => Version::last_of(now.minus(SITE_TOMBSTONE_SECONDS).unix_millis),
-        }
-    }
-}
-
 impl Shard {
     /// Makes this shard part of site `number`, 1 to 63. Call this once per turn, instead of
     /// [`Shard::set_exchanged`], whose rules for touches and deletes then apply. CAS uniques omit
     /// the number, so that they still fit a double.
     pub fn set_site(&mut self, number: u8, now: Now) {
         let (owner, shared) = (&mut self.owner, &*self.shared);
-        if owner.site.is_none() {
+        if !owner.writers.are_sites() {
             shared.cas_mask.store(STAMP_MASK, Ordering::Relaxed);
             owner.log.clock.set_node(number);
-            owner.site = Some(SiteState { number, receives_values: false, reviewed: Seconds(0) });
+            owner.writers = Writers::of_site(number);
         }
         owner.review_site(shared, false, now);
     }
@@ -85,7 +65,7 @@ impl Shard {
 
     /// The number of this shard's site.
     pub fn site(&self) -> Option<u8> {
-        self.owner.site.as_ref().map(|site| site.number)
+        self.owner.writers.site()
     }
 
     /// Executes a set or a delete of another site, and advances [`Shard::latest`] even if nothing
@@ -102,7 +82,7 @@ impl Shard {
     pub fn apply_from_site(&mut self, write: &Write<'_>, origin: SiteOrigin, now: Now) -> Outcome {
         let (owner, shared) = (&mut self.owner, &*self.shared);
         // The other shards of a node learn their site one turn later at most.
-        if owner.site.is_none() {
+        if !owner.writers.are_sites() {
             return Outcome::bare(Status::TryAgain);
         }
         owner.log.observe_flush(shared, now);
@@ -169,12 +149,7 @@ fn wins(draft: &Draft<'_>, present: RecordView<'_>) -> bool {
 
 impl Owner {
     fn review_site(&mut self, shared: &Shared, has_received_value: bool, now: Now) {
-        let Some(site) = &mut self.site else { return };
-        if site.reviewed != now.seconds || has_received_value && !site.receives_values {
-            site.receives_values |= has_received_value;
-            site.reviewed = now.seconds;
-            self.exchanged = Some(site.tombstones_above(shared.has_lost_records(self.id), now));
-        }
+        self.writers.review(has_received_value, || shared.has_lost_records(self.id), now);
     }
 
     fn install_from_site(
@@ -242,7 +217,7 @@ impl Owner {
         // A client may have chosen any CAS unique, which must not carry the clock far ahead.
         let latest = self.log.clock.latest().max(known).unix_millis().max(now.unix_millis);
         let limit = Version::last_of(latest + 2 * SITE_AHEAD_MILLIS_MAX);
-        if self.site.is_some()
+        if self.writers.are_sites()
             && let Some(stamp) = draft.version.stamp(draft.explicit_cas, limit)
         {
             self.log.clock.observe(stamp);

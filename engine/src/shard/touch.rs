@@ -22,9 +22,9 @@ impl Owner {
         fetches: bool,
         now: Now,
     ) -> Outcome {
-        let place = match self.exchanged {
-            Some(_) => self.find_intact(shared, write, now),
-            None => self.find_live(shared, write, now),
+        let place = match self.writers.are_several() {
+            true => self.find_intact(shared, write, now),
+            false => self.find_live(shared, write, now),
         };
         let Some(place) = place else { return Outcome::bare(Status::NotFound) };
         let view = RecordView::at(&shared.arena, place.location);
@@ -42,7 +42,7 @@ impl Owner {
         }
         // A new record lacks the mark of a lock, which would keep it from being evicted.
         // The dead copy of a loaded record could give followers its old expiry again.
-        if self.exchanged.is_none() && view.token() & (TOKEN_LOCK | TOKEN_LOADED) == 0 {
+        if !self.writers.are_several() && view.token() & (TOKEN_LOCK | TOKEN_LOADED) == 0 {
             self.touch_in_place(shared, write, place, expiry, now);
             return outcome;
         }

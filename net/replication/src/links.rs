@@ -31,7 +31,7 @@ use ringcache_engine::{Reader, Shard, Version};
 use crate::links::replicas::{Replicas, refusal};
 use crate::log_receiver::shard_job::{LinkId, ShardJob};
 use crate::log_receiver::{LogReceiver, ReceiverEvent};
-use crate::log_sender::{LogSender, SenderEvent};
+use crate::log_sender::{Follower, LogSender, SenderEvent};
 use crate::state::Replication;
 use crate::wire::frame::FrameReader;
 use crate::wire::link_error::LinkError;
@@ -375,7 +375,10 @@ impl WorkerLinks {
                 link.closes_when_sent |= sender.is_refused();
                 if may_send {
                     let has_more = sender.poll(context.shard, moment, turn_bytes, output)?;
-                    if sender.is_for_site && !output.is_empty() && context.shard.site().is_some() {
+                    if sender.follower == Follower::Site
+                        && !output.is_empty()
+                        && context.shard.site().is_some()
+                    {
                         link.held_until = context.shard.latest();
                     }
                     has_more && link.held_until == Version::ZERO
@@ -406,7 +409,7 @@ impl WorkerLinks {
                 let count = senders(&self.table).count() + 1;
                 let Self { replicas, replication, .. } = self;
                 let shard = &mut *context.shard;
-                if sender.is_subscriber {
+                if sender.follower.is_subscriber() {
                     subscribers::welcome(sender, first, count, replication, shard, output);
                 } else {
                     replicas.welcome(sender, &first, peer, count, replication, shard, output);

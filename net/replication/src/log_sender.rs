@@ -14,10 +14,10 @@
 //! memory: the log contains live records only.
 
 mod compression;
+mod follower;
 mod options;
 mod rate_limit;
 mod relay;
-mod selection;
 mod sending;
 pub mod suspended;
 mod unread;
@@ -38,6 +38,7 @@ use crate::wire::frame::{self, Frame, FrameKind, FrameReader};
 use crate::wire::link_error::LinkError;
 use crate::wire::liveness::{Liveness, Moment};
 use crate::wire::message::{Ack, FollowRequest, Refuse, RelayRequest, Welcome};
+pub(crate) use follower::Follower;
 pub use options::SenderOptions;
 use rate_limit::RateLimiter;
 use relay::Relay;
@@ -74,16 +75,7 @@ pub struct LogSender {
     /// Sequence of the last frame of records.
     sequence: u64,
     is_rewound: bool,
-    /// Both ends accept writes, so only the writes of this node are sent.
-    is_peer: bool,
-    /// The other end is not a node, and no write waits for it.
-    pub(crate) is_subscriber: bool,
-    /// It is a subscriber that sends the records to another site.
-    pub(crate) is_for_site: bool,
-    /// The other end does not accept tombstones instead of evicted values.
-    pub(crate) needs_values: bool,
-    /// The ID of the copy, if the other end is a primary that is about to own some slots.
-    pub(crate) export: Option<u64>,
+    pub(crate) follower: Follower,
     rate_limiter: Option<RateLimiter>,
     /// Damaged batches since the last acknowledgement.
     nacks: u32,
@@ -142,11 +134,7 @@ impl LogSender {
             in_flight_bytes: 0,
             sequence: 0,
             is_rewound: false,
-            is_peer: false,
-            is_subscriber: false,
-            is_for_site: false,
-            needs_values: false,
-            export: None,
+            follower: Follower::greeted(false),
             rate_limiter: None,
             nacks: 0,
             has_had_nack: false,
@@ -195,7 +183,7 @@ impl LogSender {
                 self.liveness.handle_pong(moment);
                 Ok(SenderEvent::None)
             }
-            FrameKind::Relay if self.is_peer => {
+            FrameKind::Relay if self.follower == Follower::Peer => {
                 self.relay = Relay::of(RelayRequest::parse(frame.payload)?);
                 Ok(SenderEvent::Acked)
             }
@@ -246,7 +234,7 @@ impl LogSender {
             }
         };
         self.phase = phase;
-        let mut cursor = selection::for_follower(cursor, request, history, self.is_subscriber);
+        let mut cursor = self.follower.adapt(cursor, request, history);
         // Needed before the cursor is cloned: a clone without a start would begin later when it is
         // used to rewind.
         cursor.begin_confirming(shard);
@@ -256,10 +244,9 @@ impl LogSender {
     }
 
     fn accept(&mut self, request: &FollowRequest, copy_id: u64) {
-        (self.is_peer, self.export) = (request.is_peer, request.slots.and(Some(copy_id)));
-        self.needs_values = !request.accepts_abridged;
+        self.follower = self.follower.asking(request, copy_id);
         self.rate_limiter = RateLimiter::of(request.bytes_per_second);
-        if self.export.is_some() {
+        if self.follower.is_import() {
             self.options.window_bytes = self.options.window_bytes.div_ceil(MOVE_WINDOW_DIVISOR);
         }
     }
@@ -287,13 +274,17 @@ impl LogSender {
     /// Restricts the cursor to the records that the other end needs. A peer gets only the writes of
     /// this node, because the others send theirs themselves.
     fn filter_origins(&self, cursor: LogCursor) -> LogCursor {
-        if self.is_peer { cursor.of_origins(1 << self.options.own_node) } else { cursor }
+        if self.follower == Follower::Peer {
+            cursor.of_origins(1 << self.options.own_node)
+        } else {
+            cursor
+        }
     }
 
     fn note_copy(&self, cause: Cause) {
         self.counters.note_copy(cause);
         tracing::info!(cause = cause.name(), "starting a full copy");
-        if self.is_peer && cause == Cause::Forgotten {
+        if self.follower == Follower::Peer && cause == Cause::Forgotten {
             tracing::warn!(
                 "a peer was disconnected for too long: this node no longer has all deletes and \
                  evictions since then, so deleted keys may reappear. To prevent this, start the \
@@ -385,8 +376,11 @@ impl LogSender {
             return Ok(false);
         }
         // A site gets one batch for each acknowledgement of the replicas.
-        let collected =
-            if self.collects_writes() || self.is_for_site { LINK_COLLECTED_BYTES } else { 0 };
+        let collected = if self.collects_writes() || self.follower == Follower::Site {
+            LINK_COLLECTED_BYTES
+        } else {
+            0
+        };
         let has_more = self.send_log(shard, moment, turn_bytes.max(collected), out)?;
         Ok(has_more || self.relay(shard, moment, turn_bytes, out))
     }
@@ -444,7 +438,7 @@ impl LogSender {
     /// Whether the last read reached the end of the log, and the replica has acknowledged all of
     /// it. After a full copy, a replica has a position only when it has swept its old records.
     pub fn is_up_to_date(&self) -> bool {
-        let is_sweeping = !self.is_subscriber && self.position == Version::ZERO;
+        let is_sweeping = !self.follower.is_subscriber() && self.position == Version::ZERO;
         self.is_caught_up && self.in_flight.is_empty() && !is_sweeping
     }
 
@@ -460,7 +454,7 @@ impl LogSender {
 
     /// Whether the other end has a full copy, and counts for the acknowledgement of writes.
     pub fn confirms_writes(&self) -> bool {
-        self.is_following() && !self.is_subscriber
+        self.is_following() && !self.follower.is_subscriber()
     }
 
     /// The log must keep all changes after this version. `None` if nothing is being sent.
@@ -470,8 +464,8 @@ impl LogSender {
             Phase::Copying { .. } | Phase::Following => {
                 let relay = self.relay.as_ref().map(Relay::needs_after);
                 // A subscriber acknowledges frames before it has delivered their records.
-                let delivered =
-                    (self.is_subscriber && self.position != Version::ZERO).then_some(self.position);
+                let delivered = (self.follower.is_subscriber() && self.position != Version::ZERO)
+                    .then_some(self.position);
                 relay.into_iter().chain(delivered).chain([self.acked.followed()]).min()
             }
         }

@@ -12,7 +12,7 @@ use crate::counters::SenderCounters;
 use crate::history::{Progress, ReplicationState};
 use crate::log_receiver::LogReceiver;
 use crate::log_receiver::shard_job::LinkId;
-use crate::log_sender::LogSender;
+use crate::log_sender::{Follower, LogSender};
 use crate::role::SourceId;
 use crate::state::LinkInfo;
 use crate::state::import::Import;
@@ -156,9 +156,9 @@ impl WorkerLinks {
         let (options, timeout) =
             (self.replication.sender_options(), self.replication.options.timeout);
         let mut sender = Box::new(LogSender::new(options, timeout, moment, Arc::clone(&counters)));
-        sender.is_subscriber = peer.purpose == Purpose::Subscription;
+        sender.follower = Follower::greeted(peer.purpose == Purpose::Subscription);
         let (address, shard) = (address.to_owned(), shard.0);
-        let info = if sender.is_subscriber {
+        let info = if sender.follower.is_subscriber() {
             LinkInfo::Subscriber { address, shard, counters }
         } else {
             LinkInfo::Sender { node: peer.node, address, shard, counters }

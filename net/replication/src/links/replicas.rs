@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ringcache_engine::send_buffer::SendBuffer;
-use ringcache_engine::{OncePerSecond, Seconds, Shard, Version, WriteRefusal};
+use ringcache_engine::{Followers, OncePerSecond, Seconds, Shard, Version, WriteRefusal};
 
 use crate::counters::SenderCounters;
 use crate::guarantee::AckMode;
@@ -173,14 +173,14 @@ impl Replicas {
             manual.release_replica_index(replica_index, shard, wake);
         }
         let until = moment.at + replication.options.timeout.max(LINK_RETENTION_TIME);
-        if sender.is_following() && sender.export.is_none() {
-            let has_left = sender.is_leaving || sender.is_subscriber;
+        if sender.is_following() && !sender.follower.is_import() {
+            let has_left = sender.is_leaving || sender.follower.is_subscriber();
             self.add_disconnected(DisconnectedReplica {
                 node: peer,
                 position: sender.position(),
                 until,
                 has_left,
-                needs_values: sender.needs_values,
+                needs_values: sender.follower.needs_values(),
             });
             if let Some((applied, _)) = sender.applied.filter(|_| !has_left) {
                 let counters = Arc::clone(&sender.counters);
@@ -188,7 +188,7 @@ impl Replicas {
                 self.outage = Some(Outage { applied, counters });
             }
         }
-        if !sender.is_subscriber
+        if !sender.follower.is_subscriber()
             && let Some(suspended) = sender.suspend()
         {
             if self.suspended.len() >= SUSPENDED_COPIES_MAX {
@@ -262,19 +262,21 @@ impl Replicas {
         replication: &Replication,
     ) {
         let replicated = self.needs_after(senders.clone());
-        let needs_values = senders.any(|sender| sender.needs_values)
+        let needs_values = senders.any(|sender| sender.follower.needs_values())
             || self.disconnected.iter().any(|disconnected| disconnected.needs_values)
             || backup.is_some_and(|backup| shard.forgotten() <= backup);
-        shard.abridge_log(replicated.filter(|_| !needs_values));
+        let mut followers = Followers::default();
+        followers.abridges_after = replicated.filter(|_| !needs_values);
         let needed = replicated.into_iter().chain(backup).min();
         let recent = self.recent.map(|recent| recent.older);
-        shard.set_followed(needed.into_iter().chain(recent).min());
+        followers.followed = needed.into_iter().chain(recent).min();
         if replication.role() == Role::Primary
             && shard.site().is_none()
             && recent.is_some_and(|recent| shard.forgotten() > recent.max(replication.floor()))
         {
-            shard.trim_log(needed.unwrap_or(Version(u64::MAX)));
+            followers.trimmed = needed.unwrap_or(Version(u64::MAX));
         }
+        shard.set_followers(followers);
     }
 
     /// Keeps the lag of the last failed link up to date, until a replica has caught up, or none is
@@ -287,7 +289,8 @@ impl Replicas {
     ) {
         let Some(Outage { applied, counters }) = &self.outage else { return };
         counters.note_lag(shard.changes() - applied);
-        let mut replicas = senders.filter(|it| !it.is_subscriber && it.export.is_none());
+        let mut replicas =
+            senders.filter(|it| !it.follower.is_subscriber() && !it.follower.is_import());
         let is_expected = replicas.clone().next().is_some()
             || self.disconnected.iter().any(|disconnected| !disconnected.has_left)
             || self.suspended.iter().any(|(copy, _)| !copy.is_export);

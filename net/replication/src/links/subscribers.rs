@@ -42,7 +42,6 @@ pub(super) fn welcome(
         false => histories.start(&state, snapshot),
     };
     let wants_replaced_deletes = request.wants_replaced_deletes;
-    sender.is_for_site = wants_replaced_deletes;
     let request = FollowRequest { state, wants_replaced_deletes, ..FollowRequest::default() };
     let copy_id = replication.copy_ids.next_id();
     sender.start(start, &request, histories.current, copy_id, shard, out);

@@ -88,7 +88,7 @@ impl LogSender {
     /// replica gets copies after its first `Nack`, and then rejects only that record. A subscriber
     /// always gets copies, because it cannot request a frame again.
     fn sends_in_place(&self) -> bool {
-        !(self.options.compress || self.is_subscriber || self.has_had_nack)
+        !(self.options.compress || self.follower.is_subscriber() || self.has_had_nack)
     }
 
     /// Completes the frame of records that begins at `start`. `position` is the version up to which
@@ -159,7 +159,7 @@ impl LogSender {
 
     /// Whether no write waits for the other end.
     pub(crate) fn is_asynchronous(&self) -> bool {
-        self.options.guarantee.ack_mode == AckMode::Async || self.is_subscriber
+        self.options.guarantee.ack_mode == AckMode::Async || self.follower.is_subscriber()
     }
 
     /// Whether collected writes wait for the acknowledgement. Long values don't: they would leave
@@ -179,7 +179,7 @@ impl LogSender {
     /// Whether the other end is a replica that lags so much that imports must wait.
     pub(crate) fn is_outrun(&self, shard: &Shard) -> bool {
         self.confirms_writes()
-            && self.export.is_none()
+            && !self.follower.is_import()
             && self.unread.bytes(shard) > IMPORT_LEAD_BYTES
     }
 

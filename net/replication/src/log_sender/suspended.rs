@@ -3,7 +3,7 @@
 use ringcache_engine::send_buffer::SendBuffer;
 use ringcache_engine::{LogCursor, Shard, Version};
 
-use super::{LogSender, Phase};
+use super::{Follower, LogSender, Phase};
 use crate::history::HistoryId;
 use crate::wire::message::FollowRequest;
 
@@ -51,8 +51,11 @@ impl LogSender {
     /// Returns the state of an unfinished full copy, so that another link can resume it. A copy of
     /// some slots counts as unfinished as long as it has a link.
     pub fn suspend(self) -> Option<SuspendedCopy> {
-        let copy_id =
-            if let Phase::Copying { copy_id } = self.phase { copy_id } else { self.export? };
-        Some(SuspendedCopy { copy_id, is_export: self.export.is_some(), cursor: self.acked })
+        let ((Phase::Copying { copy_id }, _) | (_, Follower::Import { copy_id })) =
+            (self.phase, self.follower)
+        else {
+            return None;
+        };
+        Some(SuspendedCopy { copy_id, is_export: self.follower.is_import(), cursor: self.acked })
     }
 }
