@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock};
 use crossbeam_utils::CachePadded;
 
 use crate::hash::ShardId;
+use crate::horizon::WriteClock;
 use crate::index::{IndexShared, buckets_for, table_bytes};
 use crate::limits::{
     ARENA_BYTES_MAX, BUCKETS_MIN, MEDIUM_RECORD_BYTES_MAX, SHARDS_MAX, SLAB_BYTES_MAX,
@@ -286,6 +287,7 @@ pub(crate) fn build(
             is_drained: AtomicBool::new(true),
             has_surplus: AtomicBool::new(false),
             shared_heap: CachePadded::default(),
+            saturated_in: AtomicU64::new(u64::MAX),
             swept: AtomicU64::new(u64::MAX),
             ghost_misses: GhostMisses::default(),
         })
@@ -299,6 +301,7 @@ pub(crate) fn build(
         turns: Turns::new(usize::from(readers)),
         pins: words(2 * ((arena.bytes() >> medium_bytes_max.ilog2()) as usize + 1))?,
         pinned: AtomicU64::new(0),
+        clock: WriteClock::default(),
         slab_ids: words(slabs)?,
         shards,
         pending_flush: PendingFlush::default(),

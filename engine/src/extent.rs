@@ -55,7 +55,7 @@ pub(crate) struct Extent {
     pub(crate) rest: u8,
     heap: HeapKind,
     pub(crate) state: ExtentState,
-    /// [`Queue::Small`] or [`Queue::Main`].
+    /// Never [`Queue::Moved`].
     pub(crate) queue: Queue,
     /// The low bits of the sequence at which it entered its queue.
     queued: u32,
@@ -132,7 +132,7 @@ pub(crate) struct Extents {
     log: List,
     groups: BTreeMap<u64, Group>,
     /// Live extents by [`Queue`], oldest first, and their bytes.
-    queues: [List; 2],
+    queues: [List; 3],
     queue_bytes: [u64; 2],
     pass: SweepPass,
     /// Includes the expiry of all live records, except those that the current pass has yet to see.
@@ -160,10 +160,6 @@ impl Extents {
     #[inline]
     pub(crate) fn get_mut(&mut self, id: ExtentId) -> &mut Extent {
         &mut self.table[id.0]
-    }
-
-    pub(crate) fn count(&self) -> u64 {
-        self.table.count() as u64
     }
 
     /// Length of the table, including vacant entries.
@@ -227,7 +223,7 @@ impl Extents {
     fn enqueue(&mut self, id: u32, queue: Queue, sequence: u64) {
         let extent = &mut self.table[id];
         (extent.queue, extent.queued) = (queue.base(), sequence as u32);
-        self.queue_bytes[queue.base() as usize] += extent.bytes();
+        self.queue_bytes[queue.side() as usize] += extent.bytes();
         self.queues[queue.base() as usize].push_back(&mut self.table, id, in_queue);
     }
 
@@ -236,7 +232,7 @@ impl Extents {
         let extent = &self.table[id];
         if extent.state == ExtentState::Live {
             let queue = extent.queue as usize;
-            self.queue_bytes[queue] -= extent.bytes();
+            self.queue_bytes[extent.queue.side() as usize] -= extent.bytes();
             self.queues[queue].remove(&mut self.table, id, in_queue);
         }
     }
@@ -331,7 +327,7 @@ impl Extents {
     }
 
     /// For each queue, the age halfway between its oldest record and the end of the log.
-    pub(crate) fn middle_ages(&self, next_sequence: u64) -> [u64; 2] {
+    pub(crate) fn middle_ages(&self, next_sequence: u64) -> [u64; 3] {
         let oldest = self.queues.map(|queue| queue.first().map(|id| &self.table[id]));
         oldest.map(|it| it.map_or(0, |it| it.age(next_sequence).midpoint(next_sequence - 1)))
     }

@@ -23,7 +23,7 @@
 //! memory pool table heap                           raw memory, its limit, and its allocators
 //! checksum lock                                    CRC32C; the expiry and the count of locks
 //! record slab extent home index metadata           record format and record locations
-//! marks                                            the marks of full copies
+//! marks horizon                                    the marks of full copies; the age of records
 //! flash                                            the log on disk and its index, without I/O
 //! shared                                           the state that all workers use
 //! reader send_buffer incoming                      reading, sending and receiving values
@@ -73,6 +73,7 @@ mod extent;
 mod flash;
 mod heap;
 mod home;
+mod horizon;
 mod incoming;
 mod index;
 #[cfg(test)]

@@ -38,7 +38,7 @@ use crate::log::flash::FlashCopy;
 use crate::log::progress::{Backlog, OpenSlab, Tail};
 use crate::log::reading::{ReadStep, RecordFilter, SCANNED_PER_RETURNED};
 use crate::reader::{PinnedValue, RecordRef};
-use crate::record::{Draft, RecordView, SourceLosses};
+use crate::record::{Draft, ExportClocks, RecordView, SourceLosses};
 use crate::send_buffer::SendBuffer;
 use crate::shard::{LogEnd, Shard, SlotClear};
 use crate::time::Now;
@@ -77,10 +77,14 @@ impl LargeRecord {
     }
 
     /// Pins the record, or copies it if it is on flash; `None` if it is not large.
-    pub(crate) fn pin(record: RecordRef<'_>, view: RecordView<'_>) -> Option<Self> {
+    pub(crate) fn pin(
+        record: RecordRef<'_>,
+        view: RecordView<'_>,
+        clocks: ExportClocks,
+    ) -> Option<Self> {
         let value = record.pin_or_copy()?;
         let mut head = Vec::new();
-        view.copy_head_to(&mut head);
+        view.copy_head_to(clocks, &mut head);
         Some(Self { head, value, padding: view.padding() })
     }
 }
@@ -95,6 +99,8 @@ pub struct LogCursor {
     position: Version,
     /// Writes since the cursor started were returned up to this version.
     reached: Version,
+    /// The position at which a full copy began; otherwise zero.
+    copies_until: Version,
     /// Nodes whose writes are returned: one bit per node number.
     origins: u64,
     /// Slots whose records are returned.
@@ -137,6 +143,7 @@ impl LogCursor {
         Self {
             position,
             reached: position,
+            copies_until: Version::ZERO,
             origins: u64::MAX,
             slots: SlotSpan::ALL,
             has_locks: true,
@@ -302,6 +309,7 @@ impl LogCursor {
             has_replaced_deletes: is_for_site,
             is_own_position: self.is_own_position,
             is_full_copy,
+            copies_until: self.copies_until,
             confirms: self.confirming.is_some(),
             pins_values,
         };
@@ -368,6 +376,7 @@ impl LogCursor {
         self.backlog = Backlog { sequence: 0, read_to: 0, end: LogEnd::of(slabs) };
         self.tail = Tail { open, frontier, stopped_in: 0 };
         if self.position == Version::ZERO {
+            self.copies_until = began;
             (self.reached, self.flash) = (began, FlashCopy::begin(shard));
         }
         self.has_started = true;

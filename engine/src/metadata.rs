@@ -68,7 +68,7 @@ pub(crate) struct ShardMetadata {
     pub(crate) position: Version,
     pub(crate) flushed: Version,
     pub(crate) flush_at: Option<Seconds>,
-    /// The state of the eviction prices.
+    /// The state of the eviction prices, an unused word, and [`HAS_AGES`].
     pub(crate) prices: [u64; 3],
     /// In the order in which they must be added again.
     pub(crate) slabs: Vec<SlabMetadata>,
@@ -100,7 +100,15 @@ pub(crate) enum SlabForm {
     Extent = 3,
 }
 
+/// Says that live records have their age in the place of their mark. Earlier releases write a
+/// lower number, ignore this one, and accept any mark.
+pub(crate) const HAS_AGES: u64 = 16;
+
 impl ShardMetadata {
+    pub(crate) fn has_ages(&self) -> bool {
+        self.prices[2] == HAS_AGES
+    }
+
     /// Number of keys.
     pub(crate) fn keys(&self) -> u64 {
         let bits = self.slabs.iter().flat_map(|slab| &slab.live);

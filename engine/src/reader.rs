@@ -391,7 +391,7 @@ impl<'r> RecordRef<'r> {
         self.view.fetched()
     }
 
-    /// Seconds since the last access (meta `l`).
+    /// Seconds since the last access (meta `l`). Above 18 hours, it may be 17 minutes too high.
     #[inline]
     pub fn idle_seconds(&self, now: Seconds) -> u32 {
         self.view.idle_seconds(now)
@@ -401,7 +401,7 @@ impl<'r> RecordRef<'r> {
     /// Cost: one relaxed store, or none if nothing changes.
     #[inline]
     pub fn mark_access(&self, now: Seconds) {
-        self.view.mark_access(now);
+        self.view.mark_access(self.shared.clock.hit_stamp(), now);
     }
 
     /// State of the win token.

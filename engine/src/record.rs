@@ -13,8 +13,7 @@
 //! (o): present only if its bit in `kind` is set.
 //!
 //! docs/internals/formats.md describes the bits of `access`, `token` and `kind`. `mark` and five
-//! bits of `token` are local metadata, zero on the wire: how the record was installed, and
-//! why it was removed.
+//! bits of `token` are local metadata: how the record was installed, and why it was removed.
 #![allow(unsafe_code)]
 
 mod access;
@@ -231,9 +230,19 @@ impl<'a> RecordView<'a> {
         self.load32(ACCESS_AT)
     }
 
-    /// Must be called only by the owner. A reader's access may overwrite it, which is harmless.
+    /// For a record that no reader can find.
     pub(crate) fn set_access(self, access: u32) {
         self.store32(ACCESS_AT, access);
+    }
+
+    /// Changes the access word, unless a reader has changed it since it was `before`.
+    #[inline]
+    pub(crate) fn update_access(self, before: u32, after: u32) {
+        if before != after {
+            // SAFETY: as for `store32`.
+            let word = unsafe { self.arena.word32(self.offset + ACCESS_AT) };
+            _ = word.compare_exchange(before, after, Ordering::Relaxed, Ordering::Relaxed);
+        }
     }
 
     #[inline]
@@ -248,33 +257,28 @@ impl<'a> RecordView<'a> {
 
     #[inline]
     pub(crate) fn credit(self) -> u32 {
-        self.access() >> ACCESS_CREDIT_SHIFT
+        credit_of(self.access())
     }
 
     #[inline]
     pub(crate) fn idle_seconds(self, now: Seconds) -> u32 {
-        seconds_since(self.access(), now)
+        idle_seconds(self.access(), now)
     }
 
-    /// Counts an access. If two readers race, one increment may be lost, which is harmless.
+    /// Counts an access at the `stamp` of the node's clock. If two readers race, one increment may
+    /// be lost, which is harmless.
     #[inline]
-    pub(crate) fn mark_access(self, now: Seconds) {
-        self.count_access(now, true);
-    }
-
-    /// Counts an access that did not fetch the value: an `add` that found the key.
-    pub(crate) fn mark_found(self, now: Seconds) {
-        self.count_access(now, self.access() & ACCESS_FETCHED != 0);
-    }
-
-    #[inline]
-    fn count_access(self, now: Seconds, is_fetched: bool) {
+    pub(crate) fn mark_access(self, stamp: u32, now: Seconds) {
         let before = self.access();
-        let latest =
-            access_word(now, is_fetched, (before >> ACCESS_CREDIT_SHIFT) + CREDIT_OF_AN_ACCESS);
+        let latest = accessed(before, stamp, now);
         if latest != before {
             self.store32(ACCESS_AT, latest);
         }
+    }
+
+    /// Counts an access that did not fetch the value: an `add` that found the key.
+    pub(crate) fn mark_found(self, stamp: u32, now: Seconds) {
+        self.mark_access(stamp & (self.access() | !ACCESS_FETCHED), now);
     }
 
     /// The token without [`TOKEN_SENT`], which no copy of the record may inherit.
@@ -441,6 +445,7 @@ impl<'a> RecordView<'a> {
             access: self.access(),
             token: self.token(),
             mark: self.mark(),
+            age: None,
             kind: self.kind(),
             flags: self.flags(),
             explicit_cas: self.explicit_cas(),
@@ -457,14 +462,14 @@ impl<'a> RecordView<'a> {
     }
 
     /// Appends the record in wire format, with the current values of the mutable words.
-    pub(crate) fn copy_to(self, out: &mut Vec<u8>) {
-        self.copy_part_to(self.total(), out);
+    pub(crate) fn copy_to(self, clocks: ExportClocks, out: &mut Vec<u8>) {
+        self.copy_part_to(self.total(), clocks, out);
     }
 
     /// Appends the bytes before the value in wire format.
-    pub(crate) fn copy_head_to(self, out: &mut Vec<u8>) {
+    pub(crate) fn copy_head_to(self, clocks: ExportClocks, out: &mut Vec<u8>) {
         let shape = self.shape();
-        self.copy_part_to(shape.key_at() + shape.key_len, out);
+        self.copy_part_to(shape.key_at() + shape.key_len, clocks, out);
     }
 
     /// Number of zero bytes after the value.
@@ -473,15 +478,16 @@ impl<'a> RecordView<'a> {
         (shape.total() - shape.end()) as u8
     }
 
-    fn copy_part_to(self, len: usize, out: &mut Vec<u8>) {
+    fn copy_part_to(self, len: usize, clocks: ExportClocks, out: &mut Vec<u8>) {
+        let (access, age) = clocks.export(self.access());
         out.reserve(len);
         out.extend_from_slice(&self.version().0.to_le_bytes());
         out.extend_from_slice(&self.expiry().to_bits().to_le_bytes());
-        out.extend_from_slice(&self.access().to_le_bytes());
+        out.extend_from_slice(&access.to_le_bytes());
         out.extend_from_slice(&self.load32(VALUE_LEN_AT).to_le_bytes());
         out.extend_from_slice(&self.load32(CRC_AT).to_le_bytes());
         out.extend_from_slice(&self.key_len_and_kind());
-        out.extend_from_slice(&[self.token() & TOKEN_ON_WIRE, 0]);
+        out.extend_from_slice(&[self.token() & TOKEN_ON_WIRE, age]);
         out.extend_from_slice(self.bytes(HEADER_BYTES, len - HEADER_BYTES));
     }
 }

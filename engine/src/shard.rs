@@ -16,6 +16,7 @@ mod append;
 mod arithmetic;
 mod balance;
 mod bulk_load;
+mod census;
 mod clears;
 mod compaction;
 mod confirmed;
@@ -33,6 +34,7 @@ mod hole_policy;
 mod install;
 mod load;
 mod locks;
+mod patrol;
 mod price;
 mod receive;
 mod reclaim;
@@ -64,7 +66,7 @@ pub(crate) use flash::ShardFlash;
 pub use followers::Followers;
 pub use install::{BackupTimes, ClockGap, InstallMode, InstallOutcome};
 pub(crate) use load::SavedClock;
-pub(crate) use price::Prices;
+pub(crate) use price::{Prices, Worth};
 pub use receive::Receive;
 pub use removals::{EvictedRecord, KeyHistory, RemovalCause, RemovalReason};
 pub use scrub::{ScrubCursor, ScrubProgress};
@@ -80,6 +82,7 @@ use crate::record::RecordView;
 use crate::shard::bulk_load::BulkLoad;
 use crate::shard::damage::Damage;
 use crate::shard::heaps::SHRINK_ENTRIES;
+use crate::shard::patrol::Patrol;
 use crate::shard::reclaim::Reclaimer;
 use crate::shard::records::Records;
 use crate::shard::removals::Removals;
@@ -132,6 +135,7 @@ pub(crate) struct Owner {
     pub(crate) records: Records,
     pub(crate) log: ShardLog,
     reclaimer: Reclaimer,
+    patrol: Patrol,
     removals: Removals,
     pub(crate) writers: Writers,
     /// Marks of full copies that records may have.
@@ -161,6 +165,7 @@ impl Shard {
             records: Records::new(&shared, id),
             log: ShardLog::new(&shared, id),
             reclaimer: Reclaimer::default(),
+            patrol: Patrol::default(),
             removals: Removals::new(&shared.options),
             writers: Writers::One,
             marks: Marks::default(),
@@ -239,7 +244,7 @@ impl Shard {
         let (owner, shared) = (&mut self.owner, &*self.shared);
         owner.log.flush_if_due(shared, now);
         owner.records.expire_locks(shared, now);
-        owner.reclaimer.rounds.in_turn = 0;
+        owner.reclaimer.rounds = 0;
         owner.records.recycle_blocks(shared);
         let is_shrinking = owner.records.heaps.maintain(shared, now.seconds)
             | owner.records.extents.shrink(&shared.arena, SHRINK_ENTRIES);
@@ -250,7 +255,7 @@ impl Shard {
             if shared.pool.is_falling() { GROW_HOMES_WHILE_SHRINKING } else { GROW_HOMES_PER_TURN };
         let is_growing = owner.grow_index(shared, homes, now);
         let is_reclaiming = owner.reclaim_in_background(shared, now);
-        let is_evacuating = owner.evacuate(shared, now);
+        let is_walking = owner.evacuate(shared, now) | owner.patrol(shared, now);
         owner.records.heaps.stamp(shared);
         owner.publish_sizes(shared);
         let swept = owner.reclaimer.search.swept().min(owner.records.extents.swept());
@@ -259,7 +264,7 @@ impl Shard {
         // A few retired extents are no reason to wake up: the next write recycles them.
         let is_recycling = !owner.records.retired.is_empty()
             || owner.records.heaps.retired_bytes() > IDLE_RETIRED_BYTES;
-        is_growing || is_reclaiming || is_evacuating || is_sweeping || is_shrinking || is_recycling
+        is_growing || is_reclaiming || is_walking || is_sweeping || is_shrinking || is_recycling
     }
 
     /// Announces that no thread will run this shard until its next write or [`Shard::maintain`], so
@@ -398,6 +403,16 @@ impl Owner {
     #[inline]
     fn index_bytes(&self) -> u64 {
         self.records.index().bytes() + self.flash.as_ref().map_or(0, |flash| flash.charged)
+    }
+
+    /// Returns whether the walk is behind.
+    fn patrol(&mut self, shared: &Shared, now: Now) -> bool {
+        let counters = &self.part(shared).counters;
+        self.patrol.keep_pace(now.seconds, || counters.committed_bytes.value());
+        if self.patrol.is_due() {
+            self.patrol.step((shared, &self.records), now.seconds, |_, access| Some(access));
+        }
+        self.patrol.is_due()
     }
 
     /// Updates the size counters.

@@ -9,11 +9,12 @@ use crossbeam_utils::CachePadded;
 use crate::flash::FlashShared;
 use crate::hash::ShardId;
 use crate::heap::{SharedHeap, Span};
+use crate::horizon::WriteClock;
 use crate::index::IndexShared;
 use crate::limits::PINNED_SHARE;
 use crate::memory::{Arena, AtomicU32Array, page_bytes, whole_pages};
 use crate::pool::Pool;
-use crate::record::RecordView;
+use crate::record::{AGE_MAX, ExportClocks, RecordView};
 use crate::slab::Queue;
 use crate::stats::{ShardCounters, ShardStats};
 use crate::time::{Expiry, Now};
@@ -73,6 +74,8 @@ pub(crate) struct ShardShared {
     pub(crate) counters: ShardCounters,
     /// The shard has nothing left to evict or, without evictions, to free; or no thread runs it.
     pub(crate) is_drained: AtomicBool,
+    /// The tick in which the shard has found too few records outside the horizon, or `u64::MAX`.
+    pub(crate) saturated_in: AtomicU64,
     /// The shard will free memory without evicting: it has retired extents or, without evictions,
     /// holes that it returns to the pool if that is short.
     pub(crate) has_surplus: AtomicBool,
@@ -98,6 +101,7 @@ pub(crate) struct Shared {
     pub(crate) arena: Arena,
     pub(crate) pool: Pool,
     pub(crate) turns: Turns,
+    pub(crate) clock: WriteClock,
     /// The numbers of sends that read from extents: [`Shared::pins_at`] and
     /// [`Shared::medium_pins_at`], side by side.
     pub(crate) pins: AtomicU32Array,
@@ -226,7 +230,25 @@ impl Shared {
         let share = self.share_bytes();
         let mut over_share =
             self.shards.iter().filter(|shard| shard.counters.committed_bytes.value() > share);
-        over_share.all(|shard| shard.is_drained.load(Ordering::Relaxed))
+        over_share.all(|shard| shard.is_drained.load(Ordering::Relaxed) || self.is_spared(shard))
+    }
+
+    /// Whether other shards must evict for this one, because only they have records outside the
+    /// horizon.
+    pub(crate) fn is_spared(&self, shard: &ShardShared) -> bool {
+        let tick = u64::from(self.clock.tick());
+        let is_saturated = |it: &ShardShared| it.saturated_in.load(Ordering::Relaxed) == tick;
+        let can_evict =
+            |it: &ShardShared| !is_saturated(it) && !it.is_drained.load(Ordering::Relaxed);
+        is_saturated(shard) && self.shards.iter().any(can_evict)
+    }
+
+    /// The clocks for a record that keeps its age when it is copied. One on flash is old: it is read
+    /// with the tick 0.
+    #[inline]
+    pub(crate) fn clocks_for(&self, view: RecordView<'_>, now: Now) -> ExportClocks {
+        let tick = if view.is_in(&self.arena) { self.clock.tick() } else { AGE_MAX.into() };
+        ExportClocks { now: now.seconds, tick: Some(tick) }
     }
 
     /// After the memory limit was lowered, reduces the effective limit as shards free memory.

@@ -20,26 +20,34 @@ use crate::time::Now;
 use crate::version::Version;
 use rankings::{Rank, Rankings};
 
-/// The two queues of S3-FIFO. The small queue has two parts.
+/// The two queues of S3-FIFO, of which the small one has two parts, and a third for the horizon.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Queue {
     /// For new records.
     Small = 0,
     /// For records that were accessed again.
     Main = 1,
+    /// For records that would have been evicted, but were used too recently.
+    Spared = 2,
     /// The part of the small queue for records that the cleaner has moved. They keep their age.
-    Moved = 2,
+    Moved = 3,
 }
 
 impl Queue {
-    /// The S3-FIFO queue to which this part belongs.
+    /// The queue to which this part belongs.
     pub(crate) fn base(self) -> Queue {
-        if self == Queue::Main { Queue::Main } else { Queue::Small }
+        if self == Queue::Moved { Queue::Small } else { self }
+    }
+
+    /// The queue of S3-FIFO that this one counts as. Spared records were read.
+    #[inline]
+    pub(crate) fn side(self) -> Queue {
+        if matches!(self, Queue::Small | Queue::Moved) { Queue::Small } else { Queue::Main }
     }
 
     /// The queue to which the cleaner moves records from this queue.
     pub(crate) fn when_cleaned(self) -> Queue {
-        if self == Queue::Main { Queue::Main } else { Queue::Moved }
+        if self == Queue::Small { Queue::Moved } else { self }
     }
 }
 
@@ -111,15 +119,15 @@ impl Slab {
 pub(crate) struct Slabs {
     slabs: Vec<Option<Slab>>,
     free: Vec<u32>,
-    open: [[Option<SlabId>; TTL_CLASSES]; 3],
+    open: [[Option<SlabId>; TTL_CLASSES]; 4],
     /// Sealed slabs in the order in which they were sealed.
-    queues: [BTreeMap<u64, SlabId>; 3],
+    queues: [BTreeMap<u64, SlabId>; 4],
     next_queued: u64,
     rankings: Rankings,
     /// All slabs that are not retired, in log order.
     log: BTreeMap<u64, SlabId>,
     /// Number of slabs in each queue, including open ones.
-    queue_slabs: [u64; 3],
+    queue_slabs: [u64; 4],
     next_sequence: u64,
     slab_bytes: u64,
     used: u64,
@@ -130,12 +138,12 @@ impl Slabs {
         Self {
             slabs: Vec::new(),
             free: Vec::new(),
-            open: [[None; TTL_CLASSES]; 3],
-            queues: [const { BTreeMap::new() }; 3],
+            open: [[None; TTL_CLASSES]; 4],
+            queues: [const { BTreeMap::new() }; 4],
             next_queued: 0,
             rankings: Rankings::default(),
             log: BTreeMap::new(),
-            queue_slabs: [0; 3],
+            queue_slabs: [0; 4],
             next_sequence: 0,
             slab_bytes,
             used: 0,
@@ -220,10 +228,25 @@ impl Slabs {
     /// Seals the open slab of a queue and class.
     pub(crate) fn seal(&mut self, queue: Queue, class: usize) {
         let Some(id) = self.open[queue as usize][class].take() else { return };
+        self.enqueue(id, queue);
+    }
+
+    /// Moves a sealed slab to the end of a queue. It keeps its place in the log.
+    pub(crate) fn requeue(&mut self, id: SlabId, to: Queue) {
+        let Slab { queue, queued, .. } = *self.get(id);
+        self.queues[queue as usize].remove(&queued);
+        self.queue_slabs[queue as usize] -= 1;
+        self.queue_slabs[to as usize] += 1;
+        // With equal ages, the slab would stay ahead of the extents of its queue.
+        self.take_sequence();
+        self.enqueue(id, to);
+    }
+
+    fn enqueue(&mut self, id: SlabId, queue: Queue) {
         let (queued, end) = (self.next_queued, self.next_sequence);
         self.next_queued += 1;
         let slab = self.get_mut(id);
-        (slab.state, slab.queued) = (SlabState::Sealed, queued);
+        (slab.state, slab.queue, slab.queued) = (SlabState::Sealed, queue, queued);
         slab.age = if queue == Queue::Moved { slab.age } else { end };
         self.queues[queue as usize].insert(queued, id);
         self.rerank(id);
@@ -270,7 +293,9 @@ impl Slabs {
 
     /// Seals the open slabs of moved records.
     pub(crate) fn seal_moved(&mut self) {
-        (0..TTL_CLASSES).for_each(|class| self.seal(Queue::Moved, class));
+        for queue in [Queue::Moved, Queue::Spared] {
+            (0..TTL_CLASSES).for_each(|class| self.seal(queue, class));
+        }
     }
 
     fn front(&self, queue: Queue) -> Option<SlabId> {
@@ -290,8 +315,8 @@ impl Slabs {
 
     /// Bytes of the small and of the main queue.
     pub(crate) fn queue_bytes(&self) -> [u64; 2] {
-        let [small, main, moved] = self.queue_slabs;
-        [(small + moved) * self.slab_bytes, main * self.slab_bytes]
+        let [small, main, spared, moved] = self.queue_slabs;
+        [(small + moved) * self.slab_bytes, (main + spared) * self.slab_bytes]
     }
 
     /// Removes a dead slab from its queue because followers still need it. Its bytes stay charged.
@@ -356,7 +381,7 @@ impl Slabs {
 
     /// The sealed slabs of the small or the main queue, oldest first.
     pub(crate) fn in_queue(&self, queue: Queue) -> Vec<SlabId> {
-        let parts = [Queue::Moved, Queue::Small, Queue::Main].into_iter();
+        let parts = [Queue::Moved, Queue::Small, Queue::Main, Queue::Spared].into_iter();
         let parts = parts.filter(|part| part.base() == queue);
         parts.flat_map(|part| self.queues[part as usize].values().copied()).collect()
     }

@@ -128,7 +128,7 @@ impl SlotCursor {
             if matches!(state(view, flushed, now), RecordState::Alive | RecordState::Deleted)
                 && !view.is_lock()
             {
-                view.copy_to(out);
+                view.copy_to(shard.shared.clocks_for(view, now), out);
             }
             out.len() < bytes
         });
@@ -149,12 +149,16 @@ impl SlotCursor {
         let mut pinned_bytes = 0;
         self.walk(shard, |view| {
             if state(view, flushed, now) == RecordState::Alive && !view.is_lock() {
-                match LargeRecord::pin(RecordRef::new(&shard.shared, view), view) {
+                match LargeRecord::pin(
+                    RecordRef::new(&shard.shared, view),
+                    view,
+                    shard.shared.clocks_for(view, now),
+                ) {
                     Some(record) => {
                         pinned_bytes += view.total();
                         large.push(record);
                     }
-                    None => view.copy_to(out),
+                    None => view.copy_to(shard.shared.clocks_for(view, now), out),
                 }
             }
             out.len() + pinned_bytes < bytes

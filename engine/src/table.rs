@@ -25,11 +25,6 @@ impl<T> Default for Table<T> {
 }
 
 impl<T> Table<T> {
-    /// Number of entries in use.
-    pub(crate) fn count(&self) -> usize {
-        self.count
-    }
-
     /// All ids are below this one.
     pub(crate) fn end(&self) -> u32 {
         self.entries.len() as u32

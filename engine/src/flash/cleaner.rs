@@ -205,7 +205,7 @@ impl Job {
         if place.entry.is_fetched() {
             view.set_fetched();
         }
-        log.append(class, Entry::key_of(hash), view, (turns, now));
+        log.append(class, Entry::key_of(hash), (view, view.access()), (turns, now));
         log.counters().rescued.add(1);
         true
     }

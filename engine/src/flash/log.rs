@@ -60,10 +60,10 @@ impl FlashLog {
         &mut self,
         class: usize,
         key: EntryKey,
-        view: RecordView<'_>,
+        (view, access): (RecordView<'_>, u32),
         (turns, now): (&Turns, Now),
     ) {
-        let entry = self.writer.append(&mut self.segments, class, key, view);
+        let entry = self.writer.append(&mut self.segments, class, key, (view, access));
         let segment = self.segments.get_mut(self.segments.number_of(entry));
         segment.lifetimes.add(view.expiry(), entry.bytes(), now);
         self.wear.spend(self.flash.layout.stored_bytes(view.total()));

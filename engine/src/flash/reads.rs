@@ -7,7 +7,7 @@ use super::entry::{Entry, FlashPlace};
 use super::io::{FlashBuffer, FlashIo, Origin, SpareBuffers};
 use super::seal::{SEAL_BYTES, sealed_length};
 use crate::hash::KeyHash;
-use crate::record::{RecordView, parse};
+use crate::record::{RecordView, imported, parse};
 use crate::time::Seconds;
 
 const READS_MAX: usize = SlotMask::BITS as usize;
@@ -221,7 +221,9 @@ impl Reads {
     ) -> Result<(), ReadFault> {
         let checked = ReadRecord::check(buffer, bytes, self.place(slot));
         let record = checked.map_err(|buffer| self.spare.put(buffer));
-        self.set_state(slot, ReadState::Ready(record.map_err(|()| ReadFault::Mismatch)?));
+        let record = record.map_err(|()| ReadFault::Mismatch)?;
+        record.view().set_access(imported(record.view().access(), self.get(slot).since));
+        self.set_state(slot, ReadState::Ready(record));
         Ok(())
     }
 

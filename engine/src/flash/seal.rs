@@ -19,9 +19,14 @@ fn seal(salt: u32, address: u32, header: &[u8]) -> [u8; SEAL_BYTES] {
     crc32c(&input).to_le_bytes()
 }
 
-/// Writes a record with its seal, and zeros after it.
-pub(super) fn write_sealed(view: RecordView<'_>, salt: u32, address: u32, out: &mut [u8]) {
-    let draft = Draft { token: view.token() & !TOKEN_LATE, ..view.exact_draft() };
+/// Writes a record with its seal and its exported access word, and zeros after it.
+pub(super) fn write_sealed(
+    (view, access): (RecordView<'_>, u32),
+    salt: u32,
+    address: u32,
+    out: &mut [u8],
+) {
+    let draft = Draft { access, token: view.token() & !TOKEN_LATE, ..view.exact_draft() };
     let (front, rest) = out.split_at_mut(SEAL_BYTES);
     let (record, padding) = rest.split_at_mut(draft.shape().total());
     draft.fill(record);

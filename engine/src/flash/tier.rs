@@ -20,7 +20,7 @@ use super::wear::Allowance;
 use super::writer::class_of;
 use crate::hash::{KeyHash, ShardId};
 use crate::marks::CopyMark;
-use crate::record::RecordView;
+use crate::record::{RecordView, exported};
 use crate::time::{Now, Seconds};
 use crate::turn::Turns;
 use crate::version::Version;
@@ -195,7 +195,8 @@ impl FlashTier {
 
     /// Copies a record to flash after [`Admission::Ready`]. Remove it from memory afterwards.
     pub(crate) fn demote(&mut self, view: RecordView<'_>, hash: KeyHash, turns: &Turns, now: Now) {
-        self.log.append(class_of(view.expiry(), now), Entry::key_of(hash), view, (turns, now));
+        let record = (view, exported(view.access(), now.seconds));
+        self.log.append(class_of(view.expiry(), now), Entry::key_of(hash), record, (turns, now));
         self.log.counters().demoted.add(1);
     }
 

@@ -122,7 +122,7 @@ impl Writer {
         segments: &mut Segments,
         class: usize,
         key: EntryKey,
-        view: RecordView<'_>,
+        (view, access): (RecordView<'_>, u32),
     ) -> Entry {
         const PREPARED: &str = "the append was prepared";
         let (head, layout) = (self.heads[class].as_mut().expect(PREPARED), &segments.flash.layout);
@@ -130,7 +130,7 @@ impl Writer {
         let address = layout.address(head.segment, head.start + head.filled);
         let salt = segments.shared(head.segment).salt().expect(PREPARED);
         let room = &mut head.buffer.as_mut().expect(PREPARED).bytes_mut()[head.filled as usize..];
-        write_sealed(view, salt, address, &mut room[..bytes as usize]);
+        write_sealed((view, access), salt, address, &mut room[..bytes as usize]);
         head.filled += bytes;
         let entry = Entry::new(key, address, bytes);
         segments.add_record(entry, view, bytes);

@@ -11,8 +11,8 @@ use crate::log::{LargeRecord, LogStep};
 use crate::memory::LINE_BYTES;
 use crate::reader::{PinnedValue, RecordRef};
 use crate::record::{
-    Draft, ExpiryChange, Location, RECORD_ALIGN, RecordKind, RecordView, Shape, TOKEN_LATE,
-    TOKEN_LOST, TOKEN_ON_WIRE, TOKEN_REPLACED, TOKEN_RESTORED, token_after_expiry,
+    Draft, ExpiryChange, ExportClocks, Location, RECORD_ALIGN, RecordKind, RecordView, Shape,
+    TOKEN_LATE, TOKEN_LOST, TOKEN_ON_WIRE, TOKEN_REPLACED, TOKEN_RESTORED, token_after_expiry,
 };
 use crate::send_buffer::SendBuffer;
 use crate::shard::{Owner, Shard};
@@ -42,6 +42,8 @@ pub(super) struct RecordFilter {
     /// In a full copy, dead records from before its start are skipped, because the follower has no
     /// older copies of them.
     pub(super) is_full_copy: bool,
+    /// The position at which a full copy began; otherwise zero.
+    pub(super) copies_until: Version,
     /// The follower confirms its records, so it has those that were moved with `TOKEN_SENT`.
     pub(super) confirms: bool,
     /// Whether long values are pinned instead of copied.
@@ -240,18 +242,29 @@ impl<'a> ReadStep<'a> {
         }
         let is_large = view.total() as u64 > self.shard.shared.medium_bytes_max;
         let large = is_large
-            .then(|| LargeRecord::pin(RecordRef::new(&self.shard.shared, view), view))
+            .then(|| {
+                LargeRecord::pin(RecordRef::new(&self.shard.shared, view), view, self.clocks(view))
+            })
             .flatten();
         if large.is_some() && self.out.len() > self.before {
             return Some(LogStep::Full);
         }
         if let Some(touch) = touch {
-            touch.copy_to(&mut self.out.bytes);
+            touch.copy_to(self.clocks(touch), &mut self.out.bytes);
         }
         if large.is_none() {
             self.append(view);
         }
         large.map(LogStep::Large)
+    }
+
+    /// A record that is no new write keeps its age.
+    #[inline]
+    fn clocks(&self, view: RecordView<'_>) -> ExportClocks {
+        match view.version() <= self.filter.copies_until || view.token() & TOKEN_LATE != 0 {
+            true => self.shard.shared.clocks_for(view, self.now),
+            false => ExportClocks { now: self.now.seconds, tick: None },
+        }
     }
 
     /// Appends a record that is not large.
@@ -263,11 +276,11 @@ impl<'a> ReadStep<'a> {
             && view.is_in(&shared.arena)
             && shared.is_in_heap(view.location().offset())
         {
-            view.copy_head_to(&mut self.out.bytes);
+            view.copy_head_to(self.clocks(view), &mut self.out.bytes);
             self.out.push_pinned(PinnedValue::of_medium(shared, view));
             self.out.push(&[0; RECORD_ALIGN][..usize::from(view.padding())]);
         } else {
-            view.copy_to(&mut self.out.bytes);
+            view.copy_to(self.clocks(view), &mut self.out.bytes);
         }
     }
 

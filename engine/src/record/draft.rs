@@ -3,7 +3,9 @@
 use crate::checksum::{combine, copy_with_crc32c, crc32c, crc32c_of_parts};
 use crate::heap::Span;
 use crate::limits::{SLAB_RECORD_BYTES_MAX, TOMBSTONE_SECONDS};
-use crate::record::{HAS_CAS, HAS_FLAGS, HEADER_BYTES, RECORD_ALIGN, RecordKind, stored_access};
+use crate::record::{
+    CopiedAge, HAS_CAS, HAS_FLAGS, HEADER_BYTES, RECORD_ALIGN, RecordKind, stored_access,
+};
 use crate::time::{Expiry, Now, Seconds};
 use crate::version::Version;
 
@@ -46,6 +48,7 @@ pub(crate) struct Draft<'a> {
     pub(crate) access: u32,
     pub(crate) token: u8,
     pub(crate) mark: u8,
+    pub(crate) age: CopiedAge,
     pub(crate) kind: RecordKind,
     pub(crate) flags: u32,
     pub(crate) explicit_cas: Option<u64>,
@@ -90,6 +93,7 @@ impl<'a> Draft<'a> {
             access: stored_access(now.seconds),
             token: 0,
             mark: 0,
+            age: None,
             kind,
             flags: 0,
             explicit_cas: None,
@@ -118,6 +122,7 @@ impl<'a> Draft<'a> {
             access: 0,
             token: 0,
             mark: 0,
+            age: None,
             kind: RecordKind::Flush,
             flags: 0,
             explicit_cas: None,

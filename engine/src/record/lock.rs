@@ -1,6 +1,6 @@
 //! The mark of a lock, and its expiry in a log and in a memory file.
 
-use super::access::{seconds_since, stored_access};
+use super::access::{ExportClocks, exported, seconds_since, stored_access};
 use super::{Draft, EXPIRY_AT, RecordKind, RecordView, TOKEN_OF_CLIENTS};
 use crate::lock::lock_expiry;
 use crate::time::{Now, Seconds};
@@ -39,7 +39,7 @@ impl RecordView<'_> {
     /// Appends a lock that has not ended, with its seconds left in place of its expiry.
     pub(crate) fn copy_lock_to(self, now: Now, out: &mut Vec<u8>) {
         let (at, left) = (out.len() + EXPIRY_AT as usize, self.expiry().left(now).unwrap_or(0));
-        self.copy_to(out);
+        self.copy_to(ExportClocks { now: now.seconds, tick: None }, out);
         out[at..at + 4].copy_from_slice(&left.to_le_bytes());
     }
 }
@@ -49,6 +49,7 @@ impl RecordView<'_> {
 pub(crate) fn continue_lock(saved: &mut Draft<'_>, now: Now) {
     if saved.token & TOKEN_LOCK != 0 && saved.kind == RecordKind::Value {
         let left = seconds_since(saved.access, Seconds(saved.expiry.to_bits()));
-        (saved.expiry, saved.access) = (lock_expiry(left, now), stored_access(now.seconds));
+        saved.expiry = lock_expiry(left, now);
+        saved.access = exported(stored_access(now.seconds), now.seconds);
     }
 }

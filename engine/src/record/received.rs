@@ -1,5 +1,7 @@
 //! Validation of records from other nodes and from files.
 
+use std::num::NonZeroU8;
+
 use crate::record::draft::{Draft, Shape, checksum};
 use crate::record::{HAS_CAS, HAS_FLAGS, HEADER_BYTES, RecordKind, TOKEN_EVICTED, TOKEN_ON_WIRE};
 use crate::time::{Expiry, Now};
@@ -119,6 +121,7 @@ pub(crate) fn parse_without_checksum(bytes: &[u8]) -> Result<ParsedRecord<'_>, R
         access: word(12),
         token: bytes[26] & TOKEN_ON_WIRE,
         mark: 0,
+        age: NonZeroU8::new(bytes[27]),
         kind,
         flags: if shape.has_flags { word(HEADER_BYTES) } else { 0 },
         explicit_cas: shape.has_cas.then(|| long(key_at - 8)),

@@ -9,13 +9,14 @@ use crate::expiry::ttl_class;
 use crate::hash::KeyHash;
 use crate::heap::HeapKind;
 use crate::home::Home;
+use crate::horizon::overwrite_discount;
 use crate::index::Place;
 use crate::index::scan::IndexEntry;
 use crate::limits::{GROW_HOMES_PER_INSERT, SLAB_RECORD_BYTES_MAX, TOMBSTONE_PERCENT};
 use crate::memory::Reservation;
 use crate::record::{
     CREDIT_OF_A_STORE, CREDIT_OF_AN_ACCESS, Draft, Location, RecordKind, RecordView, TOKEN_EVICTED,
-    TOKEN_EXPIRED, TOKEN_LATE, TOKEN_LOCK, publish, with_credit,
+    TOKEN_EXPIRED, TOKEN_LATE, TOKEN_LOCK, credit_of, publish, with_age, with_credit, with_tick,
 };
 use crate::shard::records::{DeadRecord, NewRecord};
 use crate::shard::{Owner, RemovalReason};
@@ -96,6 +97,15 @@ impl Owner {
         let location = location.ok_or_else(|| shared.shortage(draft.shape().total() as u64))?;
         self.log.changes += 1;
         self.part(shared).counters.total_items.add(1);
+        if let Some(place) =
+            present.filter(|_| draft.age.is_none() && draft.kind == RecordKind::Value)
+        {
+            let replaced = RecordView::at(&shared.arena, place.location).total();
+            self.reclaimer.evictor.census.uncounted +=
+                overwrite_discount(replaced as u64, draft.shape().total() as u64);
+        }
+        RecordView::at(&shared.arena, location)
+            .set_access(self.count_write(shared, hash, draft, access));
         let new = NewRecord::of(draft, location);
         match present {
             Some(place) => {
@@ -107,9 +117,27 @@ impl Owner {
         Ok(location)
     }
 
-    /// Returns the initial queue and access word of a record. An overwrite keeps the queue and half
-    /// of the credit of its key. A key that was evicted recently belongs in the main queue
-    /// (S3-FIFO, section 4.2), and its return counts as an access.
+    /// Counts a record that enters the memory, and returns `access` with its tick.
+    #[inline(always)]
+    pub(super) fn count_write(
+        &mut self,
+        shared: &Shared,
+        hash: KeyHash,
+        draft: &Draft<'_>,
+        access: u32,
+    ) -> u32 {
+        if draft.kind == RecordKind::Value {
+            self.reclaimer.evictor.census.count(shared, &self.records, hash, draft);
+        }
+        match draft.age {
+            None => with_tick(access, shared.clock.tick()),
+            Some(age) => with_age(access, age.get() - 1, shared.clock.tick()),
+        }
+    }
+
+    /// Returns the initial queue and access word of a record. An overwrite keeps the queue and the
+    /// credit of its key. A key that was evicted recently belongs in the main queue (S3-FIFO,
+    /// section 4.2), and its return counts as an access. So does one with credit from another node.
     #[inline(always)]
     fn initial_queue(
         &mut self,
@@ -121,17 +149,19 @@ impl Owner {
         let ghost = || self.records.index().take_ghost(&self.part(shared).index, hash);
         match present {
             Some(place) => {
-                let credit = RecordView::at(&shared.arena, place.location).credit() / 2;
+                let credit = RecordView::at(&shared.arena, place.location).credit();
                 (
                     self.records.queue_of(shared, place.location),
-                    with_credit(access, credit.max(CREDIT_OF_A_STORE)),
+                    with_credit(access, credit.max(credit_of(access))),
                 )
             }
             None => match ghost() {
                 Some(queue) => {
                     self.reclaimer.evictor.balance.count_return(queue);
-                    (Queue::Main, with_credit(access, CREDIT_OF_A_STORE + CREDIT_OF_AN_ACCESS))
+                    let credit = credit_of(access).max(CREDIT_OF_A_STORE + CREDIT_OF_AN_ACCESS);
+                    (Queue::Main, with_credit(access, credit))
                 }
+                None if credit_of(access) > CREDIT_OF_A_STORE => (Queue::Main, access),
                 None => (Queue::Small, access),
             },
         }
@@ -292,9 +322,6 @@ impl Owner {
         self.log.extent_bytes += bytes;
         let place = ((heap, span), bytes);
         let id = self.records.extents.add(&shared.arena, place, (sequence, queue), draft.expiry);
-        if bytes > shared.medium_bytes_max {
-            self.reclaimer.evictor.note_large(sequence, bytes);
-        }
         if draft.token & TOKEN_LATE != 0 {
             self.records.extents.get_mut(id).late_at = self.log.clock.latest();
         }

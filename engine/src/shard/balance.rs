@@ -8,8 +8,7 @@
 //! main queue. A miss has more weight if few records were evicted from that queue.
 //!
 //! A miss is *repaired* if the client stores the key again. Unrepaired misses have more weight,
-//! because the value is lost for good. They also reserve a part of the memory for the small queue,
-//! which a full main queue cannot take back at once.
+//! because the value is lost for good.
 //!
 //! If nearly half of the records that leave the small queue are missed afterwards, most are evicted
 //! shortly before their read. The small queue then keeps at least its present length, until only
@@ -21,9 +20,6 @@ use crate::slab::Queue;
 /// Bounds of the small queue's share of the memory.
 const SHARE_MIN: f64 = 0.05;
 const SHARE_MAX: f64 = 0.9;
-/// The largest share that can be reserved: the main queue keeps the rest for records in constant
-/// use.
-const RESERVED_MAX: f64 = 0.75;
 /// Change of the share if the number of ghost misses equals the number of records.
 const RATE: f64 = 2.0;
 /// Additional weight of a miss without a later store.
@@ -36,12 +32,8 @@ const REPAIRS_IN_FLIGHT: f64 = 0.1;
 const REPAIRS_WINDOW: f64 = 0.02;
 /// The counts are never halved below this sum, so that stores in flight stay a small part of it.
 const REPAIRS_MIN: f64 = 512.0;
-/// Fraction of a main queue's slab that must be in use for it to count as full.
-const IN_USE_MIN: f64 = 0.75;
-/// Fraction of its current share that the small queue yields for each full slab of the main queue.
-const YIELD: f64 = 0.02;
-/// Decrease of the reserved share for each full slab of the main queue.
-const RESERVED_YIELD: f64 = 0.002;
+/// Fraction by which a small queue that is too short grows at least.
+const GROWTH: f64 = 0.02;
 /// The small queue keeps its length if more than this fraction of its evicted records are missed.
 const MISSED_MAX: f64 = 0.4;
 /// The window in which [`MISSED_MAX`] is measured, in evictions per record: its minimum size, and
@@ -50,17 +42,12 @@ const MISSED_WINDOW: [f64; 2] = [0.05, 0.2];
 /// Rates at which ghost misses lower `kept`: misses of the small queue while they are below
 /// [`MISSED_MAX`], and misses of the main queue. Same unit as [`RATE`].
 const KEPT_RATE: [f64; 2] = [10.0, 4.0];
-/// Additional credit that a record needs to enter the main queue, per unit of the small queue's
-/// share.
-const PROMOTION_SLOPE: f64 = 2.0;
 
 /// The division of one shard's memory between its queues.
 #[derive(Clone, Debug)]
 pub(crate) struct QueueBalance {
     /// The small queue's share of the memory.
     share: f64,
-    /// The part of the share that a full main queue cannot take back.
-    reserved: f64,
     /// Recently evicted records, by queue.
     evicted: [f64; 2],
     /// Miss counts that `learn` has already processed.
@@ -78,7 +65,6 @@ impl Default for QueueBalance {
     fn default() -> Self {
         Self {
             share: SHARE_MIN,
-            reserved: 0.0,
             evicted: [0.0; 2],
             counted: [0; 2],
             missed: 0.0,
@@ -116,22 +102,6 @@ impl QueueBalance {
         }
     }
 
-    /// Multiplier of the price for entering the main queue. In a long small queue one read is weak
-    /// evidence, because most records may be read exactly once.
-    pub(crate) fn promotion_factor(&self) -> f64 {
-        1.0 + PROMOTION_SLOPE * (self.share() - SHARE_MIN)
-    }
-
-    /// Accounts for a walk over a slab of the main queue that had `in_use` bytes of repeatedly read
-    /// records. If that is most of its `filled` bytes, the main queue must not shrink.
-    pub(crate) fn end_main_walk(&mut self, in_use: u64, filled: u64, small_share: f64) {
-        if in_use as f64 > filled as f64 * IN_USE_MIN {
-            let least = self.reserved.max(SHARE_MIN);
-            self.share = self.share.min((small_share * (1.0 - YIELD)).max(least));
-            self.reserved = (self.reserved - RESERVED_YIELD).max(0.0);
-        }
-    }
-
     fn learn(&mut self, counts: [u32; 2], records: f64, small_share: f64) {
         let new = |queue: Queue| {
             f64::from(counts[queue as usize].wrapping_sub(self.counted[queue as usize]))
@@ -146,10 +116,8 @@ impl QueueBalance {
         self.share = (self.share + RATE * (grow - shrink)).clamp(SHARE_MIN, SHARE_MAX);
         if unrepaired >= 1.0 {
             // The present length is already too short, whatever the target was.
-            self.share = self.share.max((small_share * (1.0 + YIELD)).min(SHARE_MAX));
-            self.reserved = self.reserved.max(self.share.min(RESERVED_MAX));
+            self.share = self.share.max((small_share * (1.0 + GROWTH)).min(SHARE_MAX));
         }
-        self.reserved = (self.reserved - RATE * shrink).max(0.0);
         self.kept = (self.kept - KEPT_RATE[1] * shrink).max(0.0);
         if self.evicted.iter().sum::<f64>() > records {
             self.evicted = self.evicted.map(|count| count / 2.0);
@@ -166,7 +134,7 @@ impl QueueBalance {
             self.recent = self.recent.map(|count| count / 2.0);
         }
         if missed > 0.0 && evicted > least && all_missed > evicted * MISSED_MAX {
-            self.kept = self.kept.max((small_share * (1.0 + YIELD)).min(SHARE_MAX));
+            self.kept = self.kept.max((small_share * (1.0 + GROWTH)).min(SHARE_MAX));
         } else {
             self.kept = (self.kept - KEPT_RATE[0] * missed / records).max(0.0);
         }

@@ -91,7 +91,7 @@ impl Shard {
         owner.records.recycle(shared);
         // If no memory can be freed for a larger index, use the present one.
         !owner.grow_index(shared, GROWTH_STRIDE, now)
-            && owner.relieve(shared, now, RECLAIMED_PER_CALL, false) != Relief::Progress
+            && owner.relieve(shared, now, RECLAIMED_PER_CALL) != Relief::Progress
     }
 
     /// Turns bulk mode on or off. In bulk mode the shard requests its memory from the kernel in

@@ -11,8 +11,9 @@
 
 use crate::extent::{ExtentId, ExtentState, Extents};
 use crate::heap::{Heap, HeapKind, Span, TAG_BYTES};
+use crate::horizon::HORIZON_TICKS;
 use crate::memory::page_bytes;
-use crate::record::{CREDIT_OF_A_STORE, RecordKind, RecordView};
+use crate::record::{CREDIT_OF_A_STORE, RecordKind, RecordView, age_of};
 use crate::shard::Owner;
 use crate::shared::Shared;
 use crate::time::Now;
@@ -70,7 +71,7 @@ struct WindowSearch<'a> {
     /// The length of a complete window.
     bytes: u64,
     /// By queue: unread records up to this age are evicted.
-    evicted_age: Option<[u64; 2]>,
+    evicted_age: Option<[u64; 3]>,
     next_sequence: u64,
 }
 
@@ -105,9 +106,10 @@ impl WindowSearch<'_> {
             return None;
         }
         let view = RecordView::at(&self.shared.arena, extent.location());
-        let is_old = |ages: [u64; 2]| extent.age(self.next_sequence) <= ages[extent.queue as usize];
+        let is_old = |ages: [u64; 3]| extent.age(self.next_sequence) <= ages[extent.queue as usize];
         if self.evicted_age.is_some_and(is_old)
             && view.credit() <= CREDIT_OF_A_STORE
+            && age_of(view.access(), self.shared.clock.tick()) > HORIZON_TICKS
             && view.kind() == RecordKind::Value
         {
             return Some((Piece::Evicted(id), extent.span()));

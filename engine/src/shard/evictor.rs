@@ -1,20 +1,36 @@
 //! Chooses what is evicted next, and decides which of its records stay.
 //!
-//! It is the oldest slab or extent of the small queue if that exceeds its share (`balance`), and
-//! otherwise that of the main queue, as in S3-FIFO. `price` decides which records stay.
+//! It is the oldest slab or extent of the small queue if that exceeds its share (`balance`) and has
+//! waited for the length of the horizon, and otherwise that of the main queue. A record stays if it
+//! has any [`Worth`]. If nearly all records of the shard do, the least valuable are evicted too.
+//! Records that only the horizon has saved wait in a third queue, which is checked first.
+
+use std::sync::atomic::Ordering;
 
 use crate::extent::Extents;
 use crate::home::Home;
-use crate::record::{RecordView, with_credit};
+use crate::horizon::{HORIZON_TICKS, TICKS_PER_TURNOVER};
+use crate::record::{
+    AGE_MAX, CREDIT_OF_A_STORE, CREDIT_OF_AN_ACCESS, RecordKind, RecordView, age_of, credit_of,
+    with_age, with_credit,
+};
 use crate::shard::balance::QueueBalance;
-use crate::shard::price::Prices;
+use crate::shard::census::Census;
+use crate::shard::price::{Prices, Worth};
+use crate::shard::records::Records;
 use crate::shared::{ShardShared, Shared};
 use crate::slab::{Queue, Slabs};
 
-/// The newest large records that are passed over, as far as they take at most `1 / FRESH_SHARE` of
-/// the shard. One of them can exceed the small queue, and would be evicted before its first read.
-const FRESH_RECORDS: usize = 4;
-const FRESH_SHARE: u64 = 4;
+/// Walks pass about this many bytes at most for each that they free.
+const WALKED_PER_FREED: u64 = 12;
+/// Slabs that are walked in vain before the census is asked.
+const WASTED_SLABS_MAX: u64 = 8;
+/// Rounds over all records that free nothing before the census is overruled.
+const STALLED_ROUNDS_MAX: u64 = 4;
+/// A longer small queue has records outside the horizon, even if they have just been copied here.
+const WAITING_SHARE_MAX: f64 = 0.42;
+/// How often a spared record is checked until it has left the horizon.
+const SPARED_CHECKS: u8 = 4;
 /// Extents that one choice passes over at most.
 const PASSED_MAX: usize = 1024;
 
@@ -23,53 +39,54 @@ const PASSED_MAX: usize = 1024;
 pub(super) struct Tally {
     pub(super) bytes: u64,
     pub(super) kept: u64,
-    /// The part of `kept` that was read repeatedly.
+    /// The part of `kept` that has credit for more than one read.
     pub(super) in_use: u64,
 }
 
 impl Tally {
-    pub(super) fn add(&mut self, other: Tally) {
-        self.bytes += other.bytes;
-        self.kept += other.kept;
-        self.in_use += other.in_use;
-    }
-}
-
-/// The sequences and lengths of the latest large records, newest first.
-#[derive(Debug, Default)]
-struct FreshRecords([(u64, u64); FRESH_RECORDS]);
-
-impl FreshRecords {
-    fn contains(&self, sequence: u64, share: u64) -> bool {
-        let Some(at) = self.0.iter().position(|it| it.0 == sequence && it.1 > 0) else {
-            return false;
-        };
-        at == 0 || self.0[..=at].iter().map(|it| it.1).sum::<u64>() <= share / FRESH_SHARE
+    pub(super) fn keep(&mut self, view: RecordView<'_>, bytes: u64) {
+        self.kept += bytes;
+        if view.credit() > CREDIT_OF_A_STORE + CREDIT_OF_AN_ACCESS {
+            self.in_use += bytes;
+        }
     }
 }
 
 /// The small and the main queue, which both contain slabs and extents.
-pub(super) struct Queues<'a> {
-    pub(super) slabs: &'a mut Slabs,
-    pub(super) extents: &'a mut Extents,
+struct Queues<'a> {
+    slabs: &'a mut Slabs,
+    extents: &'a mut Extents,
 }
 
-impl Queues<'_> {
+impl<'a> Queues<'a> {
+    #[inline]
+    fn of(records: &'a mut Records) -> Self {
+        Self { slabs: &mut records.slabs, extents: &mut records.extents }
+    }
+
+    #[inline]
+    fn bytes(&self) -> [u64; 2] {
+        let (slabs, extents) = (self.slabs.queue_bytes(), self.extents.queue_bytes());
+        [0, 1].map(|queue| slabs[queue] + extents[queue])
+    }
+
+    /// The end of the log when the oldest part of a queue has entered it.
+    fn head(&self, queue: Queue) -> Option<u64> {
+        let slab = self.slabs.oldest(queue).map(|id| self.slabs.get(id).age);
+        let end = self.slabs.next_sequence();
+        let extent = self.extents.oldest(queue).map(|id| self.extents.get(id).age(end));
+        slab.into_iter().chain(extent).min()
+    }
+
     /// The small queue's share of the bytes of both queues, from 0 to 1.
     fn small_share(&self) -> f64 {
-        let (slabs, extents) = (self.slabs.queue_bytes(), self.extents.queue_bytes());
-        let [small, main] = [0, 1].map(|queue| slabs[queue] + extents[queue]);
+        let [small, main] = self.bytes();
         small as f64 / (small + main).max(1) as f64
     }
 
-    /// The oldest slab or extent of a queue that can be evicted and is not `spared`. Large values
-    /// that are being sent move to the end of the queue.
-    fn oldest(
-        &mut self,
-        shared: &Shared,
-        queue: Queue,
-        spared: Option<&FreshRecords>,
-    ) -> Option<Home> {
+    /// The oldest slab or extent of a queue that can be evicted. Large values that are being sent
+    /// move to the end of the queue.
+    fn oldest(&mut self, shared: &Shared, queue: Queue) -> Option<Home> {
         let (slab, end) = (self.slabs.oldest(queue), self.slabs.next_sequence());
         let mut first_passed = None;
         for _ in 0..PASSED_MAX {
@@ -80,13 +97,9 @@ impl Queues<'_> {
             if slab.is_some_and(|slab| self.slabs.get(slab).age <= extent.age(end)) {
                 break;
             }
-            if extent.bytes() <= shared.medium_bytes_max {
-                return Some(Home::Extent(id));
-            }
-            if spared.is_some_and(|it| it.contains(extent.sequence, shared.share_bytes())) {
-                break;
-            }
-            if !shared.is_pinned(extent.location().offset()) {
+            if extent.bytes() <= shared.medium_bytes_max
+                || !shared.is_pinned(extent.location().offset())
+            {
                 return Some(Home::Extent(id));
             }
             first_passed = first_passed.or(Some(id));
@@ -112,60 +125,173 @@ pub(super) struct Evictor {
     pub(super) prices: Prices,
     /// How memory is divided between the two queues.
     pub(super) balance: QueueBalance,
-    fresh: FreshRecords,
-    /// What the eviction of extents has found since the end of its last walk, by queue.
-    extent_walks: [Tally; 2],
+    pub(super) census: Census,
+    /// Records up to this worth are evicted.
+    cutoff: Worth,
+    /// The tick in which the cutoff was raised, and the bytes that were freed since.
+    raised: (u32, u64),
+    /// By queue: the bytes that walks have passed in vain, beyond the usual [`WALKED_PER_FREED`].
+    wasted: [u64; 2],
+    /// The bytes that walks have passed since they last freed any.
+    stalled: u64,
 }
 
 impl Evictor {
-    /// Protects a new large record from eviction until a few more have been written.
-    pub(super) fn note_large(&mut self, sequence: u64, bytes: u64) {
-        self.fresh.0.rotate_right(1);
-        self.fresh.0[0] = (sequence, bytes);
+    /// The slab or extent to evict next. `None`: there is none, or other shards must evict first.
+    pub(super) fn choose(&mut self, shared: &Shared, records: &mut Records) -> Option<Home> {
+        let (part, tick) = (records.part(shared), shared.clock.tick());
+        self.census.observe(tick, records.slabs.next_sequence());
+        if self.cutoff != Worth::NONE
+            && (self.raised.0 != tick || self.raised.1 > shared.share_bytes() / TICKS_PER_TURNOVER)
+        {
+            self.set_cutoff(shared, part, self.estimate(shared, records));
+        }
+        let mut queue = self.next_queue(shared, records);
+        if self.is_exhausted(shared, queue) {
+            queue = self.review(shared, records);
+        }
+        if self.defers(shared, part) {
+            return None;
+        }
+        let mut queues = Queues::of(records);
+        let order = [queue, Queue::Main, Queue::Spared, Queue::Small];
+        let oldest = order.into_iter().find_map(|queue| queues.oldest(shared, queue));
+        oldest.or_else(|| queues.seal_fullest()).or_else(|| {
+            part.saturated_in.store(tick.into(), Ordering::Relaxed);
+            None
+        })
     }
 
-    /// The slab or extent to evict next, in a shard with this many `keys`.
-    pub(super) fn choose(
-        &mut self,
-        (shared, part): (&Shared, &ShardShared),
-        mut queues: Queues<'_>,
-        keys: u64,
-    ) -> Option<Home> {
-        let first = self.balance.choose(&part.ghost_misses, keys, queues.small_share());
-        let order = [first, if first == Queue::Small { Queue::Main } else { Queue::Small }];
-        let oldest = |queues: &mut Queues<'_>, spared| {
-            order.into_iter().find_map(|queue| queues.oldest(shared, queue, spared))
-        };
-        oldest(&mut queues, Some(&self.fresh))
-            .or_else(|| queues.seal_fullest())
-            .or_else(|| oldest(&mut queues, None))
+    #[inline(always)]
+    fn next_queue(&mut self, shared: &Shared, records: &mut Records) -> Queue {
+        let (misses, keys) = (&records.part(shared).ghost_misses, records.index().keys());
+        let queues = Queues::of(records);
+        let small_share = queues.small_share();
+        let is_wanted = self.balance.choose(misses, keys, small_share) == Queue::Small
+            || self.is_exhausted(shared, Queue::Main);
+        let has_waited =
+            |queue, age| queues.head(queue).is_some_and(|at| self.census.is_older(at, age));
+        let age = self.cutoff.age_min();
+        if self.cutoff.is_inside_horizon() || self.stalled > queues.bytes()[Queue::Main as usize] {
+            let all = [Queue::Small, Queue::Main, Queue::Spared].into_iter();
+            all.min_by_key(|queue| queues.head(*queue).unwrap_or(u64::MAX)).unwrap_or(Queue::Main)
+        } else if has_waited(Queue::Spared, age / SPARED_CHECKS) {
+            Queue::Spared
+        } else if is_wanted && (small_share > WAITING_SHARE_MAX || has_waited(Queue::Small, age)) {
+            Queue::Small
+        } else {
+            Queue::Main
+        }
     }
 
-    /// Lets a record at the end of a queue pay a `price`. Returns its new access word, or `None` if
-    /// its credit is too low.
+    fn is_exhausted(&self, shared: &Shared, queue: Queue) -> bool {
+        self.wasted[queue.side() as usize] > WASTED_SLABS_MAX * shared.slab_bytes
+    }
+
+    /// Raises the cutoff if the whole shard has too little to evict, and not just the end of a
+    /// queue. Returns the queue to continue with.
+    #[cold]
+    fn review(&mut self, shared: &Shared, records: &mut Records) -> Queue {
+        let mut cutoff = self.estimate(shared, records);
+        let mut queues = Queues::of(records);
+        // The records of the sample may be pinned or in open slabs, or readers may outrun the walk.
+        if self.stalled > STALLED_ROUNDS_MAX * queues.bytes().iter().sum::<u64>() {
+            self.stalled = 0;
+            queues.seal_fullest();
+            cutoff = cutoff.max(self.cutoff.raised());
+        }
+        self.set_cutoff(shared, records.part(shared), cutoff.max(self.cutoff));
+        self.wasted = [0; 2];
+        self.next_queue(shared, records)
+    }
+
+    /// The cutoff with which walks would free enough.
+    #[cold]
+    fn estimate(&self, shared: &Shared, records: &Records) -> Worth {
+        let worth_of = |view: RecordView<'_>| self.appraise(shared, view, Queue::Main);
+        self.census.quantile((shared, records), WALKED_PER_FREED, worth_of)
+    }
+
+    fn set_cutoff(&mut self, shared: &Shared, part: &ShardShared, cutoff: Worth) {
+        let tick = shared.clock.tick();
+        (self.cutoff, self.raised) = (cutoff, (tick, 0));
+        let saturated_in = if cutoff.is_inside_horizon() { tick.into() } else { u64::MAX };
+        part.saturated_in.store(saturated_in, Ordering::Relaxed);
+    }
+
+    /// Whether other shards must evict first.
     #[inline]
-    pub(super) fn charge(&mut self, view: RecordView<'_>, price: u64, queue: Queue) -> Option<u32> {
-        let factor = if queue == Queue::Small { self.balance.promotion_factor() } else { 1.0 };
-        let left = self.prices.pay_if_covered(view.credit(), price, factor)?;
-        Some(with_credit(view.access(), left))
+    pub(super) fn defers(&self, shared: &Shared, part: &ShardShared) -> bool {
+        self.cutoff.is_inside_horizon() && shared.is_spared(part)
     }
 
-    /// Counts an extent that was evicted or kept. One record is too small a sample, so a walk lasts
-    /// for the bytes of a slab.
-    pub(super) fn count_extent(&mut self, queues: Queues<'_>, queue: Queue, tally: Tally) {
-        let walk = &mut self.extent_walks[queue as usize];
-        walk.add(tally);
-        if walk.bytes >= queues.slabs.slab_bytes().max(16 * tally.bytes) {
-            let walk = std::mem::take(walk);
-            self.end_walk(queues, queue, walk);
-        }
+    /// Whether walks have freed nothing for so long that only locks may stay.
+    pub(super) fn is_desperate(&self) -> bool {
+        self.cutoff == Worth::MAX
     }
 
-    /// Adjusts the prices and the balance after a walk at the end of a queue.
-    pub(super) fn end_walk(&mut self, queues: Queues<'_>, queue: Queue, tally: Tally) {
-        self.prices.end_walk(tally.kept, tally.bytes);
-        if queue == Queue::Main {
-            self.balance.end_main_walk(tally.in_use, tally.bytes, queues.small_share());
+    /// The worth of a record at the end of `queue`.
+    #[inline]
+    pub(super) fn appraise(&self, shared: &Shared, view: RecordView<'_>, queue: Queue) -> Worth {
+        let price = self.prices.quote(view.total() as u64);
+        Worth::of(age(shared, view, view.access()), view.credit(), price, queue)
+    }
+
+    /// Decides whether a record of `bytes` at the end of a queue stays, and lets it pay for that.
+    /// Inside the horizon it stays for free.
+    #[inline(always)]
+    pub(super) fn keeps(
+        &mut self,
+        shared: &Shared,
+        (view, bytes): (RecordView<'_>, u64),
+        queue: Queue,
+    ) -> bool {
+        let (access, price) = (view.access(), self.prices.price(bytes));
+        let age = age(shared, view, access);
+        let worth = Worth::of(age, credit_of(access), price, queue);
+        if worth <= self.cutoff {
+            return false;
         }
+        if !worth.is_inside_horizon() {
+            let left = self.prices.pay(credit_of(access), price).unwrap_or(0);
+            view.update_access(
+                access,
+                with_age(with_credit(access, left), age, shared.clock.tick()),
+            );
+        }
+        true
+    }
+
+    /// Counts an extent that was evicted or kept. Passing it takes no longer if it is large.
+    pub(super) fn count_extent(&mut self, shared: &Shared, queue: Queue, tally: Tally) {
+        self.count_work(queue, tally, tally.bytes.min(shared.slab_bytes / 8));
+    }
+
+    /// Counts the walk over a slab. Returns whether it has freed enough to copy the other records.
+    pub(super) fn count_slab(&mut self, shared: &Shared, queue: Queue, tally: Tally) -> bool {
+        let is_worthwhile = (tally.bytes - tally.kept) * 2 * WALKED_PER_FREED >= tally.bytes;
+        let kept = if is_worthwhile { tally.kept } else { tally.bytes };
+        self.count_work(queue, Tally { kept, ..tally }, shared.slab_bytes);
+        is_worthwhile
+    }
+
+    #[inline]
+    fn count_work(&mut self, queue: Queue, tally: Tally, work: u64) {
+        let freed = tally.bytes - tally.kept;
+        let [small, main] = &mut self.wasted;
+        let (own, other) = if queue == Queue::Small { (small, main) } else { (main, small) };
+        *own = (*own + work).saturating_sub(freed * WALKED_PER_FREED);
+        *other = other.saturating_sub(freed);
+        self.stalled = if freed > 0 { 0 } else { self.stalled + tally.bytes };
+        self.raised.1 += freed;
+    }
+}
+
+/// The age of a record with this access word. The horizon does not protect tombstones.
+#[inline(always)]
+fn age(shared: &Shared, view: RecordView<'_>, access: u32) -> u8 {
+    match age_of(access, shared.clock.tick()) {
+        ..=HORIZON_TICKS if view.kind() != RecordKind::Value => AGE_MAX,
+        age => age,
     }
 }

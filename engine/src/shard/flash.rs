@@ -333,7 +333,12 @@ impl Owner {
             Purpose::Repeat => (Queue::Small, CREDIT_OF_A_STORE, TOKEN_LATE),
         };
         let draft = Draft {
-            access: with_credit(view.access(), credit),
+            access: self.count_write(
+                shared,
+                view.hash(),
+                &view.draft(),
+                with_credit(view.access(), credit),
+            ),
             token: view.token() | if shared.options.log_changes { TOKEN_LOADED | late } else { 0 },
             ..view.exact_draft()
         };

@@ -16,7 +16,7 @@ use crate::limits::TOMBSTONE_SECONDS;
 use crate::marks::CopyMark;
 use crate::record::{
     Draft, ExpiryChange, ParsedRecord, RecordError, RecordKind, RecordView, SourceLosses,
-    TOKEN_LOCK, TOKEN_RESTORED, is_flushed, parse, parse_without_checksum, stored_access,
+    TOKEN_LOCK, TOKEN_RESTORED, imported, is_flushed, parse, parse_without_checksum, stored_access,
     token_after_expiry,
 };
 use crate::shard::{Changed, Owner, RemovalReason, Shard};
@@ -93,6 +93,7 @@ impl Shard {
         if is_lock && mode.is_backup {
             return Ok((InstallOutcome::Expired, total));
         }
+        draft.access = imported(draft.access, now.seconds);
         draft.expiry = match draft.kind {
             RecordKind::Tombstone if draft.is_replaced_delete() => {
                 let home = KeyHash::of(draft.key).shard(shared.options.shards);

@@ -3,6 +3,7 @@
 //! Everything is verified: the checksum of each slab and the format of each record. The index is
 //! rebuilt from the keys.
 
+use std::num::NonZeroU8;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::thread;
@@ -15,7 +16,8 @@ use crate::limits::SLAB_RECORD_BYTES_MAX;
 use crate::marks::Marks;
 use crate::metadata::{LoadRefusal, LoadSummary, Metadata, ShardMetadata, SlabForm, SlabMetadata};
 use crate::record::{
-    Location, ParsedRecord, RecordKind, RecordView, continue_lock, parse_without_checksum,
+    CopiedAge, Draft, Location, ParsedRecord, RecordKind, RecordView, continue_lock, imported,
+    parse_without_checksum,
 };
 use crate::shard::install::{InstallMode, InstallOutcome};
 use crate::shard::price::Prices;
@@ -57,15 +59,15 @@ impl Shard {
         owner.log.clock.observe(saved.position.max(saved.flushed));
         owner.log.raise_flushed(shared, saved.flushed);
         owner.continue_flush(shared, saved.flush_at);
-        owner.reclaimer.evictor.prices = Prices::from_words(saved.prices);
+        owner.reclaimer.evictor.prices = Prices::from_word(saved.prices[0]);
         owner.begin_after(shared, saved.position);
         owner.part(shared).index.populate();
         let mut loaded = LoadSummary::default();
         HeapKind::ALL.into_iter().try_for_each(|kind| owner.load_heap(shared, saved, kind))?;
         for slab in &saved.slabs {
             match slab.is_extent() {
-                true => owner.load_extent(shared, slab, now, &mut loaded)?,
-                false => owner.load_slab(shared, slab, now, &mut loaded)?,
+                true => owner.load_extent(shared, slab, (now, saved.has_ages()), &mut loaded)?,
+                false => owner.load_slab(shared, slab, (now, saved.has_ages()), &mut loaded)?,
             }
         }
         owner.records.heaps.park(shared, 0);
@@ -124,6 +126,7 @@ impl Shard {
     ) -> Result<LoadSummary, LoadRefusal> {
         let shared = &*Arc::clone(&self.shared);
         let (mut loaded, mut waits_left) = (LoadSummary::default(), WAITS_MAX);
+        let has_ages = metadata.shards.iter().all(ShardMetadata::has_ages);
         for slab in slabs {
             let bytes = slab.bytes(&shared.arena, metadata.slab_bytes);
             let (mut at, mut record) = (0, 0);
@@ -134,6 +137,8 @@ impl Shard {
                 if slab.is_alive(record) {
                     received.draft.access = metadata.format.access(received.draft.access, now);
                     continue_lock(&mut received.draft, now);
+                    received.draft.access = imported(received.draft.access, now.seconds);
+                    received.draft.age = saved_age(received.draft.age, has_ages);
                     loaded =
                         loaded.plus(self.install_saved(shared, &received, &mut waits_left, now)?);
                 }
@@ -189,6 +194,11 @@ impl Shard {
     }
 }
 
+/// The age of a saved record. In a file without ages, all count as old.
+fn saved_age(mark: CopiedAge, has_ages: bool) -> CopiedAge {
+    mark.filter(|_| has_ages).or(Some(NonZeroU8::MAX))
+}
+
 impl Owner {
     fn continue_flush(&mut self, shared: &Shared, at: Option<Seconds>) {
         if let Some(at) = at {
@@ -238,7 +248,7 @@ impl Owner {
         &mut self,
         shared: &Shared,
         saved: &SlabMetadata,
-        now: Now,
+        (now, has_ages): (Now, bool),
         loaded: &mut LoadSummary,
     ) -> Result<(), LoadRefusal> {
         saved.verify(&shared.arena, shared.slab_bytes)?;
@@ -258,7 +268,7 @@ impl Owner {
             expiry,
         ));
         self.records.heaps.adopt(shared, saved.filled);
-        if !self.load_record(shared, home, &found, now, loaded)? {
+        if !self.load_record(shared, home, &found, (now, has_ages), loaded)? {
             self.retire(shared, home);
         }
         Ok(())
@@ -268,7 +278,7 @@ impl Owner {
         &mut self,
         shared: &Shared,
         saved: &SlabMetadata,
-        now: Now,
+        (now, has_ages): (Now, bool),
         loaded: &mut LoadSummary,
     ) -> Result<(), LoadRefusal> {
         let offset = saved.start(shared.slab_bytes);
@@ -291,7 +301,7 @@ impl Owner {
                 records += 1;
             }
             for found in batch.iter().flatten() {
-                self.load_record(shared, Home::Slab(id), found, now, loaded)?;
+                self.load_record(shared, Home::Slab(id), found, (now, has_ages), loaded)?;
             }
         }
         if records != saved.records {
@@ -340,7 +350,7 @@ impl Owner {
         shared: &Shared,
         home: Home,
         found: &LoadedRecord,
-        now: Now,
+        (now, has_ages): (Now, bool),
         loaded: &mut LoadSummary,
     ) -> Result<bool, LoadRefusal> {
         let LoadedRecord { version, kind, hash, location, total, is_alive } = found;
@@ -380,11 +390,14 @@ impl Owner {
         self.part(shared).counters.total_items.add(1);
         loaded.records += 1;
         loaded.bytes += total;
-        if view.is_dead() {
-            // The metadata says that it is alive. The mark was set by a previous process, and no
-            // checksum covers it.
-            view.set_mark(0);
-        }
+        let draft = Draft { age: saved_age(NonZeroU8::new(view.mark()), has_ages), ..view.draft() };
+        view.set_access(self.count_write(
+            shared,
+            *hash,
+            &draft,
+            imported(draft.access, now.seconds),
+        ));
+        view.set_mark(0);
         let new = NewRecord { location: *location, bytes: *total, kind: *kind };
         if !self.records.insert(shared, *hash, new) {
             // If no place is free and none can be freed, this record is lost and counted as

@@ -6,7 +6,9 @@
 //! dozen rounds, and one of five times that size only if it was read five times in a round. This is
 //! GreedyDual-Size (Cao and Irani, USITS'97) with a queue as its clock.
 
+use crate::horizon::HORIZON_TICKS;
 use crate::record::{CREDIT_MAX, CREDIT_OF_A_STORE, CREDIT_OF_AN_ACCESS};
+use crate::slab::Queue;
 
 /// Prices are fixed-point numbers of this many fractional bits.
 const FRACTION_BITS: u32 = 4;
@@ -15,12 +17,62 @@ const ONE: u64 = 1 << FRACTION_BITS;
 const PRICE_OF_THE_MEAN: u64 = 5 * ONE / 2;
 const _: () = assert!(CREDIT_OF_A_STORE as u64 * ONE < PRICE_OF_THE_MEAN);
 const _: () = assert!(CREDIT_OF_AN_ACCESS as u64 * ONE > PRICE_OF_THE_MEAN);
+/// To enter the main queue, a record needs this many quarters of its price: two reads at the mean
+/// size. After a third of a turnover, one read is weak evidence.
+const ENTRY_QUARTERS: u64 = 9;
 /// Weight of the previous mean against one new record.
 const MEAN_WEIGHT: u64 = 1024;
 /// The mean is stored in fractions of a byte.
 const MEAN_SCALE: u64 = 1024;
-/// Maximum number of times that prices double while evictions free too little.
-const PRESSURE_MAX: u32 = 8;
+/// Values of [`Worth`] for each age.
+const WORTH_PER_AGE: u16 = 16;
+
+/// The order of eviction. Records outside the horizon come first, by the number of rounds that they
+/// can pay for. The others follow, the least recently used first.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Worth(pub(super) u16);
+
+impl Worth {
+    /// A record outside the horizon that cannot pay its price.
+    pub(crate) const NONE: Self = Self(0);
+    pub(super) const MAX: Self = Self((HORIZON_TICKS as u16 + 2) * WORTH_PER_AGE);
+
+    /// The worth of a record of this `age` in ticks at the end of `queue`. Full credit pays every
+    /// price.
+    #[inline]
+    pub(crate) fn of(age: u8, credit: u32, price: u64, queue: Queue) -> Self {
+        let price = if queue == Queue::Main { price } else { price * ENTRY_QUARTERS / 4 };
+        let (funds, price) = (u64::from(credit) * ONE, price.min(u64::from(CREDIT_MAX) * ONE));
+        let rounds = if funds < price { 0 } else { 1 + funds.ilog2() - price.ilog2() };
+        Self(u16::from((HORIZON_TICKS + 1).saturating_sub(age)) * WORTH_PER_AGE + rounds as u16)
+    }
+
+    #[inline]
+    pub(crate) fn is_inside_horizon(self) -> bool {
+        self.0 >= WORTH_PER_AGE
+    }
+
+    /// The queue for a record that stays.
+    #[inline]
+    pub(crate) fn queue(self) -> Queue {
+        if self.is_inside_horizon() && self.0.is_multiple_of(WORTH_PER_AGE) {
+            Queue::Spared
+        } else {
+            Queue::Main
+        }
+    }
+
+    /// The lowest age of a record with at most this worth.
+    #[inline]
+    pub(crate) fn age_min(self) -> u8 {
+        (HORIZON_TICKS + 1).saturating_sub((self.0 / WORTH_PER_AGE) as u8)
+    }
+
+    /// The highest worth of this age, or else that of the next younger one.
+    pub(crate) fn raised(self) -> Self {
+        Self((self.0 + 1) | (WORTH_PER_AGE - 1)).min(Self::MAX)
+    }
+}
 
 /// The prices of one shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -28,24 +80,19 @@ pub(crate) struct Prices {
     /// Mean size of the records that reached the end of a queue, in bytes times the scale; zero
     /// before the first.
     mean: u64,
-    /// Number of times that all prices are doubled. Each walk that frees too little raises it, so
-    /// that eviction always ends.
-    pressure: u32,
     /// Dither that changes with each payment, so that fractions of a credit are rounded up or down
     /// in the right proportion.
     dither: u64,
 }
 
 impl Prices {
-    /// The state as three numbers, for the metadata of a memory file.
-    pub(crate) fn to_words(&self) -> [u64; 3] {
-        [self.mean, u64::from(self.pressure), self.dither]
+    /// The state for the metadata of a memory file.
+    pub(crate) fn to_word(&self) -> u64 {
+        self.mean
     }
 
-    /// Restores the state from the metadata of a memory file. Clamps each number to its range.
-    pub(crate) fn from_words([mean, pressure, dither]: [u64; 3]) -> Self {
-        let mean = mean.min(u64::from(crate::limits::ITEM_BYTES_MAX) * MEAN_SCALE);
-        Self { mean, pressure: pressure.min(u64::from(PRESSURE_MAX)) as u32, dither: dither % ONE }
+    pub(crate) fn from_word(mean: u64) -> Self {
+        Self { mean: mean.min(u64::from(crate::limits::ITEM_BYTES_MAX) * MEAN_SCALE), dither: 0 }
     }
 
     /// Creates prices for records of this mean size.
@@ -60,16 +107,14 @@ impl Prices {
             0 => scaled,
             mean => mean - mean / MEAN_WEIGHT + scaled / MEAN_WEIGHT,
         };
-        let price = scaled * PRICE_OF_THE_MEAN / self.mean.max(1);
-        // Full credit pays every price, unless evictions free too little.
-        price.clamp(1, u64::from(CREDIT_MAX) * ONE) << self.pressure
+        self.quote(bytes)
     }
 
-    /// Like [`Prices::pay`], if `credit` covers `factor` times the price. Full credit always does.
-    pub(crate) fn pay_if_covered(&mut self, credit: u32, price: u64, factor: f64) -> Option<u32> {
-        let is_covered =
-            credit == CREDIT_MAX || f64::from(credit) * ONE as f64 >= price as f64 * factor;
-        if is_covered { self.pay(credit, price) } else { None }
+    /// Like [`Prices::price`], without changing the mean.
+    #[inline]
+    pub(crate) fn quote(&self, bytes: u64) -> u64 {
+        let price = bytes * MEAN_SCALE * PRICE_OF_THE_MEAN / self.mean.max(1);
+        price.clamp(1, u64::from(CREDIT_MAX) * ONE)
     }
 
     /// Returns the credit that is left after paying, or `None` if it is insufficient.
@@ -79,15 +124,6 @@ impl Prices {
         }
         self.dither = (self.dither + 11) % ONE;
         Some(credit - ((price + self.dither) / ONE).min(u64::from(credit)) as u32)
-    }
-
-    /// Adjusts the prices after a walk over a slab that kept `kept` of its `filled` bytes.
-    pub(crate) fn end_walk(&mut self, kept: u64, filled: u64) {
-        self.pressure = if kept * 4 > filled * 3 {
-            (self.pressure + 1).min(PRESSURE_MAX)
-        } else {
-            self.pressure.saturating_sub(1)
-        };
     }
 }
 
@@ -142,17 +178,5 @@ mod tests {
             "{}",
             prices.mean / MEAN_SCALE
         );
-    }
-
-    #[test]
-    fn walks_that_free_too_little_raise_all_prices() {
-        let mut prices = Prices::default();
-        let before = prices.price(1000);
-        assert!(prices.pay(CREDIT_MAX - 1, before).is_some());
-        (0..20).for_each(|_| prices.end_walk(100, 100));
-        let raised = prices.price(1000);
-        assert!(raised > before && prices.pay(CREDIT_MAX - 1, raised).is_none());
-        (0..20).for_each(|_| prices.end_walk(10, 100));
-        assert_eq!(prices.price(1000), before);
     }
 }

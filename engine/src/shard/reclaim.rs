@@ -15,12 +15,10 @@ use crate::reader::{RecordState, state};
 use crate::record::{Location, RecordKind, RecordView};
 use crate::shard::Owner;
 use crate::shard::compaction::Compactor;
-use crate::shard::evictor::{Evictor, Queues, Tally};
-use crate::shard::records::Records;
-use crate::shard::room::ReclaimRounds;
+use crate::shard::evictor::{Evictor, Tally};
 use crate::shard::search::SlabSearch;
 use crate::shared::{ShardShared, Shared};
-use crate::slab::{SlabId, SlabState, Slabs};
+use crate::slab::{Queue, SlabId, SlabState, Slabs};
 use crate::time::{Expiry, Now};
 use crate::version::Version;
 
@@ -47,8 +45,10 @@ enum Purpose {
     Purge,
     /// Copy the live records to another slab.
     Clean,
-    /// Keep the live records whose credit covers their price.
+    /// Evict the records that are not worth keeping.
     Evict,
+    /// Copy the records that an eviction has kept.
+    Promote,
 }
 
 /// A walk over one slab.
@@ -71,7 +71,8 @@ pub(super) struct Reclaimer {
     pub search: SlabSearch,
     pub evictor: Evictor,
     pub compactor: Compactor,
-    pub rounds: ReclaimRounds,
+    /// The rounds that writes have run in `make_room` in this turn.
+    pub rounds: u64,
     /// Extents that may have expired. Kept to save an allocation.
     expired: Vec<ExtentId>,
     /// Number of steps. While it is unchanged, reclamation has not changed the index.
@@ -137,37 +138,29 @@ impl Owner {
             });
         }
         if self.reclaimer.job.is_some() {
-            self.step(shared, now, records, false);
+            self.step(shared, now, records);
         }
         self.reclaimer.job.is_some() || swept >= records
     }
 
     /// Continues the current job for up to `records`, starts one, or reclaims an extent. Returns
-    /// the work in small records, or `None` if nothing can be reclaimed. With `force` even
-    /// frequently read records are evicted, but no locks.
-    pub(super) fn reclaim(
-        &mut self,
-        shared: &Shared,
-        now: Now,
-        records: usize,
-        force: bool,
-    ) -> Option<usize> {
+    /// the work in small records, or `None` if nothing can be reclaimed.
+    pub(super) fn reclaim(&mut self, shared: &Shared, now: Now, records: usize) -> Option<usize> {
         if self.reclaimer.job.is_none() {
             if let count @ 1.. = self.sweep_extents(shared, now) {
                 return Some(count);
             }
             let (part, flushed) = (self.part(shared), self.log.flushed(shared));
-            let keys = self.records.index().keys();
-            let Self { reclaimer, records: Records { slabs, extents, .. }, .. } = self;
+            let Self { reclaimer, records: all, .. } = self;
+            let slabs = &mut all.slabs;
             let expired = reclaimer.find_expired(slabs, flushed, now);
             let job = expired.or_else(|| reclaimer.find_dead((shared, part), slabs, now));
-            let queues = Queues { slabs, extents };
             self.reclaimer.job = match job {
                 Some(job) => Some(job),
                 None if !shared.options.evictions => return None,
-                None => match reclaimer.evictor.choose((shared, part), queues, keys)? {
+                None => match reclaimer.evictor.choose(shared, all)? {
                     Home::Slab(id) => Some(Job::new(id, Purpose::Evict)),
-                    Home::Extent(id) => return Some(self.reclaim_extent(shared, id, now, force)),
+                    Home::Extent(id) => return Some(self.reclaim_extent(shared, id, now)),
                 },
             };
         }
@@ -175,9 +168,9 @@ impl Owner {
             .reclaimer
             .job
             .as_ref()
-            .filter(|job| job.purpose == Purpose::Clean)
+            .filter(|job| matches!(job.purpose, Purpose::Clean | Purpose::Promote))
             .map(|job| job.id);
-        self.step(shared, now, records, force);
+        self.step(shared, now, records);
         // If cleaning found no memory, it has left a slab with live records: nothing can be freed.
         let has_failed = |id| {
             let slab = self.records.slabs.get(id);
@@ -187,7 +180,7 @@ impl Owner {
     }
 
     /// Evicts or keeps the record of an extent, unless it has to wait for flash. Returns the work.
-    fn reclaim_extent(&mut self, shared: &Shared, id: ExtentId, now: Now, force: bool) -> usize {
+    fn reclaim_extent(&mut self, shared: &Shared, id: ExtentId, now: Now) -> usize {
         let (location, bytes) =
             (self.records.extents.get(id).location(), self.records.extents.get(id).bytes());
         if self.flash.is_some()
@@ -197,7 +190,7 @@ impl Owner {
             return usize::MAX;
         }
         self.reclaimer.steps += 1;
-        self.evict_extent(shared, id, now, force);
+        self.evict_extent(shared, id, now, false);
         1 + if self.flash.is_some() { (bytes / BYTES_PER_RECORD) as usize } else { 0 }
     }
 
@@ -267,7 +260,7 @@ impl Owner {
 
     /// Walks over up to `records` records of the job's slab. After the last record, the same step
     /// ends the job.
-    fn step(&mut self, shared: &Shared, now: Now, records: usize, force: bool) {
+    fn step(&mut self, shared: &Shared, now: Now, records: usize) {
         self.reclaimer.steps += 1;
         let mut left = records;
         while let Some(job) = &self.reclaimer.job {
@@ -287,11 +280,15 @@ impl Owner {
             };
             for location in batch.into_iter().flatten() {
                 if self.reclaimer.job.is_none()
-                    || self.flash.is_some() && self.pauses_at(shared, location, start, now)
+                    || self.flash.is_some() && self.waits_for_flash(shared, location, now)
+                    || !self.decide(shared, location, now)
                 {
-                    return;
+                    return self
+                        .reclaimer
+                        .job
+                        .iter_mut()
+                        .for_each(|job| job.offset = location.offset() - start);
                 }
-                self.decide(shared, location, now, force);
                 left = left.saturating_sub(1);
             }
             left = left.saturating_sub(((to - from) / BYTES_PER_RECORD) as usize);
@@ -301,20 +298,10 @@ impl Owner {
         }
     }
 
-    /// Pauses the job at a record that it may have to demote, if flash has no room for it yet.
-    /// `start` is the offset of its slab.
-    fn pauses_at(&mut self, shared: &Shared, location: Location, start: u64, now: Now) -> bool {
-        let may_evict = |job: &Job| match job.purpose {
-            Purpose::Evict => true,
-            Purpose::Clean => shared.is_short(),
-            Purpose::Sweep | Purpose::Purge => false,
-        };
-        let pauses = self.reclaimer.job.as_ref().is_some_and(may_evict)
-            && self.awaits_flash(shared, location, now);
-        if let Some(job) = self.reclaimer.job.as_mut().filter(|_| pauses) {
-            job.offset = location.offset() - start;
-        }
-        pauses
+    /// Whether the job may have to demote a record for which flash has no room yet.
+    fn waits_for_flash(&mut self, shared: &Shared, location: Location, now: Now) -> bool {
+        self.reclaimer.job.as_ref().is_some_and(|job| job.purpose == Purpose::Evict)
+            && self.awaits_flash(shared, location, now)
     }
 
     /// Collects the next records of a slab and prefetches their index buckets. Skips dead ones
@@ -365,15 +352,13 @@ impl Owner {
         }
     }
 
-    /// Removes, moves or keeps one record of the job's slab.
-    fn decide(&mut self, shared: &Shared, location: Location, now: Now, force: bool) {
+    /// Removes, moves or keeps one record of the job's slab. Returns false if that has to wait.
+    fn decide(&mut self, shared: &Shared, location: Location, now: Now) -> bool {
         let view = RecordView::at(&shared.arena, location);
         let hash = view.hash();
-        let Some(place) = self.records.place_of(shared, hash, location) else {
-            return;
-        };
+        let Some(place) = self.records.place_of(shared, hash, location) else { return true };
         if self.remove_if_expired(shared, hash, place, now) {
-            return;
+            return true;
         }
         let is_purgeable = |owner: &Self| {
             view.kind() != RecordKind::Value
@@ -390,39 +375,49 @@ impl Owner {
                     .for_each(|it| it.remaining_expiry.include(view.expiry()));
             }
             Purpose::Clean => {
-                self.relocate(shared, place, queue.when_cleaned(), view.access(), now)
+                return self.relocate(shared, (job.id, place), queue.when_cleaned(), now);
+            }
+            Purpose::Promote => {
+                let next = self.reclaimer.evictor.appraise(shared, view, queue.base()).queue();
+                return self.relocate(shared, (job.id, place), next, now);
             }
             Purpose::Evict => {
-                let tally = self.evict_or_keep(shared, (hash, place), queue.base(), now, force);
-                self.reclaimer.job.iter_mut().for_each(|job| job.tally.add(tally));
+                let (bytes, queue) = (view.total() as u64, queue.base());
+                if self.keeps(shared, (view, bytes), queue)
+                    || !self.evict_or_demote(shared, (hash, place), queue, now)
+                {
+                    self.reclaimer.job.iter_mut().for_each(|job| job.tally.keep(view, bytes));
+                }
             }
         }
+        true
     }
 
     fn end_job(&mut self, shared: &Shared) {
         let Some(job) = self.reclaimer.job.take() else { return };
         let slab = self.records.slabs.get_mut(job.id);
-        let is_sweep = matches!(job.purpose, Purpose::Sweep | Purpose::Purge);
-        if slab.records > 0 && (!is_sweep || job.remaining_expiry.is_empty()) {
+        let expects_records = job.tally.kept > 0 || !job.remaining_expiry.is_empty();
+        if slab.records > 0 && !expects_records {
             // The index refers to a record that the walk did not find, or whose key has changed.
             let start = slab.start(shared.slab_bytes);
             return self.mark_corrupt(shared, Home::Slab(job.id), start);
         }
-        let (filled, queue) = (slab.filled, slab.queue);
+        let (filled, queue, is_empty) = (slab.filled, slab.queue.base(), slab.records == 0);
         match job.purpose {
             Purpose::Sweep | Purpose::Purge => {
                 slab.expiry = job.remaining_expiry;
                 self.records.slabs.rerank(job.id);
             }
             Purpose::Evict => {
-                let queues =
-                    Queues { slabs: &mut self.records.slabs, extents: &mut self.records.extents };
-                self.reclaimer.evictor.end_walk(
-                    queues,
-                    queue,
-                    Tally { bytes: filled, ..job.tally },
-                );
+                let tally = Tally { bytes: filled, ..job.tally };
+                let next = if 2 * tally.in_use > filled { Queue::Main } else { Queue::Spared };
+                match self.reclaimer.evictor.count_slab(shared, queue, tally) {
+                    _ if is_empty => {}
+                    true => self.reclaimer.job = Some(Job::new(job.id, Purpose::Promote)),
+                    false => self.records.slabs.requeue(job.id, next),
+                }
             }
+            Purpose::Promote => {}
             Purpose::Clean => self.part(shared).counters.slabs_cleaned.add(1),
         }
         self.retire_if_dead(shared, job.id);

@@ -110,11 +110,11 @@ impl Records {
     #[inline]
     pub(super) fn queue_of(&self, shared: &Shared, location: Location) -> Queue {
         match self.home_of(shared, location) {
-            Home::Slab(id) => self.slabs.get(id).queue.base(),
+            Home::Slab(id) => self.slabs.get(id).queue.side(),
             Home::Extent(id) => {
                 // The caller is about to replace the record.
                 self.extents.prefetch_neighbours(&shared.arena, id);
-                self.extents.get(id).queue
+                self.extents.get(id).queue.side()
             }
         }
     }

@@ -355,6 +355,6 @@ impl Owner {
         let queue = self.records.queue_of(shared, place.location);
         let token = view.token() | if shared.options.log_changes { TOKEN_LATE } else { 0 };
         let draft = Draft { token, ..view.draft() };
-        self.append_again(shared, place, &draft, queue, now)
+        self.append_again(shared, place, &draft, (queue, shared.pool.hard_limit()), now)
     }
 }

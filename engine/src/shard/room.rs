@@ -34,28 +34,16 @@ const RECORDS_PER_ROUND: usize = 64;
 /// Maximum number of `make_room` rounds in one turn. All clients of the worker wait for them, so
 /// further writes exceed the limit or wait for the next turn.
 const ROUNDS_PER_TURN: u64 = 32;
-/// Rounds per slab after which even frequently read records are evicted: readers can raise credits
-/// as fast as the queues lower them.
-const ROUNDS_BEFORE_FORCE: u64 = 64;
 /// The work of one compaction, or of returning one hole, in records.
 const RECORDS_PER_WINDOW: usize = 64;
 /// While evictions can still provide holes, moving a byte counts as this many.
 const EARLY_PRICE: i64 = 8;
 
-/// Counts the rounds of reclamation that writes have run in `make_room`.
-#[derive(Debug, Default)]
-pub(super) struct ReclaimRounds {
-    /// Rounds in the current turn.
-    pub(super) in_turn: u64,
-    /// Rounds since a write last found room.
-    since_success: u64,
-}
-
 /// The result of an attempt to free memory for the pool.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Relief {
     Progress,
-    /// Enough extents are retired. They can be released when all readers have ended their turns.
+    /// Enough extents are retired and wait for readers, or other shards evict.
     Pending,
     Impossible,
 }
@@ -119,18 +107,14 @@ impl Owner {
                 break;
             }
             shared.pool.add_demand(bytes + reserved);
-            let parts = self.records.slabs.used()
-                + self.records.extents.count().div_ceil(RECORDS_PER_ROUND as u64);
-            let is_forced =
-                self.reclaimer.rounds.since_success > ROUNDS_BEFORE_FORCE * (parts + 16);
             let can_wait = shared.options.evictions && self.bytes_held() <= shared.share_bytes();
             let has_to_wait =
-                self.reclaimer.rounds.in_turn >= ROUNDS_PER_TURN || self.is_eviction_blocked();
+                self.reclaimer.rounds >= ROUNDS_PER_TURN || self.is_eviction_blocked();
             // Evicted memory can be reused only in a later turn, so evicting helps only while other
             // memory is free.
             let relief = match can_wait || has_to_wait || shared.pool.writable() < bytes {
                 true => Relief::Impossible,
-                false => self.relieve_or_release(shared, now, RECORDS_PER_ROUND, is_forced),
+                false => self.relieve_or_release(shared, now, RECORDS_PER_ROUND),
             };
             if relief != Relief::Progress {
                 let may_exceed =
@@ -146,10 +130,8 @@ impl Owner {
                     shared.shortage(bytes)
                 });
             }
-            self.reclaimer.rounds.in_turn += 1;
-            self.reclaimer.rounds.since_success += 1;
+            self.reclaimer.rounds += 1;
         }
-        self.reclaimer.rounds.since_success = 0;
         Ok(())
     }
 
@@ -174,7 +156,7 @@ impl Owner {
     #[inline(always)]
     fn reclaim_for_write(&mut self, shared: &Shared, now: Now) {
         if shared.is_short() && self.bytes_held() > shared.share_bytes() {
-            self.relieve(shared, now, RECORDS_PER_WRITE, false);
+            self.relieve(shared, now, RECORDS_PER_WRITE);
         }
     }
 
@@ -235,7 +217,7 @@ impl Owner {
         if holes.most_wasteful().is_some_and(|kind| self.compact_at(price, shared, kind, now)) {
             return Some(RECORDS_PER_WINDOW);
         }
-        if is_urgent { None } else { self.reclaim(shared, now, RECORDS_PER_WRITE, false) }
+        if is_urgent { None } else { self.reclaim(shared, now, RECORDS_PER_WRITE) }
     }
 
     /// Reclaims memory in the background. Returns true if there is more work to do now.
@@ -255,8 +237,8 @@ impl Owner {
                 || shared.must_all_evict());
         let records =
             if shared.pool.left() == 0 { RECORDS_PER_TURN_OVER_LIMIT } else { RECORDS_PER_TURN };
-        let evicts = must_evict
-            && self.relieve_or_release(shared, now, records, false) != Relief::Impossible;
+        let evicts =
+            must_evict && self.relieve_or_release(shared, now, records) != Relief::Impossible;
         let is_drained =
             must_evict && !evicts && (shared.options.evictions || shared.is_overdrawn());
         self.part(shared).is_drained.store(is_drained, Ordering::Relaxed);
@@ -264,33 +246,24 @@ impl Owner {
     }
 
     /// Like [`Owner::relieve`]. The last resort is the memory that is held for followers.
-    fn relieve_or_release(
-        &mut self,
-        shared: &Shared,
-        now: Now,
-        records: usize,
-        force: bool,
-    ) -> Relief {
+    fn relieve_or_release(&mut self, shared: &Shared, now: Now, records: usize) -> Relief {
         // In a full node without evictions, every write runs out of memory. Releasing all held
         // records each time would force followers into full copies, so half the overdraft is kept.
         let for_log = shared.pool.overdraft() / 2 / u64::from(shared.options.shards);
         let bytes_kept = if shared.options.evictions { 0 } else { for_log };
-        match self.relieve(shared, now, records, force) {
+        match self.relieve(shared, now, records) {
+            Relief::Impossible if self.reclaimer.evictor.defers(shared, self.part(shared)) => {
+                Relief::Pending
+            }
             Relief::Impossible if self.release_beyond(shared, bytes_kept) => Relief::Progress,
             relief => relief,
         }
     }
 
     /// Frees memory for the pool, with about the work of reclaiming this many small `records`.
-    pub(super) fn relieve(
-        &mut self,
-        shared: &Shared,
-        now: Now,
-        records: usize,
-        force: bool,
-    ) -> Relief {
+    pub(super) fn relieve(&mut self, shared: &Shared, now: Now, records: usize) -> Relief {
         if self.records.heaps.is_empty() {
-            let work = self.reclaim(shared, now, records, force);
+            let work = self.reclaim(shared, now, records);
             return work.map_or(Relief::Impossible, |_| Relief::Progress);
         }
         let (mut left, mut relief) = (records, Relief::Impossible);
@@ -302,7 +275,7 @@ impl Owner {
                 return if left == records { Relief::Pending } else { relief };
             } else if self.join_surplus(shared, now) {
                 RECORDS_PER_WINDOW
-            } else if let Some(work) = self.reclaim(shared, now, left, force) {
+            } else if let Some(work) = self.reclaim(shared, now, left) {
                 work
             } else if HeapKind::ALL
                 .into_iter()

@@ -4,7 +4,7 @@ use crate::checksum::crc32c;
 use crate::extent::ExtentId;
 use crate::home::Home;
 use crate::memory::FrozenRange;
-use crate::metadata::{ShardMetadata, SlabForm, SlabMetadata};
+use crate::metadata::{HAS_AGES, ShardMetadata, SlabForm, SlabMetadata};
 use crate::pool::SlabNumber;
 use crate::reader::{RecordState, state};
 use crate::record::{Location, RecordView};
@@ -21,7 +21,7 @@ impl Shard {
         let (owner, shared) = (&mut self.owner, &*self.shared);
         owner.log.flush_if_due(shared, now);
         owner.release_dead_slabs(shared);
-        let slabs = loop {
+        let mut slabs: Vec<SlabMetadata> = loop {
             while owner.evacuate(shared, now) {}
             owner.records.recycle(shared);
             let metadata = owner.in_order().into_iter().filter_map(|home| match home {
@@ -33,14 +33,31 @@ impl Shard {
                 Err((home, offset)) => owner.mark_corrupt(shared, home, offset),
             }
         };
+        slabs.iter_mut().for_each(|slab| export(shared, slab, now));
         ShardMetadata {
             position: owner.log.clock.latest(),
             flushed: owner.log.flushed(shared),
             flush_at: shared.pending_flush.get().map(|(_, at)| Seconds(at.to_bits())),
-            prices: owner.reclaimer.evictor.prices.to_words(),
+            prices: [owner.reclaimer.evictor.prices.to_word(), 0, HAS_AGES],
             slabs,
         }
     }
+}
+
+/// Exports the access words of a slab or an extent, and computes its checksum.
+fn export(shared: &Shared, slab: &mut SlabMetadata, now: Now) {
+    let offset = slab.start(shared.slab_bytes);
+    let mut at = offset;
+    for record in 0..slab.records {
+        let view = RecordView::at(&shared.arena, Location::from_offset(at));
+        if slab.is_alive(record) {
+            let (access, age) = shared.clocks_for(view, now).export(view.access());
+            view.set_access(access);
+            view.set_mark(age);
+        }
+        at += view.total() as u64;
+    }
+    slab.crc = crc32c(shared.arena.frozen(&FrozenRange { offset, bytes: slab.filled }));
 }
 
 impl Owner {
@@ -59,7 +76,7 @@ impl Owner {
     /// oldest first, then the open slabs.
     fn in_order(&self) -> Vec<Home> {
         let (mut order, end) = (Vec::new(), self.records.slabs.next_sequence());
-        for queue in [Queue::Small, Queue::Main] {
+        for queue in [Queue::Small, Queue::Spared, Queue::Main] {
             let mut extents = self.records.extents.in_queue(queue).peekable();
             for slab in self.records.slabs.in_queue(queue) {
                 let is_older = |id: &_| {
@@ -91,12 +108,12 @@ impl Owner {
             number: SlabNumber((offset / shared.slab_bytes) as u32),
             at: (offset % shared.slab_bytes) as u32,
             rest: extent.rest,
-            queue: extent.queue,
+            queue: extent.queue.side(),
             class: extent.memory().0 as usize,
             form: SlabForm::Extent,
             filled,
             records: 1,
-            crc: crc32c(shared.arena.frozen(&FrozenRange { offset, bytes: filled })),
+            crc: 0,
             live: Box::default(),
         }))
     }
@@ -118,7 +135,7 @@ impl Owner {
             number: slab.number,
             at: 0,
             rest: 0,
-            queue: slab.queue.base(),
+            queue: slab.queue.side(),
             class: slab.class,
             form: match slab.state {
                 SlabState::Open => SlabForm::Open,
@@ -128,7 +145,7 @@ impl Owner {
             },
             filled: slab.filled,
             records,
-            crc: crc32c(shared.arena.frozen(&FrozenRange { offset, bytes: slab.filled })),
+            crc: 0,
             live: live.into(),
         })
     }

@@ -58,7 +58,8 @@ impl Owner {
         let present = found.and_then(|place| self.keep_if_live(shared, write, place, now));
         let status = match (store.mode, present) {
             (StoreMode::Add, Some(place)) => {
-                RecordView::at(&shared.arena, place.location).mark_found(now.seconds);
+                RecordView::at(&shared.arena, place.location)
+                    .mark_found(shared.clock.hit_stamp(), now.seconds);
                 Status::NotStored
             }
             (StoreMode::Replace, None) if store.compare.is_none() => Status::NotStored,
@@ -231,6 +232,7 @@ pub(super) fn draft<'a>(write: &Write<'a>, store: &Store<'a>, now: Now) -> Draft
         access: stored_access(now.seconds),
         token: 0,
         mark: 0,
+        age: None,
         kind: RecordKind::Value,
         flags: store.flags,
         explicit_cas: store.explicit_cas,

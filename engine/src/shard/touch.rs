@@ -38,7 +38,7 @@ impl Owner {
             expiry_before: view.expiry(),
         };
         if fetches {
-            view.mark_access(now.seconds);
+            view.mark_access(shared.clock.hit_stamp(), now.seconds);
         }
         // A new record lacks the mark of a lock, which would keep it from being evicted.
         // The dead copy of a loaded record could give followers its old expiry again.

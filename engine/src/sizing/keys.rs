@@ -27,6 +27,9 @@ pub(super) enum MiniatureState {
     Held {
         queue: Queue,
         credit: u8,
+        /// The ticks of the last use, and of the entry into the queue.
+        used: u8,
+        queued: u8,
         ticket: u16,
     },
     /// Recently evicted from `queue`.

@@ -5,13 +5,14 @@ use std::collections::VecDeque;
 
 use super::keys::{MiniatureState, TrackedKey, TrackedKeys};
 use crate::hash::KeyHash;
+use crate::horizon::{TICKS_PER_TURNOVER, overwrite_discount};
 use crate::record::{CREDIT_MAX, CREDIT_OF_A_STORE, CREDIT_OF_AN_ACCESS};
-use crate::shard::{Prices, QueueBalance};
+use crate::shard::{Prices, QueueBalance, Worth};
 use crate::shared::GhostMisses;
 use crate::slab::Queue;
 
-/// Records that take the place of a slab in the feedback to prices and balance.
-const WALK_RECORDS: u32 = 16;
+/// Records that are kept in a row before more valuable ones are evicted.
+const STALLED_MAX: usize = 64;
 /// The list of ghosts follows those of the two queues.
 const GHOSTS: usize = 2;
 /// A bucket of the index remembers three ghosts, and has about six records.
@@ -30,7 +31,13 @@ pub(super) struct Miniature {
     prices: Option<Prices>,
     balance: QueueBalance,
     ghost_misses: GhostMisses,
-    walk: Option<Walk>,
+    /// Its own clock, and the bytes that were stored since its last tick.
+    tick: u8,
+    written: u64,
+    /// Records up to this worth are evicted.
+    cutoff: Worth,
+    /// Records that were kept since the last eviction.
+    stalled: usize,
 }
 
 /// Keys in the order of their arrival. A key that leaves early keeps an outdated entry.
@@ -56,16 +63,6 @@ impl KeyList {
     }
 }
 
-/// The records that were last taken from one queue; the sums are in bytes.
-#[derive(Clone, Copy)]
-struct Walk {
-    queue: Queue,
-    records: u32,
-    filled: u64,
-    kept: u64,
-    in_use: u64,
-}
-
 impl Miniature {
     pub fn new(number: usize) -> Self {
         Self {
@@ -75,7 +72,10 @@ impl Miniature {
             prices: None,
             balance: QueueBalance::default(),
             ghost_misses: GhostMisses::default(),
-            walk: None,
+            tick: 0,
+            written: 0,
+            cutoff: Worth::NONE,
+            stalled: 0,
         }
     }
 
@@ -86,7 +86,8 @@ impl Miniature {
     /// Returns whether the read is a hit.
     pub fn read(&mut self, key: &mut TrackedKey) -> bool {
         match &mut key.states[self.number] {
-            MiniatureState::Held { credit, .. } => {
+            MiniatureState::Held { credit, used, .. } => {
+                *used = self.tick;
                 *credit = (u32::from(*credit) + CREDIT_OF_AN_ACCESS).min(CREDIT_MAX) as u8;
                 return true;
             }
@@ -100,7 +101,7 @@ impl Miniature {
     pub fn store(&mut self, hash: KeyHash, key: &mut TrackedKey) {
         let (queue, credit) = match key.states[self.number] {
             MiniatureState::Held { queue, credit, .. } => {
-                (queue, u32::from(credit / 2).max(CREDIT_OF_A_STORE))
+                (queue, u32::from(credit).max(CREDIT_OF_A_STORE))
             }
             MiniatureState::Ghost { queue, .. } => {
                 self.balance.count_return(queue);
@@ -108,7 +109,9 @@ impl Miniature {
             }
             MiniatureState::Absent => (Queue::Small, CREDIT_OF_A_STORE),
         };
-        self.append(hash, key, queue, credit);
+        let bytes = u64::from(key.size.bytes);
+        self.written += bytes - if self.holds(key) { overwrite_discount(bytes, bytes) } else { 0 };
+        self.append(hash, key, queue, (credit, self.tick));
     }
 
     /// Accounts for a new size, before it is stored in the key.
@@ -134,6 +137,11 @@ impl Miniature {
     /// Evicts until the records take at most `bytes_max`, and bounds the lists. Drops keys that no
     /// miniature holds or remembers.
     pub fn shrink_to(&mut self, bytes_max: u64, keys: &mut TrackedKeys) {
+        let tick_bytes = (bytes_max / TICKS_PER_TURNOVER).max(1);
+        if self.written >= tick_bytes {
+            self.tick = self.tick.wrapping_add((self.written / tick_bytes) as u8);
+            (self.written, self.cutoff) = (self.written % tick_bytes, Worth::NONE);
+        }
         while self.bytes[0] + self.bytes[1] > bytes_max {
             self.evict_or_keep(keys);
         }
@@ -159,57 +167,73 @@ impl Miniature {
         self.bytes[Queue::Small as usize] as f64 / (self.bytes[0] + self.bytes[1]).max(1) as f64
     }
 
-    fn append(&mut self, hash: KeyHash, key: &mut TrackedKey, queue: Queue, credit: u32) {
+    fn append(
+        &mut self,
+        hash: KeyHash,
+        key: &mut TrackedKey,
+        queue: Queue,
+        (credit, used): (u32, u8),
+    ) {
         self.remove(key);
         let ticket = self.lists[queue as usize].push(hash);
-        key.states[self.number] = MiniatureState::Held { queue, credit: credit as u8, ticket };
+        key.states[self.number] =
+            MiniatureState::Held { queue, credit: credit as u8, used, queued: self.tick, ticket };
         self.bytes[queue as usize] += u64::from(key.size.bytes);
     }
 
     /// Decides about the oldest record of a queue, by the rules of a shard.
     fn evict_or_keep(&mut self, keys: &mut TrackedKeys) {
-        let mut walk = self.walk.take().unwrap_or_else(|| self.begin_walk());
-        if self.lists[walk.queue as usize].valid == 0 {
-            walk = self.begin_walk();
-        }
+        let queue = self.next_queue(keys);
         // A miniature evicts too few records to learn their mean size from nothing.
         let mean_bytes = (self.bytes[0] + self.bytes[1]) / self.records() as u64;
-        let (hash, key) = self.oldest(walk.queue as usize, keys);
-        let MiniatureState::Held { credit, .. } = key.states[self.number] else {
+        let (hash, key) = self.oldest(queue as usize, keys);
+        let MiniatureState::Held { credit, used, .. } = key.states[self.number] else {
             unreachable!("its entry in the queue is valid")
         };
         let (credit, bytes) = (u32::from(credit), u64::from(key.size.bytes));
         let prices = self.prices.get_or_insert_with(|| Prices::with_mean(mean_bytes));
-        let factor = if walk.queue == Queue::Small { self.balance.promotion_factor() } else { 1.0 };
         let price = prices.price(bytes);
-        if let Some(left) = prices.pay_if_covered(credit, price, factor) {
-            walk.kept += bytes;
-            walk.in_use += if credit > CREDIT_OF_A_STORE + CREDIT_OF_AN_ACCESS { bytes } else { 0 };
-            self.append(hash, key, Queue::Main, left);
+        let worth = Worth::of(self.tick.wrapping_sub(used), credit, price, queue);
+        self.stalled = if worth > self.cutoff { self.stalled + 1 } else { 0 };
+        if worth > self.cutoff {
+            let paid = (!worth.is_inside_horizon()).then(|| prices.pay(credit, price));
+            self.append(hash, key, Queue::Main, (paid.flatten().unwrap_or(credit), used));
+            if self.stalled.is_multiple_of(STALLED_MAX) {
+                self.cutoff = self.cutoff.raised();
+            }
         } else {
             self.remove(key);
-            self.balance.count_eviction(walk.queue);
+            self.balance.count_eviction(queue);
             let ticket = self.lists[GHOSTS].push(hash);
-            key.states[self.number] = MiniatureState::Ghost { queue: walk.queue, ticket };
+            key.states[self.number] = MiniatureState::Ghost { queue, ticket };
         }
-        (walk.records, walk.filled) = (walk.records + 1, walk.filled + bytes);
-        if walk.records < WALK_RECORDS { self.walk = Some(walk) } else { self.end_walk(walk) }
     }
 
-    fn begin_walk(&mut self) -> Walk {
+    /// Whether the oldest record of the small queue may be old enough to be evicted.
+    fn has_waited(&mut self, keys: &TrackedKeys) -> bool {
+        let list = &mut self.lists[Queue::Small as usize];
+        while let Some(hash) = list.hashes.front() {
+            let state = keys.get(hash).map(|key| key.states[self.number]);
+            if let Some(MiniatureState::Held { queue: Queue::Small, queued, ticket, .. }) = state
+                && ticket == list.first_ticket
+            {
+                return self.tick.wrapping_sub(queued) >= self.cutoff.age_min();
+            }
+            list.pop();
+        }
+        false
+    }
+
+    fn next_queue(&mut self, keys: &TrackedKeys) -> Queue {
         let (records, small_share) = (self.records() as u64, self.small_share());
-        let queue = match self.balance.choose(&self.ghost_misses, records, small_share) {
+        let is_wanted = self.balance.choose(&self.ghost_misses, records, small_share)
+            == Queue::Small
+            || self.stalled > STALLED_MAX / 2;
+        let first = if is_wanted && self.has_waited(keys) { Queue::Small } else { Queue::Main };
+        match first {
             queue if self.lists[queue as usize].valid > 0 => queue,
-            Queue::Main => Queue::Small,
+            Queue::Main | Queue::Spared => Queue::Small,
             Queue::Small | Queue::Moved => Queue::Main,
-        };
-        Walk { queue, records: 0, filled: 0, kept: 0, in_use: 0 }
-    }
-
-    fn end_walk(&mut self, Walk { queue, filled, kept, in_use, .. }: Walk) {
-        self.prices.iter_mut().for_each(|prices| prices.end_walk(kept, filled));
-        if queue == Queue::Main {
-            self.balance.end_main_walk(in_use, filled, self.small_share());
         }
     }
 

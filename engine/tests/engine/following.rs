@@ -277,7 +277,7 @@ fn a_lagging_follower_is_equal_after_more_copies() {
 fn a_follower_of_an_abridged_log_is_equal_after_fewer_copies() {
     let [whole, abridged] = [false, true].map(|is_abridged| {
         let pace =
-            Pace { bytes: 400_000, pause: (60, 600), longest: 120_000, is_abridged, ..KEEPING_UP };
+            Pace { bytes: 400_000, pause: (60, 900), longest: 120_000, is_abridged, ..KEEPING_UP };
         let runs: Vec<_> = seeds(4).map(|seed| run(seed, pace, 1_000)).collect();
         assert!(runs.iter().all(|run| run.is_abridged == [is_abridged; 2]));
         runs.iter().map(|run| run.copies - 1).sum::<u32>()

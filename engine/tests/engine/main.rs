@@ -16,6 +16,7 @@ mod footprint;
 mod free_memory;
 mod full_disk;
 mod harness;
+mod horizon;
 mod hot;
 mod locks;
 mod lost_installs;
