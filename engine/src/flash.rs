@@ -41,7 +41,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use crossbeam_utils::CachePadded;
 
-pub(crate) use entry::{Entry, EntryKey, FlashPlace, first_order, rank_of};
+pub(crate) use entry::{Entry, FlashPlace, first_order, rank_of};
 pub(crate) use io::FlashBuffer;
 pub use io::FlashIo;
 pub use layout::FlashLayoutError;

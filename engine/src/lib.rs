@@ -26,10 +26,10 @@
 //! marks horizon                                    the marks of full copies; the age of records
 //! flash                                            the log on disk and its index, without I/O
 //! shared                                           the state that all workers use
-//! reader send_buffer incoming                      reading, sending and receiving values
+//! reader send_buffer incoming large_record         reading, sending and receiving values
 //! write                                            write operations
 //! shard                                            the only writer of a part of the data
-//! log slot_cursor digest repeat copy clear         records for other nodes and for files
+//! slot_cursor log digest repeat copy clear         records for other nodes and for files
 //! large_cursor sizing                              samples that show how the memory is used
 //! engine warm tiered                               opening a node's memory and flash, and restarts
 //! deprecated                                       the names of earlier releases
@@ -79,6 +79,7 @@ mod index;
 #[cfg(test)]
 mod index_tests;
 mod large_cursor;
+mod large_record;
 mod lock;
 mod log;
 mod marks;
@@ -112,8 +113,9 @@ pub use flash::{
 pub use hash::{HashRange, HashSeed, KeyHash, KeyHasher, KeyTrace, ShardId, Slot, SlotSpan};
 pub use incoming::IncomingRecord;
 pub use large_cursor::LargeRecordCursor;
+pub use large_record::LargeRecord;
 pub use lock::{LockUsage, lock_expiry};
-pub use log::{LargeRecord, LogCursor, LogStep};
+pub use log::{LogCursor, LogStep};
 pub use marks::{CopyMark, SourceShard};
 pub use metadata::{LoadRefusal, LoadSummary, UnsupportedFormat};
 pub use reader::{

@@ -21,24 +21,27 @@
 //! follower would survive. If such a record leaves the log unread, [`Shard::forgotten`] rises above
 //! the follower's position, and the follower needs a full copy.
 //!
-//! Backlog and tail are read alternately, so that the tail does not wait for a long full copy. A
+//! The tail is read first, because the log holds its evicted records only up to a limit. So a full
+//! copy ends whenever its follower is faster than the writes. It ends with `stragglers`. A
 //! cursor holds no reference into the shard; a clone is a snapshot from which reading can resume.
 //! docs/decisions/0014-log-as-stream.md gives the reasons.
 
-mod flash;
+mod filter;
 mod progress;
 mod reading;
+mod stragglers;
 
 use std::mem;
 use std::sync::Arc;
 
 use crate::hash::SlotSpan;
 use crate::home::Home;
-use crate::log::flash::FlashCopy;
+use crate::large_record::LargeRecord;
+use crate::log::filter::RecordFilter;
 use crate::log::progress::{Backlog, OpenSlab, Tail};
-use crate::log::reading::{ReadStep, RecordFilter, SCANNED_PER_RETURNED};
-use crate::reader::{PinnedValue, RecordRef};
-use crate::record::{Draft, ExportClocks, RecordView, SourceLosses};
+use crate::log::reading::{ReadStep, SCANNED_PER_RETURNED};
+use crate::log::stragglers::Stragglers;
+use crate::record::{Draft, SourceLosses};
 use crate::send_buffer::SendBuffer;
 use crate::shard::{LogEnd, Shard, SlotClear};
 use crate::time::Now;
@@ -55,64 +58,14 @@ pub enum LogStep {
     CaughtUp(Version),
 }
 
-/// A large record, whose value is not copied.
-pub struct LargeRecord {
-    /// The record's bytes before its value: header, optional fields, key.
-    pub head: Vec<u8>,
-    /// The value. Its memory is not reused until this is dropped.
-    pub value: PinnedValue,
-    /// Number of zero bytes after the value.
-    pub padding: u8,
-}
-
-impl LargeRecord {
-    /// The key.
-    pub fn key(&self) -> &[u8] {
-        self.value.view().key()
-    }
-
-    /// Whether the record matches its checksum. Cost: one pass over the value.
-    pub fn is_intact(&self) -> bool {
-        self.value.view().is_intact()
-    }
-
-    /// Pins the record, or copies it if it is on flash; `None` if it is not large.
-    pub(crate) fn pin(
-        record: RecordRef<'_>,
-        view: RecordView<'_>,
-        clocks: ExportClocks,
-    ) -> Option<Self> {
-        let value = record.pin_or_copy()?;
-        let mut head = Vec::new();
-        view.copy_head_to(clocks, &mut head);
-        Some(Self { head, value, padding: view.padding() })
-    }
-}
-
 /// Reads a shard's log, starting at a position.
 ///
 /// Call [`LogCursor::read`] until it returns [`LogStep::CaughtUp`], and again when the shard has
 /// changed. If [`LogCursor::has_lost`] returns true, the follower needs a full copy.
 #[derive(Clone, Debug)]
 pub struct LogCursor {
-    /// The follower's initial position, or the one at which it last caught up.
-    position: Version,
-    /// Writes since the cursor started were returned up to this version.
-    reached: Version,
-    /// The position at which a full copy began; otherwise zero.
-    copies_until: Version,
-    /// Nodes whose writes are returned: one bit per node number.
-    origins: u64,
-    /// Slots whose records are returned.
-    slots: SlotSpan,
-    /// Whether locks are returned.
-    has_locks: bool,
-    /// Whether each touch is followed by its record.
-    has_touched_records: bool,
-    /// Whether the follower wants every delete of a site.
-    has_replaced_deletes: bool,
-    /// Whether this shard has issued `position`.
-    is_own_position: bool,
+    /// Its `above` is the follower's initial position, or the one at which it last caught up.
+    filter: RecordFilter,
     has_announced_losses: bool,
     /// Number of the next request to clear slots.
     clears: u64,
@@ -124,11 +77,13 @@ pub struct LogCursor {
     has_started: bool,
     /// The unread records that were already in the log when the cursor started.
     backlog: Backlog,
-    /// The records on flash, during a full copy.
-    flash: Option<FlashCopy>,
+    stragglers: Stragglers,
     tail: Tail,
-    /// Whether the tail is read first in this step.
-    reads_tail_first: bool,
+    /// The most bytes of old records that a step may return, and those of the last step.
+    past_bytes_max: usize,
+    past_bytes: usize,
+    /// Whether the last step has ended at that limit, or at a record that flash has to read.
+    is_waiting: bool,
     /// Verify the checksum of the next large record before returning it.
     verifies_next_large: bool,
     /// Identifies a follower that confirms what it has read.
@@ -141,24 +96,18 @@ impl LogCursor {
     /// A cursor over everything newer than `position`. `Version::ZERO` requests a full copy.
     pub fn new(position: Version) -> Self {
         Self {
-            position,
-            reached: position,
-            copies_until: Version::ZERO,
-            origins: u64::MAX,
-            slots: SlotSpan::ALL,
-            has_locks: true,
-            has_touched_records: false,
-            has_replaced_deletes: false,
-            is_own_position: false,
+            filter: RecordFilter::after(position),
             has_announced_losses: false,
             clears: 0,
             flushed: Version::ZERO,
             flush_requested: Version::ZERO,
             has_started: false,
             backlog: Backlog::default(),
-            flash: None,
+            stragglers: Stragglers::default(),
             tail: Tail::default(),
-            reads_tail_first: false,
+            past_bytes_max: usize::MAX,
+            past_bytes: 0,
+            is_waiting: false,
             verifies_next_large: false,
             confirming: None,
             scanned: 0,
@@ -168,36 +117,42 @@ impl LogCursor {
     /// Returns only writes of certain nodes: bit N of `origins` represents node number N. If
     /// several nodes accept writes, each sends only its own.
     pub fn of_origins(self, origins: u64) -> Self {
-        Self { origins, ..self }
+        Self { filter: RecordFilter { origins, ..self.filter }, ..self }
     }
 
     /// Returns only records in these slots. The follower also has records of other slots, so it
     /// receives neither executed flushes nor clears: it must compare [`Shard::flushed`] itself.
     pub fn of_slots(self, slots: SlotSpan) -> Self {
-        Self { slots, ..self }
+        Self { filter: RecordFilter { slots, ..self.filter }, ..self }
     }
 
     /// Returns no locks. Only a follower that may take over from this node has a use for them.
     pub fn without_locks(self) -> Self {
-        Self { has_locks: false, ..self }
+        Self { filter: RecordFilter { has_locks: false, ..self.filter }, ..self }
     }
 
     /// Returns the touched record after each touch, if it still exists. This is for a follower that
     /// cannot apply a touch alone.
     pub fn with_touched_records(self) -> Self {
-        Self { has_touched_records: true, ..self }
+        Self { filter: RecordFilter { has_touched_records: true, ..self.filter }, ..self }
     }
 
     /// If the shard belongs to a site, also returns deletes that a newer record has replaced, in
     /// any order. [`Shard::install`] only logs them. A full copy then includes [`SourceLosses`].
     pub fn with_replaced_deletes(self) -> Self {
-        Self { has_replaced_deletes: true, ..self }
+        Self { filter: RecordFilter { has_replaced_deletes: true, ..self.filter }, ..self }
+    }
+
+    /// Returns a tombstone instead of an evicted value. A follower that evicts needs this: it may
+    /// have received and forgotten a newer value, and would then accept the older one.
+    pub fn without_evicted_values(self) -> Self {
+        Self { filter: RecordFilter { has_evicted_values: false, ..self.filter }, ..self }
     }
 
     /// Says that this shard has issued the position, and no former primary. The cursor then passes
     /// over records with older versions that had arrived before it.
     pub fn at_own_position(self) -> Self {
-        Self { is_own_position: true, ..self }
+        Self { filter: RecordFilter { is_own_position: true, ..self.filter }, ..self }
     }
 
     /// The next slots that a follower must clear before it installs further records from
@@ -208,7 +163,7 @@ impl LogCursor {
         let (number, clear) = shard.owner.log.clears.next(self.clears)?;
         self.clears = number + 1;
         // A follower of a slot range is about to own those slots, and must not clear them.
-        Some(clear).filter(|_| self.slots == SlotSpan::ALL)
+        Some(clear).filter(|_| self.filter.slots == SlotSpan::ALL)
     }
 
     /// Call this after the follower has reported a corrupted record at this point. The next large
@@ -221,17 +176,33 @@ impl LogCursor {
 
     /// Whether the backlog is read: all records that the shard had when the cursor started.
     pub fn has_read_past(&self) -> bool {
-        self.has_started && self.backlog.is_read() && self.flash.iter().all(FlashCopy::is_read)
+        self.has_started && self.backlog.is_read() && self.stragglers.are_read()
     }
 
     /// Whether a full copy can continue only after [`Shard::take_flash_progress`] or a write.
     pub fn waits_for_flash(&self, shard: &Shard) -> bool {
-        self.flash.as_ref().is_some_and(|flash| flash.is_waiting) && self.tail.is_read(shard)
+        self.is_waiting && self.tail.is_read(shard)
+    }
+
+    /// Whether all writes since the start were returned.
+    pub fn has_read_writes(&self, shard: &Shard) -> bool {
+        self.tail.is_read(shard)
+    }
+
+    /// Lets each step return about `bytes` at most of the records that the shard had at the start.
+    /// With zero, the cursor [waits](LogCursor::waits_for_flash) after the new writes.
+    pub fn limit_past(&mut self, bytes: usize) {
+        self.past_bytes_max = bytes;
+    }
+
+    /// The bytes of such records in the last step.
+    pub fn past_bytes(&self) -> usize {
+        self.past_bytes
     }
 
     /// The version up to which every live record was returned.
     pub fn position(&self) -> Version {
-        self.position
+        self.filter.above
     }
 
     /// The version up to which the log may drop changes without affecting this follower; pass it to
@@ -239,18 +210,18 @@ impl LogCursor {
     /// is the position. During a full copy it is higher, because the follower has no older copies
     /// of records that disappear before they are copied.
     pub fn followed(&self) -> Version {
-        if self.position == Version::ZERO { self.reached } else { self.position }
+        if self.filter.is_full_copy() { self.filter.reached } else { self.filter.above }
     }
 
     /// Whether the log has lost a change that this cursor has not returned, so that the follower
     /// needs a full copy. Always false for a full copy that has not started.
     pub fn has_lost(&self, shard: &Shard) -> bool {
-        let is_new_copy = !self.has_started && self.position == Version::ZERO;
-        !is_new_copy && shard.forgotten() > self.reached
+        let is_new_copy = !self.has_started && self.filter.is_full_copy();
+        !is_new_copy && shard.forgotten() > self.filter.reached
     }
 
-    /// Appends about `bytes` of whole records to `out`. A large record is returned separately, in a
-    /// step that appends nothing else but its touch. Cost: the copied bytes and one header read per
+    /// Appends about `bytes` of whole records to `out`. A large record is returned separately, and
+    /// ends the step. Cost: the copied bytes and one header read per
     /// record; tens of nanoseconds if nothing is new.
     pub fn read(
         &mut self,
@@ -294,35 +265,20 @@ impl LogCursor {
         self.begin(shard);
         let before = out.len();
         self.emit_flush(shard, &mut out.bytes);
-        let is_full_copy = self.position == Version::ZERO;
-        let is_for_site = self.has_replaced_deletes && shard.owner.writers.are_sites();
+        let is_full_copy = self.filter.is_full_copy();
+        let is_for_site = self.filter.has_replaced_deletes && shard.owner.writers.are_sites();
         if is_for_site && is_full_copy && !mem::replace(&mut self.has_announced_losses, true) {
             losses_of(shard).append_to(&mut out.bytes);
         }
-        let (above, origins, slots) = (self.position, self.origins, self.slots);
-        let filter = RecordFilter {
-            above,
-            origins,
-            slots,
-            has_locks: self.has_locks,
-            has_touched_records: self.has_touched_records,
-            has_replaced_deletes: is_for_site,
-            is_own_position: self.is_own_position,
-            is_full_copy,
-            copies_until: self.copies_until,
-            confirms: self.confirming.is_some(),
-            pins_values,
-        };
+        let filter = RecordFilter { has_replaced_deletes: is_for_site, pins_values, ..self.filter };
         let mut reading = ReadStep::new(shard, filter, now, before, bytes, out);
-        self.reads_tail_first = !self.reads_tail_first;
-        let mut read_past = |reading: &mut ReadStep<'_>| {
-            self.backlog.read(reading).or_else(|| self.flash.as_mut()?.read(slots, reading))
-        };
-        let step = if self.reads_tail_first {
-            self.tail.read(&mut reading).or_else(|| read_past(&mut reading))
-        } else {
-            read_past(&mut reading).or_else(|| self.tail.read(&mut reading))
-        };
+        let step = self.tail.read(&mut reading);
+        if reading.has_stragglers {
+            self.stragglers.expect(filter.slots);
+        }
+        self.past_bytes = 0;
+        let step = step.or_else(|| self.read_past(shard, &mut reading));
+        self.is_waiting = reading.is_waiting;
         self.scanned = reading.scanned;
         let mut damaged = reading.corrupt_at();
         let step = match step {
@@ -343,15 +299,37 @@ impl LogCursor {
         }
         let is_backlog_read = self.backlog.is_read();
         if self.tail.is_read(shard) && (is_full_copy || is_backlog_read) {
-            self.reached = shard.position();
+            self.filter.reached = shard.position();
         }
         let Some(step) = step else {
             if is_for_site && is_full_copy {
                 losses_of(shard).append_to(&mut out.bytes);
             }
-            (self.position, self.flash, self.is_own_position) = (self.reached, None, true);
-            return LogStep::CaughtUp(self.position);
+            (self.filter.above, self.filter.is_own_position) = (self.filter.reached, true);
+            return LogStep::CaughtUp(self.filter.above);
         };
+        step
+    }
+
+    /// Continues with the records that the shard had at the start. Returns `None` at their end.
+    #[inline]
+    fn read_past<'a>(&mut self, shard: &'a Shard, reading: &mut ReadStep<'a>) -> Option<LogStep> {
+        if self.has_read_past() {
+            return None;
+        }
+        if self.past_bytes_max == 0 {
+            reading.is_waiting = true;
+            return Some(LogStep::Full);
+        }
+        let before = reading.limit(self.past_bytes_max);
+        let step = self
+            .backlog
+            .read(reading)
+            .or_else(|| self.stragglers.read(shard, &self.backlog.end, reading));
+        self.past_bytes = reading.len() - before;
+        if let Some(LogStep::Large(large)) = &step {
+            self.past_bytes += large.head.len() + large.value.bytes().len();
+        }
         step
     }
 
@@ -375,9 +353,11 @@ impl LogCursor {
         let frontier = slabs.next_sequence();
         self.backlog = Backlog { sequence: 0, read_to: 0, end: LogEnd::of(slabs) };
         self.tail = Tail { open, frontier, stopped_in: 0 };
-        if self.position == Version::ZERO {
-            self.copies_until = began;
-            (self.reached, self.flash) = (began, FlashCopy::begin(shard));
+        if self.filter.is_full_copy() {
+            (self.filter.reached, self.filter.copies_until) = (began, began);
+            if shard.owner.flash.is_some() {
+                self.stragglers.expect(self.filter.slots);
+            }
         }
         self.has_started = true;
     }
@@ -386,7 +366,9 @@ impl LogCursor {
     pub fn begin_confirming(&mut self, shard: &mut Shard) {
         if !self.has_started {
             self.begin(shard);
-            self.confirming = Some(shard.owner.log.confirmations.add(self.backlog.end.clone()));
+            let start = self.backlog.end.clone();
+            self.confirming = Some(shard.owner.log.confirmations.add(start));
+            self.filter.confirms = true;
         }
     }
 
@@ -396,7 +378,9 @@ impl LogCursor {
         let Some(id) = &self.confirming else { return };
         let backlog = (self.backlog.sequence, self.backlog.read_to);
         let open = self.tail.open.iter().map(|open| (open.sequence, open.read_to));
-        shard.owner.log.confirmations.update(id, backlog, self.tail.frontier, open);
+        let passed_over =
+            if self.filter.is_full_copy() { self.filter.copies_until } else { Version::ZERO };
+        shard.owner.log.confirmations.update(id, backlog, (self.tail.frontier, passed_over), open);
     }
 
     /// Appends new flushes and flush requests to `out`, ahead of the records that were written
@@ -412,7 +396,7 @@ impl LogCursor {
             }
         }
         let flushed = shard.flushed();
-        if flushed == self.flushed || self.slots != SlotSpan::ALL {
+        if flushed == self.flushed || self.filter.slots != SlotSpan::ALL {
             return;
         }
         self.flushed = flushed;

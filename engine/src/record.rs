@@ -479,7 +479,8 @@ impl<'a> RecordView<'a> {
     }
 
     fn copy_part_to(self, len: usize, clocks: ExportClocks, out: &mut Vec<u8>) {
-        let (access, age) = clocks.export(self.access());
+        let (access, age) =
+            clocks.export(if self.is_dead() { stored_access(clocks.now) } else { self.access() });
         out.reserve(len);
         out.extend_from_slice(&self.version().0.to_le_bytes());
         out.extend_from_slice(&self.expiry().to_bits().to_le_bytes());

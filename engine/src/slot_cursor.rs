@@ -14,7 +14,7 @@ pub(crate) use tiers::scan_range;
 use crate::SlotSet;
 use crate::flash::{Segment, first_order};
 use crate::hash::{HashRange, HashSeed, KeyHasher, Order, Slot};
-use crate::log::LargeRecord;
+use crate::large_record::LargeRecord;
 use crate::reader::{RecordRef, RecordState, state};
 use crate::record::RecordView;
 use crate::shard::Shard;

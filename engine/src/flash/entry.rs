@@ -38,6 +38,13 @@ pub(crate) struct FlashPlace {
     pub(super) salt: u32,
 }
 
+impl FlashPlace {
+    /// Tells this place from the other ones that its key has had.
+    pub(crate) fn tag(self) -> u32 {
+        self.entry.address() ^ self.salt.wrapping_mul(0x9e37_79b9)
+    }
+}
+
 /// The rank of a position in bucket order.
 pub(crate) fn rank_of(order: Order) -> u32 {
     (order.0 >> 32) as u32
@@ -49,15 +56,6 @@ pub(crate) fn first_order(rank: u32) -> Order {
 }
 
 impl EntryKey {
-    /// The lowest key with this rank.
-    pub(crate) fn first_of(rank: u32) -> Self {
-        Self(u64::from(rank) << TAG_BITS)
-    }
-
-    pub(crate) fn successor(self) -> Self {
-        Self(self.0 + 1)
-    }
-
     pub(crate) fn rank(self) -> u32 {
         (self.0 >> TAG_BITS).min(u32::MAX.into()) as u32
     }

@@ -1,18 +1,20 @@
 //! One step of a log cursor: which records of a slab a follower receives, and in which form.
 
-use crate::flash::FlashTier;
-use crate::hash::SlotSpan;
+use crate::hash::{KeyHash, SlotSpan};
 use crate::home::{Home, LogOrder, LogPart};
+use crate::large_record::LargeRecord;
 use crate::limits::{
     IN_PLACE_VALUE_BYTES_MIN, SCAN_BYTES_MIN, SCAN_BYTES_OF_SLOTS, SLAB_RECORD_BYTES_MAX,
     TOUCH_ALONE_SECONDS,
 };
-use crate::log::{LargeRecord, LogStep};
+use crate::log::LogStep;
+use crate::log::filter::RecordFilter;
 use crate::memory::LINE_BYTES;
 use crate::reader::{PinnedValue, RecordRef};
 use crate::record::{
     Draft, ExpiryChange, ExportClocks, Location, RECORD_ALIGN, RecordKind, RecordView, Shape,
-    TOKEN_LATE, TOKEN_LOST, TOKEN_ON_WIRE, TOKEN_REPLACED, TOKEN_RESTORED, token_after_expiry,
+    TOKEN_EVICTED, TOKEN_LATE, TOKEN_LOST, TOKEN_ON_WIRE, TOKEN_REPLACED, TOKEN_RESTORED,
+    token_after_expiry,
 };
 use crate::send_buffer::SendBuffer;
 use crate::shard::{Owner, Shard};
@@ -24,31 +26,6 @@ use crate::version::Version;
 const PREFETCH_AHEAD_BYTES: u64 = 4 * 1024;
 /// Scanning this many bytes takes about as long as returning and sending one.
 pub(super) const SCANNED_PER_RETURNED: u64 = 4;
-
-/// Selects the records that are new to a follower.
-#[derive(Clone, Copy)]
-pub(super) struct RecordFilter {
-    /// Only versions above this one.
-    pub(super) above: Version,
-    /// Only writes of these nodes: one bit per node number. Restored records always pass.
-    pub(super) origins: u64,
-    /// Only records in these slots.
-    pub(super) slots: SlotSpan,
-    pub(super) has_locks: bool,
-    pub(super) has_touched_records: bool,
-    pub(super) has_replaced_deletes: bool,
-    /// Whether this shard has issued `above`.
-    pub(super) is_own_position: bool,
-    /// In a full copy, dead records from before its start are skipped, because the follower has no
-    /// older copies of them.
-    pub(super) is_full_copy: bool,
-    /// The position at which a full copy began; otherwise zero.
-    pub(super) copies_until: Version,
-    /// The follower confirms its records, so it has those that were moved with `TOKEN_SENT`.
-    pub(super) confirms: bool,
-    /// Whether long values are pinned instead of copied.
-    pub(super) pins_values: bool,
-}
 
 /// The input, output and limits of one step.
 pub(super) struct ReadStep<'a> {
@@ -73,6 +50,10 @@ pub(super) struct ReadStep<'a> {
     is_cold: bool,
     /// The slab, and the offset in the memory mapping, at which no valid record was found.
     corrupt: Option<(Home, u64)>,
+    /// Whether the tail of a full copy has passed over a moved record that the follower may lack.
+    pub(super) has_stragglers: bool,
+    /// Whether the next step would return no more.
+    pub(super) is_waiting: bool,
 }
 
 impl<'a> ReadStep<'a> {
@@ -103,12 +84,14 @@ impl<'a> ReadStep<'a> {
             scanned_max: least.max(SCANNED_PER_RETURNED * bytes as u64),
             is_cold: false,
             corrupt: None,
+            has_stragglers: false,
+            is_waiting: false,
         }
     }
 
     /// Prepares for the part of the log that existed when the cursor started.
     pub(super) fn enter_backlog(&mut self) {
-        self.returns_dead = !self.filter.is_full_copy;
+        self.returns_dead = !self.filter.is_full_copy();
         self.skips_sent = false;
         self.is_cold = true;
     }
@@ -124,17 +107,47 @@ impl<'a> ReadStep<'a> {
         self.shard.owner.records.log_order()
     }
 
-    pub(super) fn flash(&self) -> Option<&'a FlashTier> {
-        Some(&self.shard.owner.flash.as_ref()?.tier)
+    pub(super) fn len(&self) -> usize {
+        self.out.len()
     }
 
-    /// Adds a record that was read from flash for a full copy. After [`LogStep::Full`] it has not
-    /// been added.
-    pub(super) fn add_from_flash(&mut self, view: RecordView<'_>) -> Option<LogStep> {
-        if view.is_flushed(self.flushed) || view.expiry().is_past(self.now) {
-            return None;
+    pub(super) fn is_full(&self) -> bool {
+        self.out.len() >= self.end_len
+    }
+
+    /// Ends the step after about `bytes` more. Returns its present length.
+    pub(super) fn limit(&mut self, bytes: usize) -> usize {
+        self.end_len = self.end_len.min(self.len().saturating_add(bytes));
+        self.len()
+    }
+
+    /// Whether the tail of a full copy may have passed over this live record.
+    pub(super) fn may_be_straggler(&self, view: RecordView<'_>) -> bool {
+        view.kind() == RecordKind::Value
+            && view.version() <= self.filter.copies_until
+            && self.is_of_origins(view)
+            && !(self.filter.confirms && view.is_sent() || view.is_flushed(self.flushed))
+    }
+
+    /// Adds the present record of a key, if it has one. After [`LogStep::Full`] it has not been
+    /// added.
+    pub(super) fn add_key(&mut self, hash: KeyHash) -> Option<LogStep> {
+        let (owner, shared) = self.parts();
+        if self.is_full() {
+            return Some(LogStep::Full);
         }
-        if self.out.len() >= self.end_len { Some(LogStep::Full) } else { self.emit(view, None) }
+        let view = match owner.records.find_hash(shared, hash) {
+            Some(place) => owner.plausible_record(shared, place.location)?,
+            None => {
+                owner.on_flash(hash)?;
+                let Some(view) = owner.read_for_walk(&[hash]) else {
+                    self.is_waiting = true;
+                    return Some(LogStep::Full);
+                };
+                view
+            }
+        };
+        if view.is_flushed(self.flushed) { None } else { self.add(view).map(LogStep::Large) }
     }
 
     /// Whether a slab or an extent may contain records that are new to the follower.
@@ -164,6 +177,7 @@ impl<'a> ReadStep<'a> {
     ) -> Option<LogStep> {
         let (shared, start) = (self.parts().1, part.start);
         let is_slab = matches!(part.home, Home::Slab(_));
+        let skips_moved = self.filter.is_full_copy() && !self.is_cold;
         let mut prefetched_to = *read_to;
         self.late = if self.may_lack_late_records(part.home) { TOKEN_LATE } else { 0 };
         while *read_to < end {
@@ -186,7 +200,9 @@ impl<'a> ReadStep<'a> {
                 return Some(LogStep::Full);
             };
             let bytes = shape.total() as u64;
-            if let Some(selected) = self.select(view) {
+            if skips_moved && self.is_moved(view, part.home) {
+                self.has_stragglers |= self.may_be_straggler(view);
+            } else if let Some(selected) = self.select(view) {
                 if self.out.len() >= self.end_len {
                     return Some(LogStep::Full);
                 }
@@ -216,46 +232,79 @@ impl<'a> ReadStep<'a> {
         (&self.shard.owner, &self.shard.shared)
     }
 
-    /// Adds a record to the output of this step.
-    ///
-    /// An expired record is returned as a tombstone, because the follower may have an older copy
-    /// that has not expired. A large record ends the step. If this step has already returned other
-    /// records, the large one is left for the next step. If a touch is the reason for returning the
-    /// record, the touch comes first, so that receivers can forward it with its time.
+    /// Adds a record of the log. If this step has already returned other records, a large one is
+    /// left for the next step. If a touch is the reason for returning the record, the touch comes
+    /// first, so that receivers can forward it with its time.
     fn emit(&mut self, view: RecordView<'_>, touch: Option<RecordView<'_>>) -> Option<LogStep> {
+        if !view.expiry().is_past(self.now) && !view.is_lock() {
+            if view.token() & TOKEN_LOST != 0
+                && !self.filter.has_evicted_values
+                && view.kind() == RecordKind::Value
+                && !self.is_on_flash(view)
+            {
+                return self.emit_successor(view);
+            }
+            if self.is_large(view) && self.out.len() > self.before {
+                return Some(LogStep::Full);
+            }
+            if let Some(touch) = touch {
+                touch.copy_to(self.clocks(touch), &mut self.out.bytes);
+            }
+        }
+        self.add(view).map(LogStep::Large)
+    }
+
+    /// Whether flash has this very record, which has left the memory.
+    #[cold]
+    fn is_on_flash(&self, dead: RecordView<'_>) -> bool {
+        self.parts().0.on_flash(dead.hash()).is_some_and(|place| place.tag() == dead.access())
+    }
+
+    /// Adds what has become of an evicted value, whose key may have been written since.
+    #[cold]
+    fn emit_successor(&mut self, evicted: RecordView<'_>) -> Option<LogStep> {
+        let ((owner, shared), hash) = (self.parts(), evicted.hash());
+        match owner.records.find_hash(shared, hash) {
+            Some(place) if self.view(place.location).version() > evicted.version() => {}
+            None if owner.on_flash(hash).is_none() => self.add_tombstone(evicted, TOKEN_EVICTED),
+            _ => return self.add_key(hash),
+        }
+        None
+    }
+
+    fn add_tombstone(&mut self, view: RecordView<'_>, token: u8) {
+        let explicit_cas = match view.is_delete() {
+            true => view.explicit_cas(),
+            false => self.parts().0.log.clock.stamp_of(view.version(), view.explicit_cas()),
+        };
+        Draft { token, explicit_cas, ..Draft::tombstone(view.version(), view.key(), self.now) }
+            .append_to(&mut self.out.bytes);
+    }
+
+    fn is_large(&self, view: RecordView<'_>) -> bool {
+        view.total() as u64 > self.shard.shared.medium_bytes_max
+    }
+
+    /// Appends a record, or returns it if it is large. An expired one becomes a tombstone, because
+    /// the follower may have an older copy that has not expired.
+    #[inline]
+    pub(super) fn add(&mut self, view: RecordView<'_>) -> Option<LargeRecord> {
         if view.is_lock() && !self.filter.has_locks {
             return None;
         }
+        let record = RecordRef::new(&self.shard.shared, view);
         if view.expiry().is_past(self.now) {
-            let token = token_after_expiry(view.kind(), view.token() & TOKEN_ON_WIRE);
-            let explicit_cas = match view.is_delete() {
-                true => view.explicit_cas(),
-                false => self.parts().0.log.clock.stamp_of(view.version(), view.explicit_cas()),
-            };
-            Draft { token, explicit_cas, ..Draft::tombstone(view.version(), view.key(), self.now) }
-                .append_to(&mut self.out.bytes);
-            return None;
-        }
-        if view.is_held_lock() {
+            self.add_tombstone(view, token_after_expiry(view.kind(), view.token() & TOKEN_ON_WIRE));
+        } else if view.is_held_lock() {
             view.copy_lock_to(self.now, &mut self.out.bytes);
-            return None;
-        }
-        let is_large = view.total() as u64 > self.shard.shared.medium_bytes_max;
-        let large = is_large
-            .then(|| {
-                LargeRecord::pin(RecordRef::new(&self.shard.shared, view), view, self.clocks(view))
-            })
-            .flatten();
-        if large.is_some() && self.out.len() > self.before {
-            return Some(LogStep::Full);
-        }
-        if let Some(touch) = touch {
-            touch.copy_to(self.clocks(touch), &mut self.out.bytes);
-        }
-        if large.is_none() {
+        } else if self.is_large(view)
+            && let Some(large) = LargeRecord::pin(record, view, self.clocks(view))
+        {
+            return Some(large);
+        } else {
             self.append(view);
         }
-        large.map(LogStep::Large)
+        None
     }
 
     /// A record that is no new write keeps its age.
@@ -286,11 +335,7 @@ impl<'a> ReadStep<'a> {
 
     /// The record to return for a record in the log, or `None` if it is not new to the follower.
     fn select(&self, view: RecordView<'a>) -> Option<RecordView<'a>> {
-        let version = view.version();
-        // The node that wrote a restored record may not have it any more, so this node sends it.
-        let is_restored = view.token() & TOKEN_RESTORED != 0;
-        let is_wanted =
-            self.is_new(view) && (self.filter.origins >> version.node() & 1 != 0 || is_restored);
+        let is_wanted = self.is_new(view) && self.is_of_origins(view);
         match view.kind() {
             RecordKind::Value | RecordKind::Tombstone => {
                 let is_needed = is_wanted && !(self.skips_sent && view.is_sent());
@@ -301,6 +346,19 @@ impl<'a> ReadStep<'a> {
             // Flushes are returned from the shard's state, not from the log.
             RecordKind::Touch | RecordKind::Flush => None,
         }
+    }
+
+    /// The node that wrote a restored record may not have it any more, so this node sends it.
+    fn is_of_origins(&self, view: RecordView<'_>) -> bool {
+        self.filter.origins >> view.version().node() & 1 != 0 || view.token() & TOKEN_RESTORED != 0
+    }
+
+    /// Whether a value in the tail is no new write, but was moved there or has returned from flash.
+    fn is_moved(&self, view: RecordView<'_>, home: Home) -> bool {
+        let (owner, reached) = (self.parts().0, self.filter.reached);
+        view.kind() == RecordKind::Value
+            && owner.log.clock.logged_at(view.version(), view.explicit_cas()) <= reached
+            && (view.token() & TOKEN_LATE == 0 || owner.late_at(home) < reached)
     }
 
     #[inline(always)]

@@ -42,6 +42,8 @@ pub(super) struct Census {
     /// The part of the bytes since then that does not advance the clock, such as copies of old
     /// records.
     pub(super) uncounted: u64,
+    /// All bytes up to the last sample.
+    pub(super) written: u64,
     samples: Vec<Sample>,
     next_checked: usize,
     /// The last end of the log that was seen in each recent tick, and the latest of these ticks.
@@ -71,6 +73,7 @@ impl Census {
     #[cold]
     fn take_sample(&mut self, shared: &Shared, records: &Records, hash: KeyHash, version: Version) {
         let (written, limit) = ((self.stride - self.left) as u64, shared.pool.limit().max(1));
+        self.written += written;
         shared.clock.advance(written - std::mem::take(&mut self.uncounted), limit);
         self.observe(shared.clock.tick(), records.slabs.next_sequence());
         for _ in 0..CHECKS_PER_SAMPLE.min(self.samples.len()) {

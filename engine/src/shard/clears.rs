@@ -43,7 +43,7 @@ impl LogEnd {
     }
 
     /// Whether the record at `offset` in a slab was appended before this end.
-    pub(super) fn is_after(&self, sequence: u64, offset: u64) -> bool {
+    pub(crate) fn is_after(&self, sequence: u64, offset: u64) -> bool {
         sequence < self.until && self.filled(sequence).is_none_or(|filled| offset < filled)
     }
 

@@ -11,6 +11,7 @@ use std::sync::{Arc, Weak};
 use crate::home::LogPart;
 use crate::record::RecordView;
 use crate::shard::LogEnd;
+use crate::version::Version;
 
 /// A place in the log: the sequence of a slab or an extent, and an offset in it.
 type LogPlace = (u64, u64);
@@ -30,6 +31,8 @@ struct ConfirmedReads {
     /// The tail is read before `frontier`, except for the rest of the slabs in `open`.
     frontier: u64,
     open: Vec<LogPlace>,
+    /// The tail of a full copy has not returned the values up to this version.
+    passed_over: Version,
 }
 
 impl Confirmations {
@@ -38,7 +41,14 @@ impl Confirmations {
         self.followers.retain(|follower| follower.cursor.strong_count() > 0);
         let id = Arc::new(());
         let (cursor, open) = (Arc::downgrade(&id), Vec::new());
-        self.followers.push(ConfirmedReads { cursor, start, backlog: (0, 0), frontier: 0, open });
+        self.followers.push(ConfirmedReads {
+            cursor,
+            start,
+            backlog: (0, 0),
+            frontier: 0,
+            open,
+            passed_over: Version::ZERO,
+        });
         id
     }
 
@@ -46,12 +56,12 @@ impl Confirmations {
         &mut self,
         id: &Arc<()>,
         backlog: LogPlace,
-        frontier: u64,
+        (frontier, passed_over): (u64, Version),
         open: impl Iterator<Item = LogPlace>,
     ) {
         let own = self.followers.iter_mut().find(|it| it.cursor.as_ptr() == Arc::as_ptr(id));
         let Some(own) = own else { return };
-        (own.backlog, own.frontier) = (backlog, frontier);
+        (own.backlog, own.frontier, own.passed_over) = (backlog, frontier, passed_over);
         own.open.clear();
         own.open.extend(open);
     }
@@ -70,7 +80,9 @@ impl Confirmations {
                 return (sequence, offset) < follower.backlog;
             }
             let open = follower.open.iter().find(|open| open.0 == sequence);
-            record.is_sent() || open.map_or(sequence < follower.frontier, |open| offset < open.1)
+            record.is_sent()
+                || record.version() > follower.passed_over
+                    && open.map_or(sequence < follower.frontier, |open| offset < open.1)
         })
     }
 }

@@ -35,8 +35,6 @@ pub(crate) struct ShardFlash {
     small_credit: u64,
     /// Bytes of the tier's index that the memory limit includes.
     pub(super) charged: u64,
-    /// Each cursor of a full copy has a clone.
-    pub(crate) copies: Arc<()>,
     /// The time of the latest poll, for calls that have none.
     pub(crate) polled: Now,
     /// The time of the first poll in Unix milliseconds; 0 before it.
@@ -50,7 +48,6 @@ impl ShardFlash {
             writing: None,
             small_credit: half_share(shared),
             charged: 0,
-            copies: Arc::default(),
             polled: Now::from_unix_millis(0),
             started_millis: 0,
         })
@@ -289,6 +286,12 @@ impl Owner {
         }
         flash.small_credit = (flash.small_credit + bytes).min(half_share(shared));
         self.keep_for_followers(shared, place.location);
+        // The dead record needs no access word. Cursors see by it whether flash still has this value.
+        if shared.options.log_changes
+            && let Some(on_flash) = self.on_flash(hash)
+        {
+            view.set_access(on_flash.tag());
+        }
         self.drop_record(shared, place);
         Demotion::Done
     }
@@ -345,18 +348,7 @@ impl Owner {
         let bytes = draft.shape().total() as u64;
         let location = self.append(shared, &draft, queue, now, shared.limit_for_writes());
         let location = location.ok_or_else(|| shared.shortage(bytes))?;
-        self.hold_for_copies(shared, location);
         self.insert(shared, view.hash(), NewRecord::of(&draft, location), now).map(|()| true)
-    }
-
-    /// Keeps a record with an old version in the log until full copies have read it there. It may
-    /// be demoted when they have already passed its key on flash.
-    #[inline(never)]
-    pub(super) fn hold_for_copies(&mut self, shared: &Shared, location: Location) {
-        if self.flash.as_ref().is_some_and(|flash| Arc::strong_count(&flash.copies) > 1) {
-            let version = self.log.clock.next(0);
-            self.raise_lost(self.records.home_of(shared, location), version);
-        }
     }
 
     /// Counts the records that flash has lost, and charges its index to the memory limit.

@@ -86,6 +86,12 @@ impl Records {
         self.index.find(&self.part(shared).index, hash, same_key)
     }
 
+    /// Like [`Records::find`], for the key with this hash.
+    pub(crate) fn find_hash(&self, shared: &Shared, hash: KeyHash) -> Option<Place> {
+        let is_same = |location| RecordView::at(&shared.arena, location).hash() == hash;
+        self.index.find(&self.part(shared).index, hash, is_same)
+    }
+
     /// The index entry that refers to the record at `location`.
     #[inline]
     pub(crate) fn place_of(

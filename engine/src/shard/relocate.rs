@@ -3,7 +3,7 @@
 use crate::home::Home;
 use crate::index::Place;
 use crate::limits::BEYOND_LIMIT;
-use crate::record::{Draft, RecordView, TOKEN_SENT};
+use crate::record::{Draft, RecordView, TOKEN_LATE, TOKEN_SENT};
 use crate::shard::Owner;
 use crate::shard::records::NewRecord;
 use crate::shared::Shared;
@@ -22,7 +22,7 @@ impl Owner {
         now: Now,
     ) -> bool {
         let view = RecordView::at(&shared.arena, place.location);
-        let mut draft = view.draft();
+        let mut draft = Draft { token: view.token() & !TOKEN_LATE, ..view.draft() };
         let confirmed = &self.log.confirmations;
         if !confirmed.is_empty()
             && confirmed.include(self.records.log_order().get(Home::Slab(id)), view)
@@ -66,11 +66,18 @@ impl Owner {
         let Some(location) = self.append(shared, &draft, queue, now, bytes_max) else {
             return false;
         };
+        if view.token() & !draft.token & TOKEN_LATE != 0 {
+            // Followers that were past the original are past the copy.
+            let late_at = self.late_at(self.records.home_of(shared, place.location));
+            RecordView::at(&shared.arena, location).add_token(TOKEN_LATE);
+            let of_copy = match self.records.home_of(shared, location) {
+                Home::Slab(id) => &mut self.records.slabs.get_mut(id).late_at,
+                Home::Extent(id) => &mut self.records.extents.get_mut(id).late_at,
+            };
+            *of_copy = late_at.max(*of_copy);
+        }
         let dead = self.records.relocate(shared, place, NewRecord::of(&draft, location));
         self.bury(shared, dead);
-        if self.flash.is_some() {
-            self.hold_for_copies(shared, location);
-        }
         true
     }
 }

@@ -64,6 +64,12 @@ impl Shard {
         self.owner.log.extent_bytes
     }
 
+    /// Bytes of all values that were ever stored, except for up to 1/256 of the shard's memory.
+    #[inline]
+    pub fn bytes_written(&self) -> u64 {
+        self.owner.reclaimer.evictor.census.written
+    }
+
     /// Makes every later version of this shard greater than `version`. A node needs this when it
     /// takes over from another one, because followers still have the other node's positions.
     pub fn rise_above(&mut self, version: Version) {

@@ -395,11 +395,7 @@ impl LogSender {
         // The rate limit applies only to the initial copy. If it also applied to new writes, the
         // other end might never catch up.
         self.rate_limiter.take_if(|_| self.cursor.has_read_past());
-        let allowed = self
-            .rate_limiter
-            .as_mut()
-            .map_or(usize::MAX, |rate_limiter| rate_limiter.allowance(moment.at));
-        let mut left = turn_bytes.min(allowed);
+        let mut left = turn_bytes;
         while left > 0 {
             let room = self.options.window_bytes.saturating_sub(self.in_flight_bytes);
             if room == 0 {
@@ -409,13 +405,17 @@ impl LogSender {
             if self.cursor.has_lost(shard) {
                 return Err(LinkError::Lost);
             }
+            let allowed = self.rate_limiter.as_mut().map(|limiter| limiter.allowance(moment.at));
+            self.cursor.limit_past(allowed.unwrap_or(usize::MAX));
             let is_done = self.send_some(shard, moment, left.min(room).min(LINK_BATCH_BYTES), out);
+            let past_bytes = self.cursor.past_bytes().min(out.len() - before);
+            self.rate_limiter.iter_mut().for_each(|limiter| limiter.note_sent(past_bytes));
             if is_done || self.cursor.waits_for_flash(shard) {
                 return Ok(false);
             }
             left = left.saturating_sub(step_cost(&self.cursor, out.len() - before));
         }
-        Ok(allowed >= turn_bytes)
+        Ok(true)
     }
 
     fn publish_counters(&self) {

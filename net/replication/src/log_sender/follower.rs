@@ -62,6 +62,8 @@ impl Follower {
     ) -> LogCursor {
         if self.is_subscriber() {
             cursor = cursor.without_locks().with_touched_records();
+        } else if self != Self::Peer {
+            cursor = cursor.without_evicted_values();
         }
         if request.wants_replaced_deletes {
             cursor = cursor.with_replaced_deletes();

@@ -185,7 +185,6 @@ impl LogSender {
 
     fn note_sent(&mut self, bytes: usize, flags: u8) {
         self.in_flight_bytes += bytes;
-        self.rate_limiter.iter_mut().for_each(|rate_limiter| rate_limiter.note_sent(bytes));
         let ends_copy = flags & FLAG_COPY_END != 0;
         let after = self.cursor.clone();
         self.in_flight.push_back(InFlight {
