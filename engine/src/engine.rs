@@ -1,7 +1,7 @@
 //! Opens the memory of a node, and creates its shards and readers.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use crossbeam_utils::CachePadded;
 
@@ -14,12 +14,11 @@ use crate::limits::{
 };
 use crate::lock::LockUsage;
 use crate::memory::{Arena, AtomicU32Array, page_bytes};
+use crate::pending_flush::PendingFlush;
 use crate::pool::{FreeSpace, Pool};
 use crate::reader::Reader;
 use crate::shard::Shard;
-use crate::shared::{
-    EngineOptions, GhostMisses, PendingFlush, ShardShared, Shared, small_table_bytes,
-};
+use crate::shared::{EngineOptions, GhostMisses, ShardShared, Shared, small_table_bytes};
 use crate::stats::{EvictionAges, ShardCounters, ShardStats};
 use crate::turn::Turns;
 use crate::version::Version;
@@ -187,6 +186,7 @@ impl Engine {
     pub fn set_memory_limit(&self, bytes: u64) -> bool {
         let is_set = bytes <= self.shared.arena.bytes() && self.shared.pool.set_limit(bytes);
         self.shared.lower_limit();
+        self.shared.update_reserve(0);
         is_set
     }
 }
@@ -312,6 +312,8 @@ pub(crate) fn build(
         medium_bytes_max,
         in_slab_bytes_max: in_slab_bytes_max(slab_bytes),
         low_bytes,
+        reserve_bytes: AtomicU64::new(low_bytes),
+        primaries: Mutex::new(0),
         arena,
         options: options.clone(),
         flash: OnceLock::new(),

@@ -25,7 +25,7 @@
 //! record slab extent home index metadata           record format and record locations
 //! marks horizon                                    the marks of full copies; the age of records
 //! flash                                            the log on disk and its index, without I/O
-//! shared                                           the state that all workers use
+//! pending_flush shared                             the state that all workers use
 //! reader send_buffer incoming large_record         reading, sending and receiving values
 //! write                                            write operations
 //! shard                                            the only writer of a part of the data
@@ -85,6 +85,7 @@ mod log;
 mod marks;
 mod memory;
 mod metadata;
+mod pending_flush;
 mod pool;
 mod reader;
 mod record;
@@ -127,9 +128,9 @@ pub use record::{
     head_to_unix_time, record_bytes, records_to_unix_time, tombstone_of,
 };
 pub use shard::{
-    BackupTimes, ClockGap, CorruptionReport, EvictedRecord, Followers, InstallMode, InstallOutcome,
-    KeyHistory, LostRecord, Receive, RemovalCause, RemovalReason, ScrubCursor, ScrubProgress,
-    Shard, SiteOrigin, SlotClear,
+    BackupTimes, ClockGap, CorruptionReport, EvictedRecord, Followers, GroupRole, InstallMode,
+    InstallOutcome, KeyHistory, LostRecord, ReadNote, Receive, RemovalCause, RemovalReason,
+    ScrubCursor, ScrubProgress, Shard, SiteOrigin, SlotClear, UsageCursor, UsageNotes,
 };
 pub use shared::EngineOptions;
 pub use sizing::{KeyAccess, KeySample, SizingModel};

@@ -34,16 +34,16 @@ mod stragglers;
 use std::mem;
 use std::sync::Arc;
 
-use crate::hash::SlotSpan;
+use crate::hash::{KeyHash, KeyHasher, SlotSpan};
 use crate::home::Home;
 use crate::large_record::LargeRecord;
 use crate::log::filter::RecordFilter;
 use crate::log::progress::{Backlog, OpenSlab, Tail};
 use crate::log::reading::{ReadStep, SCANNED_PER_RETURNED};
 use crate::log::stragglers::Stragglers;
-use crate::record::{Draft, SourceLosses};
+use crate::record::{Draft, RecordView, SourceLosses};
 use crate::send_buffer::SendBuffer;
-use crate::shard::{LogEnd, Shard, SlotClear};
+use crate::shard::{LogEnd, Shard, SlotClear, UsageCursor, UsageNotes};
 use crate::time::Now;
 use crate::version::Version;
 
@@ -78,6 +78,7 @@ pub struct LogCursor {
     /// The unread records that were already in the log when the cursor started.
     backlog: Backlog,
     stragglers: Stragglers,
+    usage: UsageCursor,
     tail: Tail,
     /// The most bytes of old records that a step may return, and those of the last step.
     past_bytes_max: usize,
@@ -104,6 +105,7 @@ impl LogCursor {
             has_started: false,
             backlog: Backlog::default(),
             stragglers: Stragglers::default(),
+            usage: UsageCursor::default(),
             tail: Tail::default(),
             past_bytes_max: usize::MAX,
             past_bytes: 0,
@@ -182,6 +184,29 @@ impl LogCursor {
     /// Whether a full copy can continue only after [`Shard::take_flash_progress`] or a write.
     pub fn waits_for_flash(&self, shard: &Shard) -> bool {
         self.is_waiting && self.tail.is_read(shard)
+    }
+
+    /// Calls [`Shard::read_usage`] for this follower. Returns false if there was nothing to read.
+    #[inline]
+    pub fn read_usage(
+        &mut self,
+        shard: &Shard,
+        hasher: &KeyHasher,
+        notes: &mut UsageNotes,
+    ) -> bool {
+        let is_behind = self.usage != shard.usage_end();
+        if is_behind {
+            shard.read_usage(&mut self.usage, (hasher, self.filter.above), notes);
+        }
+        is_behind
+    }
+
+    /// Returns the record of a key again, after the new writes. The result is its length, or zero if
+    /// it is not in memory.
+    pub fn repeat(&mut self, shard: &Shard, hash: KeyHash) -> usize {
+        let Some(place) = shard.owner.records.find_hash(&shard.shared, hash) else { return 0 };
+        self.stragglers.wanted.push(hash);
+        RecordView::at(&shard.shared.arena, place.location).total()
     }
 
     /// Whether all writes since the start were returned.
@@ -355,6 +380,7 @@ impl LogCursor {
         self.tail = Tail { open, frontier, stopped_in: 0 };
         if self.filter.is_full_copy() {
             (self.filter.reached, self.filter.copies_until) = (began, began);
+            self.usage = shard.usage_end();
             if shard.owner.flash.is_some() {
                 self.stragglers.expect(self.filter.slots);
             }

@@ -46,7 +46,7 @@ use crate::version::Version;
 /// # Ok::<(), ringcache_engine::OpenError>(())
 /// ```
 pub struct Reader {
-    shared: Arc<Shared>,
+    pub(crate) shared: Arc<Shared>,
     /// Identifies this reader in `Turns`.
     number: usize,
     flash: Option<Box<FlashWaits>>,
@@ -118,7 +118,7 @@ impl Reader {
     }
 
     #[inline]
-    fn shard(&self, hash: KeyHash) -> &ShardShared {
+    pub(crate) fn shard(&self, hash: KeyHash) -> &ShardShared {
         &self.shared.shards[usize::from(hash.shard(self.shards()).0)]
     }
 

@@ -32,6 +32,7 @@ mod heaps;
 mod held;
 mod hole_policy;
 mod install;
+mod journal;
 mod load;
 mod locks;
 mod patrol;
@@ -51,6 +52,7 @@ mod shard_log;
 mod site;
 mod store;
 mod touch;
+mod usage;
 mod writers;
 
 use std::cell::Cell;
@@ -63,7 +65,7 @@ pub(crate) use clears::LogEnd;
 pub use clears::SlotClear;
 pub use damage::{CorruptionReport, LostRecord};
 pub(crate) use flash::ShardFlash;
-pub use followers::Followers;
+pub use followers::{Followers, GroupRole};
 pub use install::{BackupTimes, ClockGap, InstallMode, InstallOutcome};
 pub(crate) use load::SavedClock;
 pub(crate) use price::{Prices, Worth};
@@ -71,6 +73,7 @@ pub use receive::Receive;
 pub use removals::{EvictedRecord, KeyHistory, RemovalCause, RemovalReason};
 pub use scrub::{ScrubCursor, ScrubProgress};
 pub use site::SiteOrigin;
+pub use usage::{ReadNote, UsageCursor, UsageNotes};
 
 use crate::flash::FlashPlace;
 use crate::hash::{KeyHash, ShardId};
@@ -87,6 +90,7 @@ use crate::shard::reclaim::Reclaimer;
 use crate::shard::records::Records;
 use crate::shard::removals::Removals;
 use crate::shard::shard_log::ShardLog;
+use crate::shard::usage::Usage;
 use crate::shard::writers::Writers;
 use crate::shared::{ShardShared, Shared};
 use crate::time::Now;
@@ -136,6 +140,7 @@ pub(crate) struct Owner {
     pub(crate) log: ShardLog,
     reclaimer: Reclaimer,
     patrol: Patrol,
+    usage: Usage,
     removals: Removals,
     pub(crate) writers: Writers,
     /// Marks of full copies that records may have.
@@ -166,6 +171,7 @@ impl Shard {
             log: ShardLog::new(&shared, id),
             reclaimer: Reclaimer::default(),
             patrol: Patrol::default(),
+            usage: Usage::default(),
             removals: Removals::new(&shared.options),
             writers: Writers::One,
             marks: Marks::default(),
@@ -403,16 +409,6 @@ impl Owner {
     #[inline]
     fn index_bytes(&self) -> u64 {
         self.records.index().bytes() + self.flash.as_ref().map_or(0, |flash| flash.charged)
-    }
-
-    /// Returns whether the walk is behind.
-    fn patrol(&mut self, shared: &Shared, now: Now) -> bool {
-        let counters = &self.part(shared).counters;
-        self.patrol.keep_pace(now.seconds, || counters.committed_bytes.value());
-        if self.patrol.is_due() {
-            self.patrol.step((shared, &self.records), now.seconds, |_, access| Some(access));
-        }
-        self.patrol.is_due()
     }
 
     /// Updates the size counters.

@@ -2,7 +2,7 @@
 //! limit, and each shard's index and counters.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use crossbeam_utils::CachePadded;
 
@@ -13,13 +13,13 @@ use crate::horizon::WriteClock;
 use crate::index::IndexShared;
 use crate::limits::PINNED_SHARE;
 use crate::memory::{Arena, AtomicU32Array, page_bytes, whole_pages};
+use crate::pending_flush::PendingFlush;
 use crate::pool::Pool;
 use crate::record::{AGE_MAX, ExportClocks, RecordView};
 use crate::slab::Queue;
 use crate::stats::{ShardCounters, ShardStats};
-use crate::time::{Expiry, Now};
+use crate::time::Now;
 use crate::turn::Turns;
-use crate::version::Version;
 
 /// A replica may need `1 / MARGIN_SHARE` more memory than its primary for the same records. That
 /// exceeds what cleaning and compaction leave unused.
@@ -123,8 +123,12 @@ pub(crate) struct Shared {
     /// The longest record in a slab. Only slabs from the memory file of an earlier release have
     /// records above [`SLAB_RECORD_BYTES_MAX`](crate::limits::SLAB_RECORD_BYTES_MAX).
     pub(crate) in_slab_bytes_max: u64,
-    /// Shards evict while less than this is left in the budget: four slabs per shard.
+    /// Four slabs per shard.
     pub(crate) low_bytes: u64,
+    /// Shards evict while less than this is left in the budget: those slabs, and a margin while
+    /// any shard is one of the `primaries`, whose evictions replicas follow.
+    pub(crate) reserve_bytes: AtomicU64,
+    pub(crate) primaries: Mutex<i32>,
     pub(crate) options: EngineOptions,
     pub(crate) flash: OnceLock<Arc<FlashShared>>,
 }
@@ -202,7 +206,17 @@ impl Shared {
     /// Free bytes to keep in the budget; shards evict while less is left.
     #[inline]
     pub(crate) fn wanted_bytes(&self) -> u64 {
-        self.low_bytes.max(self.pool.demand())
+        self.reserve_bytes.load(Ordering::Relaxed).max(self.pool.demand())
+    }
+
+    /// Adapts the reserve to the memory limit, and to a change in the number of primaries.
+    pub(crate) fn update_reserve(&self, change: i32) {
+        let mut primaries =
+            self.primaries.lock().expect("no thread panics while it holds the lock");
+        *primaries += change;
+        let has_margin = *primaries > 0 && self.options.evictions;
+        let margin = if has_margin { self.pool.configured() / MARGIN_SHARE } else { 0 };
+        self.reserve_bytes.store(self.low_bytes + margin, Ordering::Relaxed);
     }
 
     /// Whether shards have to evict.
@@ -403,80 +417,6 @@ impl GhostMisses {
     pub(crate) fn counts(&self) -> [u32; 2] {
         let both = self.0.load(Ordering::Relaxed);
         [(both >> 32) as u32, both as u32]
-    }
-}
-
-/// The delayed flush of a node, if it has one. Changes need the lock, which nobody takes while no
-/// flush is pending.
-#[derive(Default)]
-pub(crate) struct PendingFlush {
-    /// The time when it is due, as the bits of an [`Expiry`]; 0: none is pending.
-    at: AtomicU32,
-    /// The version of the latest request.
-    requested: AtomicU64,
-    lock: Mutex<()>,
-}
-
-impl PendingFlush {
-    fn lock(&self) -> MutexGuard<'_, ()> {
-        self.lock.lock().expect("no thread panics while it holds the lock")
-    }
-
-    /// Replaces an earlier request. Ignores one that is not newer, because it was received twice.
-    pub(crate) fn request(&self, requested: Version, at: Expiry) {
-        let _guard = self.lock();
-        if requested.0 > self.requested.load(Ordering::Relaxed) {
-            self.at.store(at.to_bits(), Ordering::Relaxed);
-            self.requested.store(requested.0, Ordering::Release);
-        }
-    }
-
-    /// Cancels every request, because a new authority now controls flushes.
-    pub(crate) fn forget(&self) {
-        let _guard = self.lock();
-        self.at.store(0, Ordering::Relaxed);
-        self.requested.store(0, Ordering::Release);
-    }
-
-    /// Cancels a request with a version up to `flushed`.
-    pub(crate) fn cancel(&self, flushed: Version) {
-        if self.at.load(Ordering::Relaxed) != 0 {
-            let _guard = self.lock();
-            if self.requested.load(Ordering::Relaxed) <= flushed.0 {
-                self.at.store(0, Ordering::Release);
-            }
-        }
-    }
-
-    /// The version of the latest request, even if it was cancelled or executed.
-    #[inline]
-    pub(crate) fn requested(&self) -> Version {
-        Version(self.requested.load(Ordering::Acquire))
-    }
-
-    /// The version of the pending request, and the time when it is due.
-    pub(crate) fn get(&self) -> Option<(Version, Expiry)> {
-        let _guard = self.lock();
-        let at = self.at.load(Ordering::Relaxed);
-        (at != 0).then(|| (self.requested(), Expiry::from_bits(at)))
-    }
-
-    /// Whether a flush is pending and due. Cost: one load while none is pending.
-    #[inline]
-    pub(crate) fn is_due(&self, now: Now) -> bool {
-        let at = self.at.load(Ordering::Acquire);
-        at != 0 && Expiry::from_bits(at).is_past(now)
-    }
-
-    /// Calls `flush` if the flush is still due, and completes the request.
-    pub(crate) fn execute(&self, now: Now, flush: impl FnOnce()) {
-        let _guard = self.lock();
-        if self.is_due(now) {
-            flush();
-            // Release ordering: a thread that sees no pending flush also sees the new flushed
-            // version.
-            self.at.store(0, Ordering::Release);
-        }
     }
 }
 

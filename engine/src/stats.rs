@@ -189,8 +189,8 @@ shard_stats! {
     records_moved: Resettable,
     /// Seconds between the last access and the eviction of the most recently evicted record.
     evicted_idle_seconds: Maximum,
-    /// Tombstones received for records that a peer evicted, possibly before it had sent them to
-    /// this node, and for records that were too large for this node.
+    /// Records that the primary or a peer has evicted, possibly before it had sent them to this
+    /// node, and records that were too large for this node.
     evicted_by_peers: Total,
     /// Records that were lost before this node started or was copied: by an earlier process with
     /// the same memory file, by a restart that had no space for them, or by the source of a full

@@ -156,7 +156,7 @@ impl Owner {
     /// Returns false if none was found, or if there is no memory for its records.
     pub(super) fn compact(&mut self, shared: &Shared, kind: HeapKind, now: Now) -> bool {
         let is_full = shared.pool.left() + self.records.heaps.usage(kind).free
-            < shared.pool.reserve_bytes() + self.bytes_held() / FULL_SHARE;
+            < shared.wanted_bytes() + self.bytes_held() / FULL_SHARE;
         // Flash must get the chance to keep a record, which may mean waiting for the disk.
         let may_evict = is_full && shared.options.evictions && self.flash.is_none();
         let search = WindowSearch {

@@ -28,7 +28,7 @@ impl Owner {
         if stays || !self.evict_or_demote(shared, (hash, place), queue, now) {
             let next = self.reclaimer.evictor.appraise(shared, view, queue).queue();
             self.records.extents.requeue(id, next, self.records.slabs.next_sequence());
-            tally.keep(view, bytes);
+            tally.keep(bytes, next);
         }
         self.records.extents.prefetch_oldest(&shared.arena, queue);
         self.reclaimer.evictor.count_extent(shared, queue, tally);

@@ -10,10 +10,7 @@ use std::sync::atomic::Ordering;
 use crate::extent::Extents;
 use crate::home::Home;
 use crate::horizon::{HORIZON_TICKS, TICKS_PER_TURNOVER};
-use crate::record::{
-    AGE_MAX, CREDIT_OF_A_STORE, CREDIT_OF_AN_ACCESS, RecordKind, RecordView, age_of, credit_of,
-    with_age, with_credit,
-};
+use crate::record::{AGE_MAX, RecordKind, RecordView, age_of, credit_of, with_age, with_credit};
 use crate::shard::balance::QueueBalance;
 use crate::shard::census::Census;
 use crate::shard::price::{Prices, Worth};
@@ -39,16 +36,15 @@ const PASSED_MAX: usize = 1024;
 pub(super) struct Tally {
     pub(super) bytes: u64,
     pub(super) kept: u64,
-    /// The part of `kept` that has credit for more than one read.
-    pub(super) in_use: u64,
+    /// The part of `kept` that only the horizon has saved.
+    pub(super) spared: u64,
 }
 
 impl Tally {
-    pub(super) fn keep(&mut self, view: RecordView<'_>, bytes: u64) {
+    /// Counts a record that stays, and belongs in the queue `next`.
+    pub(super) fn keep(&mut self, bytes: u64, next: Queue) {
         self.kept += bytes;
-        if view.credit() > CREDIT_OF_A_STORE + CREDIT_OF_AN_ACCESS {
-            self.in_use += bytes;
-        }
+        self.spared += if next == Queue::Spared { bytes } else { 0 };
     }
 }
 
@@ -147,7 +143,10 @@ impl Evictor {
             self.set_cutoff(shared, part, self.estimate(shared, records));
         }
         let mut queue = self.next_queue(shared, records);
-        if self.is_exhausted(shared, queue) {
+        // If that queue is empty, the other one is walked although it is exhausted.
+        if self.is_exhausted(shared, queue)
+            || self.wasted.iter().sum::<u64>() > 3 * WASTED_SLABS_MAX * shared.slab_bytes
+        {
             queue = self.review(shared, records);
         }
         if self.defers(shared, part) {

@@ -15,6 +15,22 @@ pub struct Followers {
     pub trimmed: Version,
     /// See [`Shard::abridge_log`](crate::Shard::abridge_log).
     pub abridges_after: Option<Version>,
+    /// What the shard collects for [`Shard::read_usage`](crate::Shard::read_usage).
+    pub role: GroupRole,
+}
+
+/// The part of a shard in a group that evicts as one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum GroupRole {
+    /// It collects nothing.
+    #[default]
+    Alone,
+    /// It collects evictions and reads. It also leaves 1/32 of its memory free, because a replica
+    /// needs more room for the same records.
+    Primary,
+    /// It collects reads.
+    Replica,
 }
 
 /// What the log does with a dead record.

@@ -1,5 +1,7 @@
 //! Decides whether the heaps of a shard have too few holes or too many, and which heap must change.
 
+use std::sync::atomic::Ordering;
+
 use crate::heap::HeapKind;
 use crate::shard::heaps::ShardHeaps;
 use crate::shared::Shared;
@@ -43,7 +45,7 @@ impl<'a> HolePolicy<'a> {
     pub(super) fn lacks(self, (wanted, is_large): (u64, bool), bytes_held: u64) -> bool {
         let Self { heaps, shared, share } = self;
         let spare = heaps.spare_bytes(shared, is_large, share);
-        let free = shared.pool.left().saturating_sub(shared.low_bytes);
+        let free = shared.pool.left().saturating_sub(shared.reserve_bytes.load(Ordering::Relaxed));
         spare + free / u64::from(shared.options.shards) < wanted
             && bytes_held + wanted > share + spare
     }

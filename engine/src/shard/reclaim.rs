@@ -386,7 +386,8 @@ impl Owner {
                 if self.keeps(shared, (view, bytes), queue)
                     || !self.evict_or_demote(shared, (hash, place), queue, now)
                 {
-                    self.reclaimer.job.iter_mut().for_each(|job| job.tally.keep(view, bytes));
+                    let next = self.reclaimer.evictor.appraise(shared, view, queue).queue();
+                    self.reclaimer.job.iter_mut().for_each(|job| job.tally.keep(bytes, next));
                 }
             }
         }
@@ -410,7 +411,7 @@ impl Owner {
             }
             Purpose::Evict => {
                 let tally = Tally { bytes: filled, ..job.tally };
-                let next = if 2 * tally.in_use > filled { Queue::Main } else { Queue::Spared };
+                let next = if 2 * tally.spared > filled { Queue::Spared } else { Queue::Main };
                 match self.reclaimer.evictor.count_slab(shared, queue, tally) {
                     _ if is_empty => {}
                     true => self.reclaimer.job = Some(Job::new(job.id, Purpose::Promote)),

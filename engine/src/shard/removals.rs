@@ -13,7 +13,8 @@ use crate::hash::KeyHash;
 use crate::limits::{BYTES_PER_REMOVAL, EVICTED_MAX, REMOVALS_MAX, REMOVALS_MIN};
 use crate::reader::{RecordRef, RecordState, state};
 use crate::record::{Location, RecordKind, RecordView};
-use crate::shard::{Owner, Shard};
+use crate::shard::journal::KeyEvent;
+use crate::shard::{GroupRole, Owner, Shard};
 use crate::shared::{EngineOptions, Shared};
 use crate::time::{Expiry, Now, STEADY_EPOCH_SECONDS, Seconds};
 
@@ -236,6 +237,9 @@ impl Owner {
             return self.remember_removal(shared, hash, view, now);
         }
         self.note_removal(hash, reason, Some(now.wall));
+        if self.log.followers.role == GroupRole::Primary {
+            self.usage.journal.push(KeyEvent::Evicted, view.key(), || shared.share_bytes());
+        }
         let counters = &self.part(shared).counters;
         counters.evictions.add(1);
         let age = view.idle_seconds(now.seconds);

@@ -15,7 +15,7 @@ use crate::record::{
     DEAD_MARK, Draft, ExpiryChange, Location, RecordView, TOKEN_EVICTED, TOKEN_LATE, TOKEN_LOST,
     TOKEN_RESTORED, tombstone_cause,
 };
-use crate::shard::followers::{Fate, Followers};
+use crate::shard::followers::{Fate, Followers, GroupRole};
 use crate::shard::{Owner, Shard};
 use crate::shared::Shared;
 use crate::slab::Queue;
@@ -81,6 +81,10 @@ impl Shard {
         let owner = &mut self.owner;
         let may_abridge = owner.flash.is_none() && !owner.writers.are_several();
         let abridges_after = followers.abridges_after.filter(|_| may_abridge);
+        let is_primary = followers.role == GroupRole::Primary;
+        if is_primary != (owner.log.followers.role == GroupRole::Primary) {
+            self.shared.update_reserve(if is_primary { 1 } else { -1 });
+        }
         owner.log.followers = Followers { abridges_after, ..followers };
         if owner.log.held.bytes() > 0 {
             owner.release_excess(&self.shared);

@@ -15,6 +15,7 @@ mod following;
 mod footprint;
 mod free_memory;
 mod full_disk;
+mod group;
 mod harness;
 mod horizon;
 mod hot;

@@ -3,7 +3,7 @@
 
 use std::array;
 use std::fmt::Display;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use ringcache_engine::{Counter, Now, OncePerSecond, Version};
@@ -90,6 +90,9 @@ pub struct SenderCounters {
     pub copies: [Counter; Cause::ALL.len()],
     /// The lag of each acknowledgement.
     pub lags: LagHistogram,
+    hits_percent: AtomicU64,
+    /// Whether the other end is a replica of a release that evicts by its own counts.
+    pub evicts_alone: AtomicBool,
 }
 
 impl Default for SenderCounters {
@@ -110,6 +113,8 @@ impl Default for SenderCounters {
             resumes: Counter::default(),
             copies: Default::default(),
             lags: LagHistogram::default(),
+            hits_percent: AtomicU64::new(UNKNOWN),
+            evicts_alone: AtomicBool::default(),
         }
     }
 }
@@ -119,6 +124,15 @@ impl SenderCounters {
         self.batches.add(1);
         self.record_bytes.add(record_bytes as u64);
         self.sent_bytes.add(sent_bytes as u64);
+    }
+
+    pub(super) fn note_hits(&self, percent: u64) {
+        self.hits_percent.store(percent, Ordering::Relaxed);
+    }
+
+    /// The estimated share of the shard's hits that the replica would have after a failover.
+    pub fn hits_percent(&self) -> Option<u64> {
+        Some(self.hits_percent.load(Ordering::Relaxed)).filter(|percent| *percent != UNKNOWN)
     }
 
     pub(super) fn note_nack(&self) {

@@ -38,6 +38,8 @@ pub const MOVE_WINDOW_DIVISOR: usize = 8;
 pub const IMPORT_LEAD_BYTES: u64 = 1 << 20;
 /// After this time, a waiting import runs for one turn, so that no replica can stop a move.
 pub const IMPORT_WAIT_TIME_MAX: Duration = Duration::from_millis(100);
+/// Read records that a replica collects for one frame. Further ones are dropped.
+pub const USAGE_NOTES_MAX: usize = 16 * 1024;
 /// Maximum number of replicas of a node.
 pub const REPLICAS_MAX: usize = 64;
 /// A new subscriber is refused if replicas and subscribers together would exceed this number.

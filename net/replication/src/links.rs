@@ -273,6 +273,7 @@ impl WorkerLinks {
         turn_bytes: usize,
     ) {
         Replicas::prepare_turn(context.shard, &self.replication, context.moment);
+        self.replicas.collect_reads(context.shard, &self.replication);
         if !self.import_pace.is_waiting() {
             self.run_jobs(context);
         }
@@ -361,6 +362,7 @@ impl WorkerLinks {
                 receiver.poll(&mut shards, moment, turn_bytes, output, |event| {
                     if let ReceiverEvent::Welcomed(welcome) = event {
                         owner.note_welcomed(*shard, &welcome, replication);
+                        replication.replica_reads.set_seed(welcome.seed);
                     }
                 })? && !import_pace.is_waiting()
             }
@@ -373,6 +375,13 @@ impl WorkerLinks {
             Endpoint::Sender { sender, reader } => {
                 self.handle_frames(sender, reader, link.peer, context, output)?;
                 link.closes_when_sent |= sender.is_refused();
+                if let Some(rates) = sender.measure_pace(context.shard, moment.at) {
+                    self.replication.slow_links.note(
+                        (link.peer, context.number()),
+                        rates,
+                        moment.at,
+                    );
+                }
                 if may_send {
                     let has_more = sender.poll(context.shard, moment, turn_bytes, output)?;
                     if sender.follower == Follower::Site
@@ -404,7 +413,11 @@ impl WorkerLinks {
             let bytes = frame.header.frame_bytes();
             let event = sender.handle_frame(&frame, context.moment)?;
             reader.advance(bytes);
-            if let SenderEvent::Follow(first) = event {
+            if let SenderEvent::Read(notes) = event {
+                notes
+                    .iter()
+                    .for_each(|it| context.reader.count_replica_read(*it, context.moment.now));
+            } else if let SenderEvent::Follow(first) = event {
                 // Add 1 because this link is currently not in the table.
                 let count = senders(&self.table).count() + 1;
                 let Self { replicas, replication, .. } = self;

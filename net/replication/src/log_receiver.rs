@@ -18,6 +18,7 @@ mod batch;
 mod replies;
 pub mod shard_job;
 mod shards;
+mod usage;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -30,7 +31,7 @@ use ringcache_engine::{Authority, InstallMode, ShardId, SourceShard, Version};
 use crate::counters::ReceiverCounters;
 use crate::guarantee::AckMode;
 use crate::history::{Progress, ReplicationState, ShardOffset};
-use crate::limits::{LINK_REWIND_PINGS_MAX, LINK_WAITING_BYTES_MAX};
+use crate::limits::LINK_WAITING_BYTES_MAX;
 use crate::log_receiver::batch::{Batch, BatchProgress};
 use crate::log_receiver::shard_job::{JobId, NewCopy, ShardJob};
 use crate::wire::frame::{self, Frame, FrameKind, FrameReader};
@@ -39,6 +40,7 @@ use crate::wire::liveness::{Liveness, Moment};
 use crate::wire::message::{Ack, FollowRequest, Refuse, RelayRequest, Welcome};
 use ack_pace::AckPace;
 pub(crate) use batch::unpack;
+use usage::UsageReceiver;
 
 pub use shards::Shards;
 
@@ -88,6 +90,7 @@ pub struct LogReceiver {
     /// The last acknowledgement that was sent.
     last_ack: Ack,
     ack_pace: AckPace,
+    usage: Option<UsageReceiver>,
     /// The highest position in the installed frames. The primary may have sent it to other replicas
     /// too.
     known_position: Version,
@@ -164,6 +167,7 @@ impl LogReceiver {
             applied: 0,
             last_ack: Ack { sequence: 0, position: Version::ZERO },
             ack_pace: AckPace::default(),
+            usage: None,
             known_position: Version::ZERO,
             relay_request: RelayRequest::default(),
             sent: 1,
@@ -182,7 +186,8 @@ impl LogReceiver {
     }
 
     /// Adds the counters of a job that another shard has finished.
-    pub fn note_job(&self, job: &ShardJob) {
+    pub fn note_job(&mut self, job: &ShardJob) {
+        self.usage.iter_mut().for_each(|usage| usage.coverage.add(&job.coverage));
         self.counters.no_memory.add(job.no_memory);
         self.counters.damaged.add(job.damaged);
     }
@@ -286,6 +291,7 @@ impl LogReceiver {
                 self.begin(frame, shards, moment)
             }
             FrameKind::Clear if self.phase != Phase::Greeted => self.clear(frame, shards),
+            FrameKind::Usage => self.follow_usage(frame, shards),
             FrameKind::Ping => {
                 self.check_order(frame.header.sequence)?;
                 Ok(self.liveness.handle_ping(frame.payload, moment)?)
@@ -297,25 +303,6 @@ impl LogReceiver {
             FrameKind::Refuse => Err(LinkError::Refused(Refuse::parse(frame.payload)?)),
             kind => Err(LinkError::Unexpected(kind)),
         }
-    }
-
-    /// Number of accepted frames that the primary counts: the welcome and the records.
-    fn received_frames(&self) -> u64 {
-        self.accepted + u64::from(self.phase != Phase::Greeted)
-    }
-
-    /// Compares the `sequence` of a ping, the number of frames that the primary has sent, with the
-    /// number received. After a damaged frame they differ until it is sent again. If the `Nack` was
-    /// lost, that never happens, so only `LINK_REWIND_PINGS_MAX` pings are tolerated.
-    fn check_order(&mut self, sequence: u64) -> Result<(), LinkError> {
-        let is_in_order = match &mut self.pings_since_damage {
-            Some(pings) => {
-                *pings += 1;
-                *pings < LINK_REWIND_PINGS_MAX
-            }
-            None => sequence == self.received_frames(),
-        };
-        if is_in_order { Ok(()) } else { Err(LinkError::Order(sequence)) }
     }
 
     fn handle_welcome(
@@ -331,6 +318,7 @@ impl LogReceiver {
         }
         self.counters.history.store(welcome.history.0 as u64, Ordering::Relaxed);
         self.part.seed = welcome.seed;
+        self.usage = welcome.shares_usage.then(UsageReceiver::default);
         shards.note_history(welcome.history);
         on_event(ReceiverEvent::Welcomed(welcome));
         if !copies {

@@ -16,11 +16,13 @@
 mod compression;
 mod follower;
 mod options;
+mod pace;
 mod rate_limit;
 mod relay;
 mod sending;
 pub mod suspended;
 mod unread;
+mod usage;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -28,22 +30,25 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use ringcache_engine::send_buffer::SendBuffer;
-use ringcache_engine::{HashSeed, LogCursor, Shard, SlotSpan, Version};
+use ringcache_engine::{HashSeed, LogCursor, ReadNote, Shard, SlotSpan, Version};
 
 use crate::counters::SenderCounters;
 use crate::history::{Cause, HistoryId, HistoryStart};
-use crate::limits::{LINK_BATCH_BYTES, LINK_COLLECTED_BYTES, LINK_NACKS_MAX, MOVE_WINDOW_DIVISOR};
+use crate::limits::{LINK_COLLECTED_BYTES, LINK_NACKS_MAX, MOVE_WINDOW_DIVISOR};
 use crate::log_sender::compression::AdaptiveCompression;
 use crate::wire::frame::{self, Frame, FrameKind, FrameReader};
 use crate::wire::link_error::LinkError;
 use crate::wire::liveness::{Liveness, Moment};
 use crate::wire::message::{Ack, FollowRequest, Refuse, RelayRequest, Welcome};
+use crate::wire::usage::UsageReply;
 pub(crate) use follower::Follower;
 pub use options::SenderOptions;
+use pace::LinkPace;
 use rate_limit::RateLimiter;
 use relay::Relay;
-use sending::{InFlight, step_cost};
+use sending::InFlight;
 use unread::UnreadLog;
+use usage::UsageSender;
 
 /// The result of a frame, for the owner of a [`LogSender`].
 #[derive(Debug, PartialEq, Eq)]
@@ -55,6 +60,8 @@ pub enum SenderEvent {
     Follow(FollowRequest),
     /// The replica's position or the free space in the window may have changed.
     Acked,
+    /// The replica has answered these reads.
+    Read(Vec<ReadNote>),
 }
 
 /// Sends the log of one shard to one replica.
@@ -91,6 +98,8 @@ pub struct LogSender {
     /// The last read reached the end of the log.
     is_caught_up: bool,
     unread: UnreadLog,
+    pace: LinkPace,
+    usage: Option<UsageSender>,
     /// The last position that was sent.
     last_position: Version,
     liveness: Liveness,
@@ -143,6 +152,8 @@ impl LogSender {
             owes_position: true,
             is_caught_up: false,
             unread: UnreadLog::default(),
+            pace: LinkPace::default(),
+            usage: None,
             last_position: Version::ZERO,
             liveness: Liveness::new(timeout, moment),
             received_frames: 0,
@@ -186,6 +197,12 @@ impl LogSender {
             FrameKind::Relay if self.follower == Follower::Peer => {
                 self.relay = Relay::of(RelayRequest::parse(frame.payload)?);
                 Ok(SenderEvent::Acked)
+            }
+            FrameKind::UsageReply => {
+                let usage = self.usage.as_mut().ok_or(LinkError::Unexpected(frame.header.kind))?;
+                let UsageReply { seed, coverage, read } = UsageReply::parse(frame.payload)?;
+                self.counters.note_hits(usage.handle_reply(seed, &coverage));
+                Ok(SenderEvent::Read(read))
             }
             FrameKind::Refuse => {
                 let why = Refuse::parse(frame.payload)?;
@@ -245,6 +262,10 @@ impl LogSender {
 
     fn accept(&mut self, request: &FollowRequest, copy_id: u64) {
         self.follower = self.follower.asking(request, copy_id);
+        if matches!(self.follower, Follower::Replica { .. }) {
+            self.usage = request.shares_usage.then(UsageSender::default);
+            self.counters.evicts_alone.store(!request.shares_usage, Ordering::Relaxed);
+        }
         self.rate_limiter = RateLimiter::of(request.bytes_per_second);
         if self.follower.is_import() {
             self.options.window_bytes = self.options.window_bytes.div_ceil(MOVE_WINDOW_DIVISOR);
@@ -261,7 +282,9 @@ impl LogSender {
     ) {
         let (flushed, keys, lost) = (shard.flushed(), shard.keys(), shard.lost());
         let (guarantee, seed) = (self.options.guarantee, HashSeed::own());
-        let welcome = Welcome { history, copy, resumes, flushed, keys, lost, guarantee, seed };
+        let shares_usage = self.usage.is_some();
+        let welcome =
+            Welcome { history, copy, resumes, shares_usage, flushed, keys, lost, guarantee, seed };
         frame::push(&mut out.bytes, FrameKind::Welcome, 0, 0, &welcome.to_bytes());
     }
 
@@ -300,6 +323,7 @@ impl LogSender {
         while self.in_flight.front().is_some_and(|front| front.sequence <= ack.sequence) {
             let applied = self.in_flight.pop_front().expect("the queue is not empty");
             self.in_flight_bytes -= applied.bytes;
+            self.pace.acknowledged += applied.bytes as u64;
             self.acked = applied.after;
             self.applied = applied.changes.or(self.applied);
             self.nacks = 0;
@@ -383,39 +407,6 @@ impl LogSender {
         };
         let has_more = self.send_log(shard, moment, turn_bytes.max(collected), out)?;
         Ok(has_more || self.relay(shard, moment, turn_bytes, out))
-    }
-
-    fn send_log(
-        &mut self,
-        shard: &mut Shard,
-        moment: Moment,
-        turn_bytes: usize,
-        out: &mut SendBuffer,
-    ) -> Result<bool, LinkError> {
-        // The rate limit applies only to the initial copy. If it also applied to new writes, the
-        // other end might never catch up.
-        self.rate_limiter.take_if(|_| self.cursor.has_read_past());
-        let mut left = turn_bytes;
-        while left > 0 {
-            let room = self.options.window_bytes.saturating_sub(self.in_flight_bytes);
-            if room == 0 {
-                return Ok(false);
-            }
-            let before = out.len();
-            if self.cursor.has_lost(shard) {
-                return Err(LinkError::Lost);
-            }
-            let allowed = self.rate_limiter.as_mut().map(|limiter| limiter.allowance(moment.at));
-            self.cursor.limit_past(allowed.unwrap_or(usize::MAX));
-            let is_done = self.send_some(shard, moment, left.min(room).min(LINK_BATCH_BYTES), out);
-            let past_bytes = self.cursor.past_bytes().min(out.len() - before);
-            self.rate_limiter.iter_mut().for_each(|limiter| limiter.note_sent(past_bytes));
-            if is_done || self.cursor.waits_for_flash(shard) {
-                return Ok(false);
-            }
-            left = left.saturating_sub(step_cost(&self.cursor, out.len() - before));
-        }
-        Ok(true)
     }
 
     fn publish_counters(&self) {

@@ -9,6 +9,8 @@ pub mod in_sync;
 pub mod losses;
 mod options;
 mod registry;
+mod replica_reads;
+pub mod slow_links;
 pub mod sources;
 pub mod watermarks;
 
@@ -54,6 +56,9 @@ pub struct Replication {
     pub comparisons: import::ComparisonCounters,
     /// The origin of lost records, for comparisons.
     pub losses: LossOrigins,
+    /// The followers that cannot keep up with the writes.
+    pub slow_links: slow_links::SlowLinks,
+    pub(crate) replica_reads: replica_reads::ReplicaReads,
     /// The channel to the thread that decides the role.
     pub roles: RoleChannel,
     pub(crate) copy_ids: CopyIds,
@@ -92,6 +97,8 @@ impl Replication {
             links: LinkRegistry::default(),
             comparisons: import::ComparisonCounters::default(),
             losses: LossOrigins::default(),
+            slow_links: slow_links::SlowLinks::default(),
+            replica_reads: replica_reads::ReplicaReads::default(),
             roles: RoleChannel::default(),
             copy_ids: CopyIds::new((random >> 64) as u64),
             options,

@@ -5,3 +5,4 @@ pub mod greeting;
 pub mod link_error;
 pub mod liveness;
 pub mod message;
+pub mod usage;

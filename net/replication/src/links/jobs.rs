@@ -4,8 +4,8 @@
 use std::collections::VecDeque;
 
 use ringcache_engine::{
-    ClearCursor, CopyMark, InstallMode, InstallOutcome, KeyHash, RecordError, ShardId, SlotClear,
-    SourceShard, SweepCursor, Version,
+    ClearCursor, CopyMark, InstallMode, InstallOutcome, KeyHash, ReadNote, RecordError, ShardId,
+    SlotClear, SourceShard, SweepCursor, UsageNotes, Version,
 };
 
 use super::{Endpoint, LinkContext, LinkMessage, WorkerLinks};
@@ -14,6 +14,7 @@ use crate::log_receiver::Shards;
 use crate::log_receiver::shard_job::{self, JobId, LinkId, NewCopy, ShardJob, ShardWork};
 use crate::state::Replication;
 use crate::wire::message::RelayRequest;
+use crate::wire::usage::Coverage;
 
 /// Gives a link access to all shards of the node.
 pub(super) struct LinkShards<'a, 'c> {
@@ -71,6 +72,29 @@ impl Shards for LinkShards<'_, '_> {
     fn clear(&mut self, part: SourceShard, clear: SlotClear, id: JobId) {
         self.context.host.note_full_copy();
         self.run_on_all(id, || ShardWork::Clear(ClearCursor::following(clear, part)));
+    }
+
+    fn apply_usage(
+        &mut self,
+        shard: ShardId,
+        notes: &mut UsageNotes,
+        id: JobId,
+        coverage: &mut Coverage,
+    ) -> u32 {
+        if shard != self.own() {
+            let job = ShardJob::new(self.link, id, ShardWork::Usage(std::mem::take(notes)));
+            self.context.host.send(shard.0, LinkMessage::RunJob(job));
+            return 1;
+        }
+        let now = self.context.moment.now;
+        self.context.shard.apply_usage(notes, now, |note, is_found| coverage.count(note, is_found));
+        notes.evicted.clear();
+        notes.read.clear();
+        0
+    }
+
+    fn take_reads(&self) -> Vec<ReadNote> {
+        self.replication.replica_reads.take()
     }
 
     fn next_mark(&mut self) -> CopyMark {

@@ -83,6 +83,7 @@ impl ReceiverSetup {
                     is_peer,
                     refuse_empty,
                     accepts_abridged: true,
+                    shares_usage: !is_peer,
                     ..of_node
                 };
                 Some(Self { owner: LinkOwner::Roles(source), shard, request, progress })

@@ -5,14 +5,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ringcache_engine::send_buffer::SendBuffer;
-use ringcache_engine::{Followers, OncePerSecond, Seconds, Shard, Version, WriteRefusal};
+use ringcache_engine::{
+    Followers, GroupRole, OncePerSecond, Seconds, Shard, UsageCursor, Version, WriteRefusal,
+};
 
 use crate::counters::SenderCounters;
 use crate::guarantee::AckMode;
 use crate::history::{Cause, HistoryStart, ShardSnapshot};
 use crate::limits::{LINK_RETENTION_TIME, REPLICAS_MAX, SUSPENDED_COPIES_MAX};
-use crate::log_sender::LogSender;
 use crate::log_sender::suspended::SuspendedCopy;
+use crate::log_sender::{Follower, LogSender};
 use crate::role::Role;
 use crate::state::Replication;
 use crate::state::control::{Control, ManualControl};
@@ -32,6 +34,8 @@ pub struct Replicas {
     marks: Vec<u64>,
     recent: Option<RecentPositions>,
     refusals: OncePerSecond,
+    /// How far the reads of this shard were passed on to its primary.
+    reported: UsageCursor,
     /// The time of the last turn.
     now: Seconds,
     /// In a cluster: the replicas that must have each write.
@@ -252,8 +256,8 @@ impl Replicas {
     /// Makes the log keep the changes that known replicas lack, those after the last `backup`, and
     /// the recent ones for unknown replicas. It is abridged if all known followers accept that.
     ///
-    /// A primary that evicts fast cannot keep all recent changes. After it has lost one, replicas
-    /// of the former primary need a full copy anyway, so the primary trims its log.
+    /// A full cache trims its log: it evicts only old records, which few followers lack. So does a
+    /// primary that has lost a recent change, because replicas of the former one need a copy anyway.
     pub fn retain_log<'f>(
         &self,
         shard: &mut Shard,
@@ -262,6 +266,10 @@ impl Replicas {
         replication: &Replication,
     ) {
         let replicated = self.needs_after(senders.clone());
+        let has_replicas = senders
+            .clone()
+            .any(|it| matches!(it.follower, Follower::Replica { .. }) && it.has_started())
+            || self.disconnected.iter().any(|disconnected| !disconnected.needs_values);
         let needs_values = senders.any(|sender| sender.follower.needs_values())
             || self.disconnected.iter().any(|disconnected| disconnected.needs_values)
             || backup.is_some_and(|backup| shard.forgotten() <= backup);
@@ -270,13 +278,26 @@ impl Replicas {
         let needed = replicated.into_iter().chain(backup).min();
         let recent = self.recent.map(|recent| recent.older);
         followers.followed = needed.into_iter().chain(recent).min();
-        if replication.role() == Role::Primary
-            && shard.site().is_none()
-            && recent.is_some_and(|recent| shard.forgotten() > recent.max(replication.floor()))
-        {
+        let role = replication.role();
+        followers.role = match role {
+            Role::Primary if has_replicas => GroupRole::Primary,
+            Role::Replica => GroupRole::Replica,
+            Role::Primary | Role::Peer => GroupRole::Alone,
+        };
+        let has_overflowed = role == Role::Primary
+            && recent.is_some_and(|recent| shard.forgotten() > recent.max(replication.floor()));
+        if role != Role::Peer && shard.site().is_none() && (has_overflowed || shard.lost() > 0) {
             followers.trimmed = needed.unwrap_or(Version(u64::MAX));
         }
         shard.set_followers(followers);
+    }
+
+    /// Passes the reads of a replica's shard on to the links to its primary.
+    pub fn collect_reads(&mut self, shard: &Shard, replication: &Replication) {
+        match replication.role() {
+            Role::Replica => replication.replica_reads.collect(shard, &mut self.reported),
+            Role::Primary | Role::Peer => self.reported = shard.usage_end(),
+        }
     }
 
     /// Keeps the lag of the last failed link up to date, until a replica has caught up, or none is

@@ -1,6 +1,9 @@
 //! Checks the order of the frames that change this node's records, and starts to apply them.
 
-use super::{CurrentFrame, LogReceiver, PendingFrame, Shards};
+use ringcache_engine::Version;
+
+use super::{CurrentFrame, LogReceiver, PendingFrame, Phase, Shards};
+use crate::limits::LINK_REWIND_PINGS_MAX;
 use crate::log_receiver::batch::Batch;
 use crate::log_receiver::shard_job::JobId;
 use crate::wire::frame::{FLAG_COPY_END, FLAG_REWOUND, Frame};
@@ -26,6 +29,41 @@ impl LogReceiver {
             self.report_damage(header.sequence);
         }
         Ok(frame.is_intact)
+    }
+
+    /// Number of accepted frames that the primary counts: the welcome and the records.
+    fn received_frames(&self) -> u64 {
+        self.accepted + u64::from(self.phase != Phase::Greeted)
+    }
+
+    /// Compares the `sequence` of a ping, the number of frames that the primary has sent, with the
+    /// number received. After a damaged frame they differ until it is sent again. If the `Nack` was
+    /// lost, that never happens, so only `LINK_REWIND_PINGS_MAX` pings are tolerated.
+    pub(super) fn check_order(&mut self, sequence: u64) -> Result<(), LinkError> {
+        let is_in_order = match &mut self.pings_since_damage {
+            Some(pings) => {
+                *pings += 1;
+                *pings < LINK_REWIND_PINGS_MAX
+            }
+            None => sequence == self.received_frames(),
+        };
+        if is_in_order { Ok(()) } else { Err(LinkError::Order(sequence)) }
+    }
+
+    /// Evicts what the primary has evicted, and counts its reads.
+    pub(super) fn follow_usage(
+        &mut self,
+        frame: &Frame<'_>,
+        shards: &mut impl Shards,
+    ) -> Result<(), LinkError> {
+        if self.accept(frame)? {
+            let usage = self.usage.as_mut().ok_or(LinkError::Unexpected(frame.header.kind))?;
+            let (id, bytes) = (JobId::Frame(frame.header.sequence), frame.header.frame_bytes());
+            let (jobs, position) = (usage.apply(frame.payload, id, shards)?, Version::ZERO);
+            self.pending_bytes += bytes;
+            self.pending.push_back(PendingFrame { id, bytes, position, ends_copy: false, jobs });
+        }
+        Ok(())
     }
 
     /// Begins to install a frame of records.

@@ -28,6 +28,10 @@ impl LogReceiver {
             self.sent += 1;
             frame::push(&mut out.bytes, FrameKind::Relay, 0, 0, &relay_request.to_bytes());
         }
+        if let Some(reply) = self.usage.as_mut().and_then(|usage| usage.reply(shards, moment.at)) {
+            self.sent += 1;
+            frame::push(&mut out.bytes, FrameKind::UsageReply, 0, 0, &reply.to_bytes());
+        }
         self.acknowledge(shards, moment, out, on_event);
         self.liveness.poll(moment, self.sent, &mut out.bytes);
     }

@@ -3,8 +3,10 @@
 use ringcache_engine::limits::TURN_BUDGET_LOW;
 use ringcache_engine::{
     Authority, ClearCursor, CopyMark, InstallMode, InstallOutcome, Now, Shard, SourceShard,
-    SweepCursor, Version,
+    SweepCursor, UsageNotes, Version,
 };
+
+use crate::wire::usage::Coverage;
 
 /// Identifies a link of a worker. The generation distinguishes links that used the same index in
 /// the worker's table.
@@ -39,6 +41,8 @@ pub struct ShardJob {
     pub no_memory: u64,
     /// Records that were already corrupted when they were sent.
     pub damaged: u64,
+    /// What the shard has found for the reads of the primary.
+    pub coverage: Coverage,
 }
 
 /// Announces a full copy of one shard of the primary. Every shard of this node must process this
@@ -87,12 +91,14 @@ pub enum ShardWork {
     },
     /// Remove the records of some slots.
     Clear(ClearCursor),
+    /// Follow the evictions and reads of the primary.
+    Usage(UsageNotes),
 }
 
 impl ShardJob {
     /// Creates a job of `link`.
     pub fn new(link: LinkId, id: JobId, task: ShardWork) -> Box<Self> {
-        Box::new(Self { link, id, task, no_memory: 0, damaged: 0 })
+        Box::new(Self { link, id, task, no_memory: 0, damaged: 0, coverage: Coverage::default() })
     }
 
     /// Works as long as this turn allows. Returns true when the job is done.
@@ -112,6 +118,10 @@ impl ShardJob {
                 // to that of the copy.
                 shard.rise_above(*position);
                 shard.sweep_unmarked(cursor, *mark, *part)
+            }
+            ShardWork::Usage(notes) => {
+                shard.apply_usage(notes, now, |note, is_found| self.coverage.count(note, is_found));
+                true
             }
             ShardWork::Clear(cursor) => shard.clear_slots(cursor),
             ShardWork::Install { records, at, mode } => {

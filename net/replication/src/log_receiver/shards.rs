@@ -1,13 +1,14 @@
 //! The interface between a [`LogReceiver`](super::LogReceiver) and the shards of its node.
 
 use ringcache_engine::{
-    CopyMark, InstallMode, InstallOutcome, KeyHash, RecordError, ShardId, SlotClear, SourceShard,
-    Version,
+    CopyMark, InstallMode, InstallOutcome, KeyHash, ReadNote, RecordError, ShardId, SlotClear,
+    SourceShard, UsageNotes, Version,
 };
 
 use crate::history::HistoryId;
 use crate::log_receiver::shard_job::{JobId, NewCopy};
 use crate::wire::message::RelayRequest;
+use crate::wire::usage::Coverage;
 
 /// The shards of this node, as the destination of received records.
 pub trait Shards {
@@ -50,6 +51,25 @@ pub trait Shards {
     /// installed later. [`LogReceiver::handle_done`](super::LogReceiver::handle_done) must be
     /// called with `id` for each shard.
     fn clear(&mut self, part: SourceShard, clear: SlotClear, id: JobId);
+
+    /// Takes the primary's notes about one shard out of `notes`, and applies them before any record
+    /// that is installed later. Returns the number of jobs for which
+    /// [`LogReceiver::handle_done`](super::LogReceiver::handle_done) will be called.
+    fn apply_usage(
+        &mut self,
+        _: ShardId,
+        notes: &mut UsageNotes,
+        _: JobId,
+        _: &mut Coverage,
+    ) -> u32 {
+        *notes = UsageNotes::default();
+        0
+    }
+
+    /// The reads that this node has answered since the last call on any link.
+    fn take_reads(&self) -> Vec<ReadNote> {
+        Vec::new()
+    }
 
     /// Returns a mark that no recent full copy has used.
     fn next_mark(&mut self) -> CopyMark;

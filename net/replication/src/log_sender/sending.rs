@@ -10,11 +10,14 @@ use ringcache_engine::{LargeRecord, LogCursor, LogStep, Shard, SlotClear, Versio
 use super::{LogSender, Phase};
 use crate::guarantee::AckMode;
 use crate::limits::{IMPORT_LEAD_BYTES, LINK_BATCH_BYTES, LINK_EARLY_BYTES};
+use crate::state::slow_links::LinkRates;
 use crate::wire::frame::{
     self, FLAG_COPY_END, FLAG_IN_PART, FLAG_LZ4, FLAG_REWOUND, FrameKind, HEADER_BYTES,
 };
+use crate::wire::link_error::LinkError;
 use crate::wire::liveness::Moment;
 use crate::wire::message::clear_to_bytes;
+use crate::wire::usage::push_notes;
 
 /// An unacknowledged frame of records.
 pub(super) struct InFlight {
@@ -33,6 +36,78 @@ pub(super) fn step_cost(cursor: &LogCursor, sent_bytes: usize) -> usize {
 }
 
 impl LogSender {
+    pub(super) fn send_log(
+        &mut self,
+        shard: &mut Shard,
+        moment: Moment,
+        turn_bytes: usize,
+        out: &mut SendBuffer,
+    ) -> Result<bool, LinkError> {
+        // The rate limit applies only to the initial copy. If it also applied to new writes, the
+        // other end might never catch up.
+        self.rate_limiter.take_if(|_| self.cursor.has_read_past());
+        let mut left = turn_bytes;
+        while left > 0 {
+            let room = self.options.window_bytes.saturating_sub(self.in_flight_bytes);
+            if room == 0 {
+                return Ok(false);
+            }
+            let before = out.len();
+            if self.cursor.has_lost(shard) {
+                return Err(LinkError::Lost);
+            }
+            self.send_usage(shard, moment, out);
+            let allowed = self.rate_limiter.as_mut().map(|limiter| limiter.allowance(moment.at));
+            self.cursor.limit_past(allowed.unwrap_or(usize::MAX));
+            let is_done = self.send_some(shard, moment, left.min(room).min(LINK_BATCH_BYTES), out);
+            let past_bytes = self.cursor.past_bytes().min(out.len() - before);
+            self.rate_limiter.iter_mut().for_each(|limiter| limiter.note_sent(past_bytes));
+            if !self.is_following() && self.cursor.has_read_writes(shard) {
+                self.pace.restart(moment.at, shard.bytes_written());
+            }
+            if is_done || self.cursor.waits_for_flash(shard) {
+                return Ok(false);
+            }
+            left = left.saturating_sub(step_cost(&self.cursor, out.len() - before));
+        }
+        Ok(true)
+    }
+
+    /// Sends the evictions and reads. They go ahead of the records, which need their room.
+    fn send_usage(&mut self, shard: &Shard, moment: Moment, out: &mut SendBuffer) {
+        let Some(usage) = &mut self.usage else { return };
+        usage.repeat(&mut self.cursor, shard, moment.at);
+        while let Some(notes) = self.usage.as_mut().and_then(|it| it.read(&mut self.cursor, shard))
+        {
+            if notes.is_empty() {
+                continue;
+            }
+            let start = frame::open(&mut out.bytes);
+            push_notes(notes, &mut out.bytes);
+            let (flags, payload) = (self.next_frame(), out.measure_after(start + HEADER_BYTES));
+            let bytes = frame::seal_measured(
+                &mut out.bytes[start..],
+                FrameKind::Usage,
+                flags,
+                self.sequence,
+                payload,
+            );
+            self.counters.sent_bytes.add(bytes as u64);
+            self.note_sent(bytes, flags);
+            if self.in_flight_bytes >= self.options.window_bytes {
+                return;
+            }
+        }
+    }
+
+    /// The rates of a copy that has been behind the writes for a while.
+    pub(crate) fn measure_pace(&mut self, shard: &Shard, at: Duration) -> Option<LinkRates> {
+        if !matches!(self.phase, Phase::Copying { .. }) {
+            return None;
+        }
+        self.pace.measure(at, shard.bytes_written(), self.cursor.has_lost(shard))
+    }
+
     /// Reads one batch from the log directly into its frame. Returns true at the end of the log.
     pub(super) fn send_some(
         &mut self,

@@ -78,6 +78,8 @@ pub struct FollowRequest {
     /// The replica accepts tombstones instead of evicted values. One of an earlier release would
     /// pass them to subscribers as if nothing were missing.
     pub accepts_abridged: bool,
+    /// The replica knows the frames of [`crate::wire::usage`].
+    pub shares_usage: bool,
     /// The slots to import, if the request comes from another primary. `None` for a replica or
     /// peer, which follows all slots.
     pub slots: Option<SlotSpan>,
@@ -103,6 +105,7 @@ impl FollowRequest {
             self.skips_copy,
             self.wants_replaced_deletes,
             self.accepts_abridged,
+            self.shares_usage,
         ];
         bytes.push((0..).zip(flags).map(|(bit, is_set)| u8::from(is_set) << bit).sum());
         bytes.extend_from_slice(&(self.state.offsets.len() as u16).to_le_bytes());
@@ -145,6 +148,7 @@ impl FollowRequest {
             skips_copy,
             wants_replaced_deletes,
             accepts_abridged: flags & 32 != 0,
+            shares_usage: flags & 64 != 0,
             slots,
             bytes_per_second,
         })
@@ -184,6 +188,8 @@ pub struct Welcome {
     pub copy: u64,
     /// The link resumes an interrupted full copy.
     pub resumes: bool,
+    /// Both ends know the frames of [`crate::wire::usage`].
+    pub shares_usage: bool,
     /// All records of this shard up to this version were flushed.
     pub flushed: Version,
     /// The number of keys in this shard, so that the replica can prepare its index.
@@ -205,7 +211,7 @@ impl Welcome {
         let mut bytes = Vec::with_capacity(Self::BYTES);
         bytes.extend_from_slice(&self.history.0.to_le_bytes());
         bytes.extend_from_slice(&self.copy.to_le_bytes());
-        bytes.push(u8::from(self.resumes));
+        bytes.push(u8::from(self.resumes) | u8::from(self.shares_usage) << 1);
         bytes.extend_from_slice(&self.flushed.0.to_le_bytes());
         bytes.extend_from_slice(&self.keys.to_le_bytes());
         bytes.extend_from_slice(&self.lost.to_le_bytes());
@@ -217,10 +223,12 @@ impl Welcome {
     /// Decodes a payload.
     pub fn parse(payload: &[u8]) -> Result<Self, FrameError> {
         let mut fields = Fields(payload);
+        let (history, copy, flags) = (HistoryId(fields.u128()?), fields.u64()?, fields.u8()?);
         let welcome = Self {
-            history: HistoryId(fields.u128()?),
-            copy: fields.u64()?,
-            resumes: fields.u8()? != 0,
+            history,
+            copy,
+            resumes: flags & 1 != 0,
+            shares_usage: flags & 2 != 0,
             flushed: fields.issued_version()?,
             keys: fields.u64()?,
             lost: fields.u64()?,
@@ -368,14 +376,24 @@ mod tests {
             skips_copy: true,
             wants_replaced_deletes: true,
             accepts_abridged: true,
+            shares_usage: true,
             refuse_empty: true,
             slots: Some(slots),
             bytes_per_second: 1 << 40,
         };
         let guarantee = Guarantee { ack_mode: AckMode::AtLeast(2), ..Guarantee::default() };
         let (history, seed, flushed) = (HistoryId(1), HashSeed(1 << 127), Version(8));
-        let welcome =
-            Welcome { history, copy: 9, resumes: true, flushed, keys: 5, lost: 6, guarantee, seed };
+        let welcome = Welcome {
+            history,
+            copy: 9,
+            resumes: true,
+            shares_usage: true,
+            flushed,
+            keys: 5,
+            lost: 6,
+            guarantee,
+            seed,
+        };
         let ack = Ack { sequence: 1 << 40, position: Version(6) };
         let (follow_bytes, welcome_bytes, ack_bytes) =
             (follow.to_bytes(), welcome.to_bytes(), ack.to_bytes());

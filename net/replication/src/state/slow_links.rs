@@ -1,0 +1,43 @@
+//! The followers whose copies cannot end, because the writes alone are faster than their links.
+//! Such a link is closed again and again, so its own counters would not show that.
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use crate::state::lock;
+
+/// How long a measurement is shown.
+const SHOWN_TIME: Duration = Duration::from_secs(6);
+
+/// Bytes per second.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LinkRates {
+    /// The new records that a follower needs.
+    pub writes: u64,
+    /// What it has received.
+    pub link: u64,
+}
+
+/// The last measurement by follower and shard, with its time.
+#[derive(Default)]
+pub struct SlowLinks(Mutex<BTreeMap<(u128, u16), (LinkRates, Duration)>>);
+
+impl SlowLinks {
+    pub(crate) fn note(&self, link: (u128, u16), rates: LinkRates, at: Duration) {
+        let mut links = lock(&self.0);
+        links.retain(|_, (_, measured)| at < *measured + SHOWN_TIME);
+        links.insert(link, (rates, at));
+    }
+
+    /// The rates of a follower, if its links are too slow.
+    pub fn of(&self, node: u128, at: Duration) -> Option<LinkRates> {
+        let mut sum = LinkRates::default();
+        for (_, (rates, measured)) in lock(&self.0).range((node, 0)..=(node, u16::MAX)) {
+            if at < *measured + SHOWN_TIME {
+                sum = LinkRates { writes: sum.writes + rates.writes, link: sum.link + rates.link };
+            }
+        }
+        (sum.writes > sum.link).then_some(sum)
+    }
+}
