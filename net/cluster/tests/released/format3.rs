@@ -22,7 +22,7 @@ fn profile() -> OptionalFields {
     profile.to_fields(Some(VoterId(201)))
 }
 
-fn topology() -> Topology {
+pub fn topology() -> Topology {
     let mut topology = Topology { format: 3, ..samples::busy() };
     topology.nodes[1].fields = profile();
     let repair = PlacementCommand::Repair.apply(&mut topology, &Observations::new(Time::ZERO));

@@ -4,6 +4,7 @@
 //! a cluster of three nodes. The others are that commit's encoding of the values in `samples`.
 
 mod format3;
+mod format4;
 mod locks;
 mod samples;
 

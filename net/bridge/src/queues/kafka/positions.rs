@@ -115,6 +115,22 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_metadata_of_b9031d4c_is_read_whole() {
+        let fixture = include_str!("../../../../../tests/released/b9031d4c/kafka-offset.json");
+        let expected = ReadPosition {
+            next: 1,
+            read_until: 2,
+            version: 3,
+            replay_until: 4,
+            first_partitions: 5,
+            origin: 6,
+            repair: 7,
+            is_exact: true,
+        };
+        assert_eq!(serde_json::from_str::<ReadPosition>(fixture).unwrap(), expected);
+    }
+
+    #[test]
     fn offsets_that_are_gone_or_have_another_origin_are_lost() {
         let saved = ReadPosition { origin: 5, ..ReadPosition::default() };
         let with = |committed, origin: Option<u64>| {

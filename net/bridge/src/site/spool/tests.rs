@@ -1,6 +1,10 @@
 //! Spools on a real disk, with torn, damaged and removed files.
 
+use ringcache_replication::site::SendMode;
+
 use super::*;
+use crate::change::{Action, Change, Condition, DELETED, FIRST_COPY};
+use crate::site::entry::Entry;
 
 fn append(spool: &Spool, entries: &[u8]) {
     spool.append(&mut [&new_block(), entries].concat(), 7).unwrap();
@@ -75,4 +79,40 @@ fn a_newer_format_is_refused() {
     let checksum = xxhash_rust::xxh3::xxh3_64(&format).to_le_bytes();
     fs::write(folder.path().join("head"), [format, checksum].concat()).unwrap();
     assert!(Spool::open(folder.path()).err().unwrap().to_string().contains("format 2"));
+}
+
+/// One change of each kind of entry.
+fn changes() -> Vec<(Change, SendMode)> {
+    let set = Action::Set { value: "v".into(), flags: 7, expires: 1060 };
+    let kinds = [
+        (set.clone(), None, SendMode::Values),
+        (set, Some(FIRST_COPY), SendMode::Values),
+        (Action::Delete, Some(DELETED), SendMode::Values),
+        (Action::Delete, None, SendMode::Invalidations),
+        (Action::Delete, Some(DELETED), SendMode::Deletes),
+        (Action::Clear, None, SendMode::Deletes),
+    ];
+    let change = |action| Change::new("k", action, Condition::Version(130));
+    kinds
+        .map(|(action, cause, mode)| (Change { cause, visited: 12, ..change(action) }, mode))
+        .into()
+}
+
+#[test]
+fn the_spool_of_b9031d4c_opens_whole() {
+    let folder = tempfile::tempdir().unwrap();
+    let fixture = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/released/b9031d4c/spool");
+    for file in fs::read_dir(fixture).unwrap().map(Result::unwrap) {
+        fs::copy(file.path(), folder.path().join(file.file_name())).unwrap();
+    }
+    let spool = Spool::open(folder.path()).unwrap();
+    let (mut reader, mut offset) = (spool.reader(), spool.released());
+    for (change, mode) in changes() {
+        let SpoolRead::Block(block) = spool.read(&mut reader, offset).unwrap() else {
+            panic!("no block at {offset}")
+        };
+        assert_eq!(Entry::decode(&mut &block.entries[..]), Some(Entry::of(&change, mode)));
+        offset = block.end;
+    }
+    assert_eq!((offset, spool.site()), (spool.end(), Some(2)));
 }
