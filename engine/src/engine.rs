@@ -115,6 +115,13 @@ impl Engine {
         self.shared.node_stats()
     }
 
+    /// Estimates the bytes of the records whose values are too short for flash: by this node's
+    /// setting, or else by the default. Any thread may call this.
+    pub fn short_record_bytes(&self) -> u64 {
+        let counters = self.shared.shards.iter().map(|shard| &shard.counters);
+        counters.map(|it| it.bytes.value() * it.short_permille.value() / 1000).sum()
+    }
+
     /// The evictions of all shards by age. Any thread may call this.
     pub fn eviction_ages(&self) -> EvictionAges {
         let mut ages = EvictionAges::default();

@@ -47,6 +47,7 @@ pub use io::FlashIo;
 pub use layout::FlashLayoutError;
 pub use loads::FlashRequest;
 pub(crate) use loads::{Purpose, Returning};
+pub(crate) use options::VALUE_BYTES_MIN;
 pub use options::{FLASH_BLOCK_BYTES, FlashOptions, FlashSettings};
 pub use saved::FlashLoadError;
 pub(crate) use saved::{Fields, SavedShard};

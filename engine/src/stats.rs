@@ -138,6 +138,8 @@ macro_rules! shard_stats {
             pub(crate) eviction_ages: AgeCounters,
             pub(crate) locks: Counter,
             pub(crate) lock_bytes: Counter,
+            /// The estimated thousandths of `bytes` that are too short for flash.
+            pub(crate) short_permille: Counter,
             /// Counts as evictions in a snapshot.
             pub(crate) lost_on_flash: Counter,
         }

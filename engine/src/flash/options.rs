@@ -6,6 +6,9 @@ use std::sync::atomic::{AtomicU32, Ordering};
 /// the caller, for a label.
 pub const FLASH_BLOCK_BYTES: u32 = 4096;
 
+/// The default of [`FlashSettings::value_bytes_min`].
+pub(crate) const VALUE_BYTES_MIN: u32 = 512;
+
 /// Options of [`Engine::add_flash`](crate::Engine::add_flash).
 #[derive(Clone, Debug)]
 #[non_exhaustive]
@@ -63,7 +66,7 @@ pub struct FlashSettings {
 impl Default for FlashSettings {
     fn default() -> Self {
         Self {
-            value_bytes_min: AtomicU32::new(512),
+            value_bytes_min: AtomicU32::new(VALUE_BYTES_MIN),
             recache_rate: AtomicU32::new(100),
             live_share_max: AtomicU32::new(0.8_f32.to_bits()),
         }

@@ -4,6 +4,7 @@
 //! sample shows what the whole shard holds, at a cost that does not grow with it. Each written byte
 //! has the same chance to select its record, so a few large records are not overlooked.
 
+use crate::flash::VALUE_BYTES_MIN;
 use crate::hash::KeyHash;
 use crate::record::{AGE_MAX, Draft, RecordView};
 use crate::shard::price::Worth;
@@ -44,6 +45,7 @@ pub(super) struct Census {
     pub(super) uncounted: u64,
     /// All bytes up to the last sample.
     pub(super) written: u64,
+    published: u64,
     samples: Vec<Sample>,
     next_checked: usize,
     /// The last end of the log that was seen in each recent tick, and the latest of these ticks.
@@ -109,6 +111,22 @@ impl Census {
     #[inline]
     pub(super) fn is_older(&self, sequence: u64, age: u8) -> bool {
         age == 0 || sequence < self.log_ends[self.tick.wrapping_sub(age.into()) as usize % TICKS]
+    }
+
+    /// Estimates which part of the records is too short for flash, if there were writes since.
+    pub(super) fn publish_short(&mut self, shared: &Shared, records: &Records) {
+        if std::mem::replace(&mut self.published, self.written) == self.written {
+            return;
+        }
+        let least = shared.flash.get().map_or(VALUE_BYTES_MIN, |it| it.settings.value_bytes_min());
+        let (mut short, mut all) = (0, 0);
+        for sample in &self.samples {
+            if let Some(view) = sample.find(shared, records) {
+                short += if view.value_len() < least.into() { sample.bytes } else { 0 };
+                all += sample.bytes;
+            }
+        }
+        records.part(shared).counters.short_permille.set(1000 * short / all.max(1));
     }
 
     /// The lowest worth up to which the records have `1 / share` of the shard's bytes. A shard

@@ -179,6 +179,9 @@ impl Owner {
         let held = || counters.committed_bytes.value();
         let Self { patrol, usage, records, .. } = self;
         let is_new_second = patrol.keep_pace(now.seconds, held);
+        if is_new_second {
+            self.reclaimer.evictor.census.publish_short(shared, records);
+        }
         let reports = self.log.followers.role != GroupRole::Alone;
         let written = self.reclaimer.evictor.census.written;
         if reports && (is_new_second || written != usage.written) {

@@ -1,4 +1,4 @@
-//! Moves that were cancelled because the copy differed from its source (section 7 of
+//! Moves cancelled because the copy differed from its source or did not fit (section 7 of
 //! docs/internals/cluster.md), and the optional fields of validation.
 //!
 //! | tag | in | value |
@@ -28,6 +28,8 @@ pub struct MoveDifference {
     pub records: u64,
     /// Consecutive copies from this source that have differed.
     pub failures: u16,
+    /// The target has evicted or refused these records. It tries no further copy.
+    pub lacks_room: bool,
     /// The term of the settings. The next command of an operator makes the difference void.
     pub term: Epoch,
 }
@@ -38,11 +40,15 @@ impl MoveDifference {
 
     /// Whether the target copies nothing more from this source.
     pub fn is_final(&self) -> bool {
-        self.failures >= Self::FAILURES_MAX
+        self.lacks_room || self.failures >= Self::FAILURES_MAX
     }
 
     /// What an operator can do.
     pub fn advice(&self) -> String {
+        if self.lacks_room {
+            return "add a node or memory, and run `ringctl cluster cancel`. Or repeat the command with \
+                    --evict, which has no effect with -M".to_owned();
+        }
         let next = match self.is_final() {
             true => {
                 "no further copy is tried until you run `ringctl cluster cancel` and repeat the \
@@ -59,7 +65,7 @@ impl MoveDifference {
     fn to_words(self) -> [u64; 5] {
         let [first, count, failures] =
             [self.slots.first, self.slots.count, self.failures].map(u64::from);
-        let packed = first | count << 16 | failures << 32;
+        let packed = first | count << 16 | failures << 32 | u64::from(self.lacks_room) << 48;
         [self.handover, self.source.0, self.records, self.term, packed]
     }
 
@@ -69,7 +75,8 @@ impl MoveDifference {
             std::array::from_fn(|at| u64::from_le_bytes(words[at]));
         let [first, count, failures] = [0, 16, 32].map(|shift| (packed >> shift) as u16);
         let slots = SlotRange::between(first, first.checked_add(count)?)?;
-        Some(Self { handover, source: NodeId(source), slots, records, failures, term })
+        let lacks_room = packed >> 48 & 1 != 0;
+        Some(Self { handover, source: NodeId(source), lacks_room, slots, records, failures, term })
     }
 }
 
@@ -112,7 +119,15 @@ mod tests {
     #[test]
     fn differences_keep_their_bytes() {
         let (source, slots) = (NodeId(2), SlotRange { first: 5, count: 6 });
-        let one = MoveDifference { handover: 1, source, slots, records: 3, failures: 7, term: 4 };
+        let one = MoveDifference {
+            handover: 1,
+            source,
+            slots,
+            records: 3,
+            failures: 7,
+            lacks_room: false,
+            term: 4,
+        };
         let beyond = MoveDifference { slots: SlotRange { first: 16_383, count: 2 }, ..one };
         let mut fields = OptionalFields::default();
         fields.set_validation(&[one, beyond]);

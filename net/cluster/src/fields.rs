@@ -28,15 +28,18 @@
 //! | 52 | settings | see `fields/site.rs` |
 //! | 53 | members; heartbeats until the member has it | the release of the program, as text |
 //! | 54 | introductions | see `fields/warming.rs` |
+//! | 55 to 57 | heartbeats, settings | see `fields/room.rs` |
 
 mod locks;
 mod reads;
 mod restarts;
+mod room;
 mod site;
 mod warming;
 
 pub(crate) use locks::{QuietPeriod, SparedLocks};
 pub(crate) use restarts::{RestartReport, StopMark};
+pub use room::{FollowerReport, TierReport};
 pub(crate) use site::SITE_MAX;
 
 use crate::format::OptionalFields;

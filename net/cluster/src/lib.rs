@@ -33,6 +33,7 @@
 //! probes survey                   whom it hears in a large cluster, and what voters pass on
 //! restart                         its claim on the role whose records it has saved
 //! warming                         the slots whose missing keys it may read from other servers
+//! room                            what a group can hold, and which moves may evict
 //! plan command                    changes of the topology: by the leader, by an operator
 //! node                            the state machine that combines all of the above
 //! duties                          in-sync sets and moves: what the topology asks of the records
@@ -71,6 +72,7 @@ mod random;
 pub mod reads;
 mod register;
 mod restart;
+mod room;
 pub mod settings;
 mod standing;
 pub mod status;
@@ -90,7 +92,7 @@ pub use encoding::{
     DecodeError, Envelope, FRAME_HEADER_BYTES, MESSAGE_HEAD_BYTES, REFUSAL_BYTES, VOTER_FILE_BYTES,
     VOTER_FILE_BYTES_MAX, VoterFile, VoterFileWrite, move_message_bytes,
 };
-pub use fields::{NodeProfile, check_zone};
+pub use fields::{FollowerReport, NodeProfile, TierReport, check_zone};
 pub use format::{FormatMismatch, FormatRange, OptionalFields, READS as READS_FORMAT};
 pub use heartbeat::{
     CopyProgress, Heartbeat, HeartbeatAnswer, InSyncRequest, Intent, NodeActivity, NodeLoad,

@@ -5,18 +5,15 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::heartbeat::NodeLoad;
 use crate::ids::GroupId;
 use crate::observations::Observations;
 use crate::plan::forecast;
-use crate::status;
-use crate::topology::{MoveReason, SlotRange, Topology, Transfer};
+use crate::room::RoomEstimate;
+use crate::topology::{MoveReason, Placement, SlotRange, Topology, Transfer};
+use crate::{format, status};
 
 /// Megabytes per second that are assumed without `move-rate`: a network of 1 Gbit/s.
 const ASSUMED_RATE: u64 = 100;
-/// A node may have to evict when its records exceed this percentage of its memory. The index and
-/// overwritten records need the rest.
-const FULL_PERCENT: u64 = 85;
 
 /// The result of `--dry-run`. Nodes are named by the address of their replication port.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -110,19 +107,24 @@ impl<'a> MovePlan<'a> {
 
     /// Returns a warning if a node would have to evict records because it gets more than its share.
     pub fn shortage(&self) -> Option<String> {
+        let advice = "add a node or memory first, or let it evict records with --evict";
+        self.excess().map(|excess| format!("{excess}: {advice}"))
+    }
+
+    /// Like [`MovePlan::shortage`], without the advice.
+    pub fn excess(&self) -> Option<String> {
+        let estimate = RoomEstimate::of(self.topology, self.observations);
         self.topology.groups.iter().find_map(|group| {
             let is_ordered = |planned: &&PlannedMove| {
                 planned.target == group.id && planned.reason != MoveReason::Share
             };
             let arriving: u64 =
                 self.moves.iter().filter(is_ordered).map(|planned| planned.bytes).sum();
-            let NodeLoad { record_bytes, memory_bytes, .. } =
-                self.observations.activity(group.primary).load;
-            let room = (memory_bytes / 100 * FULL_PERCENT).saturating_sub(record_bytes);
-            let node = self.primary(group.id).filter(|_| memory_bytes > 0 && arriving > room)?;
+            let room = estimate.free_bytes(group.primary, group.primary);
+            let is_known = estimate.capacity(group.primary) > 0;
+            let node = self.primary(group.id).filter(|_| is_known && arriving > room)?;
             Some(format!(
-                "{node} would receive {} MB, but has room for {} MB: add a node or memory first, \
-                 or let it evict records with --evict",
+                "{node} would receive {} MB, but has room for {} MB",
                 arriving.div_ceil(1_000_000),
                 room / 1_000_000
             ))
@@ -157,6 +159,23 @@ impl<'a> MovePlan<'a> {
             warning: self.shortage(),
         }
     }
+}
+
+/// Checks a command that has changed the placement of `wanted` from `before`, and tells the targets
+/// whether they may `evict`.
+///
+/// Errors: a node probably lacks room.
+pub fn admit(
+    before: &Placement,
+    wanted: &mut Topology,
+    observations: &Observations,
+    evict: bool,
+) -> Result<(), String> {
+    if !evict && wanted.placement == *before {
+        return Ok(());
+    }
+    wanted.settings.fields.set_forbids_evictions(!evict && wanted.format >= format::WIDE);
+    if evict { Ok(()) } else { MovePlan::of(wanted, observations).shortage().map_or(Ok(()), Err) }
 }
 
 /// The estimated size of the records in `slots` slots of a group.

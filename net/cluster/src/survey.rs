@@ -186,7 +186,8 @@ fn remark(heartbeat: &Heartbeat) -> Option<Remark> {
         Some(Remark::Link)
     } else {
         let is_claiming = heartbeat.node_term.is_none() && fields.claimed().is_some();
-        (is_claiming || report.intent == Intent::Restart).then_some(Remark::Detail)
+        (is_claiming || fields.followers().next().is_some() || report.intent == Intent::Restart)
+            .then_some(Remark::Detail)
     }
 }
 

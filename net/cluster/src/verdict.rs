@@ -2,6 +2,7 @@
 //! cost, and what helps. `ringctl`, `/readyz`, the metrics and the page all show this verdict.
 
 mod control;
+mod followers;
 mod keys;
 mod local;
 mod locks;
@@ -175,6 +176,7 @@ impl ClusterVerdict {
         problems.extend(control::problems(&sight));
         problems.extend(nodes::problems(&sight));
         problems.extend(traffic::problems(&sight));
+        problems.extend(followers::problems(&sight));
         problems.extend(moves::problems(&sight));
         problems.extend(locks::problems(&sight));
         problems.extend(placement::problems(&sight, &next_failures));

@@ -207,6 +207,9 @@ pub enum AdminRequest {
         /// The name and the wanted size of the node's StatefulSet.
         #[serde(default)]
         stateful_set: Option<(String, u16)>,
+        /// Whether other nodes may evict records to make room. In a StatefulSet they always may.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        evict: bool,
     },
     /// Makes all nodes save their records and exit, and returns a [`StopSummary`].
     ClusterStop {

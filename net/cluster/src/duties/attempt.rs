@@ -157,6 +157,11 @@ impl Attempt {
         }
     }
 
+    /// Whether the attempt can still be abandoned: the leader has not been told that it is ready.
+    pub(super) fn is_copying(&self) -> bool {
+        matches!(self.phase, Phase::Copied(_) | Phase::Settled)
+    }
+
     /// Copies until the source has stopped serving the slots.
     fn copy(
         &mut self,

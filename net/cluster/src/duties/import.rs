@@ -10,6 +10,7 @@ use super::validation::ComparisonState;
 use crate::difference::MoveDifference;
 use crate::ids::{Epoch, Time};
 use crate::node::ClusterNode;
+use crate::room::RoomEstimate;
 use crate::timing;
 use crate::topology::SlotRange;
 
@@ -44,6 +45,8 @@ pub struct ImportEnd {
     pub is_validated: Option<bool>,
     /// The report on a copy that has differed.
     pub difference: Option<MoveDifference>,
+    /// Records that this node has evicted meanwhile.
+    pub evicted: u64,
 }
 
 impl SlotImporter {
@@ -51,7 +54,15 @@ impl SlotImporter {
     pub fn step(&mut self, node: &mut ClusterNode, input: &ImportInput, now: Time) -> ImportStep {
         let epoch = node.topology().map_or(0, |topology| topology.epoch);
         if let Some(attempt) = &mut self.attempt {
-            let result = match attempt.advance(node, input, now) {
+            let evicted = input.links.evicted_records;
+            let advanced = match evicted > 0
+                && !may_evict(node, attempt.incoming.number)
+                && attempt.is_copying()
+            {
+                true => Err(MoveError::NoMemory(evicted)),
+                false => attempt.advance(node, input, now),
+            };
+            let result = match advanced {
                 Ok(Some(step)) => return step,
                 Ok(None) => Ok(input.links.received_bytes),
                 Err(error) => Err(error),
@@ -64,7 +75,14 @@ impl SlotImporter {
             let is_on = node.topology().is_some_and(|known| known.settings.verifies_moves());
             let is_validated = (is_on && incoming.source.is_some())
                 .then_some(input.comparison == ComparisonState::Equal);
-            let end = ImportEnd { slots: incoming.slots, time, result, is_validated, difference };
+            let end = ImportEnd {
+                slots: incoming.slots,
+                time,
+                result,
+                is_validated,
+                difference,
+                evicted,
+            };
             (self.attempt, self.end) = (None, Some(end));
             return ImportStep::CloseLinks;
         }
@@ -101,12 +119,13 @@ impl SlotImporter {
         let mut forget = || self.differences.extract_if(.., |it| it.source == source).next();
         match *result {
             Ok(_) => forget().and(None),
-            Err(MoveError::Differs(records)) => {
+            Err(MoveError::Differs(records) | MoveError::NoMemory(records)) => {
+                let lacks_room = matches!(result, Err(MoveError::NoMemory(_)));
                 let earlier = forget().filter(|earlier| earlier.term == term);
                 let failures = 1 + earlier.map_or(0, |earlier| earlier.failures);
                 let (handover, slots) = (incoming.number, incoming.slots);
                 let difference =
-                    MoveDifference { handover, source, slots, records, failures, term };
+                    MoveDifference { handover, source, slots, records, failures, lacks_room, term };
                 self.differences.push(difference);
                 Some(difference)
             }
@@ -136,4 +155,14 @@ impl SlotImporter {
     pub fn take_end(&mut self) -> Option<ImportEnd> {
         self.end.take()
     }
+}
+
+/// Whether this node may evict for the hand-over with this number.
+fn may_evict(node: &ClusterNode, number: u64) -> bool {
+    node.topology().is_none_or(|topology| {
+        let mut own = topology.handovers.iter().filter(|handover| handover.number == number);
+        own.all(|it| {
+            RoomEstimate::of(topology, node.observations()).may_evict(topology, &it.transfer)
+        })
+    })
 }

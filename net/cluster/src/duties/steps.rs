@@ -122,6 +122,8 @@ pub struct SourceLinks {
     pub received_bytes: u64,
     /// Records that were not installed, for lack of memory or because they are too large.
     pub lost_records: u64,
+    /// Records that this node has evicted since the copy began.
+    pub evicted_records: u64,
     /// A link could not resume where the previous one had ended, so deletes may be missing.
     pub has_gap: bool,
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::ClusterNode;
 use super::backend::Backend;
 use crate::difference::MoveDifference;
+use crate::fields::{FollowerReport, TierReport};
 use crate::format;
 use crate::heartbeat::{Intent, NodeLoad, RequestRate, SettingsRequest};
 use crate::ids::{Address, NodeId, Time};
@@ -25,6 +26,19 @@ impl ClusterNode {
     pub fn report_load(&mut self, load: NodeLoad, hot_slots: &[(u16, RequestRate)]) {
         self.report.activity.load = load;
         self.report.hot_slots = hot_slots.iter().take(limits::HOT_SLOTS_MAX).copied().collect();
+    }
+
+    /// Reports how far flash counts as room, and the followers that lack something.
+    pub fn report_room(&mut self, tiers: TierReport, followers: &[(NodeId, FollowerReport)]) {
+        self.profile_fields.set_tiers(tiers);
+        self.profile_fields.set_followers(followers);
+    }
+
+    /// What a primary has reported about its followers.
+    pub(crate) fn followers_of(&self, primary: NodeId) -> Vec<(NodeId, FollowerReport)> {
+        let heard = || self.observations.heartbeat(primary).map(|heartbeat| &heartbeat.fields);
+        let fields = if primary == self.id() { Some(&self.profile_fields) } else { heard() };
+        fields.into_iter().flat_map(|fields| fields.followers()).collect()
     }
 
     /// Reports a generation of which a shard has few tokens left, so that the leader begins the

@@ -8,6 +8,7 @@ use super::View;
 use super::groups::may_receive;
 use super::handovers::is_idle;
 use crate::ids::GroupId;
+use crate::room::RoomEstimate;
 use crate::topology::{
     Balancing, Group, Handover, MoveReason, SlotMap, SlotRange, Topology, Transfer,
 };
@@ -40,6 +41,7 @@ impl Share<'_> {
 /// The shares of all groups whose primary is up. Those of leaving groups are zero.
 pub(super) struct Shares<'a> {
     pub next: &'a Topology,
+    estimate: RoomEstimate<'a>,
     /// The shares of the groups that can take part in another hand-over.
     idle: Vec<Share<'a>>,
     /// The owners of the slots that are not pinned.
@@ -53,14 +55,14 @@ pub(super) struct Shares<'a> {
 }
 
 impl<'a> Shares<'a> {
-    pub fn of(view: &View<'_>, next: &'a Topology) -> Self {
-        let homes = next.homes();
+    pub fn of(view: &'a View<'_>, next: &'a Topology) -> Self {
+        let (homes, estimate) = (next.homes(), RoomEstimate::of(next, view.observations));
         let live = || next.groups.iter().filter(|group| view.topology.is_up(group.primary));
         let is_guess = live().any(|group| view.load(group).memory_bytes == 0);
-        let weight = |group| match next.is_leaving(group) {
+        let weight = |group: &Group| match next.is_leaving(group) {
             true => 0,
             false if is_guess => 1,
-            false => u128::from(view.load(group).memory_bytes),
+            false => u128::from(estimate.capacity(group.primary)),
         };
         let owned: u16 = live().map(|group| homes.count(Some(group.id))).sum();
         let slots = u128::from(owned + homes.count(None));
@@ -77,6 +79,7 @@ impl<'a> Shares<'a> {
         next.placement.pins.iter().for_each(|pin| unpinned.to_mut().assign(pin.range, None));
         Self {
             next,
+            estimate,
             unpinned,
             is_guess,
             has_low: all.iter().any(Share::is_low),
@@ -106,6 +109,18 @@ impl<'a> Shares<'a> {
             (false, false) => false,
         };
         if is_useful { source.current.saturating_sub(source.min).min(target.room()) } else { 0 }
+    }
+
+    /// Whether a rolling restart to less memory may have reached the source and not the target. The
+    /// target would then evict what it has received, so the source keeps it while it has room.
+    fn may_shrink_next(&self, view: &View<'_>, source: &Share<'_>, target: &Share<'_>) -> bool {
+        let (from, to, estimate) = (source.group.primary, target.group.primary, self.estimate);
+        let joined = |node| self.next.node(node).map(|member| member.term);
+        let slot_bytes = view.load(source.group).record_bytes / u64::from(source.current.max(1));
+        estimate.capacity(from) < estimate.capacity(to)
+            && joined(from) > joined(to)
+            && estimate.free_bytes(from, from) > 0
+            && estimate.free_bytes(to, from) < slot_bytes * u64::from(self.excess(source, target))
     }
 
     /// Assigns slots without a group to the group that is furthest below its share.
@@ -161,6 +176,7 @@ impl<'a> Shares<'a> {
                 let (from, to) = (source.group.id, target.group.id);
                 if is_better(target, best_rank)
                     && from != to
+                    && (is_leaving || !self.may_shrink_next(view, source, target))
                     && view.observations.may_hand_over(from, to, view.now)
                 {
                     (best, best_rank) = (Some((longest, from, to)), rank(target));

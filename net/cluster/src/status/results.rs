@@ -341,6 +341,9 @@ pub struct DepartureStatus {
     pub is_for_good: bool,
     /// Whether it is the last node and has no memory file, so that the stop loses its records.
     pub loses_records: bool,
+    /// Which node has too little room for the records, so that it evicts.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub evicts: Option<String>,
 }
 
 /// The result of `cluster explain`.

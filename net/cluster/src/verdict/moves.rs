@@ -30,6 +30,13 @@ impl ClusterProblem {
         let MoveDifference { source, slots, records, failures, .. } = *difference;
         let [from, to] =
             [source, target].map(|id| topology.node(id).map_or("a former node", |it| &it.address));
+        if difference.lacks_room {
+            let text = format!(
+                "the move of slots {slots} from {from} to {to} was cancelled, because {to} has no \
+                 room: it has evicted or refused {records} records"
+            );
+            return Self::new(Degraded, "move_lacks_room", text, difference.advice());
+        }
         let text = format!(
             "the move of slots {slots} from {from} to {to} was cancelled, because the copy \
              differed in at least {records} of its records (try {failures} of {})",

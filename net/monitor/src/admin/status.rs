@@ -208,6 +208,15 @@ pub struct SendingStatus {
     pub lag_records: Option<u64>,
     /// Bytes of records on the wire.
     pub sent_bytes: u64,
+    /// The estimated share of the shard's hits that a replica would keep in a failover.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub hits_kept_percent: Option<u64>,
+    /// Whether it is a replica of 0.4.0 or older, which evicts without knowing the reads.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub evicts_alone: bool,
+    /// If the writes are too fast for its copy: their bytes per second, and those of all its links.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub outrun: Option<[u64; 2]>,
 }
 
 /// A link to a replica or peer.

@@ -129,7 +129,9 @@ pub(super) fn execute(
         ClusterHot {} => encode(cluster::hot(member()?, &|limit| context.hot(limit))?),
         ClusterRecover {} => encode(cluster::recover(member()?, sink)?),
         ClusterRepair {} => encode(cluster::repair(member()?, sink)?),
-        ClusterLeave { stateful_set } => encode(cluster::leave(member()?, sink, stateful_set)?),
+        ClusterLeave { stateful_set, evict } => {
+            encode(cluster::leave(member()?, sink, stateful_set, evict)?)
+        }
         ClusterStop { force } => encode(cluster::stop(member()?, sink, force)?),
         AwaitSave {} => encode(cluster::await_save(member()?.cluster, sink)?),
     })

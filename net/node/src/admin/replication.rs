@@ -166,8 +166,12 @@ impl ReplicationCommands {
         let histories = replication.histories().clone();
         let at = self.local.shared.began.elapsed();
         let now = self.local.shared.clock.now();
-        let links =
-            replication.links.all().iter().map(|entry| describe_link(entry, at, now)).collect();
+        let links = replication
+            .links
+            .all()
+            .iter()
+            .map(|entry| describe_link(entry, replication, at, now))
+            .collect();
         let state = self.state();
         let positions: Vec<Version> = state.offsets.iter().map(|offset| offset.position).collect();
         let followed = (state.history != HistoryId::NONE).then(|| state.history.to_string());
@@ -398,7 +402,12 @@ fn age_millis(position: Version, now: Now) -> Option<u64> {
     (written > Version::ZERO.unix_millis()).then(|| now.unix_millis.saturating_sub(written))
 }
 
-fn describe_link(entry: &LinkInfo, at: Duration, now: Now) -> LinkStatus {
+fn describe_link(
+    entry: &LinkInfo,
+    replication: &Replication,
+    at: Duration,
+    now: Now,
+) -> LinkStatus {
     let sending = |address: &str, shard, counters: &SenderCounters| SendingStatus {
         address: address.to_owned(),
         shard,
@@ -407,12 +416,16 @@ fn describe_link(entry: &LinkInfo, at: Duration, now: Now) -> LinkStatus {
         lag_ms: counters.lag_millis(at),
         lag_records: counters.lag_records(),
         sent_bytes: counters.sent_bytes.value(),
+        hits_kept_percent: counters.hits_percent(),
+        evicts_alone: counters.evicts_alone.load(Ordering::Relaxed),
+        outrun: None,
     };
     match entry {
         LinkInfo::Sender { node, address, shard, counters } => {
+            let outrun = replication.slow_links.all(at).get(node).map(|it| [it.writes, it.link]);
             LinkStatus::Replica(ReplicaLinkStatus {
                 node: format!("{node:032x}"),
-                sending: sending(address, *shard, counters),
+                sending: SendingStatus { outrun, ..sending(address, *shard, counters) },
                 lag_bytes: counters.unacknowledged_bytes.load(Ordering::Relaxed),
                 round_trip_us: counters.round_trip_us.load(Ordering::Relaxed),
                 record_bytes: counters.record_bytes.value(),

@@ -1,17 +1,22 @@
 //! Measures the load of this node and of its busiest slots, for the leader and for operators.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use ringcache_cluster::limits::HOT_SLOTS_MAX;
-use ringcache_cluster::{NodeLoad, RequestRate, timing};
+use ringcache_cluster::{FollowerReport, NodeId, NodeLoad, RequestRate, TierReport, timing};
 use ringcache_engine::{Slot, SlotSet};
 use ringcache_protocol::sampler::Volume;
+use ringcache_replication::state::LinkInfo;
 use ringcache_uring::sys;
 
 use super::moves::MoveContext;
 
+/// A replica that would keep less of the hits is reported.
+const WARM_PERCENT: u64 = 97;
 /// How often the load is reported.
 const REPORT_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -20,6 +25,7 @@ pub(super) fn report_load(context: &MoveContext) {
     let MoveContext { cluster, host, tasks, .. } = context;
     let (mut meter, mut cpu_percent) = (SlotMeter::default(), 0);
     let (mut began, mut cpu_before) = (Instant::now(), cpu_time());
+    let mut tiers = TierReport::default();
     loop {
         let window = began.elapsed();
         if window >= timing::LOAD_WINDOW {
@@ -34,11 +40,43 @@ pub(super) fn report_load(context: &MoveContext) {
         let load =
             NodeLoad { rate: meter.sustained.total, cpu_percent, record_bytes, memory_bytes };
         let hot = meter.sustained.hot.clone();
-        if cluster.call(move |node, _| node.report_load(load, &hot)).is_err() {
+        let ((flash_bytes, short_bytes), followers) =
+            (host.flash_and_short_bytes(), followers_behind(context));
+        tiers.flash_bytes = flash_bytes;
+        // A few records say little about those that will fill the node.
+        let counted = record_bytes.max(memory_bytes.saturating_sub(tiers.flash_bytes) / 16);
+        tiers.note_short(1000 * short_bytes / counted.max(1));
+        let reported = cluster.call(move |node, _| {
+            node.report_load(load, &hot);
+            node.report_room(tiers, &followers);
+        });
+        if reported.is_err() {
             return;
         }
         thread::sleep(cluster.pace(REPORT_INTERVAL));
     }
+}
+
+/// The followers that cannot keep up, or that would lose hits in a failover.
+fn followers_behind(context: &MoveContext) -> Vec<(NodeId, FollowerReport)> {
+    let (mut reports, mut hits) = (BTreeMap::new(), BTreeMap::<u128, Vec<u64>>::new());
+    for link in context.replication.links.all() {
+        let LinkInfo::Sender { node, counters, .. } = link else { continue };
+        hits.entry(node).or_default().extend(counters.hits_percent());
+        if counters.evicts_alone.load(Ordering::Relaxed) && context.host.lost_records() > 0 {
+            reports.insert(node, FollowerReport::EvictsAlone);
+        }
+    }
+    for (node, shards) in hits {
+        let mean = shards.iter().sum::<u64>().checked_div(shards.len() as u64);
+        reports.extend(
+            mean.filter(|it| *it < WARM_PERCENT).map(|it| (node, FollowerReport::Cold(it))),
+        );
+    }
+    for (node, rates) in context.replication.slow_links.all(context.began.elapsed()) {
+        reports.insert(node, FollowerReport::Slow { writes: rates.writes, link: rates.link });
+    }
+    reports.into_iter().map(|(node, report)| (NodeId(node as u64), report)).collect()
 }
 
 fn cpu_time() -> Duration {

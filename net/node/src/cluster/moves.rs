@@ -66,6 +66,9 @@ pub trait MoveHost: Send + Sync {
     /// The memory that this node can use, and the size of its flash tier.
     fn memory_bytes(&self) -> u64;
 
+    /// The size of the flash tier, and the bytes of the records that are too short for it.
+    fn flash_and_short_bytes(&self) -> (u64, u64);
+
     /// The sampled requests of each slot since the node started.
     fn slot_volumes(&self) -> Vec<Volume>;
 

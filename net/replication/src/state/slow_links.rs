@@ -30,14 +30,16 @@ impl SlowLinks {
         links.insert(link, (rates, at));
     }
 
-    /// The rates of a follower, if its links are too slow.
-    pub fn of(&self, node: u128, at: Duration) -> Option<LinkRates> {
-        let mut sum = LinkRates::default();
-        for (_, (rates, measured)) in lock(&self.0).range((node, 0)..=(node, u16::MAX)) {
+    /// The followers whose links are too slow, with the sums of their rates.
+    pub fn all(&self, at: Duration) -> BTreeMap<u128, LinkRates> {
+        let mut sums = BTreeMap::<u128, LinkRates>::new();
+        for ((node, _), (rates, measured)) in lock(&self.0).iter() {
             if at < *measured + SHOWN_TIME {
-                sum = LinkRates { writes: sum.writes + rates.writes, link: sum.link + rates.link };
+                let sum = sums.entry(*node).or_default();
+                (sum.writes, sum.link) = (sum.writes + rates.writes, sum.link + rates.link);
             }
         }
-        (sum.writes > sum.link).then_some(sum)
+        sums.retain(|_, sum| sum.writes > sum.link);
+        sums
     }
 }

@@ -6,7 +6,7 @@
 use std::time::{Duration, Instant};
 
 use ringcache_cluster::limits::SLOTS;
-use ringcache_cluster::move_plan::{MovePlan, MovePreview, bytes_of};
+use ringcache_cluster::move_plan::{MovePlan, MovePreview, admit, bytes_of};
 use ringcache_cluster::status::ClusterStatus;
 use ringcache_cluster::verdict::{ClusterProblem, ClusterVerdict};
 use ringcache_cluster::{
@@ -125,9 +125,33 @@ pub fn drain(
     let options = MoveOptions { evict: options.evict || cancel, ..options };
     let ordered = commit(context, sink, &[command], options)?;
     if !cancel {
-        await_moves(cluster, sink, |topology| remaining_on(node, &ordered, topology))?;
+        let moved = await_moves(cluster, sink, |topology| remaining_on(node, &ordered, topology));
+        end_drain_without_room(context, sink, node)?;
+        moved?;
     }
     show(context).map(MoveResult::Done)
+}
+
+/// Cancels the drain of a node, and fails, if a target has found that it has no room.
+pub(super) fn end_drain_without_room(
+    context: ClusterContext<'_>,
+    sink: &mut ProgressSink<'_>,
+    node: NodeId,
+) -> Result<(), AdminError> {
+    let (topology, _) = snapshot(context.cluster)?;
+    let mut refusals = context.cluster.call(|node, _| node.move_differences())?.into_iter();
+    let refusal = refusals.find(|(_, it)| it.lacks_room && it.source == node);
+    let Some((target, refusal)) = refusal.filter(|_| topology.is_drained(node)) else {
+        return Ok(());
+    };
+    change(context, sink, |wanted, heard| {
+        Ok(PlacementCommand::CancelDrain(node).apply(wanted, heard)?)
+    })?;
+    let text = ClusterProblem::of_difference(&topology, target, &refusal).text;
+    Err(AdminError::new(format!(
+        "{text}. The drain is cancelled: add a node or memory first. Nodes without -M make room \
+         with --evict"
+    )))
 }
 
 /// `ordered` is the topology in which the drain has begun.
@@ -265,12 +289,7 @@ fn commit(
     change(context, sink, |wanted, observations| {
         let before = wanted.placement.clone();
         apply(commands, options.move_rate, wanted, observations)?;
-        if options.evict || wanted.placement == before {
-            return Ok(());
-        }
-        MovePlan::of(wanted, observations)
-            .shortage()
-            .map_or(Ok(()), |reason| Err(AdminError::new(reason)))
+        admit(&before, wanted, observations, options.evict).map_err(AdminError::new)
     })
 }
 

@@ -62,19 +62,22 @@ pub(in crate::cluster) fn import(context: &MoveContext) -> Result<(), ClusterSto
 
 /// Logs and counts the end of an attempt.
 fn note_end(end: ImportEnd, context: &MoveContext) {
-    let ImportEnd { slots, time, result, is_validated, difference } = end;
+    let ImportEnd { slots, time, result, is_validated, difference, evicted } = end;
     let (first, last, seconds) = (slots.first, slots.end() - 1, time.as_secs_f64());
     let counters = &context.replication.comparisons;
     match (result, difference) {
         (Ok(bytes), _) => {
             counters.equal.fetch_add((is_validated == Some(true)).into(), Ordering::Relaxed);
             tracing::info!(first, last, bytes, seconds, "slots received");
+            if evicted > 0 {
+                tracing::warn!(first, last, evicted, "records were evicted during the move");
+            }
             if is_validated == Some(false) {
                 tracing::warn!(first, last, "these slots were not compared with their source");
             }
         }
         (Err(error), Some(difference)) => {
-            counters.different.fetch_add(1, Ordering::Relaxed);
+            counters.different.fetch_add((!difference.lacks_room).into(), Ordering::Relaxed);
             let advice = difference.advice();
             tracing::error!(first, last, "a move is cancelled: {error}. Advice: {advice}");
         }

@@ -134,6 +134,7 @@ impl<'a> Source<'a> {
             positions: positions(import.positions()),
             received_bytes: import.received_bytes(),
             lost_records: import.lost_records(),
+            evicted_records: self.context.host.lost_records() - self.lost_before,
             has_gap: import.has_gap(),
         })
     }

@@ -159,6 +159,8 @@ struct Follower<'s> {
     host: &'s str,
     /// Of the slowest link. `None` until each link is established and has ended its full copy.
     lag_millis: Option<u64>,
+    /// What a failover would lose, or why its copy cannot end.
+    remark: Option<String>,
 }
 
 impl<'s> Follower<'s> {
@@ -167,14 +169,15 @@ impl<'s> Follower<'s> {
         status: &'s NodeStatus,
         select: impl Fn(&'s LinkStatus) -> Option<(&'s str, &'s SendingStatus)>,
     ) -> Vec<Self> {
-        let mut nodes = BTreeMap::<_, Vec<Option<u64>>>::new();
+        let mut nodes = BTreeMap::<_, Vec<&SendingStatus>>::new();
         for (node, link) in status.replication.iter().flat_map(|it| &it.links).filter_map(select) {
-            let lag = link.lag_ms.filter(|_| link.following);
-            nodes.entry((host(&link.address), node)).or_default().push(lag);
+            nodes.entry((host(&link.address), node)).or_default().push(link);
         }
-        let follower = |((host, _), lags): (_, Vec<Option<u64>>)| {
+        let follower = |((host, _), links): (_, Vec<&SendingStatus>)| {
+            let lags: Vec<_> = links.iter().map(|it| it.lag_ms.filter(|_| it.following)).collect();
             let is_complete = lags.len() >= status.workers.into() && !lags.contains(&None);
-            Self { host, lag_millis: lags.into_iter().flatten().max().filter(|_| is_complete) }
+            let lag_millis = lags.into_iter().flatten().max().filter(|_| is_complete);
+            Self { host, lag_millis, remark: remark(&links, status) }
         };
         nodes.into_iter().map(follower).collect()
     }
@@ -185,6 +188,20 @@ impl<'s> Follower<'s> {
             Some(0) => "up to date".to_owned(),
             Some(lag) => format!("{} behind", units::duration(lag as f64 / 1000.0)),
         };
-        format!("on {}, {state}", self.host)
+        let remark = self.remark.as_ref().map(|remark| format!(", {remark}")).unwrap_or_default();
+        format!("on {}, {state}{remark}", self.host)
     }
+}
+
+fn remark(links: &[&SendingStatus], status: &NodeStatus) -> Option<String> {
+    if let Some(rates) = links.iter().find_map(|link| link.outrun) {
+        let [writes, link] = rates.map(|bytes| bytes as f64 / 1e6);
+        return Some(format!("but clients write {writes:.1} MB/s and it receives {link:.1} MB/s"));
+    }
+    if status.evictions > 0 && links.iter().any(|link| link.evicts_alone) {
+        return Some("but it runs 0.4.0 or older, and lacks the most read records".to_owned());
+    }
+    let percents = links.iter().filter_map(|link| link.hits_kept_percent);
+    let mean = percents.clone().sum::<u64>().checked_div(percents.count() as u64)?;
+    (mean < 100).then(|| format!("would keep about {mean} % of the hits"))
 }

@@ -25,6 +25,9 @@ pub struct LeaveArgs {
     /// In a pod: ask Kubernetes for the size of this StatefulSet, and drain the pods beyond it
     #[arg(long, value_name = "NAME")]
     stateful_set: Option<String>,
+    /// Continue even if a node must evict records to make room; implied by --stateful-set
+    #[arg(long)]
+    evict: bool,
 }
 
 impl LeaveArgs {
@@ -32,15 +35,18 @@ impl LeaveArgs {
     pub fn run(&self, node: &mut NodeConnection, printer: &Printer) -> Result<(), RequestError> {
         let mut set = self.stateful_set.as_deref().map(StatefulSet::of_this_pod).transpose()?;
         let shortest = if set.is_some() { ENDPOINT_TIME } else { Duration::ZERO };
-        let (began, mut calm_since) = (Instant::now(), None);
+        let (began, mut calm_since, mut evicts) = (Instant::now(), None, None);
         loop {
             let size = set.as_mut().map(StatefulSet::size).transpose()?;
             let status = match size {
                 Some(Err(reason)) => {
                     DepartureStatus { waits_for: Some(reason), ..Default::default() }
                 }
-                size => ask(node, self.stateful_set.clone().zip(size.and_then(Result::ok)))?,
+                size => {
+                    ask(node, self.stateful_set.clone().zip(size.and_then(Result::ok)), self.evict)?
+                }
             };
+            evicts = evicts.or(status.evicts.clone());
             match &status.waits_for {
                 Some(reason) if began.elapsed().as_secs() >= self.timeout.into() => {
                     let text = format!("still waiting after {} s: {reason}", self.timeout);
@@ -60,7 +66,10 @@ impl LeaveArgs {
                     return Err(RequestError::Failed(text.to_owned()));
                 }
                 None => {
-                    let text = "The node may be stopped.\n".to_owned();
+                    let loss =
+                        evicts.as_ref().map(|excess| format!("Records were evicted: {excess}.\n"));
+                    let text = loss.unwrap_or_default() + "The node may be stopped.\n";
+                    let status = DepartureStatus { evicts, ..status };
                     printer.text_or_result(Some(text), &serde_json::to_value(&status)?);
                     return Ok(());
                 }
@@ -73,7 +82,9 @@ impl LeaveArgs {
 fn ask(
     node: &mut NodeConnection,
     stateful_set: Option<(String, u16)>,
+    evict: bool,
 ) -> Result<DepartureStatus, RequestError> {
-    let result = node.execute(&AdminRequest::ClusterLeave { stateful_set }, &Printer::new(true))?;
+    let result =
+        node.execute(&AdminRequest::ClusterLeave { stateful_set, evict }, &Printer::new(true))?;
     Ok(DepartureStatus::deserialize(result)?)
 }

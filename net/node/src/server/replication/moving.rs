@@ -88,6 +88,11 @@ impl MoveHost for ThreadContext {
             + engine.flash_stats().unwrap_or_default().capacity_bytes
     }
 
+    fn flash_and_short_bytes(&self) -> (u64, u64) {
+        let engine = &self.shared.engine;
+        (engine.flash_stats().unwrap_or_default().capacity_bytes, engine.short_record_bytes())
+    }
+
     fn slot_volumes(&self) -> Vec<Volume> {
         self.shared.traffic.slots.totals().collect()
     }

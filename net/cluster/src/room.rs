@@ -1,0 +1,65 @@
+//! How many bytes of records a group can hold, and which moves may evict (section 7 of
+//! docs/internals/cluster.md). Estimates only plan a move. Its target counts what it really evicts.
+
+use crate::heartbeat::NodeLoad;
+use crate::ids::NodeId;
+use crate::observations::Observations;
+use crate::topology::{MoveReason, Topology, Transfer};
+
+/// A node may have to evict when its records exceed this percentage of its capacity. The index and
+/// overwritten records need the rest.
+const FULL_PERCENT: u64 = 85;
+/// Below this percentage, a node does not evict even if its records are tiny.
+const ROOMY_PERCENT: u64 = 60;
+
+/// The estimate of room that the planner and all commands use.
+#[derive(Clone, Copy)]
+pub(crate) struct RoomEstimate<'a> {
+    observations: &'a Observations,
+    /// The thousandths of the cluster's bytes that cannot move to flash. All slots have the same mix
+    /// of records, so this also holds for a node that has none yet.
+    short_permille: u64,
+}
+
+impl<'a> RoomEstimate<'a> {
+    pub(crate) fn of(topology: &Topology, observations: &'a Observations) -> Self {
+        let heard = topology.groups.iter().filter_map(|it| observations.heartbeat(it.primary));
+        let short_permille = heard.map(|it| it.fields.tiers().short_permille).max().unwrap_or(0);
+        Self { observations, short_permille }
+    }
+
+    fn load(self, node: NodeId) -> NodeLoad {
+        self.observations.activity(node).load
+    }
+
+    /// The memory of a node, and as much of its flash as the records can use. 0: it is unknown.
+    pub(crate) fn capacity(self, node: NodeId) -> u64 {
+        let all = self.load(node).memory_bytes;
+        let flash = self.observations.heartbeat(node).map_or(0, |it| it.fields.tiers().flash_bytes);
+        let memory = all.saturating_sub(flash);
+        memory.saturating_mul(1000).checked_div(self.short_permille).map_or(all, |it| it.min(all))
+    }
+
+    /// The bytes that `node` could receive without an eviction if it had the capacity of `like`.
+    pub(crate) fn free_bytes(self, node: NodeId, like: NodeId) -> u64 {
+        (self.capacity(like) / 100 * FULL_PERCENT).saturating_sub(self.load(node).record_bytes)
+    }
+
+    /// Whether a primary surely keeps all of its records if none of them moves.
+    pub(crate) fn is_roomy(self, node: NodeId) -> bool {
+        self.load(node).record_bytes < self.capacity(node) / 100 * ROOMY_PERCENT
+    }
+
+    /// Whether the target of a transfer may evict for it. An operator's command needs `--evict`.
+    /// Balancing may evict if the source does, because the cluster then holds no less than before.
+    pub(crate) fn may_evict(self, topology: &Topology, transfer: &Transfer) -> bool {
+        let Transfer::Slots { range, source: Some(source), reason, .. } = *transfer else {
+            return true;
+        };
+        let is_manual = topology.placement.pin_of(range.first).is_some_and(|pin| pin.is_manual);
+        if reason == MoveReason::Drain || is_manual {
+            return !topology.settings.fields.forbids_evictions();
+        }
+        topology.group(source).is_none_or(|source| !self.is_roomy(source.primary))
+    }
+}
