@@ -3,6 +3,7 @@
 //!
 //! ```text
 //! cluster -> failover, start, false_failovers, forward   rows that measure times and costs
+//!    |----> warmth                                       hits of a full cache around each event
 //!    |----> moves -> timed_clients                       waits and guarantees while slots move
 //!    |----> growth, move_speed -> probes, slot_pairs     hit ratio and speed, also of Valkey
 //!    |----> lost, histories                              rows that check guarantees
@@ -39,6 +40,7 @@ mod slot_pairs;
 mod start;
 mod timed_clients;
 pub mod upgrade;
+mod warmth;
 mod zero_copy;
 mod zone;
 
@@ -142,7 +144,7 @@ pub struct ClusterSetup {
 /// Runs the command; exit code 1 if the cluster has violated a guarantee.
 pub fn run(args: &ClusterArgs) -> Result<(), BenchError> {
     let tables = if args.moves && args.rows.is_empty() {
-        &[lost::ROWS, histories::ROWS]
+        &[warmth::ROWS, lost::ROWS, histories::ROWS]
     } else {
         ROW_TABLES
     };

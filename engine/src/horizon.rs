@@ -15,11 +15,12 @@ pub(crate) const HORIZON_TICKS: u8 = 16;
 const _: () = assert!(3 * HORIZON_TICKS as u64 == TICKS_PER_TURNOVER + 1);
 const FRACTION_BITS: u32 = 24;
 
-/// The bytes of an overwrite that do not advance the clock. It needs no room, so a busy counter
-/// should not shorten the life of other records. An eighth counts, or all would have the same age.
+/// The bytes by which an overwrite advances the clock. It needs room only for its `growth`, so a
+/// busy counter should not shorten the life of other records. An eighth counts in any case, or all
+/// records would have the same age.
 #[inline]
-pub(crate) fn overwrite_discount(old_bytes: u64, new_bytes: u64) -> u64 {
-    old_bytes.min(new_bytes - new_bytes / 8)
+pub(crate) fn overwrite_bytes(bytes: u64, growth: u64) -> u64 {
+    growth.max(bytes / 8)
 }
 
 /// The clock of a node. Every shard advances it, and every hit reads it.

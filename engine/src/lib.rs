@@ -128,7 +128,7 @@ pub use record::{
     head_to_unix_time, record_bytes, records_to_unix_time, tombstone_of,
 };
 pub use shard::{
-    BackupTimes, ClockGap, CorruptionReport, EvictedRecord, Followers, GroupRole, InstallMode,
+    BackupTimes, ClockGap, CorruptionReport, EvictedRecord, FollowerNeeds, GroupRole, InstallMode,
     InstallOutcome, KeyHistory, LostRecord, ReadNote, Receive, RemovalCause, RemovalReason,
     ScrubCursor, ScrubProgress, Shard, SiteOrigin, SlotClear, UsageCursor, UsageNotes,
 };

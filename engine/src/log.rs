@@ -201,8 +201,8 @@ impl LogCursor {
         is_behind
     }
 
-    /// Returns the record of a key again, after the new writes. The result is its length, or zero if
-    /// it is not in memory.
+    /// Returns the record of a key again, after the new writes. The result is its length, or zero
+    /// if it is not in memory.
     pub fn repeat(&mut self, shard: &Shard, hash: KeyHash) -> usize {
         let Some(place) = shard.owner.records.find_hash(&shard.shared, hash) else { return 0 };
         self.stragglers.wanted.push(hash);

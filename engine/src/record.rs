@@ -269,9 +269,7 @@ impl<'a> RecordView<'a> {
     /// be lost, which is harmless.
     #[inline]
     pub(crate) fn mark_access(self, stamp: u32, now: Seconds) {
-        let before = self.access();
-        let latest = accessed(before, stamp, now);
-        if latest != before {
+        if let Some(latest) = accessed(self.access(), stamp, now) {
             self.store32(ACCESS_AT, latest);
         }
     }

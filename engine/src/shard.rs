@@ -65,7 +65,7 @@ pub(crate) use clears::LogEnd;
 pub use clears::SlotClear;
 pub use damage::{CorruptionReport, LostRecord};
 pub(crate) use flash::ShardFlash;
-pub use followers::{Followers, GroupRole};
+pub use followers::{FollowerNeeds, GroupRole};
 pub use install::{BackupTimes, ClockGap, InstallMode, InstallOutcome};
 pub(crate) use load::SavedClock;
 pub(crate) use price::{Prices, Worth};
@@ -195,6 +195,11 @@ impl Shard {
     /// Number of shards in the node.
     pub fn shards(&self) -> u16 {
         self.shared.options.shards
+    }
+
+    /// The same as [`Engine::memory_limit`](crate::Engine::memory_limit).
+    pub fn memory_limit(&self) -> u64 {
+        self.shared.pool.configured()
     }
 
     /// Executes one write. The key must be 1 to 250 bytes long, except for a flush.

@@ -24,6 +24,8 @@ use crate::turn::Turns;
 /// A replica may need `1 / MARGIN_SHARE` more memory than its primary for the same records. That
 /// exceeds what cleaning and compaction leave unused.
 const MARGIN_SHARE: u64 = 32;
+/// With evictions a smaller margin suffices, because a replica that exceeds it loses cold records.
+const EVICTING_MARGIN_SHARE: u64 = 64;
 
 /// Options of [`Engine::open`](crate::Engine::open).
 #[derive(Clone, Debug)]
@@ -215,7 +217,7 @@ impl Shared {
             self.primaries.lock().expect("no thread panics while it holds the lock");
         *primaries += change;
         let has_margin = *primaries > 0 && self.options.evictions;
-        let margin = if has_margin { self.pool.configured() / MARGIN_SHARE } else { 0 };
+        let margin = if has_margin { self.pool.configured() / EVICTING_MARGIN_SHARE } else { 0 };
         self.reserve_bytes.store(self.low_bytes + margin, Ordering::Relaxed);
     }
 
@@ -257,8 +259,8 @@ impl Shared {
         is_saturated(shard) && self.shards.iter().any(can_evict)
     }
 
-    /// The clocks for a record that keeps its age when it is copied. One on flash is old: it is read
-    /// with the tick 0.
+    /// The clocks for a record that keeps its age when it is copied. One on flash is old: it is
+    /// read with the tick 0.
     #[inline]
     pub(crate) fn clocks_for(&self, view: RecordView<'_>, now: Now) -> ExportClocks {
         let tick = if view.is_in(&self.arena) { self.clock.tick() } else { AGE_MAX.into() };

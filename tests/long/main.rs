@@ -16,6 +16,8 @@ mod failovers;
 mod flash;
 /// Forwarded commands when nodes fail: their order, their errors and their CAS uniques.
 mod forwarding;
+/// Failovers, copies and moves in a cache that has long been full.
+mod full_cache;
 /// The recipes of the README and the guides.
 mod guides;
 /// `ringctl lock` and `ringctl locks`, and locks in statistics and metrics.

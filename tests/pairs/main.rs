@@ -3,7 +3,7 @@
 //!
 //! - no wrong or old value,
 //! - no loss that the setup does not allow,
-//! - that the nodes heal,
+//! - that the nodes heal, and that a full cache keeps its hits,
 //! - and that clients get no errors once the nodes call themselves healthy.
 
 mod deployment;
@@ -13,6 +13,7 @@ use std::panic::catch_unwind;
 use std::sync::Mutex;
 use std::time::Duration;
 
+use ringcache_test_support::application::Application;
 use ringcache_test_support::error::or_panic;
 use ringcache_test_support::process::Signal;
 use ringcache_test_support::server::{built, skip};
@@ -33,6 +34,8 @@ struct Run {
     plan: WriterPlan,
     /// The number of changes between two steps.
     changes: u64,
+    /// Keeps an evicting cache full.
+    application: Application,
 }
 
 impl Run {
@@ -63,9 +66,16 @@ impl Run {
             may_miss: (memory, event) == (Memory::Flash, Event::Pause),
             ..WriterPlan::busy(2, seed)
         };
+        let mut application = Application::new(
+            (groups * small_memory_mib(values)) << 20,
+            &[mean_bytes.max(2000) as usize],
+        );
+        if memory == Memory::Evicting {
+            application.run(deployment.serving(), 10.0);
+        }
         let writers = Writers::start(plan, deployment.targets());
         writers.await_changes(writers.keys().len() as u64 + changes);
-        Run { setup, deployment, writers, plan, changes }.disturb_and_check();
+        Run { setup, deployment, writers, plan, changes, application }.disturb_and_check();
     }
 
     fn disturb_and_check(mut self) {
@@ -103,9 +113,26 @@ impl Run {
             self.writers.assert_intact(self.deployment.serving()).1.failed() == 0
         });
         assert!(is_served, "clients get errors although the nodes are healthy");
+        self.check_warmth();
         for node in &mut self.deployment.nodes.nodes {
             assert!(node.is_running() && node.panic().is_none(), "{}", node.log());
         }
+    }
+
+    /// Repeats a stop of the primary without the writers, and compares the hits of a full cache.
+    fn check_warmth(&mut self) {
+        let Setup(_, memory, _, _, event) = self.setup;
+        let is_stop = matches!(event, Event::Kill | Event::Terminate | Event::Restart);
+        if memory != Memory::Evicting || !is_stop || !self.deployment.is_semi_sync() {
+            return;
+        }
+        self.application.run(self.deployment.serving(), 2.0);
+        self.hold();
+        let (before, victim) =
+            (self.application.hits(self.deployment.serving()), self.deployment.victim());
+        self.disturb(victim);
+        self.deployment.heal(victim);
+        await_value(|| self.application.hits(self.deployment.serving()), |it| *it >= 0.97 * before);
     }
 
     /// Returns false if a restore has said that it left records out.
@@ -199,6 +226,7 @@ short_round! {
     a_replica_that_lags_after_a_burst_takes_over: Etcd Roomy Expiring SlowLink Kill;
     a_replica_that_the_log_has_lost_takes_over: Voters Flash Medium SlowLink Kill;
     a_backup_of_flash_fits_into_an_equal_node: Single Flash Large Uring Restore;
+    a_full_cluster_stays_warm: Voters Evicting Small Uring Kill;
     a_full_peer_that_only_receives_has_no_lag: Peers Evicting Medium Uring Flush;
     a_full_cluster_without_evictions_fails_over: Voters Refusing Expiring Uring Kill;
     a_paused_disk_loses_no_record: Voters Flash Medium Uring Pause;

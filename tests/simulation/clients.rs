@@ -66,6 +66,13 @@ impl World {
 
     /// Executes one random write on the primary.
     pub fn write(&mut self) {
+        // Each write comes with a read of a popular key on one of the nodes.
+        let (node, rank) =
+            (&self.nodes[self.issued.len() % self.nodes.len()], self.issued.len() % 23);
+        node.read(
+            format!("key:{}", rank * rank / 8).as_bytes(),
+            node.moment(self.wall(), self.at).now,
+        );
         self.write_to(self.primary);
     }
 

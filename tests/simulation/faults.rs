@@ -271,7 +271,7 @@ impl World {
 
     /// Promotes the most advanced replica. With `comes_back`, the former primary is only paused.
     /// Otherwise, it loses its memory.
-    fn fail_over(&mut self, comes_back: bool) -> bool {
+    pub fn fail_over(&mut self, comes_back: bool) -> bool {
         let former = self.primary;
         if comes_back && self.random.one_in(2) {
             return self.replace_too_early();

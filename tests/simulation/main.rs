@@ -18,6 +18,7 @@ mod clients;
 mod cluster_rules;
 mod event_counts;
 mod faults;
+mod full_cache;
 mod log;
 mod memory;
 mod network;

@@ -375,6 +375,13 @@ impl Node {
         outcome
     }
 
+    /// Reads a key as a client does. Returns whether it was a hit.
+    pub fn read(&self, key: &[u8], now: Now) -> bool {
+        let Lookup::Hit(record) = self.reader.get(KeyHash::of(key), key, now) else { return false };
+        record.mark_access(now.seconds);
+        true
+    }
+
     pub fn get(&self, key: &[u8], now: Now) -> Option<VisibleRecord> {
         match self.reader.get(KeyHash::of(key), key, now) {
             Lookup::Hit(record) => Some(VisibleRecord {

@@ -81,7 +81,7 @@ pub fn run(seed: u64, event_log: Option<&mut Vec<String>>) -> Report {
 }
 
 impl World {
-    fn new(seed: u64, logs_events: bool) -> Self {
+    pub fn new(seed: u64, logs_events: bool) -> Self {
         let mut random = Random(seed.wrapping_mul(0x2545_f491_4f6c_dd1d) ^ 0x5eed);
         let upgrades = seed.is_multiple_of(4).then_some(Random(seed ^ 0xcafe));
         let count = 2 + random.below(3) as usize;

@@ -38,6 +38,8 @@ struct Phase {
     is_aside: bool,
     /// Value lengths are log-normal instead of equal.
     is_mixed: bool,
+    /// The values of new records and of the hot set, in multiples of the mean length.
+    sizes: [u32; 2],
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,6 +62,7 @@ const ONCE: Phase = Phase {
     has_ttls: false,
     is_aside: false,
     is_mixed: false,
+    sizes: [1, 1],
 };
 const HOT: Phase = Phase { hot: 20, hot_gets: 4, ..ONCE };
 
@@ -89,6 +92,29 @@ pub const PATTERNS: &[Pattern] = &[
     Pattern {
         name: "sessions-ttl",
         phases: &[Phase { delay: 20, after_read: AfterRead::Refresh, has_ttls: true, ..HOT }],
+    },
+    Pattern {
+        name: "large-sessions",
+        phases: &[Phase {
+            length: 60,
+            delay: 1,
+            after_read: AfterRead::Refresh,
+            sizes: [4, 1],
+            hot: 300,
+            hot_gets: 20,
+            ..ONCE
+        }],
+    },
+    Pattern {
+        name: "large-pages",
+        phases: &[Phase { hot: 1, hot_gets: 1, sizes: [1, 50], ..ONCE }],
+    },
+    Pattern {
+        name: "warming",
+        phases: &[
+            Phase { length: 150, hot: 300, hot_gets: 4, ..ONCE },
+            Phase { length: 50, delay: 25, ..ONCE },
+        ],
     },
     Pattern { name: "jobs", phases: &[Phase { delay: 70, after_read: AfterRead::Delete, ..HOT }] },
     Pattern {
@@ -186,9 +212,10 @@ impl Sequence {
     }
 
     fn push(&mut self, phase: &Phase, action: TraceAction, key: u32) {
+        let mean_bytes = self.value_bytes * phase.sizes[usize::from(key < HOT_KEYS_MAX)];
         let factor =
             if phase.is_mixed { (standard_normal(u64::from(key)) - 0.5).exp() } else { 1.0 };
-        let value_bytes = (f64::from(self.value_bytes) * factor).clamp(1.0, 500_000.0) as u32;
+        let value_bytes = (f64::from(mean_bytes) * factor).clamp(1.0, 500_000.0) as u32;
         let ttl_seconds = if phase.has_ttls { TTLS[key as usize % TTLS.len()] } else { 0 };
         self.requests.push(TraceRequest { key, value_bytes, ttl_seconds, action });
     }

@@ -18,7 +18,8 @@ const CREDIT_MASK: u32 = u32::MAX << CREDIT_SHIFT;
 pub(crate) const ACCESS_FETCHED: u32 = 1 << 27;
 /// The record was read, and the other nodes of the group have not been told.
 pub(crate) const ACCESS_UNREPORTED: u32 = 1 << 26;
-pub(crate) const ACCESS_OF_A_HIT: u32 = ACCESS_FETCHED | ACCESS_UNREPORTED;
+/// The word of a record with full credit that was just read, without its times.
+pub(crate) const ACCESS_OF_A_HIT: u32 = ACCESS_FETCHED | ACCESS_UNREPORTED | CREDIT_MASK;
 const TICK_SHIFT: u32 = 18;
 const TICK_MASK: u32 = 0xff << TICK_SHIFT;
 /// The time counts in units of 1,024 seconds, because seconds wrap after 36 hours.
@@ -66,12 +67,12 @@ pub(crate) fn stored_access(now: Seconds) -> u32 {
     CREDIT_OF_A_STORE << CREDIT_SHIFT | now.0 & TIME_MASK
 }
 
-/// The word after an access. `stamp` has the tick and the flags.
+/// The word after an access, unless it stays the same. `stamp` is [`ACCESS_OF_A_HIT`] with a tick.
 #[inline]
-pub(super) fn accessed(before: u32, stamp: u32, now: Seconds) -> u32 {
-    before.saturating_add(CREDIT_OF_AN_ACCESS << CREDIT_SHIFT) & CREDIT_MASK
-        | stamp
-        | now.0 & TIME_MASK
+pub(super) fn accessed(before: u32, stamp: u32, now: Seconds) -> Option<u32> {
+    let hottest = stamp | now.0 & TIME_MASK;
+    let credit = || before.saturating_add(CREDIT_OF_AN_ACCESS << CREDIT_SHIFT) | !CREDIT_MASK;
+    (before != hottest).then(|| hottest & credit())
 }
 
 #[inline]

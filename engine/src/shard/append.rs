@@ -9,7 +9,7 @@ use crate::expiry::ttl_class;
 use crate::hash::KeyHash;
 use crate::heap::HeapKind;
 use crate::home::Home;
-use crate::horizon::overwrite_discount;
+use crate::horizon::overwrite_bytes;
 use crate::index::Place;
 use crate::index::scan::IndexEntry;
 use crate::limits::{GROW_HOMES_PER_INSERT, SLAB_RECORD_BYTES_MAX, TOMBSTONE_PERCENT};
@@ -92,21 +92,14 @@ impl Owner {
         now: Now,
     ) -> Result<Location, Shortage> {
         let (queue, access) = self.initial_queue(shared, hash, draft.access, present);
-        let draft = &Draft { access, ..*draft };
         let location = self.append(shared, draft, queue, now, bytes_max);
         let location = location.ok_or_else(|| shared.shortage(draft.shape().total() as u64))?;
         self.log.changes += 1;
         self.part(shared).counters.total_items.add(1);
-        if let Some(place) =
-            present.filter(|_| draft.age.is_none() && draft.kind == RecordKind::Value)
-        {
-            let replaced = RecordView::at(&shared.arena, place.location).total();
-            self.reclaimer.evictor.census.uncounted +=
-                overwrite_discount(replaced as u64, draft.shape().total() as u64);
-        }
-        RecordView::at(&shared.arena, location)
-            .set_access(self.count_write(shared, hash, draft, access));
         let new = NewRecord::of(draft, location);
+        let replaced = present.map(|place| RecordView::at(&shared.arena, place.location));
+        let access = self.count_write(shared, (hash, draft), replaced, access);
+        RecordView::at(&shared.arena, location).set_access(access);
         match present {
             Some(place) => {
                 let dead = self.records.replace(shared, place, new);
@@ -122,16 +115,25 @@ impl Owner {
     pub(super) fn count_write(
         &mut self,
         shared: &Shared,
-        hash: KeyHash,
-        draft: &Draft<'_>,
+        (hash, draft): (KeyHash, &Draft<'_>),
+        replaced: Option<RecordView<'_>>,
         access: u32,
     ) -> u32 {
-        if draft.kind == RecordKind::Value {
-            self.reclaimer.evictor.census.count(shared, &self.records, hash, draft);
-        }
+        let (shape, census) = (draft.shape(), &mut self.reclaimer.evictor.census);
+        let (bytes, record) = (shape.total() as u64, (hash, draft.version));
         match draft.age {
-            None => with_tick(access, shared.clock.tick()),
-            Some(age) => with_age(access, age.get() - 1, shared.clock.tick()),
+            _ if draft.kind != RecordKind::Value => access,
+            None => {
+                let growth =
+                    |old: RecordView<'_>| (shape.value_len as u64).saturating_sub(old.value_len());
+                let aging = replaced.map_or(bytes, |old| overwrite_bytes(bytes, growth(old)));
+                census.count((shared, &self.records), record, bytes, aging);
+                with_tick(access, shared.clock.tick())
+            }
+            Some(age) => {
+                census.count((shared, &self.records), record, bytes, 0);
+                with_age(access, age.get() - 1, shared.clock.tick())
+            }
         }
     }
 

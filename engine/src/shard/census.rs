@@ -6,7 +6,7 @@
 
 use crate::flash::VALUE_BYTES_MIN;
 use crate::hash::KeyHash;
-use crate::record::{AGE_MAX, Draft, RecordView};
+use crate::record::{AGE_MAX, RecordView};
 use crate::shard::price::Worth;
 use crate::shard::records::Records;
 use crate::shared::Shared;
@@ -40,9 +40,8 @@ pub(super) struct Census {
     /// Bytes until the next sample, and their number after the last one.
     left: i64,
     stride: i64,
-    /// The part of the bytes since then that does not advance the clock, such as copies of old
-    /// records.
-    pub(super) uncounted: u64,
+    /// The part of the bytes since then that advances the clock.
+    aging: u64,
     /// All bytes up to the last sample.
     pub(super) written: u64,
     published: u64,
@@ -54,21 +53,19 @@ pub(super) struct Census {
 }
 
 impl Census {
+    /// Counts a new record of `bytes`, which advances the clock by `aging` bytes.
     #[inline(always)]
     pub(super) fn count(
         &mut self,
-        shared: &Shared,
-        records: &Records,
-        hash: KeyHash,
-        draft: &Draft<'_>,
+        (shared, records): (&Shared, &Records),
+        (hash, version): (KeyHash, Version),
+        bytes: u64,
+        aging: u64,
     ) {
-        let bytes = draft.shape().total();
-        if draft.age.is_some() {
-            self.uncounted += bytes as u64;
-        }
+        self.aging += aging;
         self.left -= bytes as i64;
         if self.left < 0 {
-            self.take_sample(shared, records, hash, draft.version);
+            self.take_sample(shared, records, hash, version);
         }
     }
 
@@ -76,7 +73,7 @@ impl Census {
     fn take_sample(&mut self, shared: &Shared, records: &Records, hash: KeyHash, version: Version) {
         let (written, limit) = ((self.stride - self.left) as u64, shared.pool.limit().max(1));
         self.written += written;
-        shared.clock.advance(written - std::mem::take(&mut self.uncounted), limit);
+        shared.clock.advance(std::mem::take(&mut self.aging), limit);
         self.observe(shared.clock.tick(), records.slabs.next_sequence());
         for _ in 0..CHECKS_PER_SAMPLE.min(self.samples.len()) {
             self.next_checked = (self.next_checked + 1) % self.samples.len();

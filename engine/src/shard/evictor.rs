@@ -20,7 +20,7 @@ use crate::slab::{Queue, Slabs};
 
 /// Walks pass about this many bytes at most for each that they free.
 const WALKED_PER_FREED: u64 = 12;
-/// Slabs that are walked in vain before the census is asked.
+/// Slabs that are walked without gain before the census is asked.
 const WASTED_SLABS_MAX: u64 = 8;
 /// Rounds over all records that free nothing before the census is overruled.
 const STALLED_ROUNDS_MAX: u64 = 4;
@@ -126,7 +126,8 @@ pub(super) struct Evictor {
     cutoff: Worth,
     /// The tick in which the cutoff was raised, and the bytes that were freed since.
     raised: (u32, u64),
-    /// By queue: the bytes that walks have passed in vain, beyond the usual [`WALKED_PER_FREED`].
+    /// By queue: the bytes that walks have passed without gain, beyond the usual
+    /// [`WALKED_PER_FREED`].
     wasted: [u64; 2],
     /// The bytes that walks have passed since they last freed any.
     stalled: u64,
@@ -138,15 +139,14 @@ impl Evictor {
         let (part, tick) = (records.part(shared), shared.clock.tick());
         self.census.observe(tick, records.slabs.next_sequence());
         if self.cutoff != Worth::NONE
-            && (self.raised.0 != tick || self.raised.1 > shared.share_bytes() / TICKS_PER_TURNOVER)
+            && (self.raised.0 != tick
+                || self.raised.1
+                    > (shared.share_bytes() / TICKS_PER_TURNOVER).max(shared.slab_bytes))
         {
             self.set_cutoff(shared, part, self.estimate(shared, records));
         }
         let mut queue = self.next_queue(shared, records);
-        // If that queue is empty, the other one is walked although it is exhausted.
-        if self.is_exhausted(shared, queue)
-            || self.wasted.iter().sum::<u64>() > 3 * WASTED_SLABS_MAX * shared.slab_bytes
-        {
+        if self.is_exhausted(shared, queue) || self.is_stalled(records) {
             queue = self.review(shared, records);
         }
         if self.defers(shared, part) {
@@ -183,6 +183,11 @@ impl Evictor {
         }
     }
 
+    fn is_stalled(&self, records: &mut Records) -> bool {
+        self.stalled > 0
+            && self.stalled > STALLED_ROUNDS_MAX * Queues::of(records).bytes().iter().sum::<u64>()
+    }
+
     fn is_exhausted(&self, shared: &Shared, queue: Queue) -> bool {
         self.wasted[queue.side() as usize] > WASTED_SLABS_MAX * shared.slab_bytes
     }
@@ -192,11 +197,10 @@ impl Evictor {
     #[cold]
     fn review(&mut self, shared: &Shared, records: &mut Records) -> Queue {
         let mut cutoff = self.estimate(shared, records);
-        let mut queues = Queues::of(records);
         // The records of the sample may be pinned or in open slabs, or readers may outrun the walk.
-        if self.stalled > STALLED_ROUNDS_MAX * queues.bytes().iter().sum::<u64>() {
+        if self.is_stalled(records) {
             self.stalled = 0;
-            queues.seal_fullest();
+            Queues::of(records).seal_fullest();
             cutoff = cutoff.max(self.cutoff.raised());
         }
         self.set_cutoff(shared, records.part(shared), cutoff.max(self.cutoff));
@@ -281,7 +285,7 @@ impl Evictor {
         let (own, other) = if queue == Queue::Small { (small, main) } else { (main, small) };
         *own = (*own + work).saturating_sub(freed * WALKED_PER_FREED);
         *other = other.saturating_sub(freed);
-        self.stalled = if freed > 0 { 0 } else { self.stalled + tally.bytes };
+        self.stalled = if freed > 0 { 0 } else { self.stalled + work.max(tally.bytes) };
         self.raised.1 += freed;
     }
 }

@@ -286,7 +286,8 @@ impl Owner {
         }
         flash.small_credit = (flash.small_credit + bytes).min(half_share(shared));
         self.keep_for_followers(shared, place.location);
-        // The dead record needs no access word. Cursors see by it whether flash still has this value.
+        // The dead record needs no access word. Cursors see by it whether flash still has this
+        // value.
         if shared.options.log_changes
             && let Some(on_flash) = self.on_flash(hash)
         {
@@ -338,8 +339,8 @@ impl Owner {
         let draft = Draft {
             access: self.count_write(
                 shared,
-                view.hash(),
-                &view.draft(),
+                (view.hash(), &view.draft()),
+                None,
                 with_credit(view.access(), credit),
             ),
             token: view.token() | if shared.options.log_changes { TOKEN_LOADED | late } else { 0 },

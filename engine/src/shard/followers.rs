@@ -8,7 +8,7 @@ use crate::version::Version;
 /// without followers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Followers {
+pub struct FollowerNeeds {
     /// See [`Shard::set_followed`](crate::Shard::set_followed).
     pub followed: Option<Version>,
     /// See [`Shard::trim_log`](crate::Shard::trim_log).
@@ -26,7 +26,7 @@ pub enum GroupRole {
     /// It collects nothing.
     #[default]
     Alone,
-    /// It collects evictions and reads. It also leaves 1/32 of its memory free, because a replica
+    /// It collects evictions and reads. It also leaves 1/64 of its memory free, because a replica
     /// needs more room for the same records.
     Primary,
     /// It collects reads.
@@ -41,7 +41,7 @@ pub(super) enum Fate {
     Drop,
 }
 
-impl Followers {
+impl FollowerNeeds {
     /// The fate of a record that followers below `needed` lack. With it, the log would hold
     /// `held_bytes` of the shard's `share`.
     #[inline]
@@ -79,7 +79,7 @@ mod tests {
 
     #[test]
     fn each_limit_applies_to_its_versions() {
-        let mut followers = Followers::default();
+        let mut followers = FollowerNeeds::default();
         assert_eq!(followers.fate(Version(31), true, (0, 100)), Drop);
         (followers.followed, followers.trimmed) = (Some(Version(10)), Version(20));
         followers.abridges_after = Some(Version(30));

@@ -393,8 +393,8 @@ impl Owner {
         let draft = Draft { age: saved_age(NonZeroU8::new(view.mark()), has_ages), ..view.draft() };
         view.set_access(self.count_write(
             shared,
-            *hash,
-            &draft,
+            (*hash, &draft),
+            None,
             imported(draft.access, now.seconds),
         ));
         view.set_mark(0);

@@ -13,10 +13,10 @@ use crate::index::Place;
 use crate::limits::TOMBSTONE_PERCENT;
 use crate::reader::{RecordState, state};
 use crate::record::{Location, RecordKind, RecordView};
-use crate::shard::Owner;
 use crate::shard::compaction::Compactor;
 use crate::shard::evictor::{Evictor, Tally};
 use crate::shard::search::SlabSearch;
+use crate::shard::{GroupRole, Owner};
 use crate::shared::{ShardShared, Shared};
 use crate::slab::{Queue, SlabId, SlabState, Slabs};
 use crate::time::{Expiry, Now};
@@ -24,6 +24,8 @@ use crate::version::Version;
 
 /// Minimum percentage of a slab that cleaning it must free.
 const CLEAN_PERCENT_MIN: u64 = 12;
+/// The minimum percentage on a replica, which must pack its records no worse than its primary.
+const CLEAN_PERCENT_MIN_OF_REPLICA: u64 = 6;
 /// The minimum percentage without evictions, when nearly every gain is worth the copy.
 const CLEAN_PERCENT_MIN_NO_EVICTIONS: u64 = 2;
 /// Bytes that take as long to write to flash as a small record takes to evict. Work is counted in
@@ -95,12 +97,13 @@ impl Reclaimer {
         &mut self,
         (shared, part): (&Shared, &ShardShared),
         slabs: &mut Slabs,
+        role: GroupRole,
         now: Now,
     ) -> Option<Job> {
-        let percent_min = if shared.options.evictions {
-            CLEAN_PERCENT_MIN
-        } else {
-            CLEAN_PERCENT_MIN_NO_EVICTIONS
+        let percent_min = match role {
+            _ if !shared.options.evictions => CLEAN_PERCENT_MIN_NO_EVICTIONS,
+            GroupRole::Replica => CLEAN_PERCENT_MIN_OF_REPLICA,
+            GroupRole::Alone | GroupRole::Primary => CLEAN_PERCENT_MIN,
         };
         if let Some((id, percent)) = slabs.sparsest()
             && percent >= percent_min
@@ -154,12 +157,18 @@ impl Owner {
             let Self { reclaimer, records: all, .. } = self;
             let slabs = &mut all.slabs;
             let expired = reclaimer.find_expired(slabs, flushed, now);
-            let job = expired.or_else(|| reclaimer.find_dead((shared, part), slabs, now));
+            let job = expired.or_else(|| {
+                reclaimer.find_dead((shared, part), slabs, self.log.followers.role, now)
+            });
             self.reclaimer.job = match job {
                 Some(job) => Some(job),
                 None if !shared.options.evictions => return None,
                 None => match reclaimer.evictor.choose(shared, all)? {
-                    Home::Slab(id) => Some(Job::new(id, Purpose::Evict)),
+                    Home::Slab(id) => {
+                        // It is freed or queued again, so its rank need not follow each eviction.
+                        all.slabs.get_mut(id).live_min = 0;
+                        Some(Job::new(id, Purpose::Evict))
+                    }
                     Home::Extent(id) => return Some(self.reclaim_extent(shared, id, now)),
                 },
             };
@@ -278,10 +287,10 @@ impl Owner {
             else {
                 return self.mark_corrupt(shared, Home::Slab(id), start + from);
             };
-            for location in batch.into_iter().flatten() {
+            for &(location, hash) in batch.iter().flatten() {
                 if self.reclaimer.job.is_none()
                     || self.flash.is_some() && self.waits_for_flash(shared, location, now)
-                    || !self.decide(shared, location, now)
+                    || !self.decide(shared, (location, hash), now)
                 {
                     return self
                         .reclaimer
@@ -315,7 +324,7 @@ impl Owner {
         from: u64,
         filled: u64,
         with_dead: bool,
-        batch: &mut [Option<Location>; BATCH],
+        batch: &mut [Option<(Location, KeyHash)>; BATCH],
     ) -> Result<u64, CorruptSlab> {
         let (mut at, mut count) = (from, 0);
         while at < filled && count < BATCH {
@@ -329,7 +338,7 @@ impl Owner {
             let (total, hash) = view.measure(filled - at).ok_or(CorruptSlab)?;
             self.part(shared).index.prefetch(hash);
             at += total;
-            batch[count] = Some(location);
+            batch[count] = Some((location, hash));
             count += 1;
         }
         Ok(at)
@@ -353,9 +362,8 @@ impl Owner {
     }
 
     /// Removes, moves or keeps one record of the job's slab. Returns false if that has to wait.
-    fn decide(&mut self, shared: &Shared, location: Location, now: Now) -> bool {
+    fn decide(&mut self, shared: &Shared, (location, hash): (Location, KeyHash), now: Now) -> bool {
         let view = RecordView::at(&shared.arena, location);
-        let hash = view.hash();
         let Some(place) = self.records.place_of(shared, hash, location) else { return true };
         if self.remove_if_expired(shared, hash, place, now) {
             return true;

@@ -34,7 +34,7 @@ impl Owner {
                 self.reclaimer.job = None;
                 return false;
             }
-            if shared.pool.has_retired() {
+            if shared.pool.has_retired() && !shared.pool.is_restricted() {
                 return false;
             }
             if !self.append_again(shared, place, &draft, (queue, BEYOND_LIMIT), now) {

@@ -15,7 +15,7 @@ use crate::record::{
     DEAD_MARK, Draft, ExpiryChange, Location, RecordView, TOKEN_EVICTED, TOKEN_LATE, TOKEN_LOST,
     TOKEN_RESTORED, tombstone_cause,
 };
-use crate::shard::followers::{Fate, Followers, GroupRole};
+use crate::shard::followers::{Fate, FollowerNeeds, GroupRole};
 use crate::shard::{Owner, Shard};
 use crate::shared::Shared;
 use crate::slab::Queue;
@@ -77,7 +77,7 @@ impl Shard {
     }
 
     /// Says what the followers of the log need, and releases the dead records that they don't.
-    pub fn set_followers(&mut self, followers: Followers) {
+    pub fn set_followers(&mut self, followers: FollowerNeeds) {
         let owner = &mut self.owner;
         let may_abridge = owner.flash.is_none() && !owner.writers.are_several();
         let abridges_after = followers.abridges_after.filter(|_| may_abridge);
@@ -85,7 +85,7 @@ impl Shard {
         if is_primary != (owner.log.followers.role == GroupRole::Primary) {
             self.shared.update_reserve(if is_primary { 1 } else { -1 });
         }
-        owner.log.followers = Followers { abridges_after, ..followers };
+        owner.log.followers = FollowerNeeds { abridges_after, ..followers };
         if owner.log.held.bytes() > 0 {
             owner.release_excess(&self.shared);
         }
@@ -95,7 +95,7 @@ impl Shard {
     /// [`LogCursor::followed`](crate::LogCursor::followed) that they have acknowledged. `None`:
     /// there are no followers.
     pub fn set_followed(&mut self, followed: Option<Version>) {
-        self.set_followers(Followers {
+        self.set_followers(FollowerNeeds {
             followed,
             trimmed: Version::ZERO,
             ..self.owner.log.followers
@@ -105,7 +105,7 @@ impl Shard {
     /// Until the next [`Shard::set_followed`], records that only followers below `version` need are
     /// held in at most 1 % of the shard's memory. Such followers may then need a full copy.
     pub fn trim_log(&mut self, version: Version) {
-        self.set_followers(Followers { trimmed: version, ..self.owner.log.followers });
+        self.set_followers(FollowerNeeds { trimmed: version, ..self.owner.log.followers });
     }
 
     /// Lets the log replace evicted and expired values above 1.5 KiB by tombstones, if they are
@@ -114,7 +114,7 @@ impl Shard {
     /// This has no effect without evictions, nor with flash, peers or sites, where an evicted
     /// version can return.
     pub fn abridge_log(&mut self, after: Option<Version>) {
-        self.set_followers(Followers { abridges_after: after, ..self.owner.log.followers });
+        self.set_followers(FollowerNeeds { abridges_after: after, ..self.owner.log.followers });
     }
 
     /// The highest version of an evicted value that this shard or its primary has

@@ -164,7 +164,7 @@ impl Owner {
         while at < slab.filled {
             let mut batch = [None; BATCH];
             at = self.load_batch(shared, start, at, slab.filled, true, &mut batch)?;
-            for location in batch.into_iter().flatten() {
+            for (location, _) in batch.into_iter().flatten() {
                 if records.is_multiple_of(8) {
                     live.push(0);
                 }

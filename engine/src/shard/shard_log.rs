@@ -8,7 +8,7 @@ use crate::record::{RecordView, TOKEN_LATE, TOKEN_RESTORED};
 use crate::shard::clears::Clears;
 use crate::shard::confirmed::Confirmations;
 use crate::shard::flush::FlushRules;
-use crate::shard::followers::{Fate, Followers};
+use crate::shard::followers::{Fate, FollowerNeeds};
 use crate::shard::held::HeldParts;
 use crate::shared::Shared;
 use crate::version::{Version, VersionClock};
@@ -28,7 +28,7 @@ pub(crate) struct ShardLog {
     pub(super) foreign_positions_max: Option<Version>,
     /// The latest position that was returned; followers may have it.
     pub(crate) issued: Version,
-    pub(super) followers: Followers,
+    pub(super) followers: FollowerNeeds,
     /// The highest version of a change that is no longer in the log.
     pub(super) forgotten: Version,
     /// See `Shard::abridged`.
@@ -52,7 +52,7 @@ impl ShardLog {
             touched: Version::ZERO,
             foreign_positions_max: None,
             issued: Version::ZERO,
-            followers: Followers::default(),
+            followers: FollowerNeeds::default(),
             forgotten: Version::ZERO,
             abridged: Version::ZERO,
             extent_bytes: 0,

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 
 use super::keys::{MiniatureState, TrackedKey, TrackedKeys};
 use crate::hash::KeyHash;
-use crate::horizon::{TICKS_PER_TURNOVER, overwrite_discount};
+use crate::horizon::{TICKS_PER_TURNOVER, overwrite_bytes};
 use crate::record::{CREDIT_MAX, CREDIT_OF_A_STORE, CREDIT_OF_AN_ACCESS};
 use crate::shard::{Prices, QueueBalance, Worth};
 use crate::shared::GhostMisses;
@@ -110,7 +110,7 @@ impl Miniature {
             MiniatureState::Absent => (Queue::Small, CREDIT_OF_A_STORE),
         };
         let bytes = u64::from(key.size.bytes);
-        self.written += bytes - if self.holds(key) { overwrite_discount(bytes, bytes) } else { 0 };
+        self.written += if self.holds(key) { overwrite_bytes(bytes, 0) } else { bytes };
         self.append(hash, key, queue, (credit, self.tick));
     }
 

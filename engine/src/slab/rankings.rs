@@ -6,9 +6,9 @@ use std::collections::BTreeSet;
 use super::{Slab, SlabId};
 use crate::time::Now;
 
-/// The percentages of a slab at which its rank changes. The first two are the least that cleaning
-/// must free without and with evictions.
-const GAIN_STEPS: [u8; 12] = [2, 12, 18, 25, 32, 40, 50, 62, 76, 85, 92, 97];
+/// The percentages of a slab at which its rank changes. The first three are the least that cleaning
+/// must free without evictions, on a replica, and otherwise.
+const GAIN_STEPS: [u8; 13] = [2, 6, 12, 18, 25, 32, 40, 50, 62, 76, 85, 92, 97];
 
 /// The keys under which a slab is listed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

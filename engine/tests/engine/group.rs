@@ -1,7 +1,7 @@
 //! The copies of a cache that has long been full: replicas, and restored nodes.
 
 use ringcache_engine::{
-    EngineOptions, Followers, GroupRole, HashSeed, KeyHasher, LogCursor, LogStep, SlotCursor,
+    EngineOptions, FollowerNeeds, GroupRole, HashSeed, KeyHasher, LogCursor, LogStep, SlotCursor,
     UsageCursor, UsageNotes, Version,
 };
 
@@ -32,7 +32,7 @@ impl Group {
     fn step(&mut self) -> bool {
         let (primary, replica) = (&mut self.primary.node, &mut self.replica.node);
         let (shard, now, mut followers) =
-            (&mut primary.shards[0], primary.now, Followers::default());
+            (&mut primary.shards[0], primary.now, FollowerNeeds::default());
         self.cursor.begin_confirming(shard);
         assert!(!self.cursor.has_lost(shard), "the copy would start again");
         followers.role = GroupRole::Replica;

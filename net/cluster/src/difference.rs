@@ -46,8 +46,9 @@ impl MoveDifference {
     /// What an operator can do.
     pub fn advice(&self) -> String {
         if self.lacks_room {
-            return "add a node or memory, and run `ringctl cluster cancel`. Or repeat the command with \
-                    --evict, which has no effect with -M".to_owned();
+            let advice = "add a node or memory, and run `ringctl cluster cancel`. Or repeat the \
+                          command with --evict, which has no effect with -M";
+            return advice.to_owned();
         }
         let next = match self.is_final() {
             true => {

@@ -16,8 +16,8 @@ const ROOMY_PERCENT: u64 = 60;
 #[derive(Clone, Copy)]
 pub(crate) struct RoomEstimate<'a> {
     observations: &'a Observations,
-    /// The thousandths of the cluster's bytes that cannot move to flash. All slots have the same mix
-    /// of records, so this also holds for a node that has none yet.
+    /// The thousandths of the cluster's bytes that cannot move to flash. All slots have the same
+    /// mix of records, so this also holds for a node that has none yet.
     short_permille: u64,
 }
 

@@ -56,6 +56,15 @@ fn upper_bound(bucket: usize) -> u64 {
     }
 }
 
+/// Bytes per second.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LinkRates {
+    /// The new records that a follower needs.
+    pub writes: u64,
+    /// What it has received.
+    pub link: u64,
+}
+
 /// Counters of a [`LogSender`](crate::log_sender::LogSender).
 #[derive(Debug)]
 pub struct SenderCounters {

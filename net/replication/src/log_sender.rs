@@ -200,9 +200,9 @@ impl LogSender {
             }
             FrameKind::UsageReply => {
                 let usage = self.usage.as_mut().ok_or(LinkError::Unexpected(frame.header.kind))?;
-                let UsageReply { seed, coverage, read } = UsageReply::parse(frame.payload)?;
-                self.counters.note_hits(usage.handle_reply(seed, &coverage));
-                Ok(SenderEvent::Read(read))
+                let reply = UsageReply::parse(frame.payload)?;
+                self.counters.note_hits(usage.handle_reply(&reply));
+                Ok(SenderEvent::Read(reply.read))
             }
             FrameKind::Refuse => {
                 let why = Refuse::parse(frame.payload)?;

@@ -10,6 +10,7 @@
 //! server certificates etcd disk      one server, connections to it, and its disk
 //! http terminal                      its HTTP port, and `ringctl` on a terminal
 //! writers                            clients that check each reply against a model
+//! application                        a client that keeps a cache full, and counts its hits
 //! cluster                            several nodes, and when they are ready
 //! records                            fixed records, and waits until nodes have them
 //! ```
@@ -17,6 +18,7 @@
 #![forbid(unsafe_code)]
 
 pub mod admin;
+pub mod application;
 #[cfg(feature = "tls")]
 pub mod certificates;
 pub mod cluster;

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use super::backup::parts::{self, PartRequest};
 use super::backup::scope::ScopeContext;
-use super::cluster::{self, ClusterContext};
+use super::cluster::{self, ClusterContext, leave};
 use super::memory::MemorySurvey;
 use super::replication::ReplicationCommands;
 use super::{
@@ -129,9 +129,7 @@ pub(super) fn execute(
         ClusterHot {} => encode(cluster::hot(member()?, &|limit| context.hot(limit))?),
         ClusterRecover {} => encode(cluster::recover(member()?, sink)?),
         ClusterRepair {} => encode(cluster::repair(member()?, sink)?),
-        ClusterLeave { stateful_set, evict } => {
-            encode(cluster::leave(member()?, sink, stateful_set, evict)?)
-        }
+        ClusterLeave { stateful_set: set, evict } => encode(leave(member()?, sink, set, evict)?),
         ClusterStop { force } => encode(cluster::stop(member()?, sink, force)?),
         AwaitSave {} => encode(cluster::await_save(member()?.cluster, sink)?),
     })

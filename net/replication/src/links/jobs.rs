@@ -93,6 +93,10 @@ impl Shards for LinkShards<'_, '_> {
         0
     }
 
+    fn memory_limit(&self) -> u64 {
+        self.context.shard.memory_limit()
+    }
+
     fn take_reads(&self) -> Vec<ReadNote> {
         self.replication.replica_reads.take()
     }

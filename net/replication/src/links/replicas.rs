@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use ringcache_engine::send_buffer::SendBuffer;
 use ringcache_engine::{
-    Followers, GroupRole, OncePerSecond, Seconds, Shard, UsageCursor, Version, WriteRefusal,
+    FollowerNeeds, GroupRole, OncePerSecond, Seconds, Shard, UsageCursor, Version, WriteRefusal,
 };
 
 use crate::counters::SenderCounters;
@@ -257,7 +257,8 @@ impl Replicas {
     /// the recent ones for unknown replicas. It is abridged if all known followers accept that.
     ///
     /// A full cache trims its log: it evicts only old records, which few followers lack. So does a
-    /// primary that has lost a recent change, because replicas of the former one need a copy anyway.
+    /// primary that has lost a recent change, because replicas of the former one need a copy
+    /// anyway.
     pub fn retain_log<'f>(
         &self,
         shard: &mut Shard,
@@ -273,7 +274,7 @@ impl Replicas {
         let needs_values = senders.any(|sender| sender.follower.needs_values())
             || self.disconnected.iter().any(|disconnected| disconnected.needs_values)
             || backup.is_some_and(|backup| shard.forgotten() <= backup);
-        let mut followers = Followers::default();
+        let mut followers = FollowerNeeds::default();
         followers.abridges_after = replicated.filter(|_| !needs_values);
         let needed = replicated.into_iter().chain(backup).min();
         let recent = self.recent.map(|recent| recent.older);

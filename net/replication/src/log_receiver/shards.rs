@@ -66,6 +66,11 @@ pub trait Shards {
         0
     }
 
+    /// The memory limit of this node in bytes.
+    fn memory_limit(&self) -> u64 {
+        0
+    }
+
     /// The reads that this node has answered since the last call on any link.
     fn take_reads(&self) -> Vec<ReadNote> {
         Vec::new()

@@ -49,6 +49,7 @@ impl UsageReceiver {
         self.replied_at = Some(at);
         Some(UsageReply {
             seed: HashSeed::own(),
+            memory_bytes: shards.memory_limit(),
             coverage: std::mem::take(&mut self.coverage),
             read,
         })

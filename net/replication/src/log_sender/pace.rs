@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::state::slow_links::LinkRates;
+use crate::counters::LinkRates;
 
 /// A link is measured when it has been behind the writes for this long.
 const WINDOW: Duration = Duration::from_secs(1);

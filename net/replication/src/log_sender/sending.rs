@@ -8,9 +8,9 @@ use ringcache_engine::send_buffer::SendBuffer;
 use ringcache_engine::{LargeRecord, LogCursor, LogStep, Shard, SlotClear, Version};
 
 use super::{LogSender, Phase};
+use crate::counters::LinkRates;
 use crate::guarantee::AckMode;
 use crate::limits::{IMPORT_LEAD_BYTES, LINK_BATCH_BYTES, LINK_EARLY_BYTES};
-use crate::state::slow_links::LinkRates;
 use crate::wire::frame::{
     self, FLAG_COPY_END, FLAG_IN_PART, FLAG_LZ4, FLAG_REWOUND, FrameKind, HEADER_BYTES,
 };

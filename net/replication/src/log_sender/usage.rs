@@ -6,7 +6,7 @@ use std::time::Duration;
 use ringcache_engine::{HashSeed, KeyHash, KeyHasher, LogCursor, Shard, UsageNotes};
 
 use crate::limits::USAGE_NOTES_MAX;
-use crate::wire::usage::Coverage;
+use crate::wire::usage::UsageReply;
 
 /// The counts of credit are halved above this sum: about 2,000 records.
 const CREDIT_WINDOW: u64 = 16 * 1024;
@@ -20,6 +20,7 @@ const REPEATED_PER_SECOND: i64 = 512 * 1024;
 pub(super) struct UsageSender {
     /// `None` until the replica has named its seed.
     hasher: Option<KeyHasher>,
+    memory_bytes: u64,
     notes: UsageNotes,
     /// The credit of the lately read records that the replica has, and of all of them.
     found: u64,
@@ -32,7 +33,9 @@ pub(super) struct UsageSender {
 
 impl UsageSender {
     /// Returns the estimated percentage of this shard's hits that the replica would have.
-    pub(super) fn handle_reply(&mut self, seed: HashSeed, coverage: &Coverage) -> u64 {
+    pub(super) fn handle_reply(&mut self, reply: &UsageReply) -> u64 {
+        let (seed, coverage) = (reply.seed, &reply.coverage);
+        self.memory_bytes = reply.memory_bytes;
         self.hasher.get_or_insert_with(|| KeyHasher::new(seed));
         while self.asked > CREDIT_WINDOW {
             (self.found, self.asked) = (self.found / 2, self.asked / 2);
@@ -71,6 +74,11 @@ impl UsageSender {
         cursor: &mut LogCursor,
         shard: &Shard,
     ) -> Option<&mut UsageNotes> {
-        cursor.read_usage(shard, self.hasher.as_ref()?, &mut self.notes).then_some(&mut self.notes)
+        cursor.read_usage(shard, self.hasher.as_ref()?, &mut self.notes).then_some(())?;
+        // A much larger replica has room for all valuable records, whichever others it evicts.
+        if self.memory_bytes / 3 >= shard.memory_limit() / 2 {
+            self.notes.evicted.clear();
+        }
+        Some(&mut self.notes)
     }
 }

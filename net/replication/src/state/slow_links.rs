@@ -5,19 +5,11 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::Duration;
 
+use crate::counters::LinkRates;
 use crate::state::lock;
 
 /// How long a measurement is shown.
 const SHOWN_TIME: Duration = Duration::from_secs(6);
-
-/// Bytes per second.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct LinkRates {
-    /// The new records that a follower needs.
-    pub writes: u64,
-    /// What it has received.
-    pub link: u64,
-}
 
 /// The last measurement by follower and shard, with its time.
 #[derive(Default)]

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! from the primary   evicted keys (hash u64), read records (hash u64, worth u8)
-//! from a replica     its seed u128, credit found u32, records that it lacks, records read there
+//! from a replica     seed u128, -m u64, credit found u32, records that it lacks, its own reads
 //! ```
 
 use ringcache_engine::{HashSeed, KeyHash, ReadNote, UsageNotes};
@@ -42,6 +42,7 @@ impl Coverage {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct UsageReply {
     pub(crate) seed: HashSeed,
+    pub(crate) memory_bytes: u64,
     pub(crate) coverage: Coverage,
     pub(crate) read: Vec<ReadNote>,
 }
@@ -49,6 +50,7 @@ pub(crate) struct UsageReply {
 impl UsageReply {
     pub(crate) fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = self.seed.0.to_le_bytes().to_vec();
+        bytes.extend_from_slice(&self.memory_bytes.to_le_bytes());
         bytes.extend_from_slice(&self.coverage.found.to_le_bytes());
         push_reads(&self.coverage.lacking, &mut bytes);
         push_reads(&self.read, &mut bytes);
@@ -57,11 +59,11 @@ impl UsageReply {
 
     pub(crate) fn parse(payload: &[u8]) -> Result<Self, FrameError> {
         let mut fields = Fields(payload);
-        let (seed, found) = (HashSeed(fields.u128()?), fields.u32()?);
+        let (seed, memory_bytes, found) = (HashSeed(fields.u128()?), fields.u64()?, fields.u32()?);
         let lacking = reads(&mut fields)?.collect::<Result<_, _>>()?;
         let read = reads(&mut fields)?.collect::<Result<_, _>>()?;
         fields.end()?;
-        Ok(Self { seed, coverage: Coverage { found, lacking }, read })
+        Ok(Self { seed, memory_bytes, coverage: Coverage { found, lacking }, read })
     }
 }
 
