@@ -144,7 +144,7 @@ pub struct ClusterSetup {
 /// Runs the command; exit code 1 if the cluster has violated a guarantee.
 pub fn run(args: &ClusterArgs) -> Result<(), BenchError> {
     let tables = if args.moves && args.rows.is_empty() {
-        &[warmth::ROWS, lost::ROWS, histories::ROWS]
+        &[lost::ROWS, histories::ROWS]
     } else {
         ROW_TABLES
     };
@@ -246,6 +246,7 @@ fn version(ringcached: &Path) -> Result<String, BenchError> {
 
 const ROW_TABLES: &[&[Row<ClusterSetup>]] = &[
     failover::ROWS,
+    warmth::ROWS,
     lost::ROWS,
     histories::ROWS,
     operations::ROWS,

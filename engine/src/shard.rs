@@ -202,6 +202,11 @@ impl Shard {
         self.shared.pool.configured()
     }
 
+    /// The bytes that each shard has if all are equally full.
+    pub fn memory_share(&self) -> u64 {
+        self.shared.share_bytes()
+    }
+
     /// Executes one write. The key must be 1 to 250 bytes long, except for a flush.
     pub fn apply(&mut self, write: &Write<'_>, now: Now) -> Outcome {
         debug_assert!(write.key.len() <= crate::limits::KEY_BYTES_MAX);

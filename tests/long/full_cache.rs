@@ -117,8 +117,8 @@ fn a_target_that_has_to_evict_abandons_the_move() {
     let mut connection = nodes.node(0).connect();
     for at in 0..2 {
         let is_own =
-            |key: &String| nodes.json(&format!("explain {key}"))["primary"] == nodes.address(at);
-        let keys = (0..).map(|key| format!("k{key}")).filter(is_own).take(3);
+            |key: &String| nodes.json(&format!("explain {key}"))["node"] == nodes.address(at);
+        let keys = (0..100).map(|key| format!("k{key}")).filter(is_own).take(3);
         keys.for_each(|key| connection.set(&key, vec![b'v'; 2_200_000]));
     }
     let failed = nodes.node(0).ringctl(&["cluster", "drain"]);

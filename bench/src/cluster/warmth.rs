@@ -1,7 +1,7 @@
 //! The row for full caches: their hits before and after each event.
 
 use ringcache_test_support::application::Application;
-use ringcache_test_support::cluster::Cluster;
+use ringcache_test_support::cluster::{Cluster, health::imbalance};
 use ringcache_test_support::process::Signal;
 
 use super::ClusterSetup;
@@ -31,7 +31,8 @@ const EVENTS: [(&str, Event); 6] = [
     ("warm restart", |nodes| roll(nodes, [0, 1], Signal::USR1)),
     ("growth", |nodes| {
         (0..2).try_for_each(|_| nodes.add())?;
-        Ok(nodes.await_shares()?)
+        nodes.await_that("three groups have equal shares", |status| imbalance(status, 3).is_none());
+        Ok(())
     }),
 ];
 

@@ -375,13 +375,8 @@ impl WorkerLinks {
             Endpoint::Sender { sender, reader } => {
                 self.handle_frames(sender, reader, link.peer, context, output)?;
                 link.closes_when_sent |= sender.is_refused();
-                if let Some(rates) = sender.measure_pace(context.shard, moment.at) {
-                    self.replication.slow_links.note(
-                        (link.peer, context.number()),
-                        rates,
-                        moment.at,
-                    );
-                }
+                let name = (link.peer, context.number());
+                sender.share_pace(context.shard, moment.at, &self.replication.slow_links, name);
                 if may_send {
                     let has_more = sender.poll(context.shard, moment, turn_bytes, output)?;
                     if sender.follower == Follower::Site

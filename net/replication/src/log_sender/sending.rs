@@ -8,9 +8,9 @@ use ringcache_engine::send_buffer::SendBuffer;
 use ringcache_engine::{LargeRecord, LogCursor, LogStep, Shard, SlotClear, Version};
 
 use super::{LogSender, Phase};
-use crate::counters::LinkRates;
 use crate::guarantee::AckMode;
 use crate::limits::{IMPORT_LEAD_BYTES, LINK_BATCH_BYTES, LINK_EARLY_BYTES};
+use crate::state::slow_links::SlowLinks;
 use crate::wire::frame::{
     self, FLAG_COPY_END, FLAG_IN_PART, FLAG_LZ4, FLAG_REWOUND, FrameKind, HEADER_BYTES,
 };
@@ -58,11 +58,15 @@ impl LogSender {
             }
             self.send_usage(shard, moment, out);
             let allowed = self.rate_limiter.as_mut().map(|limiter| limiter.allowance(moment.at));
-            self.cursor.limit_past(allowed.unwrap_or(usize::MAX));
+            self.cursor.limit_past(allowed.unwrap_or(usize::MAX).min(self.copy_allowance(shard)));
             let is_done = self.send_some(shard, moment, left.min(room).min(LINK_BATCH_BYTES), out);
             let past_bytes = self.cursor.past_bytes().min(out.len() - before);
             self.rate_limiter.iter_mut().for_each(|limiter| limiter.note_sent(past_bytes));
+            if past_bytes > 0 {
+                self.pace.copied_sequence = self.sequence;
+            }
             if !self.is_following() && self.cursor.has_read_writes(shard) {
+                self.unread.note_read(shard, true);
                 self.pace.restart(moment.at, shard.bytes_written());
             }
             if is_done || self.cursor.waits_for_flash(shard) {
@@ -100,12 +104,34 @@ impl LogSender {
         }
     }
 
-    /// The rates of a copy that has been behind the writes for a while.
-    pub(crate) fn measure_pace(&mut self, shard: &Shard, at: Duration) -> Option<LinkRates> {
-        if !matches!(self.phase, Phase::Copying { .. }) {
-            return None;
+    fn copy_allowance(&self, shard: &Shard) -> usize {
+        if self.is_following() {
+            return usize::MAX;
         }
-        self.pace.measure(at, shard.bytes_written(), self.cursor.has_lost(shard))
+        let oldest = self.in_flight.front().map(|frame| frame.sequence);
+        self.pace.copy_allowance(shard, self.in_flight_bytes, oldest)
+    }
+
+    /// Tells the node whether this link keeps up with the writes, and learns that of the others.
+    pub(crate) fn share_pace(
+        &mut self,
+        shard: &Shard,
+        at: Duration,
+        links: &SlowLinks,
+        link: (u128, u16),
+    ) {
+        if self.sequence == 0 {
+            return;
+        }
+        let lag_bytes = self.unread.bytes(shard) as usize + self.in_flight_bytes;
+        if let Some(lags) = self.pace.lag_news(shard, lag_bytes) {
+            links.note_lag(link, lags, at);
+        }
+        if matches!(self.phase, Phase::Copying { .. }) {
+            self.pace.is_yielding = links.has_lag(link.0, at);
+            let rates = self.pace.measure(at, shard.bytes_written(), self.cursor.has_lost(shard));
+            rates.into_iter().for_each(|rates| links.note(link, rates, at));
+        }
     }
 
     /// Reads one batch from the log directly into its frame. Returns true at the end of the log.

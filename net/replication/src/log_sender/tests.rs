@@ -11,6 +11,7 @@ use ringcache_engine::{
 
 use super::{LinkError, LogSender, Phase, SenderEvent, SenderOptions};
 use crate::guarantee::Guarantee;
+use crate::state::slow_links::SlowLinks;
 use crate::wire::frame::{self, FrameKind, FrameReader};
 use crate::wire::liveness::{Liveness, Moment};
 use crate::wire::message::Ack;
@@ -104,4 +105,28 @@ fn only_long_values_leave_before_the_last_batch_is_acknowledged() {
         assert!(has_sent(0));
         assert_eq!((1..500_000 / value_bytes).filter(|number| has_sent(*number)).count(), expected);
     }
+}
+
+#[test]
+fn a_copy_keeps_its_queue_short_and_waits_while_another_link_lags() {
+    let (_engine, mut shards) = Engine::open(&EngineOptions::default(), 1).expect("memory");
+    let (shard, links, mut sender) = (&mut shards[0], SlowLinks::default(), sender());
+    for key in (0..16_000_u32).map(u32::to_le_bytes) {
+        let op = Op::Store(Store::set(&[7; 1_000], 0, Expiry::NEVER));
+        shard.apply(&Write { hash: KeyHash::of(&key), key: &key, op }, moment(0).now);
+    }
+    (sender.phase, sender.options.window_bytes) = (Phase::Copying { copy_id: 1 }, 64 << 20);
+    let queue = shard.memory_share() as usize / 16;
+    let mut queues_sent = |millis| {
+        let ack = Ack { sequence: sender.sequence, position: Version::ZERO };
+        sender.handle_ack(ack, moment(0)).expect("it is in order");
+        sender.share_pace(shard, moment(millis).at, &links, (1, 0));
+        sender.poll(shard, moment(0), 64 << 20, &mut SendBuffer::default()).expect("it is alive");
+        sender.unacknowledged() / queue
+    };
+    assert_eq!(queues_sent(0), 1);
+    links.note_lag((2, 1), true, Duration::ZERO);
+    assert_eq!(queues_sent(0), 1, "that is another follower");
+    links.note_lag((1, 1), true, Duration::ZERO);
+    assert_eq!([queues_sent(999), queues_sent(1000)], [0, 1]);
 }

@@ -1,8 +1,9 @@
-//! The followers whose copies cannot end, because the writes alone are faster than their links.
-//! Such a link is closed again and again, so its own counters would not show that.
+//! The links of all shards that don't keep up with the writes. If the writes alone are faster, a
+//! link is closed again and again, so its own counters would not show that.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use crate::counters::LinkRates;
@@ -11,13 +12,35 @@ use crate::state::lock;
 /// How long a measurement is shown.
 const SHOWN_TIME: Duration = Duration::from_secs(6);
 
-/// The last measurement by follower and shard, with its time.
+/// How long copies wait for a link that lags and makes no progress.
+const LAG_TIME: Duration = Duration::from_secs(1);
+
+/// The last reports by follower and shard, with their times.
 #[derive(Default)]
-pub struct SlowLinks(Mutex<BTreeMap<(u128, u16), (LinkRates, Duration)>>);
+pub struct SlowLinks {
+    rates: Mutex<BTreeMap<(u128, u16), (LinkRates, Duration)>>,
+    lags: Mutex<BTreeMap<(u128, u16), Duration>>,
+    /// Whether `lags` has entries. It saves the lock.
+    has_lags: AtomicBool,
+}
 
 impl SlowLinks {
+    pub(crate) fn note_lag(&self, link: (u128, u16), lags: bool, at: Duration) {
+        let mut links = lock(&self.lags);
+        links.retain(|other, noted| *other != link && at < *noted + LAG_TIME);
+        links.extend(lags.then_some((link, at)));
+        self.has_lags.store(!links.is_empty(), Ordering::Relaxed);
+    }
+
+    pub(crate) fn has_lag(&self, follower: u128, at: Duration) -> bool {
+        self.has_lags.load(Ordering::Relaxed)
+            && lock(&self.lags)
+                .range((follower, 0)..=(follower, u16::MAX))
+                .any(|(_, noted)| at < *noted + LAG_TIME)
+    }
+
     pub(crate) fn note(&self, link: (u128, u16), rates: LinkRates, at: Duration) {
-        let mut links = lock(&self.0);
+        let mut links = lock(&self.rates);
         links.retain(|_, (_, measured)| at < *measured + SHOWN_TIME);
         links.insert(link, (rates, at));
     }
@@ -25,7 +48,7 @@ impl SlowLinks {
     /// The followers whose links are too slow, with the sums of their rates.
     pub fn all(&self, at: Duration) -> BTreeMap<u128, LinkRates> {
         let mut sums = BTreeMap::<u128, LinkRates>::new();
-        for ((node, _), (rates, measured)) in lock(&self.0).iter() {
+        for ((node, _), (rates, measured)) in lock(&self.rates).iter() {
             if at < *measured + SHOWN_TIME {
                 let sum = sums.entry(*node).or_default();
                 (sum.writes, sum.link) = (sum.writes + rates.writes, sum.link + rates.link);
