@@ -46,6 +46,20 @@ fn a_crash_and_a_planned_stop_keep_the_hits() {
     }
 }
 
+#[test]
+fn a_full_copy_to_a_full_replica_is_complete() {
+    let primary = Server::primary(&["-m", "8", "-t", "2"]);
+    let link = Proxy::start(primary.replication_port());
+    let replica = Server::replica_of(link.port(), &["-m", "8", "-t", "2"]);
+    Application::new(MEMORY, &[1000]).run(&primary, 3.0);
+    link.set_refusing(true);
+    link.cut();
+    store(&primary, 30_000, 1000);
+    link.set_refusing(false);
+    let all = present(&primary, 30_000);
+    await_value(|| present(&replica, 30_000), |copied| copied * 100 >= all * 98);
+}
+
 /// The replica starts alone, so it has another hash seed, and it has more shards.
 #[test]
 fn a_replica_with_another_layout_follows_the_evictions() {
@@ -96,7 +110,7 @@ fn leave_evicts_only_if_it_may_and_then_says_so() {
     assert!(!refused.status.success() && text(&refused.stderr).contains("--evict"), "{refused:?}");
     assert_eq!(present(nodes.node(1), 600), 600);
     let said = nodes.node(0).control(&["cluster", "leave", "--evict"]);
-    assert!(said.contains("Records were evicted"), "{said}");
+    assert!(said.contains("Records may have been evicted"), "{said}");
 }
 
 #[test]

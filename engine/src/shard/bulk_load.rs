@@ -9,6 +9,7 @@ use crate::index::buckets_for;
 use crate::limits::GROWTH_STRIDE;
 use crate::marks::{CopyMark, Marks, SourceShard};
 use crate::record::HEADER_BYTES;
+use crate::shard::followers::GroupRole;
 use crate::shard::room::Relief;
 use crate::shard::{Owner, Shard};
 use crate::shared::Shared;
@@ -63,6 +64,12 @@ impl Shard {
     /// before the first record is installed. If the shard is nearly empty, this costs the
     /// allocation of an index, about 1 ms per million keys.
     pub fn prepare_copy(&mut self, part: SourceShard, mark: CopyMark, keys: u64) {
+        if part.covers(self.id(), self.shards()) != Some(false) {
+            let replaces = part.covers(self.id(), self.shards()).is_some()
+                && self.owner.keys() > 0
+                && self.owner.log.followers.role == GroupRole::Replica;
+            self.owner.reclaimer.evictor.replacement = replaces.then_some(mark);
+        }
         let (owner, shared) = (&mut self.owner, &*self.shared);
         let is_empty = owner.keys() == 0;
         let bulk_load = &mut owner.bulk_load;
@@ -135,6 +142,7 @@ impl Owner {
 
     /// Marks the copy with this mark as complete.
     pub(crate) fn end_bulk_copy(&mut self, mark: CopyMark) {
+        self.reclaimer.evictor.replacement.take_if(|it| *it == mark);
         self.bulk_load
             .copies
             .iter_mut()

@@ -10,6 +10,7 @@ use std::sync::atomic::Ordering;
 use crate::extent::Extents;
 use crate::home::Home;
 use crate::horizon::{HORIZON_TICKS, TICKS_PER_TURNOVER};
+use crate::marks::CopyMark;
 use crate::record::{AGE_MAX, RecordKind, RecordView, age_of, credit_of, with_age, with_credit};
 use crate::shard::balance::QueueBalance;
 use crate::shard::census::Census;
@@ -122,6 +123,8 @@ pub(super) struct Evictor {
     /// How memory is divided between the two queues.
     pub(super) balance: QueueBalance,
     pub(super) census: Census,
+    /// The mark of a full copy that is replacing the records of this replica.
+    pub(super) replacement: Option<CopyMark>,
     /// Records up to this worth are evicted.
     cutoff: Worth,
     /// The tick in which the cutoff was raised, and the bytes that were freed since.
@@ -237,7 +240,21 @@ impl Evictor {
     #[inline]
     pub(super) fn appraise(&self, shared: &Shared, view: RecordView<'_>, queue: Queue) -> Worth {
         let price = self.prices.quote(view.total() as u64);
-        Worth::of(age(shared, view, view.access()), view.credit(), price, queue)
+        let age = self.ranked_age(view, age(shared, view, view.access()));
+        Worth::of(age, view.credit(), price, queue)
+    }
+
+    /// During a full copy, the records that it has not confirmed go first, because its sweep would
+    /// remove them. They can't be removed at its start: the replica may have to take over.
+    #[inline(always)]
+    fn ranked_age(&self, view: RecordView<'_>, age: u8) -> u8 {
+        match self.replacement {
+            None => age,
+            Some(mark) if view.mark() == mark.0 && view.kind() == RecordKind::Value => {
+                age.min(HORIZON_TICKS)
+            }
+            Some(_) => AGE_MAX,
+        }
     }
 
     /// Decides whether a record of `bytes` at the end of a queue stays, and lets it pay for that.
@@ -251,7 +268,7 @@ impl Evictor {
     ) -> bool {
         let (access, price) = (view.access(), self.prices.price(bytes));
         let age = age(shared, view, access);
-        let worth = Worth::of(age, credit_of(access), price, queue);
+        let worth = Worth::of(self.ranked_age(view, age), credit_of(access), price, queue);
         if worth <= self.cutoff {
             return false;
         }

@@ -85,6 +85,7 @@ impl Shard {
         if is_primary != (owner.log.followers.role == GroupRole::Primary) {
             self.shared.update_reserve(if is_primary { 1 } else { -1 });
         }
+        owner.reclaimer.evictor.replacement.take_if(|_| followers.role != GroupRole::Replica);
         owner.log.followers = FollowerNeeds { abridges_after, ..followers };
         if owner.log.held.bytes() > 0 {
             owner.release_excess(&self.shared);

@@ -107,7 +107,8 @@ impl<'a> MovePlan<'a> {
 
     /// Returns a warning if a node would have to evict records because it gets more than its share.
     pub fn shortage(&self) -> Option<String> {
-        let advice = "add a node or memory first, or let it evict records with --evict";
+        let advice =
+            "add a node or memory first, or let it evict records with --evict (not with -M)";
         self.excess().map(|excess| format!("{excess}: {advice}"))
     }
 

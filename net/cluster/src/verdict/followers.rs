@@ -14,9 +14,8 @@ pub(super) fn problems(sight: &Sight<'_>) -> Vec<ClusterProblem> {
                 FollowerReport::Cold(percent) => {
                     cold.push(format!("{to} would keep about {percent} %"))
                 }
-                FollowerReport::EvictsAlone => {
-                    cold.push(format!("{to} runs 0.4.0 or older, and lacks the most read records"))
-                }
+                FollowerReport::EvictsAlone => cold
+                    .push(format!("{to} runs 0.4.0 or older, and may lack the most read records")),
                 FollowerReport::Slow { writes, link } => {
                     let [writes, link] = [writes, link].map(|bytes| bytes as f64 / 1e6);
                     slow.push(format!(

@@ -23,7 +23,7 @@ pub(super) fn verify(result: &VerifyResult, background: &Background) -> Answer {
         answer.row("flush", "the nodes differ in their latest flush_all");
     }
     for (count, meaning) in [
-        (result.explained.evicted, "missing on a node that has evicted, so not compared"),
+        (result.explained.evicted, "missing on a node that ran out of memory, so not compared"),
         (result.explained.expired, "expired on one node, or about to"),
         (result.explained.changing, "rewritten during every attempt to compare"),
     ] {

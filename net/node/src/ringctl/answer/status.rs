@@ -199,7 +199,7 @@ fn remark(links: &[&SendingStatus], status: &NodeStatus) -> Option<String> {
         return Some(format!("but clients write {writes:.1} MB/s and it receives {link:.1} MB/s"));
     }
     if status.evictions > 0 && links.iter().any(|link| link.evicts_alone) {
-        return Some("but it runs 0.4.0 or older, and lacks the most read records".to_owned());
+        return Some("but it runs 0.4.0 or older, and may lack the most read records".to_owned());
     }
     let percents = links.iter().filter_map(|link| link.hits_kept_percent);
     let mean = percents.clone().sum::<u64>().checked_div(percents.count() as u64)?;

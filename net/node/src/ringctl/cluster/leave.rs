@@ -66,8 +66,11 @@ impl LeaveArgs {
                     return Err(RequestError::Failed(text.to_owned()));
                 }
                 None => {
-                    let loss =
-                        evicts.as_ref().map(|excess| format!("Records were evicted: {excess}.\n"));
+                    let loss = evicts.as_ref().map(|excess| {
+                        format!(
+                            "Records may have been evicted: {excess}. Its log has their number.\n"
+                        )
+                    });
                     let text = loss.unwrap_or_default() + "The node may be stopped.\n";
                     let status = DepartureStatus { evicts, ..status };
                     printer.text_or_result(Some(text), &serde_json::to_value(&status)?);
