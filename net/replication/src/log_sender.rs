@@ -20,6 +20,7 @@ mod pace;
 mod rate_limit;
 mod relay;
 mod sending;
+pub mod slow_links;
 pub mod suspended;
 mod unread;
 mod usage;

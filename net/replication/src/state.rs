@@ -10,7 +10,6 @@ pub mod losses;
 mod options;
 mod registry;
 mod replica_reads;
-pub mod slow_links;
 pub mod sources;
 pub mod watermarks;
 
@@ -25,6 +24,7 @@ pub use self::registry::{LinkInfo, LinkRegistry};
 use crate::guarantee::Guarantee;
 use crate::history::{Histories, HistoryId, ReplicationState};
 use crate::log_sender::SenderOptions;
+use crate::log_sender::slow_links::SlowLinks;
 use crate::role::Role;
 use crate::roles::requests::RoleChannel;
 use crate::state::absent_peers::{AbsentPeers, exchanged_with};
@@ -57,7 +57,7 @@ pub struct Replication {
     /// The origin of lost records, for comparisons.
     pub losses: LossOrigins,
     /// The followers that cannot keep up with the writes.
-    pub slow_links: slow_links::SlowLinks,
+    pub slow_links: SlowLinks,
     pub(crate) replica_reads: replica_reads::ReplicaReads,
     /// The channel to the thread that decides the role.
     pub roles: RoleChannel,
@@ -97,7 +97,7 @@ impl Replication {
             links: LinkRegistry::default(),
             comparisons: import::ComparisonCounters::default(),
             losses: LossOrigins::default(),
-            slow_links: slow_links::SlowLinks::default(),
+            slow_links: SlowLinks::default(),
             replica_reads: replica_reads::ReplicaReads::default(),
             roles: RoleChannel::default(),
             copy_ids: CopyIds::new((random >> 64) as u64),

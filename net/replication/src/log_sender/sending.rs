@@ -10,7 +10,7 @@ use ringcache_engine::{LargeRecord, LogCursor, LogStep, Shard, SlotClear, Versio
 use super::{LogSender, Phase};
 use crate::guarantee::AckMode;
 use crate::limits::{IMPORT_LEAD_BYTES, LINK_BATCH_BYTES, LINK_EARLY_BYTES};
-use crate::state::slow_links::SlowLinks;
+use crate::log_sender::slow_links::SlowLinks;
 use crate::wire::frame::{
     self, FLAG_COPY_END, FLAG_IN_PART, FLAG_LZ4, FLAG_REWOUND, FrameKind, HEADER_BYTES,
 };

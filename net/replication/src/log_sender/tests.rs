@@ -11,7 +11,7 @@ use ringcache_engine::{
 
 use super::{LinkError, LogSender, Phase, SenderEvent, SenderOptions};
 use crate::guarantee::Guarantee;
-use crate::state::slow_links::SlowLinks;
+use crate::log_sender::slow_links::SlowLinks;
 use crate::wire::frame::{self, FrameKind, FrameReader};
 use crate::wire::liveness::{Liveness, Moment};
 use crate::wire::message::Ack;

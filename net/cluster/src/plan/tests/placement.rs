@@ -11,6 +11,8 @@ struct TestCluster {
     now: Time,
     /// By node, in GiB.
     memory: Vec<u64>,
+    /// The bytes of records on each node.
+    record_bytes: u64,
     /// Requests per second of the hot slots, busiest first. Each group has 1,000 more.
     hot: Vec<(u16, u64)>,
     /// Without this, hand-overs never end.
@@ -39,6 +41,7 @@ impl TestCluster {
             observations,
             now: NOW,
             memory,
+            record_bytes: 0,
             hot: vec![],
             completes: true,
             copy: None,
@@ -62,6 +65,7 @@ impl TestCluster {
             report.activity.load.rate.requests += requests;
         }
         report.activity.load.memory_bytes = self.memory[node.0 as usize] << 30;
+        report.activity.load.record_bytes = self.record_bytes;
         report.activity.copy = self.copy;
         report
     }
@@ -129,6 +133,17 @@ fn shares_follow_memory() {
     let mut cluster = TestCluster::new(&[4, 2, 1, 1]);
     cluster.run(60);
     assert_eq!(cluster.sizes(), [8192, 4096, 2048, 2048]);
+}
+
+#[test]
+fn a_node_that_has_returned_with_less_memory_keeps_its_slots_until_it_is_full() {
+    let mut cluster = TestCluster { record_bytes: 800 << 20, ..TestCluster::new(&[1, 2]) };
+    cluster.topology.nodes[0].term = cluster.topology.nodes[1].term + 1;
+    cluster.run(60);
+    assert_eq!(cluster.sizes(), [8192; 2], "the other node may shrink next");
+    cluster.record_bytes = 950 << 20;
+    cluster.run(60);
+    assert!(cluster.sizes()[0] < 6000);
 }
 
 #[test]

@@ -2,12 +2,11 @@
 //! link is closed again and again, so its own counters would not show that.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use crate::counters::LinkRates;
-use crate::state::lock;
 
 /// How long a measurement is shown.
 const SHOWN_TIME: Duration = Duration::from_secs(6);
@@ -26,7 +25,7 @@ pub struct SlowLinks {
 
 impl SlowLinks {
     pub(crate) fn note_lag(&self, link: (u128, u16), lags: bool, at: Duration) {
-        let mut links = lock(&self.lags);
+        let mut links = self.lags.lock().unwrap_or_else(PoisonError::into_inner);
         links.retain(|other, noted| *other != link && at < *noted + LAG_TIME);
         links.extend(lags.then_some((link, at)));
         self.has_lags.store(!links.is_empty(), Ordering::Relaxed);
@@ -34,13 +33,16 @@ impl SlowLinks {
 
     pub(crate) fn has_lag(&self, follower: u128, at: Duration) -> bool {
         self.has_lags.load(Ordering::Relaxed)
-            && lock(&self.lags)
+            && self
+                .lags
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
                 .range((follower, 0)..=(follower, u16::MAX))
                 .any(|(_, noted)| at < *noted + LAG_TIME)
     }
 
     pub(crate) fn note(&self, link: (u128, u16), rates: LinkRates, at: Duration) {
-        let mut links = lock(&self.rates);
+        let mut links = self.rates.lock().unwrap_or_else(PoisonError::into_inner);
         links.retain(|_, (_, measured)| at < *measured + SHOWN_TIME);
         links.insert(link, (rates, at));
     }
@@ -48,7 +50,9 @@ impl SlowLinks {
     /// The followers whose links are too slow, with the sums of their rates.
     pub fn all(&self, at: Duration) -> BTreeMap<u128, LinkRates> {
         let mut sums = BTreeMap::<u128, LinkRates>::new();
-        for ((node, _), (rates, measured)) in lock(&self.rates).iter() {
+        for ((node, _), (rates, measured)) in
+            self.rates.lock().unwrap_or_else(PoisonError::into_inner).iter()
+        {
             if at < *measured + SHOWN_TIME {
                 let sum = sums.entry(*node).or_default();
                 (sum.writes, sum.link) = (sum.writes + rates.writes, sum.link + rates.link);
