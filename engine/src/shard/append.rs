@@ -132,6 +132,7 @@ impl Owner {
             }
             Some(age) => {
                 census.count((shared, &self.records), record, bytes, 0);
+                census.copied_until = self.records.slabs.next_sequence() + 1;
                 with_age(access, age.get() - 1, shared.clock.tick())
             }
         }

@@ -45,6 +45,9 @@ pub(super) struct Census {
     /// All bytes up to the last sample.
     pub(super) written: u64,
     published: u64,
+    /// Before this sequence, the log may have copied records, which are older than their place
+    /// says.
+    pub(super) copied_until: u64,
     samples: Vec<Sample>,
     next_checked: usize,
     /// The last end of the log that was seen in each recent tick, and the latest of these ticks.

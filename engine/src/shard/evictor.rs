@@ -174,12 +174,18 @@ impl Evictor {
         let has_waited =
             |queue, age| queues.head(queue).is_some_and(|at| self.census.is_older(at, age));
         let age = self.cutoff.age_min();
+        let is_small_ripe = || {
+            small_share > WAITING_SHARE_MAX
+                || queues.head(Queue::Small).is_some_and(|at| {
+                    self.census.is_older(at, age) || at < self.census.copied_until
+                })
+        };
         if self.cutoff.is_inside_horizon() || self.stalled > queues.bytes()[Queue::Main as usize] {
             let all = [Queue::Small, Queue::Main, Queue::Spared].into_iter();
             all.min_by_key(|queue| queues.head(*queue).unwrap_or(u64::MAX)).unwrap_or(Queue::Main)
         } else if has_waited(Queue::Spared, age / SPARED_CHECKS) {
             Queue::Spared
-        } else if is_wanted && (small_share > WAITING_SHARE_MAX || has_waited(Queue::Small, age)) {
+        } else if is_wanted && is_small_ripe() {
             Queue::Small
         } else {
             Queue::Main
