@@ -40,13 +40,12 @@ pub(super) struct Census {
     /// Bytes until the next sample, and their number after the last one.
     left: i64,
     stride: i64,
-    /// The part of the bytes since then that advances the clock.
+    /// The bytes by which the next sample advances the clock.
     aging: u64,
     /// All bytes up to the last sample.
     pub(super) written: u64,
     published: u64,
-    /// Before this sequence, the log may have copied records, which are older than their place
-    /// says.
+    /// The end of the log after the last copied record. Such a record can be old in a new slab.
     pub(super) copied_until: u64,
     samples: Vec<Sample>,
     next_checked: usize,
