@@ -13,7 +13,7 @@ use crate::limits::{
     SLAB_BYTES_MEDIUM, SLAB_BYTES_MIN, SLABS_PER_SHARD, SLABS_PER_SHARD_MEDIUM,
 };
 use crate::lock::LockUsage;
-use crate::memory::{Arena, AtomicU32Array, page_bytes};
+use crate::memory::{Arena, AtomicU32Array, address_space_max, page_bytes};
 use crate::pending_flush::PendingFlush;
 use crate::pool::{FreeSpace, Pool};
 use crate::reader::Reader;
@@ -87,7 +87,7 @@ impl Engine {
         readers_max: u16,
     ) -> Result<(Engine, Vec<Shard>), OpenError> {
         let slab_bytes = check(options)?;
-        let arena = reserve(options, |bytes| Arena::reserve(bytes, options.huge_pages))?;
+        let arena = reserve(options, Arena::reserve)?;
         let empty = Contents::empty(&arena, slab_bytes, options.shards);
         build(options, slab_bytes, readers_max, arena, empty)
     }
@@ -304,10 +304,12 @@ pub(crate) fn build(
     let used = contents.slab_bytes_used + tables_bytes;
     let low_bytes = u64::from(options.shards) * 4 * slab_bytes;
     let shared = Arc::new(Shared {
-        pool: Pool::new(slab_bytes, options.shards, options.memory_bytes, contents.free, used),
+        pool: Pool::new(slab_bytes, options.shards, options.memory_bytes, contents.free, used)
+            .with_huge_pages(options.huge_pages),
         turns: Turns::new(usize::from(readers)),
         pins: words(2 * ((arena.bytes() >> medium_bytes_max.ilog2()) as usize + 1))?,
         pinned: AtomicU64::new(0),
+        pinned_copies: AtomicU64::new(0),
         clock: WriteClock::default(),
         slab_ids: words(slabs)?,
         shards,
@@ -331,14 +333,19 @@ pub(crate) fn build(
 }
 
 /// Reserves address space through `map`: 40 times the memory limit and at least 40 GiB, so that the
-/// limit can be raised later. If the system refuses, retries with half the size, down to twice the
-/// memory limit.
+/// limit can be raised later. Under `ulimit`, it leaves three quarters to the rest of the process.
+/// If the system refuses, retries with half the size, down to twice the memory limit.
 pub(crate) fn reserve(
     options: &EngineOptions,
     map: impl Fn(u64) -> std::io::Result<Arena>,
 ) -> Result<Arena, OpenError> {
     let least = 2 * (options.memory_bytes + u64::from(options.item_bytes_max));
-    let mut wanted = options.memory_bytes.max(1 << 30).saturating_mul(40).max(least);
+    let mut wanted = options
+        .memory_bytes
+        .max(1 << 30)
+        .saturating_mul(40)
+        .min(address_space_max() / 4)
+        .max(least);
     loop {
         let bytes = wanted.next_multiple_of(u64::from(SLAB_BYTES_MAX)).min(ARENA_BYTES_MAX);
         match map(bytes) {

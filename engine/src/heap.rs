@@ -232,7 +232,7 @@ impl Heap {
         let cold = self.find_cold((arena, pool), needed)?;
         let least = cold.start + needed;
         let ahead = match self.resident_bytes {
-            HUGE_HEAP_BYTES.. => arena.next_huge_page(least),
+            bytes if bytes >= HUGE_HEAP_BYTES || pool.prefers_huge => arena.next_huge_page(least),
             bytes => cold.start + whole_pages((bytes / 8).min(GROWTH_BYTES_MAX)),
         };
         let more = ahead.clamp(least, cold.end) - least;

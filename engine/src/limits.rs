@@ -141,6 +141,18 @@ pub const PINNED_SHARE: u64 = 4;
 /// kernel.
 pub const WARM_BYTES_MAX: u64 = 24 << 20;
 
+/// The bytes by which an engine with this memory limit may exceed it, unless four slabs per shard
+/// are more.
+pub fn overdraft(memory_bytes: u64) -> u64 {
+    (memory_bytes / OVERDRAFT_SHARE).clamp(OVERDRAFT_BYTES_MIN, OVERDRAFT_BYTES)
+}
+
+/// The bytes of pinned values that may be outside the memory limit: those from flash and from other
+/// nodes.
+pub fn pinned_copies_max(memory_bytes: u64) -> u64 {
+    (memory_bytes / 32).max(16 << 20).min(memory_bytes / PINNED_SHARE)
+}
+
 const _: () = assert!(SLAB_BYTES_MIN.is_power_of_two() && SLAB_BYTES_MAX.is_power_of_two());
 /// Bytes that memcached adds to key and value when it compares an item with `-I`: header 48, CAS 8,
 /// the key's terminating zero, and the value's line end.

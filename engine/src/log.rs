@@ -366,6 +366,7 @@ impl LogCursor {
             return;
         }
         let began = shard.position();
+        shard.owner.records.vacancies.close();
         self.clears = shard.owner.log.clears.end();
         let slabs = &shard.owner.records.slabs;
         let open = slabs.all_open().map(|(id, slab)| OpenSlab {

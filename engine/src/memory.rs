@@ -15,6 +15,7 @@
 #![allow(unsafe_code)]
 
 mod atomics;
+mod mapping;
 
 use std::io;
 use std::ops::Range;
@@ -22,9 +23,11 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU8, AtomicU32, Ordering};
 
-use memmap2::{Advice, MmapOptions, MmapRaw, UncheckedAdvice};
+use memmap2::{Advice, MmapOptions, MmapRaw};
 
 pub(crate) use atomics::{AtomicU32Array, CacheLine, CacheLines, LINE_BYTES};
+pub(crate) use mapping::address_space_max;
+use mapping::{Mapping, release_pages};
 
 /// Size of the kernel's pages in bytes: 4 KiB, or 16 or 64 KiB on some Arm machines. Memory is
 /// committed and released in pages.
@@ -53,18 +56,13 @@ pub(crate) fn inner_pages(offset: u64, bytes: u64) -> Range<u64> {
 /// Bytes of a huge page, on x86-64 and on most of ARM.
 pub(crate) const HUGE_PAGE_BYTES: u64 = 2 << 20;
 
-/// Whether the kernel gives huge pages to mappings that do not ask for them. Found out once, by
-/// writing one byte and checking whether the next page has come with it.
-static HAS_HUGE_PAGES_BY_DEFAULT: LazyLock<bool> = LazyLock::new(|| {
-    let Ok(mut map) = MmapOptions::new().len(2 * HUGE_PAGE_BYTES as usize).map_anon() else {
-        return false;
-    };
-    let (at, mut resident) = (map.as_ptr().align_offset(HUGE_PAGE_BYTES as usize), 0_u8);
-    map[at] = 1;
-    let next = map[at + page_bytes() as usize..].as_mut_ptr();
-    // SAFETY: the page is inside the mapping, and the kernel writes one byte for one page.
-    unsafe { libc::mincore(next.cast(), 1, &raw mut resident) == 0 && resident & 1 != 0 }
-});
+/// Maps zeroed memory that gets no huge pages unless it asks for them, whatever the host's default.
+fn small_pages(bytes: usize) -> io::Result<MmapRaw> {
+    let map = MmapRaw::from(MmapOptions::new().len(bytes).no_reserve_swap().map_anon()?);
+    // A kernel without huge pages refuses the advice.
+    let _ = map.advise(Advice::NoHugePage);
+    Ok(map)
+}
 
 /// The part of a range that [`Arena::populate_start`] allocates.
 const POPULATED_BYTES_MAX: u64 = 2 * HUGE_PAGE_BYTES;
@@ -100,37 +98,36 @@ pub(crate) const LABEL_BYTES: usize = 64;
 /// One mapping, anonymous or of a file. Its address space is reserved; a page uses memory only
 /// after its first write.
 pub(crate) struct Arena {
-    map: MmapRaw,
+    map: Mapping,
     /// The address of offset 0, inside `map`.
     start: *mut u8,
     bytes: u64,
     file: Option<OwnedFd>,
-    /// Whether the mapping has small pages, except where [`Arena::populate_huge`] asks for others.
-    must_ask_for_huge: bool,
 }
 
-// SAFETY: `start` only points into `map`, which is `Send` and `Sync`, and it never changes.
+// SAFETY: the pointers only refer to the mapping, which no thread owns, and they never change.
 unsafe impl Send for Arena {}
 // SAFETY: as above.
 unsafe impl Sync for Arena {}
 
 impl Arena {
-    /// Reserves `bytes` of address space, aligned like a huge page. With `huge`, asks the kernel to
-    /// use huge pages.
-    pub(crate) fn reserve(bytes: u64, huge: bool) -> io::Result<Self> {
+    /// Reserves `bytes` of address space, aligned like a huge page. Call [`Arena::commit`] before
+    /// writing to a part of it.
+    pub(crate) fn reserve(bytes: u64) -> io::Result<Self> {
         // Only some kernels align large mappings, and otherwise no slab could start a huge page.
         let len = bytes.checked_add(HUGE_PAGE_BYTES).and_then(|len| usize::try_from(len).ok());
-        let len = len.ok_or(io::ErrorKind::OutOfMemory)?;
-        let map = MmapRaw::from(MmapOptions::new().len(len).no_reserve_swap().map_anon()?);
-        let start = map.as_mut_ptr().map_addr(|at| at.next_multiple_of(HUGE_PAGE_BYTES as usize));
-        if huge {
-            map.advise(Advice::HugePage)?;
-        }
-        // The advice repeats the kernel's default. But ranges that have had other advice can then
-        // return to it, and merge with their neighbours: the number of ranges is limited.
-        let must_ask_for_huge =
-            !huge && !*HAS_HUGE_PAGES_BY_DEFAULT && map.advise(Advice::NoHugePage).is_ok();
-        Ok(Self { map, start, bytes, file: None, must_ask_for_huge })
+        let map = Mapping::reserve(len.ok_or(io::ErrorKind::OutOfMemory)?)?;
+        let start = map.start.map_addr(|at| at.next_multiple_of(HUGE_PAGE_BYTES as usize));
+        let arena = Self { map, start, bytes, file: None };
+        // With `transparent_hugepage=always`, the kernel would fill released pages again.
+        arena.advise(Advice::NoHugePage, 0, bytes);
+        Ok(arena)
+    }
+
+    /// A buffer of `bytes` that are all writable.
+    pub(crate) fn buffer(bytes: usize) -> io::Result<Self> {
+        let map = Mapping::from(small_pages(bytes)?);
+        Ok(Self { start: map.start, map, bytes: bytes as u64, file: None })
     }
 
     /// Maps a file and sets its length to `bytes`. With `empty`, deletes the file's content first.
@@ -146,31 +143,29 @@ impl Arena {
             resize(0)?;
         }
         resize(wanted)?;
-        let map = MmapOptions::new().len(len).map_raw(&file)?;
-        if huge {
-            map.advise(Advice::HugePage)?;
-        }
-        Ok(Self { start: map.as_mut_ptr(), map, bytes, file: Some(file), must_ask_for_huge: false })
+        let map = Mapping::from(MmapOptions::new().len(len).map_raw(&file)?);
+        map.advise(if huge { Advice::HugePage } else { Advice::NoHugePage }, 0, len);
+        Ok(Self { start: map.start, map, bytes, file: Some(file) })
     }
 
     /// Converts an offset to one from the start of `map`.
     fn in_map(&self, offset: u64) -> u64 {
-        (self.start.addr() - self.map.as_ptr().addr()) as u64 + offset
+        (self.start.addr() - self.map.start.addr()) as u64 + offset
     }
 
     /// Gives advice that the kernel may ignore.
     fn advise(&self, advice: Advice, offset: u64, bytes: u64) {
-        let _ = self.map.advise_range(advice, self.in_map(offset) as usize, bytes as usize);
+        self.map.advise(advice, self.in_map(offset) as usize, bytes as usize);
     }
 
     /// Makes sure that a range can be written. For a file, this allocates disk space with one
     /// system call, so that a full file system causes an error here and not a signal later.
-    /// Anonymous memory needs no preparation.
     #[inline]
     pub(crate) fn commit(&self, offset: u64, bytes: u64) -> bool {
-        self.file
-            .as_ref()
-            .is_none_or(|file| allocate(file, libc::FALLOC_FL_KEEP_SIZE, offset, bytes).is_ok())
+        match &self.file {
+            Some(file) => allocate(file, libc::FALLOC_FL_KEEP_SIZE, offset, bytes).is_ok(),
+            None => self.map.extend(self.in_map(offset + bytes) as usize),
+        }
     }
 
     /// Allocates the pages of a range that will be written soon, with one system call instead of a
@@ -210,14 +205,9 @@ impl Arena {
     /// single pages otherwise. The advice is withdrawn at once, or the kernel would fill the page
     /// again after parts of it have been released.
     pub(crate) fn populate_huge(&self, offset: u64) {
-        let advise = |advice| {
-            if self.must_ask_for_huge {
-                self.advise(advice, offset, HUGE_PAGE_BYTES);
-            }
-        };
-        advise(Advice::HugePage);
-        self.populate(offset, HUGE_PAGE_BYTES);
-        advise(Advice::NoHugePage);
+        for advice in [Advice::HugePage, Advice::PopulateWrite, Advice::NoHugePage] {
+            self.advise(advice, offset, HUGE_PAGE_BYTES);
+        }
     }
 
     /// The label of a memory file.
@@ -245,12 +235,12 @@ impl Arena {
         )?;
         // SAFETY: every mapping is larger than a label (1); `self` is borrowed exclusively (4).
         unsafe { self.reserved(0, LABEL_BYTES) }.copy_from_slice(label);
-        self.map.flush_range(0, LABEL_BYTES)
+        self.map.whole.iter().try_for_each(|map| map.flush_range(0, LABEL_BYTES))
     }
 
     /// Waits until all written data is in the file. Returns immediately on in-memory file systems.
     pub(crate) fn flush(&self) -> io::Result<()> {
-        self.map.flush()
+        self.map.whole.iter().try_for_each(MmapRaw::flush)
     }
 
     /// The bytes of a slab that nobody writes to.
@@ -376,7 +366,7 @@ impl Arena {
             return;
         }
         // SAFETY: `UnusedRange` guarantees clause 5, so nobody reads the bytes that become zeros.
-        unsafe { release_pages(&self.map, inner_pages(self.in_map(offset), bytes)) };
+        unsafe { release_pages(self.map.start, inner_pages(self.in_map(offset), bytes)) };
     }
 
     /// Prefetches the cache line at `offset`. Safe for any value.
@@ -419,35 +409,6 @@ fn allocate(file: &OwnedFd, mode: i32, offset: u64, bytes: u64) -> io::Result<()
     }
 }
 
-/// Returns pages of an anonymous mapping to the kernel, including pages locked by `mlockall`
-/// (`-k`).
-///
-/// # Safety
-/// The range is inside the mapping (1), and its bytes may become zeros (5).
-unsafe fn release_pages(map: &MmapRaw, range: Range<u64>) {
-    if range.is_empty() {
-        return;
-    }
-    let (start, bytes) = (range.start as usize, (range.end - range.start) as usize);
-    // SAFETY: the caller guarantees clauses 1 and 5.
-    if unsafe { map.unchecked_advise_range(UncheckedAdvice::DontNeed, start, bytes) }.is_ok() {
-        return;
-    }
-    // SAFETY: as above; the kernel checks the range. Before Linux 5.18, locked pages must be
-    // unlocked first.
-    let result = unsafe {
-        let pages = map.as_mut_ptr().add(start).cast();
-        if libc::madvise(pages, bytes, libc::MADV_DONTNEED_LOCKED) == 0 {
-            return;
-        }
-        libc::munlock(pages, bytes);
-        let result = libc::madvise(pages, bytes, libc::MADV_DONTNEED);
-        libc::mlock2(pages, bytes, libc::MLOCK_ONFAULT);
-        result
-    };
-    checked(result).expect("the kernel accepts pages of a private anonymous mapping");
-}
-
 fn checked(result: libc::c_int) -> io::Result<()> {
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
@@ -481,10 +442,11 @@ mod tests {
     #[test]
     fn an_arena_of_any_length_starts_a_huge_page_and_releases_the_right_pages() {
         let page = page_bytes();
-        let arenas = (1..8).map(|pages| Arena::reserve(2 * HUGE_PAGE_BYTES + pages * page, false));
+        let arenas = (1..8).map(|pages| Arena::reserve(2 * HUGE_PAGE_BYTES + pages * page));
         for arena in arenas.collect::<io::Result<Vec<_>>>().unwrap() {
             assert_eq!(arena.next_huge_page(0), 0);
             let last = arena.bytes() - page;
+            assert!(arena.commit(last, page));
             let offsets = [0, page, 2 * page, last];
             offsets.iter().for_each(|&offset| arena.set_tag(offset, 7));
             arena.decommit(UnusedRange { offset: page, bytes: page });

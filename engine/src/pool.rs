@@ -30,7 +30,7 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
 
-use crate::limits::{self, OVERDRAFT_BYTES, OVERDRAFT_BYTES_MIN, OVERDRAFT_SHARE, WARM_BYTES_MAX};
+use crate::limits::{self, OVERDRAFT_SHARE, WARM_BYTES_MAX};
 use crate::memory::{Arena, HUGE_PAGE_BYTES, UnusedRange};
 use crate::time::Seconds;
 use fill_rate::FillRate;
@@ -68,6 +68,7 @@ pub(crate) struct Pool {
     populates: AtomicBool,
     /// While it is high, [`Pool::warm_up`] pays off.
     pub(crate) fill_rate: FillRate,
+    pub(crate) prefers_huge: bool,
     /// The second of the last [`Pool::tick`].
     last_tick: AtomicU32,
 }
@@ -99,10 +100,16 @@ impl Pool {
             lists: Mutex::new(FreeLists::new(slab_bytes, free)),
             populates: AtomicBool::new(false),
             fill_rate: FillRate::default(),
+            prefers_huge: false,
             last_tick: AtomicU32::new(0),
         };
         pool.update_overdraft();
         pool
+    }
+
+    /// Sets `-L`: all new memory is taken in huge pages, however slowly it is filled.
+    pub(crate) fn with_huge_pages(self, prefers_huge: bool) -> Self {
+        Self { prefers_huge, ..self }
     }
 
     /// Adds free slabs.
@@ -188,8 +195,8 @@ impl Pool {
 
     /// Adapts the overdraft to a changed limit.
     fn update_overdraft(&self) {
-        let share = self.limit().max(self.configured()) / OVERDRAFT_SHARE;
-        let bytes = share.clamp(OVERDRAFT_BYTES_MIN, OVERDRAFT_BYTES).max(self.reserve_bytes());
+        let bytes =
+            limits::overdraft(self.limit().max(self.configured())).max(self.reserve_bytes());
         self.overdraft.store(bytes, Ordering::Relaxed);
     }
 
@@ -293,7 +300,7 @@ impl Pool {
     }
 
     /// Moves `bytes` from used to retired memory, which readers may still use.
-    fn retire(&self, bytes: u64) {
+    pub(crate) fn retire(&self, bytes: u64) {
         self.retired.fetch_add(bytes, Ordering::Relaxed);
         self.refund(bytes);
     }
@@ -368,11 +375,8 @@ impl Pool {
             return;
         }
         let slabs = (HUGE_PAGE_BYTES / self.slab_bytes) as u32;
-        let Some(first) =
-            lists.free.take_where(slabs, |number| arena.can_be_huge(self.offset(number)))
-        else {
-            return;
-        };
+        let fits = |at| arena.can_be_huge(at) && arena.commit(at, HUGE_PAGE_BYTES);
+        let Some(first) = lists.free.take_where(slabs, |it| fits(self.offset(it))) else { return };
         lists.slabs.extend((first..first + slabs).rev());
         drop(lists);
         self.fill_rate.add(HUGE_PAGE_BYTES);
@@ -444,23 +448,14 @@ impl Pool {
         }
     }
 
-    /// Retires a table that the index has outgrown.
-    pub(crate) fn retire_table(&self, bytes: u64) {
-        self.retire(bytes);
-    }
-
     /// Refunds a table that no reader uses, after its memory was returned to the kernel.
     pub(crate) fn release_table(&self, bytes: u64) {
         self.retire(bytes);
         self.recycle(bytes);
     }
 
-    /// Removes a retired table from the budget after the table's memory was returned to the kernel.
-    pub(crate) fn recycle_table(&self, bytes: u64) {
-        self.recycle(bytes);
-    }
-
-    fn recycle(&self, bytes: u64) {
+    /// Removes retired memory from the budget after it was returned to the kernel or became warm.
+    pub(crate) fn recycle(&self, bytes: u64) {
         subtract(&self.retired, bytes);
         if self.is_falling() {
             // Writes that are about to use up the overdraft slow the fall, but never stop it.
@@ -479,7 +474,7 @@ impl Pool {
         }
         self.limit.recover();
         self.fill_rate.tick();
-        self.lists().release_idle(arena);
+        self.lists().release_idle(arena, if self.prefers_huge { HUGE_PAGE_BYTES } else { 0 });
     }
 
     fn warm_bytes_max(&self) -> u64 {

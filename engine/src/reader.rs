@@ -275,6 +275,11 @@ impl Reader {
         self.shared.pinned.load(Ordering::Relaxed)
     }
 
+    /// The part of [`Reader::pinned_bytes`] that does not count towards the memory limit.
+    pub fn pinned_copy_bytes(&self) -> u64 {
+        self.shared.pinned_copies.load(Ordering::Relaxed)
+    }
+
     /// Copies bytes that are about to be sent, and counts them as pinned, even beyond the limit.
     pub fn pin_copy(&self, bytes: &[u8]) -> PinnedValue {
         PinnedValue::of_value(&self.shared, bytes.into())

@@ -53,6 +53,7 @@ mod site;
 mod store;
 mod touch;
 mod usage;
+mod vacancies;
 mod writers;
 
 use std::cell::Cell;
@@ -262,6 +263,7 @@ impl Shard {
         owner.records.expire_locks(shared, now);
         owner.reclaimer.rounds = 0;
         owner.records.recycle_blocks(shared);
+        owner.records.vacancies.maintain(shared);
         let is_shrinking = owner.records.heaps.maintain(shared, now.seconds)
             | owner.records.extents.shrink(&shared.arena, SHRINK_ENTRIES);
         shared.lower_limit();

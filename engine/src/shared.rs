@@ -11,7 +11,7 @@ use crate::hash::ShardId;
 use crate::heap::{SharedHeap, Span};
 use crate::horizon::WriteClock;
 use crate::index::IndexShared;
-use crate::limits::PINNED_SHARE;
+use crate::limits::{PINNED_SHARE, pinned_copies_max};
 use crate::memory::{Arena, AtomicU32Array, page_bytes, whole_pages};
 use crate::pending_flush::PendingFlush;
 use crate::pool::Pool;
@@ -109,6 +109,8 @@ pub(crate) struct Shared {
     pub(crate) pins: AtomicU32Array,
     /// Total bytes of pinned records.
     pub(crate) pinned: AtomicU64,
+    /// The part of them that is outside the arena.
+    pub(crate) pinned_copies: AtomicU64,
     /// By slab number: one more than the slab's id in its owner's table; zero in a heap.
     pub(crate) slab_ids: AtomicU32Array,
     pub(crate) shards: Box<[ShardShared]>,
@@ -314,6 +316,13 @@ impl Shared {
     pub(crate) fn lacks_pin_room(&self, bytes: u64) -> bool {
         let pinned = self.pinned.load(Ordering::Relaxed);
         pinned > 0 && pinned + bytes > self.pool.configured() / PINNED_SHARE
+    }
+
+    /// Like [`Shared::lacks_pin_room`], for a value that is copied out of flash.
+    pub(crate) fn lacks_copy_room(&self, bytes: u64) -> bool {
+        let copies = self.pinned_copies.load(Ordering::Relaxed);
+        copies > 0 && copies + bytes > pinned_copies_max(self.pool.configured())
+            || self.lacks_pin_room(bytes)
     }
 
     /// Whether a send still reads from the large record at `offset`.

@@ -92,8 +92,9 @@ pub(crate) struct Slab {
     pub(crate) records: u32,
     /// Bytes of the live records; at most `filled`.
     pub(crate) live: u64,
-    /// [`Slabs::rerank`] is due when `live` falls below this.
+    /// [`Slabs::rerank`] is due when `live` leaves these bounds.
     pub(crate) live_min: u64,
+    pub(crate) live_max: u64,
     rank: Rank,
     pub(crate) expiry: ExpirySpan,
     /// Highest version or stamp appended.
@@ -196,6 +197,7 @@ impl Slabs {
             records: 0,
             live: 0,
             live_min: 0,
+            live_max: u64::MAX,
             rank: Rank::default(),
             expiry: ExpirySpan::EMPTY,
             version_max: Version::ZERO,
@@ -257,11 +259,11 @@ impl Slabs {
     pub(crate) fn rerank(&mut self, id: SlabId) {
         let slab_bytes = self.slab_bytes;
         let slab = self.get_mut(id);
-        let (rank, live_min) = match slab.state {
+        let (rank, bounds) = match slab.state {
             SlabState::Sealed => Rank::of(slab, slab_bytes, SLAB_RECORD_BYTES_MAX),
-            _ => Default::default(),
+            _ => (Rank::default(), (0, u64::MAX)),
         };
-        slab.live_min = live_min;
+        (slab.live_min, slab.live_max) = bounds;
         let old = std::mem::replace(&mut slab.rank, rank);
         self.rankings.update(id, old, rank);
     }

@@ -16,10 +16,11 @@ use std::path::{Path, PathBuf};
 /// The files that may contain `unsafe`: the engine's memory and its views, the instructions for
 /// checksums, the drivers, the system calls, the queue and the loans of the mesh, and the model of
 /// memory reclamation.
-const UNSAFE_FILES: [&str; 23] = [
+const UNSAFE_FILES: [&str; 26] = [
     "engine/src/checksum/x86.rs",
     "engine/src/memory.rs",
     "engine/src/memory/atomics.rs",
+    "engine/src/memory/mapping.rs",
     "engine/src/index/bucket.rs",
     "engine/src/record.rs",
     "engine/src/flash/index/directory.rs",
@@ -31,6 +32,8 @@ const UNSAFE_FILES: [&str; 23] = [
     "net/uring/src/driver/epoll/datagrams.rs",
     "net/uring/src/driver/epoll/poller.rs",
     "net/uring/src/loan.rs",
+    "net/uring/src/sys/allocator.rs",
+    "net/uring/src/sys/program.rs",
     "net/uring/src/sys/clocks.rs",
     "net/uring/src/sys/files.rs",
     "net/uring/src/sys/resources.rs",

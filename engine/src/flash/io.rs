@@ -17,7 +17,7 @@ pub(crate) struct FlashBuffer {
 impl FlashBuffer {
     /// `None` if the kernel has no memory.
     pub(crate) fn new(bytes: usize) -> Option<Self> {
-        let arena = Arena::reserve(bytes as u64, false).ok()?;
+        let arena = Arena::buffer(bytes).ok()?;
         Some(Self { arena, all: Reservation { offset: 0, bytes } })
     }
 

@@ -7,7 +7,7 @@ use super::*;
 const SLAB: u64 = 64 << 10;
 
 fn memory(limit: u64) -> (Arena, Pool) {
-    let arena = Arena::reserve(1 << 30, false).expect("address space");
+    let arena = Arena::reserve(1 << 30).expect("address space");
     let free = FreeSpace::around(Vec::new(), ((1 << 30) / SLAB) as u32);
     (arena, Pool::new(SLAB, 1, limit, free, 0))
 }

@@ -5,9 +5,9 @@ use std::io;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU32, AtomicU64};
 
-use memmap2::{Advice, MmapOptions, MmapRaw};
+use memmap2::{Advice, MmapRaw};
 
-use super::{inner_pages, release_pages};
+use super::{inner_pages, release_pages, small_pages};
 
 /// Tables of at least this size have huge pages, because random accesses to small pages would
 /// nearly always miss the TLB. While such a table is filled, it can use one huge page more than the
@@ -32,9 +32,7 @@ pub(crate) struct CacheLines {
 impl CacheLines {
     /// Maps `count` zeroed lines.
     pub(crate) fn zeroed(count: usize) -> io::Result<Self> {
-        let map = MmapRaw::from(
-            MmapOptions::new().len(count * size_of::<CacheLine>()).no_reserve_swap().map_anon()?,
-        );
+        let map = small_pages(count * size_of::<CacheLine>())?;
         if map.len() >= HUGE_TABLE_BYTES_MIN {
             let _ = map.advise(Advice::HugePage);
         }
@@ -63,14 +61,14 @@ impl CacheLines {
         assert!(lines.end <= self.count, "clause 1: the range is outside the mapping");
         let pages = inner_pages(lines.start as u64 * LINE_BYTES, lines.len() as u64 * LINE_BYTES);
         // SAFETY: as for `decommit`.
-        unsafe { release_pages(&self.map, pages) };
+        unsafe { release_pages(self.map.as_mut_ptr(), pages) };
     }
 
     /// Releases the memory of all lines, which stay readable as zeros. For a table that the index
     /// has outgrown.
     pub(crate) fn decommit(&self) {
         // SAFETY: the lines are atomics; zeros appear in them as if they had been stored.
-        unsafe { release_pages(&self.map, 0..self.map.len() as u64) };
+        unsafe { release_pages(self.map.as_mut_ptr(), 0..self.map.len() as u64) };
     }
 }
 
@@ -83,7 +81,7 @@ pub(crate) struct AtomicU32Array {
 impl AtomicU32Array {
     /// Maps `count` words of zero.
     pub(crate) fn zeroed(count: usize) -> io::Result<Self> {
-        let map = MmapRaw::from(MmapOptions::new().len(count * 4).no_reserve_swap().map_anon()?);
+        let map = small_pages(count * 4)?;
         Ok(Self { map, count })
     }
 

@@ -37,9 +37,10 @@ impl FreeLists {
         while self.warm() > bytes_max && self.release_one_warm(arena) {}
     }
 
-    /// Returns the memory to the kernel that has stayed warm since the last call.
-    pub(super) fn release_idle(&mut self, arena: &Arena) {
-        self.trim(arena, self.warm() - self.idle as u64 * self.slab_bytes);
+    /// Returns the memory to the kernel that has stayed warm since the last call, except for
+    /// `bytes_kept`.
+    pub(super) fn release_idle(&mut self, arena: &Arena, bytes_kept: u64) {
+        self.trim(arena, bytes_kept.max(self.warm() - self.idle as u64 * self.slab_bytes));
         self.idle = self.slabs.len();
     }
 

@@ -5,7 +5,7 @@ use super::*;
 const SLAB: u64 = 64 * 1024;
 
 fn pool(limit_slabs: u64, slabs: u32) -> (Pool, Arena) {
-    let arena = Arena::reserve(u64::from(slabs) * SLAB, false).expect("address space");
+    let arena = Arena::reserve(u64::from(slabs) * SLAB).expect("address space");
     (Pool::new(SLAB, 1, limit_slabs * SLAB, FreeSpace::around(Vec::new(), slabs), 0), arena)
 }
 
@@ -32,7 +32,7 @@ fn memory_in_use_and_retired_memory_exceed_the_limit_by_the_overdraft_at_most() 
     while let Some(slab) = pool.take_slab(&arena, pool.hard_limit()) {
         taken.push(slab);
     }
-    assert_eq!(taken.len() as u64 * SLAB, 16 * SLAB + OVERDRAFT_BYTES_MIN);
+    assert_eq!(taken.len() as u64 * SLAB, 16 * SLAB + limits::OVERDRAFT_BYTES_MIN);
     taken.iter().for_each(|_| pool.retire_slab());
     assert!(pool.take_slab(&arena, pool.hard_limit()).is_none(), "nothing was recycled yet");
     assert_eq!((pool.used(), pool.writable()), (0, 0));

@@ -93,7 +93,7 @@ impl Reader {
     pub fn is_pin_limit_near(&self, record: UnreadRecord) -> bool {
         let expected = self.flash.as_ref().map_or(0, |waits| waits.expected_bytes());
         let bytes = record.bytes() as u64;
-        bytes > self.shared.medium_bytes_max && self.shared.lacks_pin_room(expected + bytes)
+        bytes > self.shared.medium_bytes_max && self.shared.lacks_copy_room(expected + bytes)
     }
 
     /// Asks for a record, and for those that the caller will need `next`, as far as they find

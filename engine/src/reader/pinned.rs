@@ -44,6 +44,7 @@ impl PinnedValue {
 
     pub(super) fn of_value(shared: &Arc<Shared>, value: Arc<[u8]>) -> Self {
         shared.pinned.fetch_add(value.len() as u64, Ordering::Relaxed);
+        shared.pinned_copies.fetch_add(value.len() as u64, Ordering::Relaxed);
         Self(PinnedMemory::Value(Arc::clone(shared), value))
     }
 
@@ -92,6 +93,7 @@ impl Drop for PinnedValue {
             PinnedMemory::Copy(_) => return,
             PinnedMemory::Value(shared, value) => {
                 shared.pinned.fetch_sub(value.len() as u64, Ordering::Relaxed);
+                shared.pinned_copies.fetch_sub(value.len() as u64, Ordering::Relaxed);
                 return;
             }
         };

@@ -92,7 +92,9 @@ impl Owner {
         now: Now,
     ) -> Result<Location, Shortage> {
         let (queue, access) = self.initial_queue(shared, hash, draft.access, present);
-        let location = self.append(shared, draft, queue, now, bytes_max);
+        let reuses = present.is_some() && self.records.vacancies.is_active();
+        let reused = if reuses { self.fill_vacancy(shared, draft, now) } else { None };
+        let location = reused.or_else(|| self.append(shared, draft, queue, now, bytes_max));
         let location = location.ok_or_else(|| shared.shortage(draft.shape().total() as u64))?;
         self.log.changes += 1;
         self.part(shared).counters.total_items.add(1);
@@ -103,6 +105,10 @@ impl Owner {
         match present {
             Some(place) => {
                 let dead = self.records.replace(shared, place, new);
+                if reuses && let Home::Slab(id) = self.records.home_of(shared, place.location) {
+                    let old = RecordView::at(&shared.arena, place.location);
+                    self.records.vacancies.add((&self.records.slabs, id), old, new.bytes);
+                }
                 self.bury(shared, dead);
             }
             None => self.insert(shared, hash, new, now)?,
@@ -267,6 +273,36 @@ impl Owner {
         let slab = self.records.slabs.get_mut(id);
         let offset = slab.start(shared.slab_bytes) + slab.filled;
         slab.filled += bytes as u64;
+        shared.arena.prefetch_record_ahead(offset, bytes as u64);
+        Some(self.publish_in_slab(shared, id, Reservation { offset, bytes }, draft))
+    }
+
+    /// Stores a record in the place of an overwritten one, if there is one of its length.
+    #[inline]
+    fn fill_vacancy(&mut self, shared: &Shared, draft: &Draft<'_>, now: Now) -> Option<Location> {
+        let bytes = Some(draft.shape().total()).filter(|it| *it as u64 <= SLAB_RECORD_BYTES_MAX)?;
+        let avoided = (self.reclaimer.job.as_ref().map(|job| job.id), self.log.flushed(shared));
+        let wanted = (self.class(shared, draft.expiry, now), bytes);
+        let (id, at) = self.records.vacancies.take(&self.records.slabs, wanted, avoided)?;
+        let slab = self.records.slabs.get(id);
+        let (offset, earliest) = (slab.start(shared.slab_bytes) + at, slab.expiry.earliest());
+        let location = self.publish_in_slab(shared, id, Reservation { offset, bytes }, draft);
+        let slab = self.records.slabs.get(id);
+        if slab.live > slab.live_max || slab.expiry.earliest() != earliest {
+            self.records.slabs.rerank(id);
+        }
+        Some(location)
+    }
+
+    #[inline(always)]
+    fn publish_in_slab(
+        &mut self,
+        shared: &Shared,
+        id: SlabId,
+        room: Reservation,
+        draft: &Draft<'_>,
+    ) -> Location {
+        let (slab, bytes) = (self.records.slabs.get_mut(id), room.bytes);
         slab.records += 1;
         slab.live += bytes as u64;
         slab.expiry.include(draft.expiry);
@@ -283,8 +319,7 @@ impl Owner {
                 self.records.count_lock(shared, draft);
             }
         }
-        shared.arena.prefetch_record_ahead(offset, bytes as u64);
-        Some(publish(&shared.arena, Reservation { offset, bytes }, draft))
+        publish(&shared.arena, room, draft)
     }
 
     fn open_slab(
@@ -294,7 +329,7 @@ impl Owner {
         class: usize,
         bytes_max: u64,
     ) -> Option<SlabId> {
-        if self.is_bulk_loading() || shared.pool.fill_rate.is_high() {
+        if self.is_bulk_loading() || shared.pool.prefers_huge || shared.pool.fill_rate.is_high() {
             shared.pool.warm_up(&shared.arena);
         }
         let number = shared.pool.take_slab(&shared.arena, bytes_max)?;

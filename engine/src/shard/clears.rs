@@ -134,6 +134,7 @@ impl Owner {
         let version = version.unwrap_or_else(|| self.log.clock.next(0));
         self.log.clock.observe(version);
         let clear = SlotClear { slots, version };
+        self.records.vacancies.close();
         let followed = self.log.followers.followed.unwrap_or(version);
         let log = LogOrder { slabs: &self.records.slabs, extents: &self.records.extents };
         if !self.log.clears.add(clear, part, log, followed) {

@@ -17,6 +17,7 @@ use crate::pool::SlabNumber;
 use crate::record::{Draft, Location, RecordKind, RecordView, publish};
 use crate::shard::heaps::ShardHeaps;
 use crate::shard::retired::{RetiredBlock, RetiredMemory};
+use crate::shard::vacancies::Vacancies;
 use crate::shared::{ShardShared, Shared};
 use crate::slab::{Queue, SlabId, Slabs};
 use crate::time::Now;
@@ -29,6 +30,7 @@ pub(crate) struct Records {
     pub(crate) slabs: Slabs,
     pub(crate) extents: Extents,
     pub(crate) heaps: ShardHeaps,
+    pub(crate) vacancies: Vacancies,
     pub(super) retired: RetiredMemory,
     pub(super) locks: LockLedger,
 }
@@ -65,6 +67,7 @@ impl Records {
             slabs: Slabs::new(shared.slab_bytes),
             extents: Extents::new(),
             heaps: ShardHeaps::new(id),
+            vacancies: Vacancies::default(),
             retired: RetiredMemory::default(),
             locks: LockLedger::default(),
         }
@@ -303,7 +306,7 @@ impl Records {
                 RetiredBlock::Slab(id) => self.recycle_slab(shared, id),
                 RetiredBlock::OlderTable { table, bytes } => {
                     self.index.release(&self.part(shared).index, table);
-                    shared.pool.recycle_table(bytes);
+                    shared.pool.recycle(bytes);
                 }
             }
         }

@@ -7,7 +7,9 @@ use crate::version::Version;
 /// Slabs that one search for expired ones checks.
 const SWEEP_SLABS: usize = 64;
 /// A slab is sparse if cleaning frees this percentage of it.
-const SPARSE_PERCENT: u64 = 76;
+const SPARSE_PERCENT: u64 = 32;
+/// Slabs that may be empty in addition, because open ones are.
+const SPARE_SLABS: u64 = 8;
 /// Calls that [`SlabSearch::most_overdue`] skips after it has returned a slab.
 const PROBE_PAUSE: u8 = 3;
 
@@ -88,11 +90,12 @@ impl SlabSearch {
         self.probe_pause = 0;
     }
 
-    /// Finds a sparse slab while less than half of the memory of all slabs is alive. So a shard
-    /// returns unused memory even if there is no shortage, and cleaning copies at most a third of
-    /// what it frees.
+    /// Finds a sparse slab while less than three quarters of the memory of all slabs is alive. So a
+    /// shard returns unused memory even if there is no shortage, and cleaning copies at most about
+    /// twice what it frees.
     pub fn next_sparse(slabs: &Slabs, live_bytes: u64) -> Option<SlabId> {
-        let sparsest = (slabs.committed() > 2 * live_bytes).then(|| slabs.sparsest())??;
+        let bytes_max = live_bytes + live_bytes / 3 + SPARE_SLABS * slabs.slab_bytes();
+        let sparsest = (slabs.committed() > bytes_max).then(|| slabs.sparsest())??;
         (sparsest.1 >= SPARSE_PERCENT).then_some(sparsest.0)
     }
 }

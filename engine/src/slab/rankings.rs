@@ -29,10 +29,10 @@ pub(super) struct Rankings {
 }
 
 impl Rank {
-    /// The rank of a sealed slab, and the live bytes below which it changes. Of the slab's unused
+    /// The rank of a sealed slab, and the live bytes between which it holds. Of the slab's unused
     /// end, only the part beyond the largest record (`tail_bytes`) is a gain, because a copy would
     /// leave a similar gap.
-    pub(super) fn of(slab: &Slab, slab_bytes: u64, tail_bytes: u64) -> (Self, u64) {
+    pub(super) fn of(slab: &Slab, slab_bytes: u64, tail_bytes: u64) -> (Self, (u64, u64)) {
         let room = slab.filled + (slab_bytes - slab.filled).saturating_sub(tail_bytes);
         let bytes_of = |percent: u8| (slab_bytes * u64::from(percent)).div_ceil(100);
         let reached = GAIN_STEPS.iter().take_while(|it| bytes_of(**it) <= room - slab.live).count();
@@ -43,7 +43,9 @@ impl Rank {
             tombstones: (tombstones > 0).then_some((slab.age, tombstones)),
         };
         let next = GAIN_STEPS.get(reached);
-        (rank, next.map_or(0, |percent| (room + 1).saturating_sub(bytes_of(*percent))))
+        let live_min = next.map_or(0, |percent| (room + 1).saturating_sub(bytes_of(*percent)));
+        // The slack keeps a slab whose places are reused from changing its rank with each write.
+        (rank, (live_min, room - bytes_of(rank.gain_percent / 2)))
     }
 }
 

@@ -24,6 +24,7 @@ mod lost_installs;
 mod model;
 mod moving;
 mod orders;
+mod overwrites;
 mod primaries;
 mod released;
 mod removals;

@@ -68,8 +68,13 @@ fn work(mut shard: Shard, mut reader: Reader, seed: u64) -> u64 {
 
 #[test]
 fn readers_never_see_a_torn_record_while_memory_is_reused() {
-    let options =
-        EngineOptions { memory_bytes: 4 << 20, shards: THREADS, ..EngineOptions::default() };
+    let evictions = evictions_with(4 << 20);
+    assert!(evictions > 10_000, "memory was reused: {evictions}");
+    assert_eq!(evictions_with(64 << 20), 0, "overwrites reuse the places of records");
+}
+
+fn evictions_with(memory_bytes: u64) -> u64 {
+    let options = EngineOptions { memory_bytes, shards: THREADS, ..EngineOptions::default() };
     let (engine, shards) = Engine::open(&options, THREADS).expect("memory");
     let pairs: Vec<_> = shards.into_iter().map(|shard| (shard, engine.reader())).collect();
     let workers: Vec<_> = pairs
@@ -80,9 +85,7 @@ fn readers_never_see_a_torn_record_while_memory_is_reused() {
     let hits: u64 =
         workers.into_iter().map(|worker| worker.join().expect("no thread panics")).sum();
     assert!(hits > 10_000, "{hits}");
-    let evictions: u64 =
-        (0..THREADS).map(|n| engine.stats(ringcache_engine::ShardId(n)).evictions).sum();
-    assert!(evictions > 10_000, "memory was reused: {evictions}");
+    engine.node_stats().evictions
 }
 
 #[test]

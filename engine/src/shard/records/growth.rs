@@ -75,7 +75,7 @@ impl Records {
             shared.pool.release_table(released);
         }
         if let Growth::Complete { table, bytes } = growth {
-            shared.pool.retire_table(bytes);
+            shared.pool.retire(bytes);
             self.retired.push(shared, RetiredBlock::OlderTable { table, bytes });
         }
         growth != Growth::Blocked
