@@ -82,7 +82,8 @@ impl Auth {
             return Err(UserFileError::Emptied(path.clone()));
         }
         let users = Users::parse(&text, *format)
-            .map_err(|reason| UserFileError::Malformed { path: path.clone(), reason })?;
+            .map_err(|reason| UserFileError::Malformed { path: path.clone(), reason })?
+            .on_host(&crate::machine::host_name());
         let count = users.count();
         for doubt in users.doubts().iter().take(USER_DOUBTS_SHOWN_MAX) {
             tracing::warn!("{}, {doubt}", path.display());

@@ -114,6 +114,25 @@ impl Users {
         }));
     }
 
+    /// Lets each user `name@host_name` of a SASL file log in as `name` too. Cyrus SASL appends the
+    /// host's name to one without a realm, so memcached's files have that form.
+    pub fn on_host(mut self, host_name: &str) -> Self {
+        let short = |user: &User| {
+            let name = user.name.0.split(|byte| *byte == 0).next()?;
+            let name = name.strip_suffix(host_name.as_bytes())?.strip_suffix(b"@")?;
+            let is_completed =
+                user.format == UserFileFormat::Fields && !name.is_empty() && !name.contains(&b'@');
+            is_completed.then(|| User {
+                name: Field::of(name),
+                password: Field(user.password.0),
+                format: user.format,
+            })
+        };
+        let more: Vec<User> = self.logins.iter().filter_map(short).collect();
+        self.logins.extend(more);
+        self
+    }
+
     /// Returns the number of users.
     pub fn count(&self) -> usize {
         self.count
@@ -181,6 +200,16 @@ mod tests {
     fn admits(text: &str, format: UserFileFormat, name: &str, password: &str) -> bool {
         let users = Users::parse(text.as_bytes(), format).unwrap();
         users.admits(name.as_bytes(), password.as_bytes())
+    }
+
+    #[test]
+    fn sasl_completes_a_name_with_that_of_this_host() {
+        let users =
+            |format| Users::parse(b"ann@here:a\nbob@there:b", format).unwrap().on_host("here");
+        let sasl = users(UserFileFormat::Fields);
+        assert!(sasl.admits(b"ann", b"a") && sasl.admits(b"ann@here", b"a"));
+        assert!(!sasl.admits(b"ann", b"b") && !sasl.admits(b"bob", b"b"));
+        assert!(!users(UserFileFormat::Pairs).admits(b"ann", b"a"));
     }
 
     #[test]

@@ -123,6 +123,13 @@ fn port(flag: &str, transport: &str, text: &str) -> Result<Option<u16>, ConfigEr
         Some((outer, inner)) if outer == inner => inner,
         _ => ports,
     };
+    // memcached reads any word as 0. Only these mean that.
+    if ["off", "no", "none", "false", "disable", "disabled"]
+        .iter()
+        .any(|it| port.eq_ignore_ascii_case(it))
+    {
+        return Ok(None);
+    }
     if port == "-1" {
         return Ok(Some(0));
     }

@@ -132,6 +132,7 @@ fn every_flag_for_the_process_changes_its_field() {
         (c.auth_file, c.sessions.binding) = (Some("/tmp/users".into()), Binding::Ascii)
     });
     assert_changes("-U 0", |_| ());
+    assert_changes("-U off", |_| ());
     assert_changes("-U 7", |c| (c.sockets.udp_port, c.sockets.port) = (Some(7), Some(7)));
     assert_changes("-U 7 -p 8", |c| (c.sockets.udp_port, c.sockets.port) = (Some(7), Some(8)));
     assert_changes("-p 0 -U 7", |c| (c.sockets.udp_port, c.sockets.port) = (Some(7), None));
