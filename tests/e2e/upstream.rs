@@ -196,6 +196,10 @@ fn a_restart_ends_the_warming() {
         node.wait();
         node.restart();
         await_that("the node warns", || node.stderr().contains("--warm-from is ignored"));
+        assert_eq!(
+            ["open", "hits"].map(|it| node.stat_number(&format!("ringcache_warm_{it}"))),
+            [0, 0]
+        );
         assert_eq!(node.ask("get key"), "END");
     }
 }

@@ -37,12 +37,16 @@ impl ProxyLink {
         let header = ForwardHeader { kind, number: 1, epoch: 1, payload_bytes };
         self.0.write_all(&[&header.to_bytes(), command.as_bytes()].concat()).ok()?;
         let (mut reader, mut buffer) = (ForwardReader::default(), [0; 512]);
-        while !reader.has_frame() {
+        loop {
+            while let Some((header, reply)) = reader.next_frame().expect("valid") {
+                // Other frames only report that a long command is arriving.
+                if header.number == 1 {
+                    return (header.kind == ForwardKind::Reply).then(|| text(reply));
+                }
+            }
             let count = self.0.read(&mut buffer).ok().filter(|count| *count > 0)?;
             reader.push(&buffer[..count]);
         }
-        let (header, reply) = reader.next_frame().expect("valid").expect("complete");
-        (header.kind == ForwardKind::Reply).then(|| text(reply))
     }
 }
 
@@ -233,4 +237,33 @@ fn the_uniques_of_a_key_grow_across_moves_and_failovers() {
         let now = std::time::UNIX_EPOCH.elapsed().expect("after 1970").as_millis();
         assert!(u128::from(ahead) > now + 3_000_000, "the clock was not ahead");
     }
+}
+
+#[test]
+fn a_forwarded_value_above_the_limit_is_refused_without_being_buffered() {
+    const BYTES: usize = 100_000_000;
+    let nodes = Cluster::formed(1, &["-t", "1"]);
+    let mut link = ProxyLink::open(&nodes, 0);
+    await_that("the node serves", || link.ask("set k 0 0 3\r\nold\r\n").is_some());
+    let before = nodes.node(0).peak_mib();
+    let reply = link.ask(&format!("set k 0 0 {BYTES}\r\n{}\r\n", "x".repeat(BYTES)));
+    assert_eq!(reply.as_deref(), Some("SERVER_ERROR object too large for cache\r\n"));
+    assert_eq!(link.ask("mg k v\r\n").as_deref(), Some("EN\r\n"));
+    assert!(nodes.node(0).peak_mib() < before + 16);
+}
+
+#[test]
+fn unfinished_values_for_another_node_share_the_limit_of_buffers() {
+    let nodes = Cluster::formed(2, &["-t", "1"]);
+    let (node, key) = (nodes.node(0), nodes.key_of(1));
+    let mut clients: Vec<_> = (0..100).map(|_| node.connect()).collect();
+    let (before, value) = (node.peak_mib(), vec![b'x'; 900_000]);
+    clients.iter_mut().for_each(|it| it.send(format!("set {key} 0 0 1000000\r\n{:2000}", "")));
+    assert_eq!(node.ask("mn"), "MN");
+    for client in &mut clients {
+        client.set_timeouts(std::time::Duration::from_millis(20));
+        _ = client.try_send(&value);
+    }
+    await_that("a client is closed", || node.stderr().contains("closed a silent client"));
+    assert!(node.peak_mib() < before + 24, "{} MiB more", node.peak_mib() - before);
 }

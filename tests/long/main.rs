@@ -20,6 +20,8 @@ mod forwarding;
 mod full_cache;
 /// The recipes of the README and the guides.
 mod guides;
+/// The defaults of hosts and clients.
+mod hosts;
 /// `ringctl lock` and `ringctl locks`, and locks in statistics and metrics.
 mod lock_commands;
 /// Eviction, the memory limit, and the reclaiming of expired records.

@@ -11,6 +11,7 @@ mod flags;
 mod flash;
 mod http;
 mod listen;
+mod memory;
 mod operator;
 mod options;
 mod parts;
@@ -24,20 +25,18 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use ringcache_engine::EngineOptions;
-use ringcache_engine::limits::{ITEM_BYTES_MAX, SHARDS_MAX};
+use ringcache_engine::limits::{PINNED_SHARE, SHARDS_MAX, pinned_copies_max};
 use ringcache_protocol::limits::ITEM_CAS_BYTES;
 use ringcache_protocol::options::{Binding, SessionOptions};
 use ringcache_protocol::tuning::Tuning;
 use ringcache_uring::driver::IoInterface;
+use ringcache_worker::limits::queue_bytes_max;
 use ringcache_worker::options::{ClientOptions, WorkerOptions};
 use ringcache_worker::upstream::UpstreamOptions;
 
 use crate::certificates::options::TlsOptions;
 use crate::cluster::ClusterOptions;
-use crate::limits::{
-    ITEM_BYTES_MIN, MEMORY_BYTES_MAX, SPIN_US_MAX, WORKER_MEMORY_BYTES_MIN, WORKERS_ADVISED_MAX,
-    WORKERS_DEFAULT,
-};
+use crate::limits::{SPIN_US_MAX, WORKERS_ADVISED_MAX, WORKERS_DEFAULT};
 use crate::machine;
 use crate::proxy::ProxyOptions;
 use amounts::{Unit, without_remark};
@@ -99,6 +98,8 @@ pub struct Config {
     pub copy_bytes: u64,
     /// `--warm-from` and `--warm-timeout-ms`.
     pub upstream: UpstreamOptions,
+    /// Whether the start has removed the servers of `--warm-from`, because old values could return.
+    pub ignores_upstream: bool,
     /// Other `-o` settings, for `stats settings`.
     pub tuning: Tuning,
     /// `-Y`: users and passwords of the text protocol.
@@ -134,6 +135,7 @@ impl Default for Config {
             proxy: None,
             copy_bytes: 0,
             upstream: UpstreamOptions::default(),
+            ignores_upstream: false,
             tuning: Tuning::default(),
             auth_file: None,
             sasl_file: None,
@@ -163,6 +165,11 @@ impl Config {
             tls_send_bytes: self.tls.send_bytes,
             upstream_timeout: self.upstream.timeout,
             copy_bytes: (self.copy_bytes / u64::from(self.workers)) as usize,
+            queue_bytes: queue_bytes_max(self.memory.bytes, self.workers),
+            reply_bytes: match self.proxy {
+                Some(_) => self.memory.bytes / PINNED_SHARE,
+                None => pinned_copies_max(self.memory.bytes),
+            } as usize,
         }
     }
 
@@ -202,29 +209,45 @@ impl Config {
         if let Some(text) = flags.text_to_print() {
             return Ok(StartMode::Print(text));
         }
+        let read = |memory_bytes| Self::read(&flags, env, memory_bytes);
+        let config = match memory::given_bytes(&flags)? {
+            Some(bytes) => read(bytes)?,
+            None => memory::largest_within(machine::Capacity::of_process().own_bytes(), read)?,
+        };
+        Ok(match flags.given("memory-needed") {
+            true => StartMode::Print(format!("{}\n", config.needed_bytes() >> 20)),
+            false => StartMode::Serve(config),
+        })
+    }
+
+    fn read(
+        flags: &Flags,
+        env: &dyn Fn(&str) -> Option<String>,
+        memory_bytes: u64,
+    ) -> Result<Self, ConfigError> {
         let mut config = Self::default();
         config.process.port_file = env("MEMCACHED_PORT_FILENAME").map(PathBuf::from);
-        config.read_switches(&flags)?;
-        config.read_addresses(&flags)?;
-        config.read_protocol(&flags, env)?;
-        config.read_limits(&flags)?;
-        config.read_memory(&flags)?;
-        config.read_ignored(&flags)?;
-        config.read_operator(&flags, env)?;
-        config.read_http(&flags)?;
-        config.read_cluster(&flags, env)?;
-        config.read_replication(&flags)?;
-        config.read_upstream(&flags)?;
+        config.read_switches(flags)?;
+        config.read_addresses(flags)?;
+        config.read_protocol(flags, env)?;
+        config.read_limits(flags)?;
+        config.read_memory(flags, memory_bytes)?;
+        config.read_ignored(flags)?;
+        config.read_operator(flags, env)?;
+        config.read_http(flags)?;
+        config.read_cluster(flags, env)?;
+        config.read_replication(flags)?;
+        config.read_upstream(flags)?;
         for list in flags.texts("extended") {
             options::apply(list, &mut config)?;
         }
         options::set_debug_clock(&mut config, env)?;
         tuning::check(&config.tuning)?;
-        config.read_flash(&flags, env)?;
-        config.read_encryption(&flags)?;
+        config.read_flash(flags, env)?;
+        config.read_encryption(flags)?;
         config.check_links()?;
         config.check_cluster()?;
-        Ok(StartMode::Serve(config))
+        Ok(config)
     }
 
     /// Returns the settings that sessions read.
@@ -375,37 +398,6 @@ impl Config {
         Ok(())
     }
 
-    fn read_memory(&mut self, flags: &Flags) -> Result<(), ConfigError> {
-        if let Some(text) = flags.text("memory-limit") {
-            let max = MEMORY_BYTES_MAX >> 20;
-            let message =
-                format!("Memory limit must be a number of megabytes up to {max} (-m {text})");
-            let unclear = || usage(format!("{message}{}", Unit::Mebibytes.hint()));
-            let megabytes = Unit::Mebibytes.parse(text).ok_or_else(unclear)?;
-            self.memory.bytes = megabytes
-                .checked_mul(1 << 20)
-                .filter(|b| *b <= MEMORY_BYTES_MAX)
-                .ok_or(usage(message))?;
-        }
-        if let Some(text) = flags.text("max-item-size") {
-            self.sessions.item_bytes_max = item_bytes(text)?;
-        }
-        let min = u64::from(self.workers) * WORKER_MEMORY_BYTES_MIN;
-        if self.memory.bytes < min {
-            let (megabytes, workers) = (self.memory.bytes >> 20, self.workers);
-            let min = min.div_ceil(1 << 20);
-            return Err(usage(format!(
-                "-m {megabytes} is too small for -t {workers}: at least -m {min} is needed"
-            )));
-        }
-        if u64::from(self.sessions.item_bytes_max) > self.memory.bytes / 2 {
-            return Err(usage(
-                "Cannot set item size limit higher than 1/2 of memory max. (-I, -m)",
-            ));
-        }
-        Ok(())
-    }
-
     /// Validates flags that have no effect, so that memcached's command lines keep working.
     fn read_ignored(&mut self, flags: &Flags) -> Result<(), ConfigError> {
         if let Some(text) = flags.text("slab-growth-factor") {
@@ -439,23 +431,6 @@ impl Config {
         }
         self.ignored_options.extend(flags.texts("rest").map(str::to_owned));
         Ok(())
-    }
-}
-
-/// Parses `-I`.
-fn item_bytes(text: &str) -> Result<u32, ConfigError> {
-    let too_small = |hint: &str| {
-        usage(format!(
-            "Item max size cannot be less than {ITEM_BYTES_MIN} bytes. (-I {text}){hint}"
-        ))
-    };
-    let bytes = Unit::Bytes.parse(text).ok_or_else(|| too_small(Unit::Bytes.hint()))?;
-    if bytes < u64::from(ITEM_BYTES_MIN) {
-        return Err(too_small(""));
-    }
-    match u32::try_from(bytes) {
-        Ok(bytes) if bytes <= ITEM_BYTES_MAX => Ok(bytes),
-        _ => Err(usage(format!("Cannot set item size limit higher than a gigabyte. (-I {text})"))),
     }
 }
 

@@ -5,6 +5,7 @@
 //!
 //! ```text
 //! limits retry machine log threads      limits, and modules that use no others
+//! budget                                the memory that a node needs
 //! files socket_file                     files that other processes may use too
 //! auth certificates peer                who may connect
 //! upstream                              connects to a server of `--warm-from`
@@ -24,6 +25,7 @@
 pub mod admin;
 pub mod auth;
 pub mod backup;
+pub mod budget;
 pub mod certificates;
 pub mod cluster;
 pub mod config;

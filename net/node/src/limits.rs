@@ -35,13 +35,6 @@ pub const ITEM_BYTES_MIN: u32 = 1024;
 pub const METADATA_BYTES_MIN: u64 = 16 << 20;
 /// Largest `-m`: less than a process can map on any 64-bit Linux.
 pub const MEMORY_BYTES_MAX: u64 = 64 << 40;
-/// A memory limit causes a warning unless it exceeds `-m` by `-m` divided by this, or by
-/// [`MEMORY_MARGIN_BYTES_MAX`]. The program and its buffers need that room.
-pub const MEMORY_MARGIN_DIVISOR: u64 = 8;
-/// The margin that even the smallest `-m` needs.
-pub const MEMORY_MARGIN_BYTES_MIN: u64 = 16 << 20;
-/// A margin that is enough for any `-m`.
-pub const MEMORY_MARGIN_BYTES_MAX: u64 = 48 << 20;
 /// Smallest part of `-m` per worker: a few slabs and a small index.
 pub const WORKER_MEMORY_BYTES_MIN: u64 = 256 * 1024;
 /// More workers than this cause a warning, as in memcached.

@@ -8,8 +8,7 @@ use std::path::Path;
 use std::thread;
 
 pub use ringcache_uring::sys::host_name;
-
-use crate::limits::{MEMORY_MARGIN_BYTES_MAX, MEMORY_MARGIN_BYTES_MIN, MEMORY_MARGIN_DIVISOR};
+use ringcache_uring::sys::{self, Resource};
 
 /// Returns the text of a file. Tests replace the files of the kernel through it.
 type ReadFile<'r> = &'r dyn Fn(&Path) -> Option<String>;
@@ -20,9 +19,15 @@ pub fn cores() -> usize {
     thread::available_parallelism().map_or(1, NonZero::get)
 }
 
-/// Usable memory in bytes: that of the machine, or less if a cgroup limits it.
+/// Usable memory in bytes: that of the machine, or less if a cgroup or `ulimit` limits it.
 pub fn memory_bytes() -> u64 {
     Capacity::of_process().memory_bytes()
+}
+
+/// Opens `memory.stat` of the cgroup that limits this process, if that counts sockets (version 2).
+pub fn cgroup_statistics() -> Option<fs::File> {
+    let (_, group) = cgroup::memory_limit(&|path| fs::read_to_string(path).ok())?;
+    group.join("memory.max").exists().then(|| fs::File::open(group.join("memory.stat")).ok())?
 }
 
 /// The limits that a node can exceed without an error at its start. `None`: no limit is known.
@@ -30,6 +35,9 @@ pub fn memory_bytes() -> u64 {
 pub struct Capacity {
     machine_bytes: Option<u64>,
     cgroup_bytes: Option<u64>,
+    inherited_bytes: Option<u64>,
+    /// `ulimit -v` or `ulimit -d`.
+    process_bytes: Option<u64>,
     /// The CPU quota, in cores.
     quota: Option<f64>,
 }
@@ -37,7 +45,11 @@ pub struct Capacity {
 impl Capacity {
     /// Reads the limits of this process.
     pub fn of_process() -> Self {
-        Self::read(&|path| fs::read_to_string(path).ok())
+        let limits = [Resource::AddressSpace, Resource::Data].map(|it| sys::limit(it).soft);
+        Self {
+            process_bytes: limits.into_iter().min(),
+            ..Self::read(&|path| fs::read_to_string(path).ok())
+        }
     }
 
     fn read(read: ReadFile<'_>) -> Self {
@@ -47,33 +59,51 @@ impl Capacity {
         });
         Self {
             machine_bytes,
-            cgroup_bytes: cgroup::memory_limit(read),
+            cgroup_bytes: cgroup::memory_limit(read).map(|(bytes, _)| bytes),
+            inherited_bytes: cgroup::inherited_memory_limit(read),
+            process_bytes: None,
             quota: cgroup::cpu_quota(read),
         }
     }
 
     fn memory_bytes(&self) -> u64 {
-        self.machine_bytes.into_iter().chain(self.cgroup_bytes).min().unwrap_or(u64::MAX)
+        self.lowest_limit().0
     }
 
-    /// Returns a warning for each limit that a node with this `-m` and `-t` would exceed.
-    pub fn warnings(&self, memory_bytes: u64, workers: u16) -> Vec<String> {
+    /// The lowest memory limit in bytes, and its name.
+    fn lowest_limit(&self) -> (u64, &'static str) {
+        const CGROUP: &str = "the memory limit of this container or cgroup";
+        let limits = [
+            (self.machine_bytes, "the memory of this machine"),
+            (self.cgroup_bytes, CGROUP),
+            (self.inherited_bytes, CGROUP),
+            (self.process_bytes, "ulimit -v or -d"),
+        ];
+        limits
+            .into_iter()
+            .filter_map(|(bytes, name)| Some((bytes?, name)))
+            .min()
+            .unwrap_or((u64::MAX, ""))
+    }
+
+    /// The usable memory, if it is set aside for this process. A hidden ancestor's limit is not: a
+    /// pod without a limit inherits that of all pods together.
+    pub fn own_bytes(&self) -> Option<u64> {
+        (self.cgroup_bytes? < self.machine_bytes?).then(|| self.memory_bytes())
+    }
+
+    /// Returns a warning for each limit that a node would exceed with this `-m`, the bytes that it
+    /// needs in all, and this `-t`.
+    pub fn warnings(&self, (memory_bytes, needed_bytes): (u64, u64), workers: u16) -> Vec<String> {
         let mut warnings = Vec::new();
-        let limit = self.memory_bytes();
-        let margin = (memory_bytes / MEMORY_MARGIN_DIVISOR)
-            .clamp(MEMORY_MARGIN_BYTES_MIN, MEMORY_MARGIN_BYTES_MAX);
-        if memory_bytes + margin > limit {
-            let owner = if self.cgroup_bytes == Some(limit) {
-                "the memory limit of this container or cgroup"
-            } else {
-                "the memory of this machine"
-            };
+        let (limit, owner) = self.lowest_limit();
+        if needed_bytes > limit {
             let relation = if memory_bytes > limit { "is above" } else { "is too close to" };
+            let [memory, needed, limit] = [memory_bytes, needed_bytes, limit].map(|it| it >> 20);
+            let auto = if self.own_bytes().is_some() { ", or use -m auto" } else { "" };
             warnings.push(format!(
-                "-m {} {relation} {owner}, {} MiB: the kernel may swap or kill the node when the \
-                 cache fills; lower -m",
-                memory_bytes >> 20,
-                limit >> 20
+                "-m {memory} {relation} {owner}, {limit} MiB: with these flags the node can take \
+                 {needed} MiB, so the kernel may swap or kill it; lower -m{auto}"
             ));
         }
         if let Some(quota) = self.quota.filter(|quota| f64::from(workers) > quota.max(1.0)) {
@@ -125,6 +155,27 @@ mod tests {
     }
 
     #[test]
+    fn only_a_visible_limit_below_the_machine_is_the_nodes_own() {
+        let machine = ("/proc/meminfo", "MemTotal: 1000 kB\n");
+        for (version, file, expected) in [
+            (VERSION_2, ("/sys/fs/cgroup/a/b/memory.high", "9000\n"), Some(9000)),
+            (VERSION_2, ("/sys/fs/cgroup/a/b/memory.max", "max\n"), None),
+            (
+                VERSION_1,
+                ("/sys/fs/cgroup/memory/a/memory.limit_in_bytes", "9223372036854771712"),
+                None,
+            ),
+            (
+                VERSION_1,
+                ("/sys/fs/cgroup/memory/memory.stat", "hierarchical_memory_limit 900"),
+                None,
+            ),
+        ] {
+            assert_eq!(capacity(&[machine, version, file]).own_bytes(), expected, "{file:?}");
+        }
+    }
+
+    #[test]
     fn the_lowest_cpu_quota_applies() {
         let own = ("/sys/fs/cgroup/a/b/cpu.max", "400000 100000\n");
         let period = ("/sys/fs/cgroup/cpu/a/cpu.cfs_period_us", "50000\n");
@@ -169,7 +220,8 @@ mod tests {
             (container, 1024, 1, "-m 1024 is above the memory limit of this container"),
             (container, 64, 2, "-t 2 is above the CPU quota"),
         ] {
-            let text = capacity.warnings(megabytes << 20, workers).concat();
+            let text =
+                capacity.warnings((megabytes << 20, (megabytes + 26) << 20), workers).concat();
             assert!(text.starts_with(expected) && text.is_empty() == expected.is_empty(), "{text}");
         }
     }

@@ -14,9 +14,11 @@ use ringcache_worker::clock::Clock;
 use ringcache_worker::counters::WorkerStats;
 use ringcache_worker::options::WorkerFlashOptions;
 use ringcache_worker::shared::WorkerShared;
+use ringcache_worker::socket_memory::SocketShare;
 use ringcache_worker::traffic::Traffic;
 
 use crate::auth::Auth;
+use crate::budget::MemoryBudget;
 use crate::certificates::Tls;
 use crate::cluster::Cluster;
 use crate::config::Config;
@@ -107,6 +109,10 @@ impl Node {
             saves_records: AtomicBool::new(false),
             draining: AtomicU16::new(workers),
             clients: Clients::new(workers),
+            socket_share: socket_share(&config),
+            spare_bytes: (spare_bytes(&config)
+                + MemoryBudget::socket_bytes(config.memory.bytes) / 2)
+                as usize,
             memory_warnings: OncePerSecond::default(),
             tls_warnings: OncePerSecond::default(),
             sessions: SharedState::new(config.session_options(), workers, config.tuning.clone()),
@@ -146,4 +152,15 @@ impl Node {
             config,
         }
     }
+}
+
+/// The part of the memory limit that the budget leaves.
+fn spare_bytes(config: &Config) -> u64 {
+    machine::memory_bytes().saturating_sub(config.needed_bytes())
+}
+
+/// Sockets get their part of the budget, and all of the cgroup's limit that the budget leaves.
+fn socket_share(config: &Config) -> Option<SocketShare> {
+    let bytes = MemoryBudget::socket_bytes(config.memory.bytes).saturating_add(spare_bytes(config));
+    Some(SocketShare { statistics: machine::cgroup_statistics()?, bytes })
 }

@@ -157,7 +157,13 @@ impl<'n> Snapshot<'n> {
             watch: stats.shared.sessions.observers.watch_counts(),
             tls: stats.tls.counts(),
             certificate: validity::first_to_expire(),
-            warm_open: stats.shared.sessions.fetchable.as_ref().map(FetchableShards::count),
+            warm_open: stats
+                .shared
+                .sessions
+                .fetchable
+                .as_ref()
+                .map(FetchableShards::count)
+                .or(stats.config.ignores_upstream.then_some(0)),
             losses: continuity::LossMarks::of(
                 &stats.shared,
                 routes.as_deref(),

@@ -46,6 +46,8 @@ pub const SESSION_READS_WAITING_MAX: usize = 64;
 pub const FORWARDED_READS_MAX: usize = 256;
 /// Expected total length of the replies to these reads.
 pub const FORWARDED_BYTES_MAX: usize = 4 << 20;
+/// Replaces [`FORWARDED_BYTES_MAX`] while memory for buffers is short.
+pub const FORWARDED_BYTES_SHORT: usize = 4 * 1024;
 /// Initial estimate of the length of a forwarded reply that has a value.
 pub const FORWARDED_BYTES_INITIAL: u32 = 16 * 1024;
 /// Empty queues of pending replies that a worker keeps for reuse.

@@ -28,9 +28,13 @@ pub const LINK_TRICKLE_BYTES: usize = 1024;
 /// Heartbeats from the primary after which a replica stops waiting for a corrupted batch that it
 /// requested again. The primary sends four heartbeats per link timeout.
 pub const LINK_REWIND_PINGS_MAX: u32 = 8;
-/// Received bytes of a link that may wait to be applied. Above this receiving stops, except for the
-/// rest of a large record.
-pub const LINK_WAITING_BYTES_MAX: usize = 4 << 20;
+
+/// Received bytes of a link that may wait to be applied, in a node whose memory allows values of
+/// `value_bytes_max`. Above this receiving stops, except for the rest of a large record.
+pub fn link_waiting_bytes_max(value_bytes_max: u32) -> usize {
+    (value_bytes_max as usize / 256).clamp(512 << 10, 4 << 20)
+}
+
 /// The window of a link that moves slots is the normal window divided by this. A larger one would
 /// delay the clients of the target, and the fence would last longer.
 pub const MOVE_WINDOW_DIVISOR: usize = 8;

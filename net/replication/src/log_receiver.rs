@@ -31,7 +31,7 @@ use ringcache_engine::{Authority, InstallMode, ShardId, SourceShard, Version};
 use crate::counters::ReceiverCounters;
 use crate::guarantee::AckMode;
 use crate::history::{Progress, ReplicationState, ShardOffset};
-use crate::limits::LINK_WAITING_BYTES_MAX;
+use crate::limits::link_waiting_bytes_max;
 use crate::log_receiver::batch::{Batch, BatchProgress};
 use crate::log_receiver::shard_job::{JobId, NewCopy, ShardJob};
 use crate::wire::frame::{self, Frame, FrameKind, FrameReader};
@@ -234,7 +234,7 @@ impl LogReceiver {
                 // The turn's budget or the memory is used up. Both recover between turns.
                 break true;
             }
-            if self.pending_bytes > LINK_WAITING_BYTES_MAX {
+            if self.pending_bytes > link_waiting_bytes_max(self.value_bytes_max) {
                 // Backpressure: resumes when other shards have applied some of the pending frames.
                 break false;
             }
@@ -476,7 +476,7 @@ impl LogReceiver {
     /// Whether to stop reading from the socket because too much data is waiting. The frame at the
     /// front is always received completely.
     pub fn is_full(&self) -> bool {
-        self.reader.len() > LINK_WAITING_BYTES_MAX && self.reader.has_frame()
+        self.reader.len() > link_waiting_bytes_max(self.value_bytes_max) && self.reader.has_frame()
     }
 }
 

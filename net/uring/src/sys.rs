@@ -10,15 +10,15 @@ mod clocks;
 mod events;
 mod files;
 mod liveness;
-mod low_water;
 mod machine;
 mod packet_info;
 mod process;
+mod program;
 mod resources;
 mod sockets;
 
 pub use address::RawAddress;
-pub use allocator::keep_freed_buffers;
+pub use allocator::{fit_allocator_to_address_space, keep_freed_buffers};
 pub use children::{Reaped, adopt_orphans, reap, send_signal};
 pub use clocks::{boot_time, cpu_times, monotonic_millis, thread_cpu_time, unix_millis};
 pub use events::{Poller, await_input, drain_event, event, signal_event};
@@ -27,7 +27,6 @@ pub use files::{
     reserve_files, reserve_space, set_umask, use_direct_io, use_page_cache,
 };
 pub use liveness::{has_hung_up, reset_on_close, set_acknowledge_timeout, set_keepalive};
-pub use low_water::set_low_water;
 pub(crate) use machine::kernel_version;
 pub use machine::{host_name, interface_addresses, kernel_release};
 pub use packet_info::PacketInfo;
@@ -35,13 +34,14 @@ pub use process::{
     Daemon, Signal, User, become_user, block_signals, daemonize, find_user, fork, is_root,
     kill_with_parent, leave_session, request_by_signal, user_id, wait_for_signal,
 };
+pub use program::release_start_pages;
 pub use resources::{
     Limit, Resource, allowed_processors, limit, lock_all_memory, pin_thread, raise_limit,
     set_idle_priority, set_nice,
 };
 pub use sockets::{
-    SocketEnd, bind_udp, listen, listen_tcp, receive_now, send_now, socket_address, socket_path,
-    time_without_data,
+    SocketEnd, acknowledge_now, bind_udp, limit_unsent, listen, listen_tcp, receive_now, send_now,
+    socket_address, socket_path,
 };
 
 fn checked(result: libc::c_int) -> io::Result<libc::c_int> {

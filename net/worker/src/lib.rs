@@ -11,6 +11,7 @@
 //! mesh tasks                         queues between workers, and from other threads
 //! clock allowance backup_state       the time, limits of UDP replies, positions of backups
 //! counters clients traffic           data for `stats` and for monitoring
+//! socket_memory                      the kernel's buffers in a container
 //! tls                                encryption of byte buffers
 //! upstream                           reads from the servers of `--warm-from`
 //! write_times routes routing         the view that workers have of their cluster
@@ -35,6 +36,7 @@ pub mod options;
 pub mod routes;
 pub mod routing;
 pub mod shared;
+pub mod socket_memory;
 pub mod tasks;
 pub mod tls;
 pub mod traffic;

@@ -13,20 +13,22 @@ pub const NONBLOCKING_SEND_BYTES_MAX: usize = 16 * 1024;
 /// Minimum remainder of a large value that is received directly into its record. For a smaller one
 /// the switch costs more than a copy, which also computes the checksum.
 pub const UPLOAD_DIRECT_BYTES_MIN: usize = 128 * 1024;
-/// Minimum remainder of a large value for which the low-water mark of its socket is raised. That
-/// takes two system calls, so the remainder must be likely to arrive in several parts.
-pub const LOW_WATER_BYTES_MIN: usize = 8 * 1024;
-/// Highest low-water mark. The kernel enlarges the socket's buffer for it.
-pub const LOW_WATER_BYTES_MAX: usize = 256 * 1024;
+/// Nagle's algorithm holds back less than a segment, which has at most this length.
+pub const SEGMENT_BYTES_MAX: usize = 64 * 1024;
 /// Incomplete requests and unsent replies of all connections may use `-m` divided by this.
 pub const BUFFERS_SHARE: usize = 32;
 /// Lower bound of that limit, however small `-m` is.
 pub const BUFFERS_BYTES_MIN: usize = 4 << 20;
 
-/// Bytes that the buffers of all connections may use in a node with this memory limit. The receive
-/// buffers of all workers may use as much again.
+/// Bytes that the buffers of all connections may use in a node with this memory limit.
 pub fn buffer_bytes_max(memory_bytes: u64) -> usize {
     BUFFERS_BYTES_MIN.max(memory_bytes as usize / BUFFERS_SHARE)
+}
+
+/// The length of each queue of one of the `workers` of such a node: its receive buffers, the long
+/// replies of a turn, and the output to another node. Forwarded commands may take twice as much.
+pub fn queue_bytes_max(memory_bytes: u64, workers: u16) -> usize {
+    (memory_bytes as usize / 128 / usize::from(workers)).clamp(512 << 10, 4 << 20)
 }
 
 /// Pinned values that are being sent may use `-m` divided by this.
@@ -36,8 +38,6 @@ pub const OUTPUT_BYTES_SHORT: usize = 4 * 1024;
 /// An unfinished request up to this length never waits for memory. Any short request can arrive in
 /// two parts.
 pub const UNFINISHED_BYTES_SHORT: usize = 1024;
-/// Bytes of long replies that a worker creates before it sends them.
-pub const TURN_OUTPUT_BYTES_MAX: usize = 4 << 20;
 /// Executing commands costs more than sending their replies: one received byte counts as this many
 /// sent ones, unless it belongs to a long value.
 pub const RECEIVED_BYTE_WORK: usize = 8;
@@ -53,8 +53,6 @@ pub const ACCEPTS_PER_TURN: usize = 16;
 pub const TRANSFERRED_BYTES_MIN: usize = 1024;
 /// How long a client may be silent while others need the memory that it uses, in ticks of 256 ms.
 pub const SILENT_TICKS: u32 = 4;
-/// [`SILENT_TICKS`] as a duration.
-pub const SILENT_TIME: Duration = Duration::from_millis(256 * SILENT_TICKS as u64);
 /// Connections that are checked for silence in one turn.
 pub const HOLDERS_PER_TURN: usize = 64;
 /// Longest pause between two such checks while memory is short.
@@ -169,8 +167,6 @@ pub const LINK_QUIET_TIME: Duration = Duration::from_millis(1);
 
 /// Forwarded commands that one worker may have in flight. One node gets at most half of them.
 pub const FORWARD_REQUESTS_MAX: usize = 16 * 1024;
-/// Total length of these commands, above which no further one is forwarded.
-pub const FORWARD_BYTES_MAX: usize = 16 << 20;
 /// How long a forwarded command waits for a node that is silent or does not serve its slot.
 pub const FORWARD_TIME_MAX: Duration = Duration::from_millis(1500);
 /// How long it waits in all while a link is full.
@@ -216,8 +212,6 @@ pub const FORWARD_UNORDERED_SILENCE_MAX: Duration = Duration::from_secs(60);
 pub const FLUSH_AHEAD_MILLIS: u64 = 100;
 /// Commands of another node's worker that this worker executes at the same time.
 pub const FORWARD_RELAYS_MAX: usize = 4096;
-/// Unsent commands or replies to another node's worker, above which further commands wait.
-pub const FORWARD_OUTPUT_BYTES_MAX: usize = 4 << 20;
 /// Received bytes of another node's commands that wait to be executed, above which this worker
 /// receives no more of them.
 pub const FORWARD_INPUT_BYTES_MAX: usize = 1 << 20;

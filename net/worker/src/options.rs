@@ -20,6 +20,10 @@ pub struct WorkerOptions {
     pub upstream_timeout: Duration,
     /// `--copy-memory`: each worker's part, in bytes.
     pub copy_bytes: usize,
+    /// The result of [`queue_bytes_max`](crate::limits::queue_bytes_max).
+    pub queue_bytes: usize,
+    /// The limit for large replies from other nodes that clients have not read yet.
+    pub reply_bytes: usize,
 }
 
 /// How workers accept connections and wait for their requests.

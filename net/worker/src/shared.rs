@@ -15,6 +15,7 @@ use crate::clock::Clock;
 use crate::counters::WorkerStats;
 use crate::options::{WorkerFlashOptions, WorkerOptions};
 use crate::routing::Routing;
+use crate::socket_memory::SocketShare;
 use crate::traffic::Traffic;
 use crate::upstream::UpstreamState;
 
@@ -42,6 +43,11 @@ pub struct WorkerShared {
     pub draining: AtomicU16,
     /// Connected clients.
     pub clients: Clients,
+    /// In a cgroup that counts the buffers of sockets towards a limit.
+    pub socket_share: Option<SocketShare>,
+    /// The bytes by which the buffers of clients can exceed their limit before the node reaches a
+    /// limit of its host.
+    pub spare_bytes: usize,
     /// Limits the log lines about clients that were closed to free memory for others.
     pub memory_warnings: OncePerSecond,
     /// Limits the log lines about TLS connections that failed after their handshake.

@@ -39,7 +39,7 @@ use ringcache_uring::connection::ConnectionId;
 use ringcache_uring::driver::{Completion, Driver, Wait};
 use ringcache_uring::sys;
 
-use crate::limits::{TASKS_PER_TURN, TURN_OUTPUT_BYTES_MAX};
+use crate::limits::TASKS_PER_TURN;
 use accepting::Acceptor;
 pub use accepting::{AdmittedClient, Listener};
 use datagrams::DatagramServer;
@@ -126,7 +126,7 @@ impl Worker {
                 .shared
                 .routing
                 .clone()
-                .map(|routing| Box::new(Forwarding::new(routing, local.shared.options.copy_bytes))),
+                .map(|routing| Box::new(Forwarding::new(routing, &local.shared.options))),
             periodic_second: local.now.seconds.0,
             shutdown: None,
             local,
@@ -135,7 +135,7 @@ impl Worker {
 
     /// Serves until the node has stopped, then returns the shard, which nothing accesses any more.
     pub fn run(mut self) -> Shard {
-        sys::keep_freed_buffers(TURN_OUTPUT_BYTES_MAX);
+        sys::keep_freed_buffers(self.local.shared.options.queue_bytes);
         while !self.has_stopped() {
             self.turn();
             self.clients.note_turn_start(Instant::now());

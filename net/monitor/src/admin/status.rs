@@ -37,6 +37,10 @@ pub struct NodeStatus {
     pub memory_used_bytes: u64,
     /// `-m`.
     pub memory_limit_bytes: u64,
+    /// The most memory that the whole process can take with its flags.
+    pub memory_needed_bytes: Option<u64>,
+    /// The lowest limit of its machine, its cgroup and `ulimit`.
+    pub memory_allowed_bytes: Option<u64>,
     /// The part of `-m` that the node can use, while the file system of `-e` is full.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub memory_usable_bytes: Option<u64>,

@@ -14,7 +14,8 @@ image:
   # Names of secrets.
   pullSecrets: []
 
-# Megabytes for records and their index in each pod (-m).
+# Megabytes for records and their index in each pod (-m), or auto: what resources.limits.memory
+# allows.
 allocatedMemory: 1024
 # The largest value, in megabytes (-I).
 maxItemMemory: 1
@@ -24,7 +25,7 @@ connectionLimit: 10000
 threads: 2
 # Further flags of ringcached.
 extraArgs: []
-# By default a core for each worker, and a quarter more memory than allocatedMemory. A limit of the
+# By default a core for each worker, and the memory that allocatedMemory needs. A limit of the
 # CPU adds tail latency.
 resources: {}
 

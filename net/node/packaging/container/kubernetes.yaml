@@ -157,10 +157,10 @@ spec:
             - { name: http, containerPort: 9150 }
           resources:
             limits:
-              memory: 1280Mi
+              memory: 1282Mi
             requests:
               cpu: "2"
-              memory: 1280Mi
+              memory: 1282Mi
           # A new pod is ready when it has a full copy. Without the scope, all pods would leave the Service
           # while the keys of one group fail.
           readinessProbe:

@@ -164,7 +164,13 @@ impl AdminContext {
 
     fn status(&self) -> NodeStatus {
         let commands = self.replication_commands.as_deref();
-        status::report(&self.shared, commands, self.proxy.as_deref(), self.logs_changes)
+        status::report(
+            &self.shared,
+            commands,
+            self.proxy.as_deref(),
+            self.logs_changes,
+            &self.budget,
+        )
     }
 
     fn hot(&self, limit: usize) -> Result<HotReport, AdminError> {

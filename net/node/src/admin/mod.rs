@@ -58,6 +58,7 @@ use ringcache_uring::sys;
 use ringcache_worker::shared::WorkerShared;
 use ringcache_worker::tasks::{Stopped, TaskSender};
 
+use crate::budget::MemoryBudget;
 use crate::cluster::{Cluster, SaveWatch};
 use crate::config::AdminSocket;
 use crate::limits::{
@@ -126,6 +127,8 @@ pub struct AdminContext {
     pub socket: AdminSocket,
     /// Whether the log keeps all changes that an incremental backup needs.
     pub logs_changes: bool,
+    /// The flags that decide how much memory the node needs.
+    pub budget: MemoryBudget,
     /// The kernel's interface that the node uses.
     pub io: IoInterface,
     /// Sends tasks to the workers.

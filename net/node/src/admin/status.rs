@@ -8,15 +8,18 @@ use ringcache_protocol::MEMCACHED_VERSION;
 use ringcache_worker::shared::WorkerShared;
 
 use super::replication::ReplicationCommands;
+use crate::budget::MemoryBudget;
 use crate::certificates::validity;
+use crate::machine;
 use crate::proxy::ClusterProxy;
 
-/// Returns the status of a node. Cost: a few atomic loads per worker.
+/// Returns the status of a node. Cost: a few atomic loads per worker, and the files of its cgroup.
 pub fn report(
     shared: &WorkerShared,
     commands: Option<&ReplicationCommands>,
     proxy: Option<&ClusterProxy>,
     logs_changes: bool,
+    budget: &MemoryBudget,
 ) -> NodeStatus {
     let workers = shared.workers.len() as u16;
     let stats = shared.engine.node_stats();
@@ -47,6 +50,8 @@ pub fn report(
         damaged_records: stats.damaged,
         memory_used_bytes: shared.engine.memory_used(),
         memory_limit_bytes: shared.engine.memory_limit(),
+        memory_needed_bytes: Some(budget.total(shared.engine.memory_limit())),
+        memory_allowed_bytes: Some(machine::memory_bytes()).filter(|it| *it != u64::MAX),
         memory_usable_bytes: shared.engine.restricted_limit(),
         flash,
         certificate: validity::first_to_expire().map(|it| CertificateStatus {

@@ -214,15 +214,20 @@ fn process_flags() -> [Arg; 14] {
     ]
 }
 
-fn memory_flags() -> [Arg; 9] {
+fn memory_flags() -> [Arg; 10] {
     [
         with_value(
             "memory-limit",
             'm',
             "size",
             "memory for records and their index, in megabytes or with a suffix: 512m, 2g; at \
-             least 256 KiB per worker (default: 64)",
+             least 256 KiB per worker; auto: as much as the limit of the container or cgroup \
+             allows (default: 64)",
         ),
+        Arg::new("memory-needed")
+            .long("memory-needed")
+            .help("print the megabytes that a container needs for these flags, and exit")
+            .action(ArgAction::SetTrue),
         switch("disable-evictions", 'M', "return an error when memory is full instead of evicting"),
         with_value("conn-limit", 'c', "num", "maximum number of connections (default: 1024)")
             .alias("co"),

@@ -5,20 +5,24 @@ use std::path::{Path, PathBuf};
 
 use super::ReadFile;
 
-/// The lowest memory limit, in bytes.
-pub(super) fn memory_limit(read: ReadFile<'_>) -> Option<u64> {
-    let limits = directories("memory", read).into_iter().flat_map(|group| {
-        let number = |name| read(&group.join(name))?.trim().parse().ok();
-        // Version 1 also reports the limit of the ancestors that a container cannot see.
-        let inherited = read(&group.join("memory.stat")).and_then(|text| {
-            text.lines()
-                .find_map(|line| line.strip_prefix("hierarchical_memory_limit "))?
-                .parse()
-                .ok()
-        });
-        [number("memory.max"), number("memory.limit_in_bytes"), inherited]
+/// The lowest memory limit of a visible group in bytes, and that group. Above `memory.high`, the
+/// kernel nearly stops the process.
+pub(super) fn memory_limit(read: ReadFile<'_>) -> Option<(u64, PathBuf)> {
+    let limits = directories("memory", read).into_iter().filter_map(|group| {
+        let number = |name| read(&group.join(name))?.trim().parse::<u64>().ok();
+        let names = ["memory.max", "memory.high", "memory.limit_in_bytes"];
+        Some((names.into_iter().filter_map(number).min()?, group))
     });
-    limits.flatten().min()
+    limits.min()
+}
+
+/// The limit of the ancestors that a container cannot see, which only version 1 reports.
+pub(super) fn inherited_memory_limit(read: ReadFile<'_>) -> Option<u64> {
+    let limits = directories("memory", read).into_iter().filter_map(|group| {
+        let text = read(&group.join("memory.stat"))?;
+        text.lines().find_map(|it| it.strip_prefix("hierarchical_memory_limit "))?.parse().ok()
+    });
+    limits.min()
 }
 
 /// The lowest CPU quota, in cores.

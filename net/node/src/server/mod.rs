@@ -11,10 +11,11 @@
 //!   (the replication state and a cluster's claim in it), `flash_files` (`-o ext_path`),
 //!   `restoring` (`--restore`), `warming` (`--warm-from`), `hash_seed`.
 //! - Operation: `admin_socket` (for `ringctl`), `start_report` (pid file, port file and systemd),
-//!   `permissions` (warnings about unprotected files).
+//!   `permissions` (warnings about unprotected files), `core_dumps`.
 
 mod addresses;
 mod admin_socket;
+mod core_dumps;
 mod error;
 mod flash_files;
 mod handshakes;
@@ -47,7 +48,7 @@ use ringcache_engine::{HashSeed, Shard};
 use ringcache_monitor::admin::SaveOutcome;
 use ringcache_replication::credential_text::secret_warning;
 use ringcache_uring::queued_stderr;
-use ringcache_uring::sys::{self, Daemon, Resource};
+use ringcache_uring::sys::{self, Daemon};
 use ringcache_uring::wakers::Wakers;
 use ringcache_worker::clock::Clock;
 use ringcache_worker::mesh;
@@ -158,6 +159,7 @@ pub fn serve(mut config: Config) -> Result<(), ServeError> {
 
 /// Sets up the signals, the log and the limits of the process, and chooses its driver.
 fn prepare_process(config: &mut Config) -> Result<DescriptorShares, ServeError> {
+    sys::fit_allocator_to_address_space();
     sys::block_signals();
     sys::ignore_file_size_signal();
     // A daemon loses its threads when it forks.
@@ -165,7 +167,7 @@ fn prepare_process(config: &mut Config) -> Result<DescriptorShares, ServeError> 
     config.process.io = Some(worker_threads::choose_io(config.process.io)?);
     let descriptors = fit_to_machine(config)?;
     if config.process.core_dumps {
-        allow_core_dumps()?;
+        core_dumps::allow()?;
     }
     Ok(descriptors)
 }
@@ -228,12 +230,13 @@ fn become_daemon(config: &Config) -> Result<Option<Daemon>, ServeError> {
 /// Removes from the configuration what this machine cannot provide, and warns about what it may
 /// lack later.
 fn fit_to_machine(config: &mut Config) -> Result<DescriptorShares, ServeError> {
-    for warning in Capacity::of_process().warnings(config.memory.bytes, config.workers) {
-        tracing::warn!("{warning}");
-    }
     addresses::skip_missing_ipv6(&mut config.sockets.listen);
     let descriptors = open_files::raise_limit(&descriptor_needs(config))?;
     config.clients.connections_max = descriptors.clients;
+    let memory = (config.memory.bytes, config.needed_bytes());
+    for warning in Capacity::of_process().warnings(memory, config.workers) {
+        tracing::warn!("{warning}");
+    }
     Ok(descriptors)
 }
 
@@ -312,6 +315,7 @@ fn run(
     let pid_file = start_report.publish(&config.process)?;
     tracing::info!(workers = config.workers, io = config.process.io_interface().name(), "serving");
     signals::stop_workers_at(Arc::clone(&stop), Arc::clone(shared), node.cluster.clone(), wakers)?;
+    sys::release_start_pages();
     let mut shards = Vec::new();
     for worker in workers {
         shards.extend(worker.join()?);
@@ -365,6 +369,7 @@ fn admin_context(
         proxy: node.proxy.clone(),
         socket: config.admin_socket.clone(),
         logs_changes: config.logs_changes(),
+        budget: config.budget(),
         io: config.process.io_interface(),
         tasks: tasks.clone(),
         replication_commands: replication_commands.map(Arc::new),
@@ -474,14 +479,6 @@ fn start_handshakes(
             .map_err(|source| ServeError::System { what: "cannot create an eventfd", source })?;
     handshakes.start()?;
     Ok((Some(handshake_queue), accepted_queues.into_iter()))
-}
-
-fn allow_core_dumps() -> Result<(), ServeError> {
-    let most = sys::limit(Resource::CoreDump).hard;
-    sys::raise_limit(Resource::CoreDump, u64::MAX)
-        .or_else(|_| sys::raise_limit(Resource::CoreDump, most))
-        .map_err(|source| ServeError::System { what: "failed to allow core dumps", source })?;
-    Ok(())
 }
 
 fn descriptor_needs(config: &Config) -> DescriptorNeeds<'_> {

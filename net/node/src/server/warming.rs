@@ -72,5 +72,6 @@ pub(super) fn end_for_saved_records(config: &mut Config) {
 fn end(config: &mut Config, reason: &str) {
     tracing::warn!("--warm-from is ignored, because old values could return: {reason}");
     config.upstream.servers = Default::default();
+    config.ignores_upstream = true;
     config.cluster.iter_mut().for_each(|cluster| cluster.has_warmed = true);
 }

@@ -15,7 +15,6 @@ use ringcache_engine::Shard;
 use ringcache_uring::driver::{self, Driver, IoInterface, UnsupportedMachine};
 use ringcache_uring::sys;
 use ringcache_uring::wakers::Wakers;
-use ringcache_worker::limits::buffer_bytes_max;
 use ringcache_worker::worker::{Worker, WorkerInit, WorkerIo};
 
 use super::ServeError;
@@ -71,7 +70,7 @@ impl WorkerThread {
             return Err(ServeError::TooFewCores { cores: cores.len(), workers });
         }
         check_threads(workers, interface)?;
-        let buffer_bytes = (buffer_bytes_max(config.memory.bytes) / workers) as u64;
+        let buffer_bytes = config.worker_options().queue_bytes as u64;
         let (ready, all_ready) = mpsc::channel();
         let mut worker_threads = Vec::with_capacity(workers);
         for (number, sockets) in (0..).zip(datagram_sockets) {

@@ -420,6 +420,13 @@ impl PendingReplies {
         if backlog.queue.is_empty() {
             let backlog = self.backlog.take().expect("checked above");
             backlog.recycle();
+        } else if backlog.text.len() > BACKLOG_KEPT_BYTES
+            && backlog.queue.iter().all(|pending| pending.text.is_empty())
+        {
+            // Otherwise a pipeline would keep all replies that it has got from other nodes.
+            backlog.text.clear();
+            backlog.text.shrink_to(BACKLOG_KEPT_BYTES);
+            backlog.queue.iter_mut().for_each(|pending| pending.text = 0..0);
         }
     }
 }

@@ -64,6 +64,16 @@ impl Session {
         self.input.capacity() + self.pending_replies.buffered_bytes()
     }
 
+    /// Bytes by which the buffer has yet to grow for the request that has begun.
+    #[inline]
+    pub fn announced_bytes(&self) -> usize {
+        if self.input.is_empty() || self.upload.is_pending() {
+            0
+        } else {
+            self.needed.saturating_sub(self.input.capacity())
+        }
+    }
+
     /// Bytes of buffered input that have not been executed.
     #[inline]
     pub fn unread_bytes(&self) -> usize {

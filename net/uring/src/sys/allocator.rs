@@ -1,4 +1,15 @@
 //! The C library's allocator.
+#![allow(unsafe_code)]
+
+/// Under `ulimit -v`, keeps glibc's arenas to an eighth of the limit. It reserves 64 MiB for each
+/// thread that allocates, until no stack fits any more. Call this before any thread starts.
+pub fn fit_allocator_to_address_space() {
+    #[cfg(target_env = "gnu")]
+    if let Ok(arenas) = i32::try_from(super::limit(super::Resource::AddressSpace).soft >> 29) {
+        // SAFETY: no pointers.
+        unsafe { libc::mallopt(libc::M_ARENA_MAX, arenas.max(1)) };
+    }
+}
 
 /// Makes the allocator keep freed buffers of up to `bytes`, and twice that much per thread.
 ///

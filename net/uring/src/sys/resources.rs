@@ -41,6 +41,10 @@ pub enum Resource {
     LockedMemory,
     /// Size of a core dump, in bytes.
     CoreDump,
+    /// All mappings, in bytes.
+    AddressSpace,
+    /// Private writable mappings, in bytes.
+    Data,
 }
 
 impl Resource {
@@ -49,6 +53,8 @@ impl Resource {
             Resource::OpenFiles => process::Resource::Nofile,
             Resource::LockedMemory => process::Resource::Memlock,
             Resource::CoreDump => process::Resource::Core,
+            Resource::AddressSpace => process::Resource::As,
+            Resource::Data => process::Resource::Data,
         }
     }
 }

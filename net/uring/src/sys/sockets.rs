@@ -7,7 +7,6 @@ use std::net::SocketAddr;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
-use std::time::Duration;
 
 use rustix::net::{
     self, AddressFamily, RecvFlags, SendFlags, SocketAddrAny, SocketAddrUnix, SocketFlags,
@@ -86,15 +85,16 @@ pub(super) fn set_option(
     checked(unsafe { libc::setsockopt(socket.as_raw_fd(), level, option, value, length) }).map(drop)
 }
 
-/// The time since a TCP connection has received data, whether that was read or not.
-pub fn time_without_data(socket: BorrowedFd<'_>) -> io::Result<Duration> {
-    // SAFETY: the struct has only integers.
-    let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };
-    let (level, mut length) = (libc::IPPROTO_TCP, size_of_val(&info) as libc::socklen_t);
-    let (value, length) = ((&raw mut info).cast(), &raw mut length);
-    // SAFETY: the value is valid for writes of the length that is given with it.
-    checked(unsafe { libc::getsockopt(socket.as_raw_fd(), level, libc::TCP_INFO, value, length) })?;
-    Ok(Duration::from_millis(info.tcpi_last_data_recv.into()))
+/// Sends the acknowledgement that a TCP connection is delaying, if there is one.
+pub fn acknowledge_now(socket: BorrowedFd<'_>) -> io::Result<()> {
+    // With an even value, Linux then delays acknowledgements again, so that replies carry them.
+    set_option(socket, libc::IPPROTO_TCP, libc::TCP_QUICKACK, 2)
+}
+
+/// Makes sends wait while a TCP connection has `bytes` that it could not transmit yet. Zero
+/// restores the host's default.
+pub fn limit_unsent(socket: BorrowedFd<'_>, bytes: u16) -> io::Result<()> {
+    set_option(socket, libc::IPPROTO_TCP, libc::TCP_NOTSENT_LOWAT, bytes.into())
 }
 
 /// An end of a connected socket.

@@ -18,8 +18,11 @@ use ringcache_engine::{Slot, Version};
 pub const HEADER_BYTES: usize = 28;
 /// No command of a client has this number, so a reply with it only shows that the link works.
 pub const PROBE_NUMBER: u64 = u64::MAX;
-/// Largest payload: a value, and the line before it.
-const PAYLOAD_BYTES_MAX: u32 = ITEM_BYTES_MAX + 64 * 1024;
+/// The bytes of a payload in addition to its value.
+const LINE_BYTES_MAX: u32 = 64 * 1024;
+const PAYLOAD_BYTES_MAX: u32 = ITEM_BYTES_MAX + LINE_BYTES_MAX;
+/// The limit of a reader that expects no values: enough for any topology.
+const DEFAULT_BYTES_MAX: u32 = 8 << 20;
 
 /// The type of a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,7 +69,7 @@ pub struct ForwardHeader {
 
 /// The bytes are not a valid frame, so the connection must be closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("invalid frame of a forwarded command")]
+#[error("invalid frame of a forwarded command, or a reply of more than half of -m")]
 pub struct InvalidFrame;
 
 impl ForwardHeader {
@@ -135,35 +138,68 @@ impl ForwardHeader {
 }
 
 /// Splits received bytes into frames.
-#[derive(Default)]
 pub struct ForwardReader {
     buffer: Vec<u8>,
     /// Bytes at the front of `buffer` that have been consumed.
     taken: usize,
+    payload_bytes_max: u32,
+    /// Bytes of a truncated command that have yet to arrive.
+    skipped: usize,
+}
+
+impl Default for ForwardReader {
+    fn default() -> Self {
+        Self::for_values(DEFAULT_BYTES_MAX)
+    }
 }
 
 impl ForwardReader {
+    /// A reader for values of up to `bytes_max`. A longer command is truncated, which suffices to
+    /// refuse it as too large. Any other longer frame is invalid.
+    pub fn for_values(bytes_max: u32) -> Self {
+        Self {
+            buffer: Vec::new(),
+            taken: 0,
+            payload_bytes_max: bytes_max + LINE_BYTES_MAX,
+            skipped: 0,
+        }
+    }
+
+    /// The header of the next frame and the length of its payload, if that is complete.
+    #[inline]
+    fn front(&self) -> Result<Option<(ForwardHeader, usize)>, InvalidFrame> {
+        let Some((header, rest)) = self.buffer[self.taken..].split_first_chunk() else {
+            return Ok(None);
+        };
+        let header = ForwardHeader::read(header)?;
+        let bytes = header.payload_bytes.min(self.payload_bytes_max);
+        if bytes < header.payload_bytes && !matches!(header.kind, ForwardKind::Command(_)) {
+            return Err(InvalidFrame);
+        }
+        Ok((rest.len() >= bytes as usize).then_some((header, bytes as usize)))
+    }
+
     /// Accepts received bytes.
     pub fn push(&mut self, bytes: &[u8]) {
         if 2 * self.taken >= self.buffer.len() {
             self.buffer.drain(..self.taken);
             self.taken = 0;
         }
-        self.buffer.extend_from_slice(bytes);
+        let skipped = self.skipped.min(bytes.len());
+        self.skipped -= skipped;
+        self.buffer.extend_from_slice(&bytes[skipped..]);
     }
 
     /// Returns the next complete frame.
     ///
     /// Errors: the bytes are not a valid frame.
     pub fn next_frame(&mut self) -> Result<Option<(ForwardHeader, &[u8])>, InvalidFrame> {
-        let Some((header, rest)) = self.buffer[self.taken..].split_first_chunk() else {
-            return Ok(None);
-        };
-        let header = ForwardHeader::read(header)?;
-        let payload_bytes = header.payload_bytes as usize;
-        let Some(payload) = rest.get(..payload_bytes) else { return Ok(None) };
-        self.taken += HEADER_BYTES + payload_bytes;
-        Ok(Some((header, payload)))
+        let Some((header, bytes)) = self.front()? else { return Ok(None) };
+        let start = self.taken + HEADER_BYTES;
+        let end = start + header.payload_bytes as usize;
+        self.taken = end.min(self.buffer.len());
+        self.skipped = end - self.taken;
+        Ok(Some((header, &self.buffer[start..start + bytes])))
     }
 
     /// The payloads of the complete frames that [`ForwardReader::next_frame`] will return. Their
@@ -176,6 +212,11 @@ impl ForwardReader {
         })
     }
 
+    /// Whether a frame has begun to arrive, or waits to be consumed.
+    pub fn is_receiving(&self) -> bool {
+        self.waiting_bytes() + self.skipped > 0
+    }
+
     /// Number of buffered bytes that have not been consumed yet.
     pub fn waiting_bytes(&self) -> usize {
         self.buffer.len() - self.taken
@@ -183,10 +224,7 @@ impl ForwardReader {
 
     /// Whether [`ForwardReader::next_frame`] would return a frame or an error.
     pub fn has_frame(&self) -> bool {
-        self.buffer[self.taken..].split_first_chunk().is_some_and(|(header, rest)| {
-            ForwardHeader::read(header)
-                .map_or(true, |header| rest.len() >= header.payload_bytes as usize)
-        })
+        self.front() != Ok(None)
     }
 }
 

@@ -49,6 +49,8 @@ const SEND_NOW: RequestState = RequestState::Unsent { not_before: Duration::ZERO
 pub struct Proxy {
     routes: Arc<Routes>,
     pub(super) requests: Requests,
+    /// The total length of commands above which only idle nodes get a further one.
+    pub bytes_max: usize,
     pub(super) lanes: Lanes,
     /// Requests that must be sent, some of them again.
     unsent: VecDeque<u64>,
@@ -75,7 +77,7 @@ impl Forwarder for Proxy {
             Target::Slot(slot) => self.lanes.of_slot(&self.routes, slot),
             Target::AllNodes => NO_NODE,
         };
-        self.requests.has_room(lane, &self.lanes)
+        self.requests.has_room(lane, &self.lanes, self.bytes_max)
     }
 
     fn forward(&mut self, command: &ForwardedCommand<'_>) {
@@ -96,6 +98,7 @@ impl Proxy {
             lanes: Lanes::new(&routes),
             routes,
             requests: Requests::default(),
+            bytes_max: usize::MAX,
             unsent: VecDeque::new(),
             has_queued: false,
             starved: Starved::default(),

@@ -25,6 +25,7 @@ use crate::endpoint::Endpoint;
 use crate::forwarding::frame::{ForwardHeader, ForwardKind, InvalidFrame, parse_flush};
 use crate::forwarding::proxy::{Errand, SendableCommand};
 use crate::limits::{FLUSH_AHEAD_MILLIS, FORWARD_REDIAL_PAUSE};
+use crate::options::WorkerOptions;
 use crate::routes::Destination;
 use crate::routing::Routing;
 use crate::worker::message::{ForwardEnd, NewForwardLink};
@@ -60,9 +61,11 @@ pub(super) struct ForwardHost<'w> {
 }
 
 impl Forwarding {
-    pub fn new(routing: Arc<Routing>, copy_bytes: usize) -> Self {
+    pub fn new(routing: Arc<Routing>, options: &WorkerOptions) -> Self {
+        let mut cluster = LocalCluster::new(routing, options.copy_bytes);
+        cluster.router.proxy.bytes_max = 2 * options.queue_bytes;
         Self {
-            cluster: LocalCluster::new(routing, copy_bytes),
+            cluster,
             links: ForwardLinks::default(),
             relays: Relays::default(),
             replies: Replies::default(),
@@ -95,7 +98,7 @@ impl Forwarding {
         if local.is_stopping && new.end == ForwardEnd::Proxy {
             return driver.close(new.socket);
         }
-        self.links.open(new, local.at, &self.cluster.routing, driver);
+        self.links.open(new, local, &self.cluster.routing, driver);
     }
 
     /// Handles a failed attempt to connect to `node`: delays the next one.

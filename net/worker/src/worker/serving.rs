@@ -4,7 +4,6 @@
 mod connections;
 mod fairness;
 mod latency;
-mod low_water;
 mod memory;
 mod pace;
 mod service;
@@ -196,8 +195,9 @@ impl ClientServer {
         }
         let workers = host.local.shared.workers.len();
         while let Some(suspended) = self.service.memory.next_to_resume(workers) {
-            self.serve(suspended, host, |service, connection, _| {
+            self.serve(suspended, host, |service, connection, host| {
                 connection.waits_for_memory = false;
+                service.memory.account(connection, host.local.counters());
                 service.memory.reset_silence(connection);
             });
         }
@@ -287,6 +287,19 @@ impl ClientServer {
         if !self.service.schedule.watching.is_empty() {
             self.resume_watchers(host);
         }
+        while let Some(connection_id) = self.service.schedule.unfinished.pop() {
+            if let Some(connection) =
+                self.connections.find(connection_id).filter(|it| it.may_await_ack())
+            {
+                // It fails for a Unix socket, which needs none.
+                let _ = sys::acknowledge_now(connection.socket.as_fd());
+            }
+        }
+        let Local { shared, now, .. } = &*host.local;
+        if let Some(share) = &shared.socket_share {
+            let sent = host.local.counters().bytes_written.value();
+            self.service.sockets.update(share, shared.workers.len(), sent, now.seconds.0);
+        }
         let mut unsent = std::mem::take(&mut self.service.schedule.unsent);
         for connection_id in unsent.drain(..) {
             let Some(connection) = self.connections.find(connection_id) else { continue };
@@ -298,12 +311,6 @@ impl ClientServer {
             }
         }
         self.service.schedule.unsent = unsent;
-        while let Some(connection_id) = self.service.schedule.uploading.pop() {
-            if let Some(Connection { low_water, socket, .. }) = self.connections.find(connection_id)
-            {
-                low_water.adjust(|bytes| sys::set_low_water(socket.as_fd(), bytes).is_ok());
-            }
-        }
         self.drop_blocked_resumes();
     }
 
@@ -336,11 +343,8 @@ impl ClientServer {
             return;
         }
         let seconds = host.local.now.seconds.0;
-        let is_idle = |one: &Connection| {
-            one.client.idle_seconds(seconds) > limit
-                && one.awaits_request()
-                && !service::has_hidden_input(one, Duration::from_secs(limit.into()))
-        };
+        let is_idle =
+            |one: &Connection| one.client.idle_seconds(seconds) > limit && one.awaits_request();
         for connection_id in self.connections.connection_ids(is_idle) {
             host.local.counters().idle_kicks.add(1);
             self.close(connection_id, CloseReason::IdleTimeout, host);

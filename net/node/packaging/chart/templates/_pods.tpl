@@ -67,7 +67,7 @@ securityContext:
 {{- define "ringcache.serverFlags" -}}
 {{- $chart := index . 0 -}}
 {{- $values := $chart.Values -}}
-- --memory-limit={{ (index . 1).allocatedMemory | int }}
+- --memory-limit={{ (index . 1).allocatedMemory | int | default "auto" }}
 - --threads={{ (index . 1).threads | int }}
 - --conn-limit={{ $values.connectionLimit | int }}
 - --max-item-size={{ $values.maxItemMemory | int }}m
@@ -133,24 +133,4 @@ livenessProbe:
 prometheus.io/scrape: "true"
 prometheus.io/port: {{ index . 1 | quote }}
 {{- end -}}
-{{- end -}}
-
-{{/*
-The resources of a node or proxy. The arguments are the path of its values, these values, and the
-MiB of its buffers for flash.
-*/}}
-{{- define "ringcache.resources" -}}
-{{- $values := index . 1 -}}
-{{- $records := int $values.allocatedMemory -}}
-{{- $needed := add (max (div (mul $records 12) 10) (add $records 32)) (index . 2) -}}
-{{- $requests := $values.resources.requests | default dict | deepCopy -}}
-{{- $limits := $values.resources.limits | default dict | deepCopy -}}
-{{- $usual := add (max (div (mul $records 5) 4) (add $records 96)) (index . 2) -}}
-{{- $usual = max $usual (include "ringcache.mebibytes" ($requests.memory | default "0")) -}}
-{{- $limits = merge $limits (dict "memory" (print $usual "Mi")) -}}
-{{- if lt (include "ringcache.mebibytes" $limits.memory | int64) $needed -}}
-{{- fail (printf "%sresources.limits.memory is %s, but %sallocatedMemory %d needs at least %dMi" (index . 0) $limits.memory (index . 0) $records $needed) -}}
-{{- end -}}
-{{- $requests = merge $requests (dict "memory" $limits.memory "cpu" ($limits.cpu | default $values.threads | toString)) -}}
-{{- dict "requests" $requests "limits" $limits | toYaml -}}
 {{- end -}}

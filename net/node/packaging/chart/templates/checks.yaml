@@ -8,7 +8,7 @@
 {{- if not $v.image.repository }}
   {{- fail "image.repository is required: build the image, and name it there (docs/kubernetes.md)" }}
 {{- end }}
-{{- if gt (mul $v.maxItemMemory 2) (int64 $v.allocatedMemory) }}
+{{- if gt (mul $v.maxItemMemory 2) (int64 (include "ringcache.recordMebibytes" .)) }}
   {{- fail "maxItemMemory may be at most half of allocatedMemory" }}
 {{- end }}
 {{- range toStrings $v.extraArgs }}
@@ -81,7 +81,7 @@
 
 {{- /* The memory file, and the flash file with its index, each with some room. */ -}}
 {{- $disk := 16 }}
-{{- if $v.warmRestart.enabled }}{{ $disk = add $disk (div (mul $v.allocatedMemory 11) 10) }}{{ end }}
+{{- if $v.warmRestart.enabled }}{{ $disk = add $disk (div (mul (include "ringcache.recordMebibytes" .) 11) 10) }}{{ end }}
 {{- if $v.flash.enabled }}{{ $disk = add $disk (div (mul (include "ringcache.mebibytes" $v.flash.size) 11) 10) }}{{ end }}
 {{- if and $v.warmRestart.enabled (not $v.persistence.enabled) }}
   {{- fail "warmRestart.enabled needs persistence.enabled" }}

@@ -52,7 +52,7 @@ spec:
             - { name: memcached, containerPort: 11211 }
             - { name: http, containerPort: 9150 }
           resources:
-            {{- include "ringcache.resources" (list "proxy." .Values.proxy 0) | nindent 12 }}
+            {{- include "ringcache.resources" (list . true) | nindent 12 }}
           {{- include "ringcache.probes" . | nindent 10 }}
           lifecycle:
             preStop:

@@ -121,7 +121,7 @@ spec:
             - { name: replication, containerPort: 12211 }
             - { name: http, containerPort: 9150 }
           resources:
-            {{- include "ringcache.resources" (list "" $v ($v.flash.enabled | ternary (mul 52 $v.threads) 0)) | nindent 12 }}
+            {{- include "ringcache.resources" (list . false) | nindent 12 }}
           {{- include "ringcache.probes" . | nindent 10 }}
           lifecycle:
             preStop:

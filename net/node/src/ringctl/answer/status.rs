@@ -75,6 +75,16 @@ fn add_memory(status: &NodeStatus, answer: &mut Answer) {
 
 fn add_figures(status: &NodeStatus, answer: &mut Answer) {
     add_memory(status, answer);
+    if let Some((needed, allowed)) = status.memory_needed_bytes.zip(status.memory_allowed_bytes) {
+        let (most, limit) = (bytes(needed), bytes(allowed));
+        answer.row(
+            "budget",
+            match needed > allowed {
+                true => format!("up to {most} in all, but only {limit} are allowed: lower -m"),
+                false => format!("up to {most} in all, of {limit} allowed"),
+            },
+        );
+    }
     answer.row("clients", counted(status.connections, "connection"));
     let process = format!(
         "Ringcache {}, pid {}, {}, up for {}",

@@ -6,8 +6,8 @@ use ringcache_engine::{KeyHash, Outcome, PinnedValue, Reader, ShardId, Status};
 use super::{Keys, PendingReplies, PendingReply};
 use crate::forward::ForwardError;
 use crate::limits::{
-    FORWARDED_BYTES_MAX, FORWARDED_READS_MAX, OUTPUT_BYTES_HIGH, PINNED_VALUE_BYTES_MIN,
-    SESSION_WRITE_BYTES_WAITING_MAX, SESSION_WRITES_WAITING_MAX,
+    FORWARDED_BYTES_MAX, FORWARDED_BYTES_SHORT, FORWARDED_READS_MAX, OUTPUT_BYTES_HIGH,
+    PINNED_VALUE_BYTES_MIN, SESSION_WRITE_BYTES_WAITING_MAX, SESSION_WRITES_WAITING_MAX,
 };
 use crate::reply::binary::push_miss;
 use crate::reply::text::END;
@@ -55,12 +55,17 @@ impl PendingReplies {
     pub fn may_forward(&self, verb: Verb, has_memory: bool) -> bool {
         let Some(backlog) = &self.backlog else { return true };
         let is_read = matches!(verb, Verb::Forwarded { is_read: true, .. });
-        let bytes_max = if is_read && has_memory { FORWARDED_BYTES_MAX } else { OUTPUT_BYTES_HIGH };
+        let bytes_max = match (has_memory, is_read) {
+            (true, true) => FORWARDED_BYTES_MAX,
+            (true, false) => OUTPUT_BYTES_HIGH,
+            (false, _) => FORWARDED_BYTES_SHORT,
+        };
         let values = backlog.forwarded.count;
         let fits = values < FORWARDED_READS_MAX
             && (values + 1) * self.forwarded_bytes as usize <= bytes_max;
         backlog.queue.len() < SESSION_WRITES_WAITING_MAX
             && backlog.in_flight_bytes < SESSION_WRITE_BYTES_WAITING_MAX
+            && (has_memory || self.buffered_bytes() == 0)
             && (!verb.returns_value() || values == 0 || fits)
     }
 

@@ -13,7 +13,7 @@ use crate::connection::ConnectionId;
 use crate::driver::{Completion, Outgoing, ReceivedValue, ZeroCopy};
 use crate::limits::{SEND_PIECES_MAX, SPARE_GATHER_LISTS_MAX, UPLOAD_STEP_BYTES};
 
-/// `IORING_RECVSEND_POLL_FIRST`: without it, a receive ignores the low-water mark.
+/// `IORING_RECVSEND_POLL_FIRST`: the rest of a value has usually not arrived yet.
 const POLL_FIRST: u16 = 1;
 /// `IORING_SEND_ZC_REPORT_USAGE`, since Linux 6.2.
 const REPORT_USAGE: u16 = 1 << 3;

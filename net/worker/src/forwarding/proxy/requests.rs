@@ -10,7 +10,7 @@ use ringcache_protocol::node_control::SessionId;
 
 use super::lanes::{Lane, LaneId, Lanes, STARVED};
 use super::{Errand, SendableCommand};
-use crate::limits::{FORWARD_BYTES_MAX, FORWARD_REQUESTS_MAX, FORWARD_TIME_MAX};
+use crate::limits::{FORWARD_REQUESTS_MAX, FORWARD_TIME_MAX};
 use crate::routes::{Destination, Routes};
 
 /// Buffer capacity that the entry of a finished command keeps for the next one.
@@ -203,10 +203,11 @@ impl Requests {
     /// A node may hold only as much as is still free, so silent ones leave room for the others.
     /// Commands that wait for memory are limited for each session instead.
     #[inline]
-    pub fn has_room(&self, lane: LaneId, lanes: &Lanes) -> bool {
+    pub fn has_room(&self, lane: LaneId, lanes: &Lanes, bytes_max: usize) -> bool {
         let (lane, starved) = (&lanes[lane], &lanes[STARVED]);
         self.len() - starved.commands + lane.commands < FORWARD_REQUESTS_MAX
-            && self.bytes - starved.command_bytes + lane.command_bytes < FORWARD_BYTES_MAX
+            && (lane.commands == 0
+                || self.bytes - starved.command_bytes + lane.command_bytes < bytes_max)
     }
 
     pub fn len(&self) -> usize {

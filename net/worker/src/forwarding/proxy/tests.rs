@@ -431,6 +431,8 @@ fn a_silent_node_leaves_room_for_the_others() {
         parts,
         ..NO_COMMAND
     };
+    proxy.bytes_max = 16 << 20;
+    get(&mut proxy, 1, 8000, 0);
     while proxy.has_room(target) {
         proxy.forward(&set);
     }

@@ -25,9 +25,8 @@ use crate::endpoint::Endpoint;
 use crate::forwarding::frame::{ForwardHeader, ForwardKind, ForwardReader, PROBE_NUMBER};
 use crate::forwarding::proxy::{Errand, Proxy, SendableCommand};
 use crate::limits::{
-    FORWARD_INPUT_BYTES_MAX, FORWARD_NOTICE_PAUSE, FORWARD_OUTPUT_BYTES_MAX,
-    FORWARD_PREPARE_CHECKS, FORWARD_PREPARE_PAUSE, FORWARD_RELAYS_MAX,
-    FORWARD_UNORDERED_SILENCE_MAX,
+    FORWARD_INPUT_BYTES_MAX, FORWARD_NOTICE_PAUSE, FORWARD_PREPARE_CHECKS, FORWARD_PREPARE_PAUSE,
+    FORWARD_RELAYS_MAX, FORWARD_UNORDERED_SILENCE_MAX,
 };
 use crate::routes::SlotOwner;
 use crate::routing::Routing;
@@ -71,6 +70,7 @@ pub struct ForwardLink {
     unanswered_since: Option<Duration>,
     /// Data that is sent next.
     pub output: Box<Outgoing>,
+    output_bytes_max: usize,
     /// Number of the other node's commands that are being executed.
     pub relayed: usize,
     is_lost: bool,
@@ -99,7 +99,7 @@ impl ForwardLink {
     /// silence for a failure.
     pub fn report_progress(&mut self, at: Duration, epoch: u64) {
         if self.end == ForwardEnd::Proxy
-            && self.reader.waiting_bytes() > 0
+            && self.reader.is_receiving()
             && self.received_at >= self.reported_at + FORWARD_NOTICE_PAUSE
         {
             self.reported_at = at;
@@ -110,7 +110,7 @@ impl ForwardLink {
 
     /// Whether more may be appended to the output.
     pub fn has_room(&self) -> bool {
-        self.output.unsent_bytes() < FORWARD_OUTPUT_BYTES_MAX
+        self.output.unsent_bytes() < self.output_bytes_max
     }
 
     /// Appends a command. Returns false if the output is full.
@@ -212,7 +212,7 @@ impl ForwardLinks {
     pub fn open(
         &mut self,
         new: NewForwardLink,
-        at: Duration,
+        local: &Local,
         routing: &Routing,
         driver: &mut Driver,
     ) {
@@ -222,7 +222,11 @@ impl ForwardLinks {
         }
         let (index, generation) = self.table.reserve();
         let connection_id = Endpoint::Forward(index).id(generation);
-        let mut reader = ForwardReader::default();
+        let mut reader = ForwardReader::for_values(match end.owner() {
+            // The owner may have a higher `-I`.
+            Some(_) => local.value_bytes_max(),
+            None => local.shared.sessions.options.item_bytes_max,
+        });
         reader.push(&early);
         let mut link = Box::new(ForwardLink {
             connection: PeerConnection::open(socket, channel, connection_id, driver),
@@ -230,10 +234,11 @@ impl ForwardLinks {
             peer,
             began,
             reader,
-            received_at: at,
-            reported_at: at,
+            received_at: local.at,
+            reported_at: local.at,
             unanswered_since: None,
             output: Box::default(),
+            output_bytes_max: local.shared.options.queue_bytes,
             relayed: 0,
             is_lost: false,
             is_active: true,

@@ -11,15 +11,13 @@ use ringcache_uring::driver::Outgoing;
 
 use super::fairness::RecentWork;
 use super::latency::Timing;
-use super::low_water::LowWater;
 use super::memory::ConnectionMemory;
 use super::pace::ReceivePace;
 use super::tls::ClientTls;
 use crate::clients::{ClientInfo, ClientState};
 use crate::endpoint::Endpoint;
 use crate::limits::{
-    NONBLOCKING_SEND_BYTES_MAX, SPARE_OUTPUTS_MAX, TLS_INCOMPLETE_BYTES_MAX,
-    UPLOAD_DIRECT_BYTES_MIN,
+    NONBLOCKING_SEND_BYTES_MAX, SEGMENT_BYTES_MAX, SPARE_OUTPUTS_MAX, UPLOAD_DIRECT_BYTES_MIN,
 };
 use crate::options::ListenerSettings;
 use crate::worker::table::Table;
@@ -52,7 +50,8 @@ pub struct Connection {
     pub memory: ConnectionMemory,
     /// Limits the size of receives.
     pub pace: ReceivePace,
-    pub low_water: LowWater,
+    /// Whether the kernel takes only the replies that it can transmit: see `socket_memory`.
+    pub limits_unsent: bool,
     /// The work that the client's latest requests have caused.
     pub recent_work: RecentWork,
     /// The latency measurement in progress, if any.
@@ -119,7 +118,7 @@ impl Connection {
             is_queued_for_memory: false,
             memory: ConnectionMemory::default(),
             pace: ReceivePace::default(),
-            low_water: LowWater::default(),
+            limits_unsent: false,
             recent_work: RecentWork::default(),
             timing: None,
             held_bytes: 0,
@@ -209,11 +208,19 @@ impl Connection {
         self.tls.is_none() && self.session.upload_missing() >= UPLOAD_DIRECT_BYTES_MIN
     }
 
-    /// The least number of bytes that must arrive to complete a large value.
+    /// Whether Nagle's algorithm may hold back the end of a request until its start is
+    /// acknowledged. The kernel delays that by 40 ms, unless a reply is sent.
     #[inline]
-    pub fn expected_bytes(&self) -> usize {
-        let undecrypted = if self.tls.is_some() { TLS_INCOMPLETE_BYTES_MAX } else { 0 };
-        self.session.upload_missing().saturating_sub(undecrypted)
+    pub fn may_await_ack(&self) -> bool {
+        let is_unfinished = || {
+            self.session.unread_bytes() > 0
+                || self.session.awaited_input() != AwaitedInput::Command
+                || self.tls.as_ref().is_some_and(|tls| tls.has_partial_record())
+        };
+        !self.is_queued_to_send
+            && !self.is_paused
+            && self.session.upload_missing() < SEGMENT_BYTES_MAX
+            && is_unfinished()
     }
 
     /// Whether no send or receive is in flight.

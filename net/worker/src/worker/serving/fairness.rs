@@ -18,8 +18,8 @@ use crate::limits::{LIGHT_WORK_MAX, RECEIVED_BYTE_WORK};
 pub struct Schedule {
     /// Connections with replies to send at the end of this turn.
     pub unsent: Vec<ConnectionId>,
-    /// Connections whose low-water mark is adjusted at the end of this turn.
-    pub uploading: Vec<ConnectionId>,
+    /// Connections whose input is acknowledged at the end of this turn, unless more arrives.
+    pub unfinished: Vec<ConnectionId>,
     /// Sessions to resume in the next turn.
     pub resume: Vec<ConnectionId>,
     /// Connections that stream events.
@@ -31,7 +31,7 @@ pub struct Schedule {
 impl Schedule {
     /// Whether the next turn must begin at once.
     pub fn has_work(&self) -> bool {
-        !self.resume.is_empty() || !self.unsent.is_empty() || !self.uploading.is_empty()
+        !self.resume.is_empty() || !self.unsent.is_empty() || !self.unfinished.is_empty()
     }
 
     /// Queues a connection for whatever it needs next: a send, or to be resumed.
@@ -51,11 +51,11 @@ impl Schedule {
         }
     }
 
-    /// Queues a connection if its low-water mark does not suit the `bytes` that must still arrive.
+    /// Queues a connection whose client may be waiting for an acknowledgement.
     #[inline]
-    pub fn queue_low_water(&mut self, connection: &mut Connection, bytes: usize) {
-        if connection.low_water.expect(bytes) {
-            self.uploading.push(connection.id);
+    pub fn queue_ack(&mut self, connection: &Connection) {
+        if connection.may_await_ack() && self.unfinished.last() != Some(&connection.id) {
+            self.unfinished.push(connection.id);
         }
     }
 

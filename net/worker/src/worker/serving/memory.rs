@@ -4,7 +4,8 @@
 //! |---|---|---|
 //! | buffers: open requests, unsent replies | `-m` / `BUFFERS_SHARE` | backpressure |
 //! | large values being received | a quarter of `-m` (engine) | clients wait |
-//! | large values being sent, also from other nodes | a quarter of `-m` (engine) | reads wait |
+//! | large values being sent | a quarter of `-m` (engine) | reads wait |
+//! | those from other nodes | `WorkerOptions::reply_bytes` | reads wait |
 //!
 //! In each case, silent clients that hold this kind of memory are then closed.
 //!
@@ -28,7 +29,7 @@ use crate::forwarding::room::{AwaitedReply, ReplyRoom};
 use crate::limits::{
     FORWARD_CLIENT_BYTES_MAX, HOLDERS_PAUSE, HOLDERS_PER_TURN, NONBLOCKING_SEND_BYTES_MAX,
     OUTPUT_BYTES_SHORT, PINNED_SHARE, SILENT_TICKS, STARVING_PAUSE, TRANSFERRED_BYTES_MIN,
-    TURN_OUTPUT_BYTES_MAX, UNFINISHED_BYTES_SHORT, buffer_bytes_max,
+    UNFINISHED_BYTES_SHORT, buffer_bytes_max,
 };
 use crate::worker::Local;
 
@@ -69,12 +70,15 @@ pub struct MemoryAccount {
     lacks_uploads: bool,
     /// Many clients wait, or backpressure was not enough: silent clients get less time.
     is_urgent: bool,
+    /// The kernel may kill the node soon: clients that do not read get no time at all.
+    is_critical: bool,
     is_in_cluster: bool,
     buffers_limit: usize,
     /// The table index at which `next_to_shorten` continues; `None` after the last connection.
     shortening: Option<usize>,
     /// Bytes of long replies created in this turn.
     replied_bytes: usize,
+    replied_bytes_max: usize,
 }
 
 /// The memory accounting of one connection.
@@ -129,6 +133,10 @@ impl ConnectionMemory {
 fn held_by(connection: &Connection) -> HeldMemory {
     let mut held = connection.memory.sending;
     held.buffers += connection.session.buffered_bytes();
+    // Without the rest of their values, any number of requests could begin below the limit.
+    if !connection.waits_for_memory {
+        held.buffers += connection.session.announced_bytes();
+    }
     if let Some(outgoing) = &connection.output
         && (connection.send_in_flight.is_some()
             || outgoing.unsent_bytes() > NONBLOCKING_SEND_BYTES_MAX)
@@ -151,23 +159,23 @@ impl MemoryAccount {
     /// Checks which memory limits the node exceeds. Returns how often to call
     /// [`MemoryAccount::review_holder`] in this turn, or `None` if no connection holds memory.
     pub fn begin_turn(&mut self, local: &Local) -> Option<usize> {
-        self.replied_bytes = 0;
+        (self.replied_bytes, self.replied_bytes_max) = (0, local.shared.options.queue_bytes);
         let clock = local.now.unix_millis >> 8;
         if std::mem::replace(&mut self.tick_of_clock, clock) != clock {
             self.tick = self.tick.wrapping_add(1);
         }
+        let memory_limit = local.shared.engine.memory_limit() as usize;
+        self.buffers_limit = buffer_bytes_max(memory_limit as u64);
         if self.holders.is_empty() {
             (self.lacks_buffers, self.lacks_pins, self.lacks_uploads) = (false, false, false);
             return None;
         }
-        let memory_limit = local.shared.engine.memory_limit() as usize;
         let (mut buffers, mut pinned, mut starving) = (0, 0, 0);
         for counters in &local.shared.workers {
             buffers += counters.held_buffers.value() as usize;
             pinned += counters.held_pins.value() as usize;
             starving += counters.starving.value();
         }
-        self.buffers_limit = buffer_bytes_max(memory_limit as u64);
         let lacked_buffers =
             std::mem::replace(&mut self.lacks_buffers, buffers > self.buffers_limit);
         if self.lacks_buffers && !lacked_buffers {
@@ -176,6 +184,7 @@ impl MemoryAccount {
         self.lacks_pins = pinned > memory_limit / PINNED_SHARE;
         self.lacks_uploads = starving > 0;
         self.is_in_cluster = local.shared.routing.is_some();
+        self.is_critical = buffers > self.buffers_limit.saturating_add(local.shared.spare_bytes);
         self.is_urgent = buffers > 2 * self.buffers_limit || starving > HOLDERS_PER_TURN as u64;
         Some(self.holders.len().min(if self.is_short() { HOLDERS_PER_TURN } else { 2 }))
     }
@@ -201,7 +210,8 @@ impl MemoryAccount {
             || uploads && self.lacks_uploads;
         let timeout = if self.is_urgent { 1 } else { SILENT_TICKS };
         // The comparison is strict because that tick may have ended just now.
-        let is_silent = self.tick.wrapping_sub(connection.memory.transferred_at) > timeout;
+        let is_silent = self.tick.wrapping_sub(connection.memory.transferred_at) > timeout
+            || self.is_critical && connection.memory.sending.buffers > 0 && held.pinned == 0;
         let has_read_all = connection.memory.sending == HeldMemory::default();
         // A value for another node is buffered whole, so a few healthy writers can fill the
         // buffers. They must not be closed for that.
@@ -233,7 +243,7 @@ impl MemoryAccount {
     /// Whether the replies of this turn must be sent before more are created.
     #[inline]
     pub fn has_replied_enough(&self) -> bool {
-        self.replied_bytes > TURN_OUTPUT_BYTES_MAX
+        self.replied_bytes > self.replied_bytes_max
     }
 
     /// Whether buffers are over their limit. Connections with unsent replies then may not create
@@ -267,6 +277,9 @@ impl MemoryAccount {
         self.replied_bytes += held.buffers.saturating_sub(before.buffers);
         self.held.buffers = self.held.buffers + held.buffers - before.buffers;
         self.held.pinned = self.held.pinned + held.pinned - before.pinned;
+        if !self.lacks_buffers && self.held.buffers > self.buffers_limit {
+            (self.lacks_buffers, self.shortening) = (true, Some(0));
+        }
         let is_listed = std::mem::replace(&mut connection.memory.is_listed, true);
         if !is_listed || before == HeldMemory::default() {
             (connection.memory.transferred_at, connection.memory.transferred_bytes) =
@@ -357,9 +370,9 @@ impl MemoryAccount {
         let has_room = if reply.bytes < PINNED_VALUE_BYTES_MIN {
             is_awaited || !self.lacks_buffers || reply.has_arrived && !self.is_urgent
         } else {
-            let limit = local.shared.engine.memory_limit() as usize / PINNED_SHARE;
+            let limit = local.shared.options.reply_bytes;
             let needed = reply.bytes_ahead + reply.bytes;
-            let pinned = local.reader.pinned_bytes() as usize + needed;
+            let pinned = local.reader.pinned_copy_bytes() as usize + needed;
             if is_awaited {
                 let sending = local.shared.workers.iter().map(|it| it.held_pins.value() as usize);
                 let sending = sending.sum::<usize>() + needed;

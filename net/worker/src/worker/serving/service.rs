@@ -2,7 +2,6 @@
 //! the session here.
 
 use std::os::fd::AsFd;
-use std::time::Duration;
 
 use ringcache_engine::send_buffer::SendBuffer;
 use ringcache_protocol::context::SessionContext;
@@ -17,7 +16,8 @@ use super::latency::LatencySampler;
 use super::memory::{HeldMemory, MemoryAccount};
 use super::tls;
 use crate::clients::ClientState;
-use crate::limits::{HELD_BYTES_MAX, SILENT_TIME, TURN_WORK_MAX};
+use crate::limits::{HELD_BYTES_MAX, OUTPUT_BYTES_SHORT, TURN_WORK_MAX};
+use crate::socket_memory::SocketGauge;
 use crate::tls::ChannelError;
 use crate::worker::{Host, observing};
 
@@ -30,6 +30,7 @@ pub struct Service {
     pub schedule: Schedule,
     pub memory: MemoryAccount,
     pub latency: LatencySampler,
+    pub sockets: SocketGauge,
     spare: SpareOutputs,
 }
 
@@ -223,9 +224,7 @@ impl Service {
         }
         connection.note_progress(progress);
         self.schedule.queue(connection);
-        // While memory is short, every byte must be counted to find the silent clients.
-        let expected = if self.memory.is_short() { 0 } else { connection.expected_bytes() };
-        self.schedule.queue_low_water(connection, expected);
+        self.schedule.queue_ack(connection);
         self.memory.suspend_long_request(connection);
         self.memory.account(connection, host.local.counters());
     }
@@ -330,6 +329,12 @@ impl Service {
     ) {
         let sending = if nonblocking { HeldMemory::default() } else { HeldMemory::of(&outgoing) };
         let socket = connection.socket.as_fd();
+        if connection.limits_unsent != self.sockets.is_exceeded {
+            connection.limits_unsent = self.sockets.is_exceeded;
+            let bytes = if connection.limits_unsent { OUTPUT_BYTES_SHORT as u16 } else { 0 };
+            // It fails for a Unix socket, whose buffer is small.
+            let _ = sys::limit_unsent(socket, bytes);
+        }
         connection.send_in_flight =
             Some(host.driver.send(connection.id, socket, outgoing, nonblocking));
         self.memory.note_sending(connection, sending, host.local.counters());
@@ -376,10 +381,6 @@ impl Service {
     /// Closes a client that seems silent. The kernel reports the bytes sent only when a send
     /// completes, so a send in flight is canceled first to find out.
     pub fn probe_or_close(&mut self, connection: &mut Connection, host: &mut Host<'_>) {
-        if has_hidden_input(connection, SILENT_TIME) {
-            self.schedule.queue_low_water(connection, 0);
-            return self.memory.reset_silence(connection);
-        }
         match connection.send_in_flight {
             Some(send) if connection.memory.start_probe() => {
                 host.driver.stop_sending(connection.id, send);
@@ -399,6 +400,10 @@ impl Service {
         {
             // Best effort: the client may be gone already.
             let _ = sys::send_now(connection.socket.as_fd(), TOO_SLOW);
+        }
+        if self.sockets.is_exceeded {
+            // A closed socket would keep its unsent replies for minutes.
+            let _ = sys::reset_on_close(connection.socket.as_fd());
         }
         host.local.counters().silent_kicks.add(1);
         if let Some(unlogged) = host.local.shared.memory_warnings.admit(host.local.now.seconds) {
@@ -462,10 +467,4 @@ fn start_receiving(connection: &mut Connection, lacks_buffers: bool, driver: &mu
         None => driver.receive(id, socket),
     }
     connection.receiving = Receiving::On;
-}
-
-/// Whether the socket has a raised low-water mark, and has received data within the last `time`.
-pub fn has_hidden_input(connection: &Connection, time: Duration) -> bool {
-    connection.low_water.is_raised()
-        && sys::time_without_data(connection.socket.as_fd()).is_ok_and(|quiet| quiet <= time)
 }

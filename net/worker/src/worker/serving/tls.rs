@@ -62,6 +62,10 @@ impl ClientTls {
         self.channel.has_ended()
     }
 
+    pub fn has_partial_record(&self) -> bool {
+        self.channel.incomplete_bytes() > 0
+    }
+
     /// Whether the keys must not encrypt many more records.
     pub fn is_exhausted(&self) -> bool {
         self.channel.is_exhausted()

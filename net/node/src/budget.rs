@@ -1,0 +1,80 @@
+//! The memory budget: the most that a node with given flags can take. `-m auto`, `--memory-needed`,
+//! the warning at the start and `ringctl status` use it. The chart has the same sum in
+//! `_memory.tpl`, and a test compares the two.
+
+use ringcache_engine::limits::{overdraft, pinned_copies_max};
+use ringcache_worker::limits::{WARM_WRITTEN_SHARE, buffer_bytes_max, queue_bytes_max};
+
+/// The program, and the threads that are not workers.
+const PROGRAM_BYTES: u64 = 8 << 20;
+/// A worker's stack, rings, samples and writes to other workers.
+const WORKER_BYTES: u64 = 1 << 20;
+/// A connection without data, in the kernel and in the node.
+const CONNECTION_BYTES: u64 = 4 << 10;
+/// The keys and the state of an encrypted one.
+const TLS_BYTES: u64 = 8 << 10;
+/// Page tables, tables of slabs, and the history of removed and read keys take `-m` divided by
+/// this.
+const TABLES_SHARE: u64 = 64;
+
+/// The flags, other than `-m`, that decide how much memory a node takes.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct MemoryBudget {
+    /// `-t`.
+    pub workers: u16,
+    /// `-c`.
+    pub connections: u32,
+    /// `-I`.
+    pub item_bytes: u64,
+    /// `-Z`.
+    pub has_tls: bool,
+    /// Whether it has replication links.
+    pub replicates: bool,
+    /// Whether it is a member or a proxy of a cluster.
+    pub forwards: bool,
+    /// `--copy-memory` of a member. A proxy keeps its copies and replies within `-m`.
+    pub copy_bytes: Option<u64>,
+    /// `--warm-from`.
+    pub warms: bool,
+    /// With flash: each worker's write buffers.
+    pub flash_write_bytes: Option<u64>,
+    /// With UDP: each worker's unsent replies.
+    pub udp_bytes: u64,
+}
+
+impl MemoryBudget {
+    /// The bytes that a node with this `-m` needs in all, rounded up to megabytes.
+    pub fn total(&self, memory_bytes: u64) -> u64 {
+        let when = |applies: bool, bytes: u64| if applies { bytes } else { 0 };
+        let workers = u64::from(self.workers);
+        let queue = queue_bytes_max(memory_bytes, self.workers) as u64;
+        // Links buffer a value whole.
+        let link = queue.max(self.item_bytes);
+        // Gets, writes and copies each have their read buffers.
+        let flash_reads = 3 * (memory_bytes / workers / 8).min(16 << 20);
+        let of_worker = WORKER_BYTES
+            + 2 * queue
+            + self.udp_bytes
+            + when(self.replicates, 2 * link)
+            + when(self.forwards, 3 * link)
+            + self.flash_write_bytes.map_or(0, |writes| writes + flash_reads);
+        let has_copied_replies = self.copy_bytes.is_some() || self.flash_write_bytes.is_some();
+        let bytes = memory_bytes
+            + overdraft(memory_bytes)
+            + memory_bytes / TABLES_SHARE
+            + PROGRAM_BYTES
+            + workers * of_worker
+            + u64::from(self.connections) * (CONNECTION_BYTES + when(self.has_tls, TLS_BYTES))
+            + buffer_bytes_max(memory_bytes) as u64
+            + Self::socket_bytes(memory_bytes)
+            + self.copy_bytes.unwrap_or(0)
+            + when(has_copied_replies, pinned_copies_max(memory_bytes))
+            + when(self.warms, memory_bytes / WARM_WRITTEN_SHARE);
+        bytes.next_multiple_of(1 << 20)
+    }
+
+    /// The part of the total for the kernel's socket buffers.
+    pub fn socket_bytes(memory_bytes: u64) -> u64 {
+        buffer_bytes_max(memory_bytes) as u64
+    }
+}

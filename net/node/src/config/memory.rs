@@ -1,0 +1,119 @@
+//! `-m` and `-I`, and the memory that a configuration needs.
+
+use ringcache_engine::limits::ITEM_BYTES_MAX;
+use ringcache_worker::limits::UDP_UNSENT_BYTES_MAX;
+
+use super::amounts::{Unit, without_remark};
+use super::{Config, ConfigError, Flags, MemoryOptions, usage};
+use crate::budget::MemoryBudget;
+use crate::limits::{ITEM_BYTES_MIN, MEMORY_BYTES_MAX, WORKER_MEMORY_BYTES_MIN};
+
+/// The bytes of `-m`; `None` for `auto`.
+pub(super) fn given_bytes(flags: &Flags) -> Result<Option<u64>, ConfigError> {
+    let Some(text) = flags.text("memory-limit") else {
+        return Ok(Some(MemoryOptions::default().bytes));
+    };
+    if without_remark(text).eq_ignore_ascii_case("auto") {
+        return Ok(None);
+    }
+    let max = MEMORY_BYTES_MAX >> 20;
+    let message = format!("Memory limit must be a number of megabytes up to {max} (-m {text})");
+    let unclear = || usage(format!("{message}{}, or auto", Unit::Mebibytes.hint()));
+    let megabytes = Unit::Mebibytes.parse(text).ok_or_else(unclear)?;
+    if megabytes <= max { Ok(Some(megabytes << 20)) } else { Err(usage(message)) }
+}
+
+/// The configuration with the largest `-m` whose budget fits into `limit`. The defaults of other
+/// flags depend on `-m`, so `read` parses all of them for each candidate.
+pub(super) fn largest_within(
+    limit: Option<u64>,
+    read: impl Fn(u64) -> Result<Config, ConfigError>,
+) -> Result<Config, ConfigError> {
+    let (mut low, mut high) = (0, MEMORY_BYTES_MAX >> 20);
+    // Any error that this does not report means that `-m` is too small for another flag.
+    let mut needed = read(high << 20)?.needed_bytes();
+    let limit = limit.ok_or_else(|| {
+        usage(
+            "-m auto needs a container or cgroup with a memory limit below the machine's memory: \
+             set one (resources.limits.memory, docker --memory, MemoryMax=), or give -m a size",
+        )
+    })?;
+    while high - low > 1 {
+        let middle = low.midpoint(high);
+        match read(middle << 20).map(|config| config.needed_bytes()) {
+            Ok(bytes) if bytes > limit => (high, needed) = (middle, bytes),
+            _ => low = middle,
+        }
+    }
+    let (needed, limit) = (needed >> 20, limit >> 20);
+    read(low << 20).map_err(|_| {
+        usage(format!(
+            "-m auto: these flags need at least {needed} MiB, but the memory limit is {limit} MiB: \
+             raise the limit, or lower -t, -c or -I"
+        ))
+    })
+}
+
+impl Config {
+    /// The flags that decide how much memory the node needs in addition to `-m`.
+    pub fn budget(&self) -> MemoryBudget {
+        let has_flash = !self.flash.files.is_empty();
+        let warms_cluster =
+            self.cluster.as_ref().is_some_and(|it| !it.settings.fields.warm_from().is_empty());
+        MemoryBudget {
+            workers: self.workers,
+            connections: self.clients.connections_max,
+            item_bytes: self.sessions.item_bytes_max.into(),
+            has_tls: self.tls.enabled,
+            replicates: self.replication.is_enabled() && self.proxy.is_none(),
+            forwards: self.forwards(),
+            copy_bytes: self.cluster.is_some().then_some(self.copy_bytes),
+            warms: warms_cluster || !self.upstream.servers.is_empty(),
+            flash_write_bytes: has_flash.then(|| self.flash_options(0).write_buffer_bytes),
+            udp_bytes: self.sockets.udp_port.map_or(0, |_| UDP_UNSENT_BYTES_MAX as u64),
+        }
+    }
+
+    /// The most memory that the node can take.
+    pub fn needed_bytes(&self) -> u64 {
+        self.budget().total(self.memory.bytes)
+    }
+
+    pub(super) fn read_memory(&mut self, flags: &Flags, bytes: u64) -> Result<(), ConfigError> {
+        self.memory.bytes = bytes;
+        if let Some(text) = flags.text("max-item-size") {
+            self.sessions.item_bytes_max = item_bytes(text)?;
+        }
+        let min = u64::from(self.workers) * WORKER_MEMORY_BYTES_MIN;
+        if self.memory.bytes < min {
+            let (megabytes, workers) = (self.memory.bytes >> 20, self.workers);
+            let min = min.div_ceil(1 << 20);
+            return Err(usage(format!(
+                "-m {megabytes} is too small for -t {workers}: at least -m {min} is needed"
+            )));
+        }
+        if u64::from(self.sessions.item_bytes_max) > self.memory.bytes / 2 {
+            return Err(usage(
+                "Cannot set item size limit higher than 1/2 of memory max. (-I, -m)",
+            ));
+        }
+        Ok(())
+    }
+}
+
+/// Parses `-I`.
+fn item_bytes(text: &str) -> Result<u32, ConfigError> {
+    let too_small = |hint: &str| {
+        usage(format!(
+            "Item max size cannot be less than {ITEM_BYTES_MIN} bytes. (-I {text}){hint}"
+        ))
+    };
+    let bytes = Unit::Bytes.parse(text).ok_or_else(|| too_small(Unit::Bytes.hint()))?;
+    if bytes < u64::from(ITEM_BYTES_MIN) {
+        return Err(too_small(""));
+    }
+    match u32::try_from(bytes) {
+        Ok(bytes) if bytes <= ITEM_BYTES_MAX => Ok(bytes),
+        _ => Err(usage(format!("Cannot set item size limit higher than a gigabyte. (-I {text})"))),
+    }
+}

@@ -1,0 +1,51 @@
+//! The memory of the kernel's socket buffers, which version 2 of cgroups counts towards a
+//! container's limit. The kernel takes up to 4 MiB of replies for each client that does not read.
+//!
+//! While sockets have more than their share, the kernel gets only what it can transmit. The rest
+//! stays in the node's own buffers, which are bounded. This is not done all the time, because
+//! clients that send a whole batch before they read rely on the kernel's buffer.
+
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+
+/// The share is checked this many times while workers send as many bytes as it has.
+const CHECKS_PER_SHARE: u64 = 4;
+
+/// The share of sockets in a cgroup's limit.
+pub struct SocketShare {
+    /// The group's `memory.stat`.
+    pub statistics: File,
+    /// The bytes that sockets may use.
+    pub bytes: u64,
+}
+
+impl SocketShare {
+    fn used_bytes(&self) -> Option<u64> {
+        // The line is among the first ten.
+        let mut text = [0; 1024];
+        let length = self.statistics.read_at(&mut text, 0).ok()?;
+        let mut lines = str::from_utf8(&text[..length]).ok()?.lines();
+        lines.find_map(|line| line.strip_prefix("sock "))?.parse().ok()
+    }
+}
+
+/// One worker's view of a [`SocketShare`].
+#[derive(Default)]
+pub struct SocketGauge {
+    /// Whether the share was exceeded at the last check.
+    pub is_exceeded: bool,
+    /// The worker's count of sent bytes at which the next check is due, and the second of the last.
+    due: (u64, u32),
+}
+
+impl SocketGauge {
+    /// Checks the share if one of the `workers` has `sent` enough since its last check, and once
+    /// per `second` while it is exceeded.
+    #[inline]
+    pub fn update(&mut self, share: &SocketShare, workers: usize, sent: u64, second: u32) {
+        if sent >= self.due.0 || self.is_exceeded && second != self.due.1 {
+            self.due = (sent + share.bytes / CHECKS_PER_SHARE / workers as u64, second);
+            self.is_exceeded = share.used_bytes().is_some_and(|used| used > share.bytes);
+        }
+    }
+}
