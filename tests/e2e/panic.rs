@@ -62,8 +62,8 @@ fn forget_record(pid: u32) -> usize {
     changed
 }
 
-/// Every writable anonymous mapping of a process, with its address. Excludes the address space of
-/// the records, which is many times larger than the machine's memory.
+/// Every writable anonymous mapping of a process, with its address. Excludes those that are too
+/// long to read.
 fn writable_mappings(pid: u32, memory: &File) -> Vec<(u64, Vec<u8>)> {
     let maps = fs::read_to_string(format!("/proc/{pid}/maps")).expect("the process runs");
     let ranges = maps.lines().filter_map(|line| {

@@ -57,14 +57,16 @@ pub fn damage(server: &Server, text: &str, before: u64) -> bool {
     let memory = File::options().read(true).write(true).open(format!("{path}/mem"));
     let memory = memory.expect("the node is a child of this process");
     let maps = fs::read_to_string(format!("{path}/maps")).expect("the node runs");
-    let writable = maps.lines().filter_map(|line| {
-        let (first, end) = line.split_once(" rw-")?.0.split_once('-')?;
+    let range = |line: &str| {
+        let (first, end) = line.split_once(' ')?.0.split_once('-')?;
         Some(u64::from_str_radix(first, 16).ok()?..u64::from_str_radix(end, 16).ok()?)
-    });
-    let records = writable.max_by_key(|range| range.end - range.start).expect("it has memory");
-    // The slabs in use are at the front.
+    };
+    // The slabs in use are at the front of 40 GiB, whose rest is the longest mapping.
+    let rest =
+        maps.lines().filter_map(range).max_by_key(|it| it.end - it.start).expect("it has memory");
+    let records = rest.end - (40 << 30)..rest.end;
     let mut bytes = vec![0; 32 << 20];
-    memory.read_exact_at(&mut bytes, records.start).expect("the mapping is longer");
+    memory.read_exact_at(&mut bytes, records.start).expect("the mapping is readable");
     let (mut cursor, mut is_found) = (Cursor::new(&bytes), false);
     while cursor.skip_until(text.as_bytes()[0]).expect("it reads memory") > 0 {
         let at = cursor.position() - 1;

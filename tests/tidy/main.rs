@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 /// The files that may contain `unsafe`: the engine's memory and its views, the instructions for
 /// checksums, the drivers, the system calls, the queue and the loans of the mesh, and the model of
 /// memory reclamation.
-const UNSAFE_FILES: [&str; 26] = [
+const UNSAFE_FILES: [&str; 25] = [
     "engine/src/checksum/x86.rs",
     "engine/src/memory.rs",
     "engine/src/memory/atomics.rs",
@@ -33,7 +33,6 @@ const UNSAFE_FILES: [&str; 26] = [
     "net/uring/src/driver/epoll/poller.rs",
     "net/uring/src/loan.rs",
     "net/uring/src/sys/allocator.rs",
-    "net/uring/src/sys/program.rs",
     "net/uring/src/sys/clocks.rs",
     "net/uring/src/sys/files.rs",
     "net/uring/src/sys/resources.rs",

@@ -1,6 +1,7 @@
 //! Scrubbing: finds corrupted records by their checksums, even if nobody reads them.
 
 use crate::hash::KeyHash;
+use crate::limits::SLAB_RECORD_BYTES_MAX;
 use crate::record::{Location, PartialChecksum, RecordView};
 use crate::shard::Shard;
 
@@ -58,7 +59,9 @@ impl Shard {
             }
             let total = view.total() as u64;
             let left = bytes - progress.bytes;
-            match view.checksum_step(&mut cursor.partial_checksum, left as usize) {
+            // A short record is checked at once, because another one can take its place.
+            let step = if total <= SLAB_RECORD_BYTES_MAX { total } else { left };
+            match view.checksum_step(&mut cursor.partial_checksum, step as usize) {
                 None => progress.bytes = bytes,
                 Some(true) => {
                     progress.bytes += total.min(left);

@@ -70,3 +70,14 @@ fn a_cursor_gets_every_overwrite() {
         (0..KEYS).map(u64::to_le_bytes).for_each(|key| assert_eq!(copy.get(&key), node.get(&key)));
     }
 }
+
+#[test]
+fn a_scrub_takes_no_reused_place_for_corruption() {
+    let mut node = Node::open(&EngineOptions::default());
+    let (mut cursor, mut random) = (ringcache_engine::ScrubCursor::default(), Random(1));
+    for _ in 0..4 {
+        overwrite(&mut node, &mut random, (100, 100));
+        node.shards[0].scrub_step(&mut cursor, 1000);
+    }
+    assert_eq!(node.engine.node_stats().damaged_slabs, 0);
+}

@@ -13,7 +13,6 @@ mod liveness;
 mod machine;
 mod packet_info;
 mod process;
-mod program;
 mod resources;
 mod sockets;
 
@@ -34,7 +33,6 @@ pub use process::{
     Daemon, Signal, User, become_user, block_signals, daemonize, find_user, fork, is_root,
     kill_with_parent, leave_session, request_by_signal, user_id, wait_for_signal,
 };
-pub use program::release_start_pages;
 pub use resources::{
     Limit, Resource, allowed_processors, limit, lock_all_memory, pin_thread, raise_limit,
     set_idle_priority, set_nice,

@@ -315,7 +315,6 @@ fn run(
     let pid_file = start_report.publish(&config.process)?;
     tracing::info!(workers = config.workers, io = config.process.io_interface().name(), "serving");
     signals::stop_workers_at(Arc::clone(&stop), Arc::clone(shared), node.cluster.clone(), wakers)?;
-    sys::release_start_pages();
     let mut shards = Vec::new();
     for worker in workers {
         shards.extend(worker.join()?);

@@ -1,7 +1,7 @@
 {{/*
 The MiB that a pod needs: the result of `ringcached --memory-needed` for its flags, without
 extraArgs. The sum is that of net/node/src/budget.rs. The arguments are the chart, and whether the
-pod is a proxy.
+pod is a proxy. With allocatedMemory auto, it is the least with which the pod starts.
 */}}
 {{- define "ringcache.memoryNeeded" -}}
 {{- $chart := index . 0 -}}
@@ -9,7 +9,7 @@ pod is a proxy.
 {{- $v := $chart.Values -}}
 {{- $own := $isProxy | ternary $v.proxy $v -}}
 {{- $mib := 1048576 -}}
-{{- $memory := mul $own.allocatedMemory $mib -}}
+{{- $memory := mul (int $own.allocatedMemory | default (mul 2 $v.maxItemMemory)) $mib -}}
 {{- $item := mul $v.maxItemMemory $mib -}}
 {{- $queue := div (div $memory 128) $own.threads | max (div $mib 2) | min (mul 4 $mib) -}}
 {{- $buffers := div $memory 32 | max (mul 4 $mib) -}}
@@ -56,6 +56,8 @@ pod is a proxy.
   {{- end -}}
 {{- else if not $limits.memory -}}
   {{- fail (printf "%sallocatedMemory auto needs %sresources.limits.memory" $path $path) -}}
+{{- else if lt (include "ringcache.mebibytes" $limits.memory | int64) (include "ringcache.memoryNeeded" . | int64) -}}
+  {{- fail (printf "%sresources.limits.memory is %s, but threads, connectionLimit and maxItemMemory need %sMi" $path $limits.memory (include "ringcache.memoryNeeded" .)) -}}
 {{- end -}}
 {{- $requests = merge $requests (dict "memory" $limits.memory "cpu" ($limits.cpu | default $values.threads | toString)) -}}
 {{- dict "requests" $requests "limits" $limits | toYaml -}}
