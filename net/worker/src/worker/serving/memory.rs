@@ -72,6 +72,8 @@ pub struct MemoryAccount {
     is_urgent: bool,
     /// The kernel may kill the node soon: clients that do not read get no time at all.
     is_critical: bool,
+    /// That was not enough: any client that holds more than a short reply is closed.
+    is_exhausted: bool,
     is_in_cluster: bool,
     buffers_limit: usize,
     /// The table index at which `next_to_shorten` continues; `None` after the last connection.
@@ -185,6 +187,10 @@ impl MemoryAccount {
         self.lacks_uploads = starving > 0;
         self.is_in_cluster = local.shared.routing.is_some();
         self.is_critical = buffers > self.buffers_limit.saturating_add(local.shared.spare_bytes);
+        // Two workers can each admit requests up to the limit before they see each other.
+        let item_bytes = local.shared.sessions.options.item_bytes_max as usize;
+        let admitted = self.buffers_limit.max(item_bytes) * (local.shared.workers.len().min(2) + 1);
+        self.is_exhausted = buffers > admitted.saturating_add(local.shared.spare_bytes);
         self.is_urgent = buffers > 2 * self.buffers_limit || starving > HOLDERS_PER_TURN as u64;
         Some(self.holders.len().min(if self.is_short() { HOLDERS_PER_TURN } else { 2 }))
     }
@@ -221,7 +227,12 @@ impl MemoryAccount {
             || connection.is_queued_to_resume
             || connection.waits_for_memory
                 && (!self.is_urgent || self.is_in_cluster && is_writer());
-        (holds_scarce_memory && is_silent && !waits_for_node && connection.phase != Phase::Closing)
+        // The value of an admitted writer may alone exceed the limit.
+        let is_shed = self.is_exhausted
+            && held.buffers > NONBLOCKING_SEND_BYTES_MAX
+            && (connection.waits_for_memory || !is_writer());
+        ((holds_scarce_memory && is_silent && !waits_for_node || is_shed)
+            && connection.phase != Phase::Closing)
             .then_some(connection.id)
     }
 
