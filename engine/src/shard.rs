@@ -263,7 +263,8 @@ impl Shard {
         owner.records.expire_locks(shared, now);
         owner.reclaimer.rounds = 0;
         owner.records.recycle_blocks(shared);
-        owner.records.vacancies.maintain(shared);
+        let (all, live) = (owner.records.slabs.committed(), owner.records.live_in_slabs(shared));
+        owner.records.vacancies.maintain(shared, all, live);
         let is_shrinking = owner.records.heaps.maintain(shared, now.seconds)
             | owner.records.extents.shrink(&shared.arena, SHRINK_ENTRIES);
         shared.lower_limit();

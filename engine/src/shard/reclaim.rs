@@ -6,7 +6,7 @@
 //! with tombstones, if these exceed their share; the choice of `evictor`.
 
 use crate::expiry::ExpirySpan;
-use crate::extent::{ExtentId, Extents};
+use crate::extent::ExtentId;
 use crate::hash::KeyHash;
 use crate::home::Home;
 use crate::index::Place;
@@ -86,9 +86,7 @@ impl Reclaimer {
         Some(Job::new(self.search.next_expired(slabs, flushed, now)?, Purpose::Sweep))
     }
 
-    fn find_sparse(part: &ShardShared, slabs: &Slabs, extents: &Extents) -> Option<Job> {
-        let in_extents: u64 = extents.queue_bytes().iter().sum();
-        let live_bytes = part.counters.bytes.value().saturating_sub(in_extents);
+    fn find_sparse(slabs: &Slabs, live_bytes: u64) -> Option<Job> {
         Some(Job::new(SlabSearch::next_sparse(slabs, live_bytes)?, Purpose::Clean))
     }
 
@@ -134,10 +132,10 @@ impl Owner {
             swept += count;
         }
         if self.reclaimer.job.is_none() {
-            let (part, flushed) = (self.part(shared), self.log.flushed(shared));
+            let flushed = self.log.flushed(shared);
             let expired = self.reclaimer.find_expired(&mut self.records.slabs, flushed, now);
             self.reclaimer.job = expired.or_else(|| {
-                Reclaimer::find_sparse(part, &self.records.slabs, &self.records.extents)
+                Reclaimer::find_sparse(&self.records.slabs, self.records.live_in_slabs(shared))
             });
         }
         if self.reclaimer.job.is_some() {

@@ -83,6 +83,16 @@ impl Records {
         &self.index
     }
 
+    /// Bytes of the live records that have no extent.
+    #[inline]
+    pub(super) fn live_in_slabs(&self, shared: &Shared) -> u64 {
+        self.part(shared)
+            .counters
+            .bytes
+            .value()
+            .saturating_sub(self.extents.queue_bytes().iter().sum())
+    }
+
     /// Finds the record of a key, whatever its state.
     pub(crate) fn find(&self, shared: &Shared, hash: KeyHash, key: &[u8]) -> Option<Place> {
         let same_key = |location| RecordView::at(&shared.arena, location).has_key(key);

@@ -23,6 +23,9 @@ const PLACES_MAX: usize = 16 * 1024;
 const BATCH: usize = 64;
 /// A cache counts as full if less than `1 / FREE_SHARE` of its memory is free.
 const FREE_SHARE: u64 = 8;
+/// Appending costs less, so places are reused only once dead records add `1 / DEAD_SHARE` to the
+/// live ones.
+const DEAD_SHARE: u64 = 10;
 
 #[derive(Clone, Copy)]
 struct Vacancy {
@@ -98,11 +101,13 @@ impl Vacancies {
         is_usable.then_some((id, offset.into()))
     }
 
-    /// Moves places to their next stage. Call it once per turn.
+    /// Moves places to their next stage. Call it once per turn, with the bytes of all slabs and of
+    /// their live records.
     #[inline]
-    pub(super) fn maintain(&mut self, shared: &Shared) {
+    pub(super) fn maintain(&mut self, shared: &Shared, slab_bytes: u64, live_bytes: u64) {
         self.is_active = !self.is_closed
             && !shared.options.log_changes
+            && slab_bytes > live_bytes + live_bytes / DEAD_SHARE
             && shared.pool.left() > shared.pool.limit() / FREE_SHARE;
         if self.fresh.len() >= BATCH && shared.turns.passed(self.stamp) {
             self.release_waiting();
