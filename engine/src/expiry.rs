@@ -62,6 +62,13 @@ impl ExpirySpan {
         span.latest = span.latest.max(end);
     }
 
+    /// Whether a record would expire before all others of its clock.
+    #[inline]
+    pub(crate) fn begins_after(&self, expiry: Expiry) -> bool {
+        let span = if expiry.is_wall() { &self.wall } else { &self.steady };
+        expiry != Expiry::NEVER && expiry.to_bits() < span.earliest
+    }
+
     /// Adds the records of another span.
     pub(crate) fn merge(&mut self, other: ExpirySpan) {
         for (span, other) in [(&mut self.steady, other.steady), (&mut self.wall, other.wall)] {

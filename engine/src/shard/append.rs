@@ -92,13 +92,16 @@ impl Owner {
         now: Now,
     ) -> Result<Location, Shortage> {
         let (queue, access) = self.initial_queue(shared, hash, draft.access, present);
-        let reuses = present.is_some() && self.records.vacancies.is_active();
-        let reused = if reuses { self.fill_vacancy(shared, draft, now) } else { None };
+        let bytes = draft.shape().total();
+        let reuses = present.is_some()
+            && self.records.vacancies.is_active()
+            && bytes as u64 <= SLAB_RECORD_BYTES_MAX;
+        let reused = if reuses { self.fill_vacancy(shared, draft, bytes, now) } else { None };
         let location = reused.or_else(|| self.append(shared, draft, queue, now, bytes_max));
-        let location = location.ok_or_else(|| shared.shortage(draft.shape().total() as u64))?;
+        let location = location.ok_or_else(|| shared.shortage(bytes as u64))?;
         self.log.changes += 1;
         self.part(shared).counters.total_items.add(1);
-        let new = NewRecord::of(draft, location);
+        let new = NewRecord { location, bytes: bytes as u64, kind: draft.kind };
         let replaced = present.map(|place| RecordView::at(&shared.arena, place.location));
         let access = self.count_write(shared, (hash, draft), replaced, access);
         RecordView::at(&shared.arena, location).set_access(access);
@@ -278,17 +281,23 @@ impl Owner {
     }
 
     /// Stores a record in the place of an overwritten one, if there is one of its length.
-    #[inline]
-    fn fill_vacancy(&mut self, shared: &Shared, draft: &Draft<'_>, now: Now) -> Option<Location> {
-        let bytes = Some(draft.shape().total()).filter(|it| *it as u64 <= SLAB_RECORD_BYTES_MAX)?;
+    #[inline(always)]
+    fn fill_vacancy(
+        &mut self,
+        shared: &Shared,
+        draft: &Draft<'_>,
+        bytes: usize,
+        now: Now,
+    ) -> Option<Location> {
         let avoided = (self.reclaimer.job.as_ref().map(|job| job.id), self.log.flushed(shared));
         let wanted = (self.class(shared, draft.expiry, now), bytes);
         let (id, at) = self.records.vacancies.take(&self.records.slabs, wanted, avoided)?;
         let slab = self.records.slabs.get(id);
-        let (offset, earliest) = (slab.start(shared.slab_bytes) + at, slab.expiry.earliest());
+        let offset = slab.start(shared.slab_bytes) + at;
+        let changes_rank =
+            slab.live + bytes as u64 > slab.live_max || slab.expiry.begins_after(draft.expiry);
         let location = self.publish_in_slab(shared, id, Reservation { offset, bytes }, draft);
-        let slab = self.records.slabs.get(id);
-        if slab.live > slab.live_max || slab.expiry.earliest() != earliest {
+        if changes_rank {
             self.records.slabs.rerank(id);
         }
         Some(location)

@@ -126,7 +126,7 @@ impl Records {
     }
 
     /// The small or the main queue: the one that a record is in.
-    #[inline]
+    #[inline(always)]
     pub(super) fn queue_of(&self, shared: &Shared, location: Location) -> Queue {
         match self.home_of(shared, location) {
             Home::Slab(id) => self.slabs.get(id).queue.side(),

@@ -62,8 +62,8 @@ impl Vacancies {
         self.is_active
     }
 
-    /// Notes the place of a record in the slab `id` that one of `new_bytes` has replaced.
-    #[inline]
+    /// Notes the place of a record in the slab `id` that a short one of `new_bytes` has replaced.
+    #[inline(always)]
     pub(super) fn add(
         &mut self,
         (slabs, id): (&Slabs, SlabId),
@@ -74,8 +74,8 @@ impl Vacancies {
         let offset = old.location().offset() - slab.start(slabs.slab_bytes());
         // With a corrupted length, the next record here would overwrite its neighbour.
         if self.fresh.len() < PLACES_MAX
-            && bytes <= SLAB_RECORD_BYTES_MAX.min(slab.filled - offset)
-            && (bytes == new_bytes || old.is_intact())
+            && (bytes == new_bytes
+                || bytes <= SLAB_RECORD_BYTES_MAX.min(slab.filled - offset) && old.is_intact())
         {
             let vacancy = Vacancy { sequence: slab.sequence, slab: id, offset: offset as u32 };
             self.fresh.push((list(slab.class, bytes as usize), vacancy));
@@ -84,7 +84,7 @@ impl Vacancies {
 
     /// Takes a place for a record of this class and length, as a slab and an offset in it. A job
     /// would miss a new record in the `walked` slab, and a `flushed` one is about to be freed.
-    #[inline]
+    #[inline(always)]
     pub(super) fn take(
         &mut self,
         slabs: &Slabs,
