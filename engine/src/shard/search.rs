@@ -8,7 +8,7 @@ use crate::version::Version;
 const SWEEP_SLABS: usize = 64;
 /// A slab is sparse if cleaning frees this percentage of it.
 const SPARSE_PERCENT: u64 = 32;
-/// Slabs that may be empty in addition, because open ones are.
+/// An allowance for open slabs, whose unfilled parts cleaning cannot free.
 const SPARE_SLABS: u64 = 8;
 /// Calls that [`SlabSearch::most_overdue`] skips after it has returned a slab.
 const PROBE_PAUSE: u8 = 3;

@@ -19,7 +19,7 @@ use crate::version::Version;
 const LENGTHS: usize = SLAB_RECORD_BYTES_MAX as usize / RECORD_ALIGN + 1;
 /// Most places in each stage. Further ones are left to the cleaner.
 const PLACES_MAX: usize = 16 * 1024;
-/// Places that share a stamp at least, because taking one touches a cache line of every reader.
+/// Minimum number of places per stamp, because checking a stamp reads a cache line of every reader.
 const BATCH: usize = 64;
 /// A cache counts as full if less than `1 / FREE_SHARE` of its memory is free.
 const FREE_SHARE: u64 = 8;
@@ -117,7 +117,7 @@ impl Vacancies {
     }
 
     fn release_waiting(&mut self) {
-        // Lists grow if their length is no longer written.
+        // Places pile up if clients no longer write records of their length.
         if self.capacity > 4 * PLACES_MAX {
             (self.ready, self.capacity) = (Vec::new(), 0);
         }

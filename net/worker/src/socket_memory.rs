@@ -8,7 +8,7 @@
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 
-/// The share is checked this many times while workers send as many bytes as it has.
+/// Workers check the share whenever they have sent `1 / CHECKS_PER_SHARE` of its size.
 const CHECKS_PER_SHARE: u64 = 4;
 
 /// The share of sockets in a cgroup's limit.

@@ -123,7 +123,7 @@ fn port(flag: &str, transport: &str, text: &str) -> Result<Option<u16>, ConfigEr
         Some((outer, inner)) if outer == inner => inner,
         _ => ports,
     };
-    // memcached reads any word as 0. Only these mean that.
+    // memcached reads any word as 0. Other words are refused here, as likely typos.
     if ["off", "no", "none", "false", "disable", "disabled"]
         .iter()
         .any(|it| port.eq_ignore_ascii_case(it))

@@ -30,7 +30,8 @@ pub(super) fn largest_within(
     read: impl Fn(u64) -> Result<Config, ConfigError>,
 ) -> Result<Config, ConfigError> {
     let (mut low, mut high) = (0, MEMORY_BYTES_MAX >> 20);
-    // Any error that this does not report means that `-m` is too small for another flag.
+    // The largest `-m` reveals invalid flags. An error for a smaller one then means that `-m` is
+    // too small for another flag.
     let mut needed = read(high << 20)?.needed_bytes();
     let limit = limit.ok_or_else(|| {
         usage(

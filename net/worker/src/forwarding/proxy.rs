@@ -49,7 +49,7 @@ const SEND_NOW: RequestState = RequestState::Unsent { not_before: Duration::ZERO
 pub struct Proxy {
     routes: Arc<Routes>,
     pub(super) requests: Requests,
-    /// The total length of commands above which only idle nodes get a further one.
+    /// The limit for the total length of commands. A node without pending commands is exempt.
     pub bytes_max: usize,
     pub(super) lanes: Lanes,
     /// Requests that must be sent, some of them again.

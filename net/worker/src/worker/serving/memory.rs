@@ -72,7 +72,8 @@ pub struct MemoryAccount {
     is_urgent: bool,
     /// The kernel may kill the node soon: clients that do not read get no time at all.
     is_critical: bool,
-    /// That was not enough: any client that holds more than a short reply is closed.
+    /// Buffers are far above their limit: clients that hold more than a short reply are closed,
+    /// except for admitted writers.
     is_exhausted: bool,
     is_in_cluster: bool,
     buffers_limit: usize,
@@ -135,7 +136,7 @@ impl ConnectionMemory {
 fn held_by(connection: &Connection) -> HeldMemory {
     let mut held = connection.memory.sending;
     held.buffers += connection.session.buffered_bytes();
-    // Without the rest of their values, any number of requests could begin below the limit.
+    // If only received bytes counted, any number of long requests could begin below the limit.
     if !connection.waits_for_memory {
         held.buffers += connection.session.announced_bytes();
     }
