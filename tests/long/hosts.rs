@@ -114,13 +114,13 @@ fn needed_mebibytes(flags: &[&str]) -> u64 {
 }
 
 #[test]
-fn auto_takes_all_that_fits_or_says_why_nothing_does() {
-    for limit in [64, 1024] {
+fn auto_leaves_room_for_stalled_clients_or_says_why_nothing_fits() {
+    for (limit, expected) in [(64, 32..33), (1024, 820..821), (4096, 3500..3700)] {
         let Some(container) = in_container(limit) else { return };
         let node = Server::wrapped(&container, &["-m", "auto", "-t", "2"]);
         let taken = node.stat_number("limit_maxbytes") >> 20;
         let needed = |it: u64| needed_mebibytes(&["-m", &it.to_string(), "-t", "2"]);
-        assert!(needed(taken) <= limit && needed(taken + 1) > limit, "{taken} of {limit}");
+        assert!(needed(taken) <= limit && expected.contains(&taken), "{taken} of {limit}");
         assert_eq!(node.status()["memory_needed_bytes"], needed(taken) << 20);
         assert!(!node.stderr().contains("lower -m"), "{}", node.stderr());
     }
@@ -152,6 +152,21 @@ fn auto_takes_all_that_fits_or_says_why_nothing_does() {
         assert!(String::from_utf8_lossy(&output.stderr).contains(expected), "{output:?}");
     }
 }
+
+#[test]
+fn waiting_uploads_are_closed_before_their_sockets_reach_the_limit() {
+let Some(container) = in_container(64) else { return };
+let node = Server::wrapped(&container, &["-m", "16", "-t", "1"]);
+let statistics = format!("/proc/{}/root/sys/fs/cgroup/memory.stat", node.pid());
+fs::write(statistics, "anon 30000000\nsock 30000000\n").unwrap();
+let mut stalled: Vec<_> = (0..200).map(|_| node.connect()).collect();
+for client in &mut stalled {
+client.send("set k 0 0 1000000\r\nx");
+let waiting = node.stat_number("ringcache_starving_connections");
+assert!(waiting < 50, "{waiting} clients wait");
+}
+}
+
 
 #[test]
 fn sockets_above_their_share_get_no_replies_that_they_cannot_transmit() {

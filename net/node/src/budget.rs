@@ -11,6 +11,8 @@ const PROGRAM_BYTES: u64 = 8 << 20;
 const WORKER_BYTES: u64 = 1 << 20;
 /// A connection without data, in the kernel and in the node.
 const CONNECTION_BYTES: u64 = 4 << 10;
+/// What the kernel buffers for a client that stalls in the middle of a transfer.
+const STALLED_BYTES: u64 = 128 << 10;
 /// The keys and the state of an encrypted one.
 const TLS_BYTES: u64 = 8 << 10;
 /// Page tables, tables of slabs, and the history of removed and read keys take `-m` divided by
@@ -72,6 +74,10 @@ impl MemoryBudget {
             + when(self.warms, memory_bytes / WARM_WRITTEN_SHARE);
         bytes.next_multiple_of(1 << 20)
     }
+
+/// What sockets take in addition to the total if all clients stall at once.
+pub fn stalled_bytes(&self) -> u64 { u64::from(self.connections) * STALLED_BYTES }
+
 
     /// The part of the total for the kernel's socket buffers.
     pub fn socket_bytes(memory_bytes: u64) -> u64 {

@@ -154,13 +154,17 @@ impl Node {
     }
 }
 
-/// The part of the memory limit that the budget leaves.
+/// The part of the memory limit that the budget and stalled clients leave.
 fn spare_bytes(config: &Config) -> u64 {
-    machine::memory_bytes().saturating_sub(config.needed_bytes())
+    machine::memory_bytes().saturating_sub(config.needed_bytes() + config.budget().stalled_bytes())
 }
 
 /// Sockets get their part of the budget, and all of the cgroup's limit that the budget leaves.
 fn socket_share(config: &Config) -> Option<SocketShare> {
     let bytes = MemoryBudget::socket_bytes(config.memory.bytes).saturating_add(spare_bytes(config));
-    Some(SocketShare { statistics: machine::cgroup_statistics()?, bytes })
+    Some(SocketShare {
+        statistics: machine::cgroup_statistics()?,
+        bytes,
+        limit: machine::memory_bytes(),
+    })
 }

@@ -4,6 +4,8 @@
 //! While sockets have more than their share, the kernel gets only what it can transmit. The rest
 //! stays in the node's own buffers, which are bounded. This is not done all the time, because
 //! clients that send a whole batch before they read rely on the kernel's buffer.
+//!
+//! The kernel also receives for clients that wait for memory. Only closing them frees that.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -17,15 +19,29 @@ pub struct SocketShare {
     pub statistics: File,
     /// The bytes that sockets may use.
     pub bytes: u64,
+    /// The group's limit.
+    pub limit: u64,
 }
 
 impl SocketShare {
-    fn used_bytes(&self) -> Option<u64> {
-        // The line is among the first ten.
+    /// The bytes of sockets, and all bytes that the kernel cannot reclaim.
+    fn usage(&self) -> Option<(u64, u64)> {
+        // The lines are among the first ten.
         let mut text = [0; 1024];
         let length = self.statistics.read_at(&mut text, 0).ok()?;
-        let mut lines = str::from_utf8(&text[..length]).ok()?.lines();
-        lines.find_map(|line| line.strip_prefix("sock "))?.parse().ok()
+        let text = str::from_utf8(&text[..length]).ok()?;
+        let bytes =
+            |name: &str| text.lines().find_map(|line| line.strip_prefix(name)?.parse::<u64>().ok());
+        Some((
+            bytes("sock ")?,
+            ["anon ", "kernel ", "sock ", "shmem "].into_iter().filter_map(bytes).sum(),
+        ))
+    }
+
+    /// Whether sockets exceed their share, and as much again would reach the limit.
+    pub fn endangers_node(&self) -> bool {
+        self.usage()
+            .is_some_and(|(sockets, all)| sockets > self.bytes && all + sockets > self.limit)
     }
 }
 
@@ -45,7 +61,7 @@ impl SocketGauge {
     pub fn update(&mut self, share: &SocketShare, workers: usize, sent: u64, second: u32) {
         if sent >= self.due.0 || self.is_exceeded && second != self.due.1 {
             self.due = (sent + share.bytes / CHECKS_PER_SHARE / workers as u64, second);
-            self.is_exceeded = share.used_bytes().is_some_and(|used| used > share.bytes);
+            self.is_exceeded = share.usage().is_some_and(|(sockets, _)| sockets > share.bytes);
         }
     }
 }

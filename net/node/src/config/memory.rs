@@ -39,10 +39,12 @@ pub(super) fn largest_within(
              set one (resources.limits.memory, docker --memory, MemoryMax=), or give -m a size",
         )
     })?;
-    while high - low > 1 {
+    // Room for stalled clients may lower `-m` to 80 % of a large limit, and to half of a small one.
+let least = (limit - (limit / 5).max((limit / 2).min(204 << 20))).div_ceil(1 << 20);
+while high - low > 1 {
         let middle = low.midpoint(high);
-        match read(middle << 20).map(|config| config.needed_bytes()) {
-            Ok(bytes) if bytes > limit => (high, needed) = (middle, bytes),
+        match read(middle << 20).map(|config| (config.needed_bytes(), config.budget().stalled_bytes())) { Ok((bytes, _)) if bytes > limit => (high, needed) = (middle, bytes),
+Ok((bytes, stalled)) if bytes + stalled > limit && middle > least && read((middle - 1) << 20).is_ok() => high = middle,
             _ => low = middle,
         }
     }

@@ -30,6 +30,7 @@ use crate::limits::{
     WATCH_PAUSE_MILLIS,
 };
 use crate::options::ListenerSettings;
+use crate::socket_memory::SocketShare;
 pub(super) use connections::Receiving;
 use connections::{Connection, Connections, Phase};
 use service::Service;
@@ -193,6 +194,9 @@ impl ClientServer {
                 self.serve(silent, host, Service::probe_or_close);
             }
         }
+        if self.service.memory.has_many_waiting() {
+            self.protect_from_sockets(host);
+        }
         let workers = host.local.shared.workers.len();
         while let Some(suspended) = self.service.memory.next_to_resume(workers) {
             self.serve(suspended, host, |service, connection, host| {
@@ -204,6 +208,19 @@ impl ClientServer {
         for _ in 0..SHORTENED_PER_TURN {
             let Some(next) = self.service.memory.next_to_shorten(&self.connections) else { break };
             self.serve(next, host, |_, _, _| {});
+        }
+    }
+
+    /// Closes the clients that wait for memory, if their sockets could get the node killed.
+    #[cold]
+    fn protect_from_sockets(&mut self, host: &mut Host<'_>) {
+        if host.local.shared.socket_share.as_ref().is_some_and(SocketShare::endangers_node) {
+            for waiting in self
+                .connections
+                .connection_ids(|it| it.waits_for_memory && it.phase < Phase::Closing)
+            {
+                self.serve(waiting, host, Service::probe_or_close);
+            }
         }
     }
 

@@ -28,8 +28,8 @@ use crate::counters::Counters;
 use crate::forwarding::room::{AwaitedReply, ReplyRoom};
 use crate::limits::{
     FORWARD_CLIENT_BYTES_MAX, HOLDERS_PAUSE, HOLDERS_PER_TURN, NONBLOCKING_SEND_BYTES_MAX,
-    OUTPUT_BYTES_SHORT, PINNED_SHARE, SILENT_TICKS, STARVING_PAUSE, TRANSFERRED_BYTES_MIN,
-    UNFINISHED_BYTES_SHORT, buffer_bytes_max,
+    OUTPUT_BYTES_SHORT, PINNED_SHARE, SILENT_TICKS, STARVING_PAUSE, STARVING_PER_TURN,
+    TRANSFERRED_BYTES_MIN, UNFINISHED_BYTES_SHORT, buffer_bytes_max,
 };
 use crate::worker::Local;
 
@@ -200,6 +200,12 @@ impl MemoryAccount {
     #[inline]
     pub fn is_short(&self) -> bool {
         self.lacks_buffers || self.lacks_pins || self.lacks_uploads
+    }
+
+    /// Whether more clients wait for memory than one turn retries.
+    #[inline]
+    pub fn has_many_waiting(&self) -> bool {
+        self.starving.len() + self.suspended.len() > STARVING_PER_TURN
     }
 
     /// Checks the next connection in the queue, and drops it from there if it no longer holds
