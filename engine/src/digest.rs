@@ -199,13 +199,20 @@ impl FromIterator<SlotDigest> for SlotDigests {
 }
 
 impl RecordDigest {
-    fn of(VisitedRecord { view, hash, upcoming }: VisitedRecord<'_>, checksums: Checksums) -> Self {
-        let is_damaged =
-            checksums == Checksums::Recomputed && !view.is_intact_prefetching(upcoming);
+    fn of(
+        shard: &Shard,
+        VisitedRecord { view, hash, upcoming }: VisitedRecord<'_>,
+        checksums: Checksums,
+    ) -> Self {
+        let is_damaged = checksums == Checksums::Recomputed
+            && match view.is_packed() {
+                true => shard.owner.with_value(&shard.shared, view, |value| value.is_none()),
+                false => !view.is_intact_prefetching(upcoming),
+            };
         Self {
             hash,
             version: view.version(),
-            crc: if is_damaged { !view.crc() } else { view.crc() },
+            crc: if is_damaged { !view.plain_crc() } else { view.plain_crc() },
             expiry: view.expiry(),
             is_tombstone: view.kind() == RecordKind::Tombstone,
             is_damaged,
@@ -254,7 +261,7 @@ impl Shard {
                 && self.owner.log.clock.logged_at(view.version(), view.explicit_cas())
                     <= cut.up_to(view.key(), hash, seed)
             {
-                digests.add(&RecordDigest::of(record, checksums));
+                digests.add(&RecordDigest::of(self, record, checksums));
             }
         };
         self.digest(cursor, |_| true, checksums, add, now)
@@ -275,7 +282,7 @@ impl Shard {
             Checksums::Recomputed,
             |record, record_state| {
                 if matches!(record_state, RecordState::Alive | RecordState::Deleted) {
-                    out.push(RecordDigest::of(record, Checksums::Recomputed));
+                    out.push(RecordDigest::of(self, record, Checksums::Recomputed));
                 }
             },
             now,
@@ -310,8 +317,8 @@ impl Shard {
                 && !view.is_lock()
             {
                 let record = VisitedRecord { view, hash: *hash, upcoming: &[] };
-                out.push(RecordDigest::of(record, Checksums::Recomputed));
-                bytes += view.total();
+                out.push(RecordDigest::of(self, record, Checksums::Recomputed));
+                bytes += view.plain_total();
             }
         }
         hashes.len().min(DIGEST_RECORDS)
@@ -335,7 +342,7 @@ impl Shard {
                 || self.owner.plausible_record(&self.shared, view.location()).is_some();
             if is_plausible && !view.is_lock() {
                 take(record, state(view, flushed, now));
-                bytes += if reads_values { view.total() } else { 0 };
+                bytes += if reads_values { view.plain_total() } else { 0 };
             }
             records += 1;
             records < DIGEST_RECORDS && bytes < DIGEST_BYTES

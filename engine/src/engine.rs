@@ -297,6 +297,7 @@ pub(crate) fn build(
             saturated_in: AtomicU64::new(u64::MAX),
             swept: AtomicU64::new(u64::MAX),
             ghost_misses: GhostMisses::default(),
+            packing: CachePadded::default(),
         })
     };
     let shards =
@@ -326,6 +327,8 @@ pub(crate) fn build(
         arena,
         options: options.clone(),
         flash: OnceLock::new(),
+        dictionaries: Arc::default(),
+        plain_prefixes: OnceLock::new(),
     });
     let shards =
         (0..options.shards).map(|id| Shard::new(Arc::clone(&shared), ShardId(id))).collect();

@@ -48,9 +48,10 @@ impl LargeRecordCursor {
                 continue;
             }
             let view = RecordView::at(&shared.arena, extent.location());
-            let record = RecordRef::new(shared, view);
             if state(view, flushed, now) == RecordState::Alive
                 && shared.has_plausible_length(view)
+                && !view.is_packed()
+                && let record = RecordRef::new(shared, view)
                 && record.is_large()
             {
                 visit(record, weight);

@@ -1,7 +1,7 @@
 //! A record that is sent from where it is stored.
 
 use crate::reader::{PinnedValue, RecordRef};
-use crate::record::{ExportClocks, RecordView};
+use crate::record::{Draft, ExportClocks, RecordView};
 
 /// A large record, whose value is not copied.
 pub struct LargeRecord {
@@ -34,5 +34,11 @@ impl LargeRecord {
         let mut head = Vec::new();
         view.copy_head_to(clocks, &mut head);
         Some(Self { head, value, padding: view.padding() })
+    }
+
+    /// Copies a record in wire format; `None` if the kernel has no memory.
+    pub(crate) fn copy_of(record: &Draft<'_>) -> Option<Self> {
+        let value = PinnedValue::copy_of(record)?;
+        Some(Self { head: record.head(value.view().crc()), padding: value.view().padding(), value })
     }
 }

@@ -24,6 +24,7 @@
 //! checksum lock                                    CRC32C; the expiry and the count of locks
 //! record slab extent home index metadata           record format and record locations
 //! marks horizon                                    the marks of full copies; the age of records
+//! packing                                          zstd, and its dictionaries
 //! flash                                            the log on disk and its index, without I/O
 //! pending_flush shared                             the state that all workers use
 //! reader send_buffer incoming large_record         reading, sending and receiving values
@@ -31,7 +32,7 @@
 //! shard                                            the only writer of a part of the data
 //! slot_cursor log digest repeat copy clear         records for other nodes and for files
 //! large_cursor sizing                              samples that show how the memory is used
-//! engine warm tiered                               opening a node's memory and flash, and restarts
+//! engine warm tiered compression                   opening a node's memory and flash, and restarts
 //! deprecated                                       the names of earlier releases
 //! ```
 //!
@@ -64,6 +65,7 @@ pub mod version;
 pub mod write;
 
 mod clear;
+mod compression;
 mod copy;
 mod deprecated;
 mod digest;
@@ -85,6 +87,7 @@ mod log;
 mod marks;
 mod memory;
 mod metadata;
+mod packing;
 mod pending_flush;
 mod pool;
 mod reader;
@@ -102,6 +105,7 @@ mod tiered;
 mod warm;
 
 pub use clear::ClearCursor;
+pub use compression::CompressionStats;
 pub use copy::{Authority, SweepCursor};
 #[allow(deprecated)]
 pub use deprecated::*;
@@ -119,6 +123,7 @@ pub use lock::{LockUsage, lock_expiry};
 pub use log::{LogCursor, LogStep};
 pub use marks::{CopyMark, SourceShard};
 pub use metadata::{LoadRefusal, LoadSummary, UnsupportedFormat};
+pub use packing::{CompressionTrial, DictionaryTrainer};
 pub use reader::{
     Candidate, Lookup, Miss, PinnedValue, PrefetchedBucket, Reader, RecordRef, SleepingReader,
     Token,

@@ -168,3 +168,16 @@ pub use crate::deprecated::former_limits::*;
 pub const LOCK_PERCENT: u64 = 1;
 /// The bound of an allocation that may exceed the memory limit and its overdraft.
 pub(crate) const BEYOND_LIMIT: u64 = u64::MAX;
+
+/// A shorter value is not packed, because it would gain too little.
+pub(crate) const PACKED_VALUE_BYTES_MIN: usize = 64;
+/// A longer value is not packed, because other clients would wait too long while it is unpacked.
+pub(crate) const PACKED_VALUE_BYTES_MAX: usize = 512 * 1024;
+/// The numbers of dictionaries, including zero for none: one for each bit of a mask.
+pub(crate) const DICTIONARIES_MAX: usize = u64::BITS as usize;
+/// The newest `1 / PLAIN_SHARE` of a shard's memory is not packed.
+pub(crate) const PLAIN_SHARE: u64 = 16;
+/// Plain bytes after which a turn of a reader, or a step of a cursor, unpacks no further value.
+pub(crate) const UNPACKED_BYTES_PER_TURN: usize = 128 * 1024;
+/// The share of the index per record, for estimates.
+pub(crate) const INDEX_BYTES_PER_KEY: usize = 11;

@@ -4,7 +4,7 @@
 //! ```text
 //! header  magic 8 bytes, format u32, record format u32, length u64, crc u32, identity 16 bytes,
 //!         arena bytes u64, slab bytes u32, number of shards u32, seed 16 bytes, lost u64;
-//!         then the shards
+//!         then the shards; in format 16, then the dictionaries
 //! shard   position u64, flushed u64, time of a delayed flush u32, eviction prices 3 x u64,
 //!         number of slabs u32; then the slabs
 //! slab    number u32, queue u8, class u8, form u8 (0 sealed, 1 open), zero u8, filled u32, zero
@@ -59,6 +59,8 @@ pub(crate) struct Metadata {
     /// The sum of [`ShardStats::lost`](crate::ShardStats::lost). Zero in earlier formats.
     pub(crate) lost: u64,
     pub(crate) shards: Vec<ShardMetadata>,
+    /// See `packing/dictionaries.rs`.
+    pub(crate) dictionaries: Vec<u8>,
 }
 
 /// The metadata of one shard.
@@ -194,6 +196,7 @@ impl Metadata {
             out.extend_from_slice(&self.lost.to_le_bytes());
         }
         self.shards.iter().for_each(|shard| shard.encode(&mut out));
+        out.extend_from_slice(&self.dictionaries);
         let length = out.len() as u64;
         out[16..24].copy_from_slice(&length.to_le_bytes());
         let crc = crc32c(&out[UNCOVERED_BYTES..]);
@@ -217,7 +220,9 @@ impl Metadata {
         let (arena_bytes, slab_bytes, shards) =
             (decoder.u64()?, u64::from(decoder.u32()?), decoder.u32()?);
         let (seed, lost) = match format {
-            Format::Current | Format::WithRuns => (Some(HashSeed(decoder.u128()?)), decoder.u64()?),
+            Format::Packed | Format::Current | Format::WithRuns => {
+                (Some(HashSeed(decoder.u128()?)), decoder.u64()?)
+            }
             Format::WithoutSeed => (None, 0),
             Format::First => format::skip_free_space(&mut decoder).map(|()| (None, 0))?,
         };
@@ -227,8 +232,17 @@ impl Metadata {
         let shards = (0..shards)
             .map(|_| ShardMetadata::decode(&mut decoder, format))
             .collect::<Result<Vec<_>, _>>()?;
-        let metadata = Self { format, identity, arena_bytes, slab_bytes, seed, lost, shards };
-        if !decoder.0.is_empty() {
+        let metadata = Self {
+            format,
+            identity,
+            arena_bytes,
+            slab_bytes,
+            seed,
+            lost,
+            shards,
+            dictionaries: decoder.0.to_vec(),
+        };
+        if !decoder.0.is_empty() && format != Format::Packed {
             return Err(LoadRefusal::Inconsistent("bytes after the last shard"));
         }
         metadata.check()?;
@@ -379,7 +393,7 @@ impl SlabMetadata {
             (0, 0) => (SlabForm::Sealed, 0),
             (1, 0) => (SlabForm::Open, 0),
             (2, 0) => (SlabForm::Extent, format.run_margin()? as u32),
-            (3, _) if format == Format::Current => (SlabForm::Extent, at),
+            (3, _) if matches!(format, Format::Current | Format::Packed) => (SlabForm::Extent, at),
             _ => return Err(LoadRefusal::Inconsistent("the form of a slab")),
         };
         let (records, crc) = (decoder.u32()?, decoder.u32()?);

@@ -2,21 +2,25 @@
 
 mod flash;
 mod pinned;
+mod record_ref;
+mod unpacking;
 
-use std::cell::Cell;
+use std::cell::{Cell, OnceCell};
 use std::marker::PhantomData;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 pub use pinned::PinnedValue;
+pub use record_ref::{RecordRef, Token};
+use unpacking::TurnUnpacker;
 
 use crate::flash::FlashWaits;
-use crate::hash::{KeyHash, Slot};
+use crate::hash::KeyHash;
 use crate::index::Home;
 use crate::memory::LINE_BYTES;
-use crate::record::{Location, RecordKind, RecordParts, RecordView, TOKEN_STALE, TOKEN_TAKEN};
+use crate::record::{Location, RecordKind, RecordView};
 use crate::shared::{ShardShared, Shared};
-use crate::time::{Expiry, Now, Seconds};
+use crate::time::Now;
 use crate::version::Version;
 
 /// Reads every shard of a node. Each worker has one reader, whose turns determine when memory can
@@ -50,7 +54,8 @@ pub struct Reader {
     /// Identifies this reader in `Turns`.
     number: usize,
     flash: Option<Box<FlashWaits>>,
-    _not_sync: PhantomData<Cell<()>>,
+    unpacker: OnceCell<Box<TurnUnpacker>>,
+    needs_second_look: Cell<bool>,
 }
 
 /// The index bucket of a key, whose cache line is being prefetched.
@@ -90,23 +95,6 @@ pub enum Miss {
     Flushed,
 }
 
-/// A live record, valid until the reader's turn ends.
-#[derive(Clone, Copy)]
-pub struct RecordRef<'r> {
-    shared: &'r Arc<Shared>,
-    view: RecordView<'r>,
-}
-
-/// State of a record's win token, which selects the client that recaches a stale record (meta flags
-/// `W`, `Z`, `X`).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Token {
-    /// Whether the record is marked as stale.
-    pub stale: bool,
-    /// Whether a client holds the token.
-    pub taken: bool,
-}
-
 impl Reader {
     /// Maximum number of keys for [`Reader::prefetch_keys`].
     pub const PREFETCH_KEYS_MAX: usize = 16;
@@ -114,7 +102,13 @@ impl Reader {
     pub(crate) fn new(shared: Arc<Shared>, number: usize) -> Self {
         shared.turns.begin(number);
         let flash = shared.flash.get().map(|it| Box::new(FlashWaits::new(Arc::clone(it), number)));
-        Self { shared, number, flash, _not_sync: PhantomData }
+        Self {
+            shared,
+            number,
+            needs_second_look: flash.is_some().into(),
+            flash,
+            unpacker: OnceCell::new(),
+        }
     }
 
     #[inline]
@@ -192,7 +186,7 @@ impl Reader {
 
     /// Compares the key of the record at `candidate`. If it is a different key, repeats the lookup
     /// from the bucket. This worker must not write between [`Reader::probe`] and this call, or the
-    /// result may predate that write.
+    /// result may predate that write. It misses packed records, as [`Reader::get_plain`] does.
     #[inline]
     pub fn compare<'r>(
         &'r self,
@@ -207,14 +201,58 @@ impl Reader {
         view.map_or_else(|| self.miss(hash), |view| self.classify(hash, view, now))
     }
 
-    /// Looks up a single key without prefetching. Cost: two or three cache lines.
+    /// Looks up a single key without prefetching. Cost: two or three cache lines. The value of a
+    /// packed record is unpacked, and takes memory until the turn ends.
     #[inline]
     pub fn get(&self, hash: KeyHash, key: &[u8], now: Now) -> Lookup<'_> {
+        let Some(view) = self.find(hash, key) else { return self.miss(hash) };
+        self.classify_with(hash, view, now, || {
+            self.shared.has_plausible_length(view).then(|| self.unpack(hash, view))?
+        })
+    }
+
+    /// Like [`Reader::get`], but misses packed records: see [`Reader::needs_second_look`].
+    #[inline]
+    pub fn get_plain(&self, hash: KeyHash, key: &[u8], now: Now) -> Lookup<'_> {
         self.find(hash, key).map_or_else(|| self.miss(hash), |view| self.classify(hash, view, now))
     }
 
-    /// The record of a key, whatever its state.
+    /// Whether a miss may have been a record that is packed or on flash. Repeat it with
+    /// [`Reader::get_with_flash`] then.
     #[inline]
+    pub fn needs_second_look(&self) -> bool {
+        self.needs_second_look.get()
+    }
+
+    fn unpacker(&self) -> &TurnUnpacker {
+        self.unpacker.get_or_init(|| TurnUnpacker::new(&self.shared))
+    }
+
+    #[cold]
+    #[inline(never)]
+    fn unpack(&self, hash: KeyHash, view: RecordView<'_>) -> Option<&[u8]> {
+        self.unpacker().value(self.shard(hash), hash, view)
+    }
+
+    /// Whether further packed records should wait for a later turn.
+    #[inline]
+    pub fn has_unpacked_enough(&self) -> bool {
+        self.unpacker.get().is_some_and(|it| it.is_exhausted())
+    }
+
+    /// Makes [`Reader::next_woken`] return `waiter` when this reader may unpack again.
+    pub fn await_turn(&self, waiter: u64) {
+        self.unpacker().add_waiter(waiter);
+    }
+
+    /// Whether anything [awaits a turn](Reader::await_turn), so that the worker must not sleep.
+    #[inline]
+    pub fn has_waiters(&self) -> bool {
+        self.unpacker.get().is_some_and(|it| it.has_waiters())
+    }
+
+    /// The record of a key, whatever its state.
+    #[inline(always)]
     fn find(&self, hash: KeyHash, key: &[u8]) -> Option<RecordView<'_>> {
         let arena = &self.shared.arena;
         let same_key =
@@ -224,7 +262,7 @@ impl Reader {
 
     /// Counts a miss of a recently evicted key, which tunes the eviction queues. The bucket is
     /// already in the cache.
-    #[inline]
+    #[inline(always)]
     fn miss(&self, hash: KeyHash) -> Lookup<'_> {
         let shard = self.shard(hash);
         if let Some(queue) = shard.index.find_ghost(hash) {
@@ -233,24 +271,48 @@ impl Reader {
         Lookup::Miss(Miss::Absent)
     }
 
-    #[inline]
+    #[inline(always)]
     fn classify<'r>(&'r self, hash: KeyHash, view: RecordView<'r>, now: Now) -> Lookup<'r> {
+        self.classify_with(hash, view, now, || {
+            self.needs_second_look.set(true);
+            None
+        })
+    }
+
+    /// `unpack` supplies the value of a packed record.
+    #[inline(always)]
+    fn classify_with<'r>(
+        &'r self,
+        hash: KeyHash,
+        view: RecordView<'r>,
+        now: Now,
+        unpack: impl FnOnce() -> Option<&'r [u8]>,
+    ) -> Lookup<'r> {
         let flushed = Version(self.shard(hash).flushed.load(Ordering::Acquire));
         match state(view, flushed, now) {
-            RecordState::Alive if self.shared.has_plausible_length(view) => {
-                Lookup::Hit(RecordRef { shared: &self.shared, view })
+            RecordState::Alive if view.is_packed() => self.hit(view, unpack()),
+            RecordState::Alive => {
+                self.hit(view, view.value_if(|bytes| self.shared.is_plausible_length(view, bytes)))
             }
             RecordState::Expired => Lookup::Miss(Miss::Expired),
             RecordState::Flushed => Lookup::Miss(Miss::Flushed),
-            RecordState::Alive | RecordState::Deleted => Lookup::Miss(Miss::Absent),
+            RecordState::Deleted => Lookup::Miss(Miss::Absent),
         }
     }
 
-    /// Like [`Reader::classify`], for a record that has matched its checksum.
+    #[inline(always)]
+    fn hit<'r>(&'r self, view: RecordView<'r>, value: Option<&'r [u8]>) -> Lookup<'r> {
+        value.map_or(Lookup::Miss(Miss::Absent), |value| {
+            Lookup::Hit(RecordRef::with_value(&self.shared, view, value))
+        })
+    }
+
+    /// Like [`Reader::classify`], for a record whose length was checked. It unpacks a packed one.
     fn classify_checked<'r>(&'r self, hash: KeyHash, view: RecordView<'r>, now: Now) -> Lookup<'r> {
         let flushed = Version(self.shard(hash).flushed.load(Ordering::Acquire));
         match state(view, flushed, now) {
-            RecordState::Alive => Lookup::Hit(RecordRef { shared: &self.shared, view }),
+            RecordState::Alive if view.is_packed() => self.hit(view, self.unpack(hash, view)),
+            RecordState::Alive => Lookup::Hit(RecordRef::new(&self.shared, view)),
             RecordState::Expired => Lookup::Miss(Miss::Expired),
             RecordState::Flushed => Lookup::Miss(Miss::Flushed),
             RecordState::Deleted => Lookup::Miss(Miss::Absent),
@@ -295,6 +357,9 @@ impl Reader {
     /// and one fence.
     #[inline]
     pub fn end_turn(&mut self) {
+        if let Some(unpacker) = self.unpacker.get_mut() {
+            unpacker.end_turn(&self.shared);
+        }
         self.shared.turns.begin(self.number);
     }
 
@@ -342,156 +407,4 @@ pub(crate) fn state(view: RecordView<'_>, flushed: Version, now: Now) -> RecordS
         return RecordState::Expired;
     }
     if view.kind() == RecordKind::Value { RecordState::Alive } else { RecordState::Deleted }
-}
-
-impl<'r> RecordRef<'r> {
-    pub(crate) fn new(shared: &'r Arc<Shared>, view: RecordView<'r>) -> Self {
-        Self { shared, view }
-    }
-
-    /// Flags, key and value. Cheaper than three separate calls.
-    #[inline]
-    pub fn parts(&self) -> RecordParts<'r> {
-        self.view.parts()
-    }
-
-    /// The key.
-    #[inline]
-    pub fn key(&self) -> &'r [u8] {
-        self.view.key()
-    }
-
-    /// The value.
-    #[inline]
-    pub fn value(&self) -> &'r [u8] {
-        self.view.value()
-    }
-
-    /// The client flags.
-    #[inline]
-    pub fn flags(&self) -> u32 {
-        self.view.flags()
-    }
-
-    /// The CAS unique: the version, or the value that a client set with meta `E`.
-    #[inline]
-    pub fn cas(&self) -> u64 {
-        self.shared.cas_of(self.view)
-    }
-
-    /// The version and the checksum. A touch changes neither.
-    pub fn identity(&self) -> (Version, u32) {
-        (self.view.version(), self.view.crc())
-    }
-
-    /// When the record expires.
-    #[inline]
-    pub fn expiry(&self) -> Expiry {
-        self.view.expiry()
-    }
-
-    /// Whether the record has been fetched since it was stored (meta `h`).
-    #[inline]
-    pub fn fetched(&self) -> bool {
-        self.view.fetched()
-    }
-
-    /// Seconds since the last access (meta `l`). Above 18 hours, it may be 17 minutes too high.
-    #[inline]
-    pub fn idle_seconds(&self, now: Seconds) -> u32 {
-        self.view.idle_seconds(now)
-    }
-
-    /// Records an access: sets the fetched bit and the access time, and raises the eviction credit.
-    /// Cost: one relaxed store, or none if nothing changes.
-    #[inline]
-    pub fn mark_access(&self, now: Seconds) {
-        self.view.mark_access(self.shared.clock.hit_stamp(), now);
-    }
-
-    /// State of the win token.
-    #[inline]
-    pub fn token(&self) -> Token {
-        let token = self.view.token();
-        Token { stale: token & TOKEN_STALE != 0, taken: token & TOKEN_TAKEN != 0 }
-    }
-
-    /// Takes the win token. Returns true for exactly one caller among all workers until the token
-    /// is freed.
-    #[inline]
-    pub fn take_token(&self) -> bool {
-        self.view.take_token()
-    }
-
-    /// Whether the record is a lock. Its value is then the owner, and its CAS unique the token.
-    pub fn is_lock(&self) -> bool {
-        self.view.is_lock()
-    }
-
-    /// Bytes of the record in memory, including the header.
-    pub fn footprint(&self) -> usize {
-        self.view.total()
-    }
-
-    /// Whether the record is large enough to be [pinned](RecordRef::pin), and is in memory.
-    pub fn is_large(&self) -> bool {
-        self.view.total() as u64 > self.shared.medium_bytes_max
-            && !self.is_on_flash()
-            && self.shared.is_in_heap(self.view.location().offset())
-    }
-
-    /// Whether this is the copy of a record on flash.
-    pub fn is_on_flash(&self) -> bool {
-        !self.view.is_in(&self.shared.arena)
-    }
-
-    /// Whether the record matches its CRC32C. Cost: one pass over the value.
-    pub fn is_intact(&self) -> bool {
-        self.view.is_intact()
-    }
-
-    /// The slot of the record's key.
-    pub fn slot(&self) -> Slot {
-        self.view.hash().slot()
-    }
-
-    /// Keeps the value's memory from being reused until the returned [`PinnedValue`] is dropped,
-    /// even after the turn. `None` means that the caller must copy the value. Only large records
-    /// can be pinned, and at most a [quarter](crate::limits::PINNED_SHARE) of the node's memory.
-    /// A large value from flash is copied, and counts towards that limit.
-    pub fn pin(&self) -> Option<PinnedValue> {
-        match self.is_pin_limit_reached() {
-            true => None,
-            false if self.is_large_copy() => {
-                Some(PinnedValue::of_value(self.shared, self.value().into()))
-            }
-            false => self.pin_always(),
-        }
-    }
-
-    fn is_large_copy(&self) -> bool {
-        self.is_on_flash() && self.view.total() as u64 > self.shared.medium_bytes_max
-    }
-
-    /// Whether the value is large enough to be pinned but the limit for pinned memory is reached.
-    /// Cost: up to four loads.
-    pub fn is_pin_limit_reached(&self) -> bool {
-        let needs_room =
-            || self.is_large() && !self.shared.is_pinned(self.view.location().offset());
-        self.shared.lacks_pin_room(self.view.total() as u64)
-            && (self.is_large_copy() || needs_room())
-    }
-
-    /// Like [`RecordRef::pin`], without the limit and also for records on flash. For the few values
-    /// that replication links send.
-    pub(crate) fn pin_or_copy(&self) -> Option<PinnedValue> {
-        match self.view.total() as u64 > self.shared.medium_bytes_max {
-            true if self.is_on_flash() => PinnedValue::copy_of(self.view),
-            _ => self.pin_always(),
-        }
-    }
-
-    fn pin_always(&self) -> Option<PinnedValue> {
-        self.is_large().then(|| PinnedValue::of_extent(self.shared, self.view))
-    }
 }

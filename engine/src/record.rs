@@ -24,10 +24,12 @@ mod expiry_change;
 mod head;
 mod integrity;
 mod lock;
+mod packed;
 mod received;
 mod site;
 mod token;
 mod unix_time;
+mod wire;
 
 use std::sync::atomic::Ordering;
 
@@ -44,7 +46,10 @@ pub(crate) use expiry_change::ExpiryChange;
 pub use head::RecordHead;
 pub(crate) use integrity::PartialChecksum;
 pub(crate) use lock::{TOKEN_LOCK, TOKEN_ON_WIRE, continue_lock, is_flushed};
-pub(crate) use received::{ParsedRecord, length_in_header, parse, parse_without_checksum};
+pub(crate) use packed::PackedHead;
+pub(crate) use received::{
+    ParsedRecord, has_valid_checksum, length_in_header, parse, parse_stored, parse_without_checksum,
+};
 pub use received::{RecordError, record_bytes, tombstone_of};
 pub use site::{SiteRecord, SourceLosses};
 pub(crate) use token::*;
@@ -65,6 +70,7 @@ const MARK_AT: u64 = 27;
 
 const HAS_FLAGS: u8 = 1 << 4;
 const HAS_CAS: u8 = 1 << 5;
+const IS_PACKED: u8 = 1 << 6;
 const KIND_MASK: u8 = 0x0f;
 
 const _: () = assert!(SHAPE_AT as usize + 4 == HEADER_BYTES);
@@ -155,6 +161,12 @@ pub(crate) fn publish(arena: &Arena, mut reservation: Reservation, draft: &Draft
         None => draft.fill(arena.unfilled(&mut reservation)),
     }
     Location::from_offset(reservation.offset)
+}
+
+/// The same as [`Shape::key_at`]: the bit of each optional field is four times its length.
+#[inline(always)]
+fn key_offset(kind: u8) -> usize {
+    HEADER_BYTES + usize::from(kind & (HAS_FLAGS | HAS_CAS)) / 4
 }
 
 /// Compares two keys word by word. For short keys, a call to a general comparison costs more.
@@ -389,19 +401,8 @@ impl<'a> RecordView<'a> {
 
     #[inline]
     pub(crate) fn key(self) -> &'a [u8] {
-        let shape = self.shape();
-        self.bytes(shape.key_at(), shape.key_len)
-    }
-
-    #[inline]
-    pub(crate) fn parts(self) -> RecordParts<'a> {
-        let shape = self.shape();
-        let key_at = shape.key_at();
-        RecordParts {
-            flags: if shape.has_flags { self.flags() } else { 0 },
-            key: self.bytes(key_at, shape.key_len),
-            value: self.bytes(key_at + shape.key_len, shape.value_len),
-        }
+        let [key_len, kind] = self.key_len_and_kind();
+        self.bytes(key_offset(kind), key_len.into())
     }
 
     #[inline]
@@ -410,13 +411,35 @@ impl<'a> RecordView<'a> {
     }
 
     #[inline]
-    pub(crate) fn value(self) -> &'a [u8] {
+    pub(crate) fn stored_value(self) -> &'a [u8] {
         let shape = self.shape();
         self.bytes(shape.key_at() + shape.key_len, shape.value_len)
     }
 
+    /// The value of a record that is not packed. Any other needs an `Unpacker`.
+    #[inline(always)]
+    pub(crate) fn value(self) -> &'a [u8] {
+        debug_assert!(!self.is_packed(), "the caller must unpack it");
+        self.stored_value()
+    }
+
+    /// Like [`RecordView::value`], if `is_plausible` accepts its length.
+    #[inline(always)]
+    pub(crate) fn value_if(self, is_plausible: impl FnOnce(u64) -> bool) -> Option<&'a [u8]> {
+        let ([key_len, kind], len) = (self.key_len_and_kind(), self.stored_len());
+        is_plausible(len).then(|| self.bytes(key_offset(kind) + usize::from(key_len), len as usize))
+    }
+
+    /// Flags and key, with this `value`.
+    #[inline(always)]
+    pub(crate) fn parts_with(self, value: &'a [u8]) -> RecordParts<'a> {
+        let [key_len, kind] = self.key_len_and_kind();
+        let flags = if kind & HAS_FLAGS != 0 { self.flags() } else { 0 };
+        RecordParts { flags, key: self.bytes(key_offset(kind), key_len.into()), value }
+    }
+
     #[inline]
-    pub(crate) fn value_len(self) -> u64 {
+    pub(crate) fn stored_len(self) -> u64 {
         u64::from(self.load32(VALUE_LEN_AT))
     }
 
@@ -449,7 +472,8 @@ impl<'a> RecordView<'a> {
             explicit_cas: self.explicit_cas(),
             crc: None,
             key: self.key(),
-            value: [self.value(), &[]],
+            value: [self.stored_value(), &[]],
+            is_packed: self.is_packed(),
             received: None,
         }
     }
@@ -457,37 +481,6 @@ impl<'a> RecordView<'a> {
     /// Like [`RecordView::draft`], with the record's checksum: a new one would hide corruption.
     pub(crate) fn exact_draft(self) -> Draft<'a> {
         Draft { crc: Some(self.crc()), ..self.draft() }
-    }
-
-    /// Appends the record in wire format, with the current values of the mutable words.
-    pub(crate) fn copy_to(self, clocks: ExportClocks, out: &mut Vec<u8>) {
-        self.copy_part_to(self.total(), clocks, out);
-    }
-
-    /// Appends the bytes before the value in wire format.
-    pub(crate) fn copy_head_to(self, clocks: ExportClocks, out: &mut Vec<u8>) {
-        let shape = self.shape();
-        self.copy_part_to(shape.key_at() + shape.key_len, clocks, out);
-    }
-
-    /// Number of zero bytes after the value.
-    pub(crate) fn padding(self) -> u8 {
-        let shape = self.shape();
-        (shape.total() - shape.end()) as u8
-    }
-
-    fn copy_part_to(self, len: usize, clocks: ExportClocks, out: &mut Vec<u8>) {
-        let (access, age) =
-            clocks.export(if self.is_dead() { stored_access(clocks.now) } else { self.access() });
-        out.reserve(len);
-        out.extend_from_slice(&self.version().0.to_le_bytes());
-        out.extend_from_slice(&self.expiry().to_bits().to_le_bytes());
-        out.extend_from_slice(&access.to_le_bytes());
-        out.extend_from_slice(&self.load32(VALUE_LEN_AT).to_le_bytes());
-        out.extend_from_slice(&self.load32(CRC_AT).to_le_bytes());
-        out.extend_from_slice(&self.key_len_and_kind());
-        out.extend_from_slice(&[self.token() & TOKEN_ON_WIRE, age]);
-        out.extend_from_slice(self.bytes(HEADER_BYTES, len - HEADER_BYTES));
     }
 }
 

@@ -88,7 +88,7 @@ impl Owner {
             matches!(
                 state(view, self.log.flushed(shared), now),
                 RecordState::Alive | RecordState::Deleted
-            ) && view.is_intact()
+            ) && self.is_sound(shared, view)
         })
     }
 

@@ -35,6 +35,9 @@ mod install;
 mod journal;
 mod load;
 mod locks;
+mod packed;
+mod packer;
+mod packing;
 mod patrol;
 mod price;
 mod receive;
@@ -54,9 +57,10 @@ mod store;
 mod touch;
 mod usage;
 mod vacancies;
+mod window;
 mod writers;
 
-use std::cell::Cell;
+use std::cell::{Cell, OnceCell};
 use std::marker::PhantomData;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -69,6 +73,8 @@ pub(crate) use flash::ShardFlash;
 pub use followers::{FollowerNeeds, GroupRole};
 pub use install::{BackupTimes, ClockGap, InstallMode, InstallOutcome};
 pub(crate) use load::SavedClock;
+use packer::Packer;
+pub(crate) use packing::load_dictionaries;
 pub(crate) use price::{Prices, Worth};
 pub use receive::Receive;
 pub use removals::{EvictedRecord, KeyHistory, RemovalCause, RemovalReason};
@@ -81,6 +87,7 @@ use crate::hash::{KeyHash, ShardId};
 use crate::incoming::SpareRecords;
 use crate::index::Place;
 use crate::marks::Marks;
+use crate::packing::Unpacker;
 use crate::reader::{RecordState, state};
 use crate::record::RecordView;
 use crate::shard::bulk_load::BulkLoad;
@@ -153,6 +160,8 @@ pub(crate) struct Owner {
     /// The full copies that this shard has received since it was empty.
     bulk_load: BulkLoad,
     pub(crate) flash: Option<Box<ShardFlash>>,
+    pub(crate) packer: Option<Box<Packer>>,
+    unpacker: OnceCell<Box<Unpacker>>,
 }
 
 /// The result of [`Shard::change`].
@@ -180,6 +189,8 @@ impl Shard {
             damage: Damage::default(),
             bulk_load: BulkLoad::default(),
             flash: None,
+            packer: None,
+            unpacker: OnceCell::new(),
         };
         let shard =
             Self { shared, owner, spare_records: SpareRecords::default(), _not_sync: PhantomData };
@@ -274,7 +285,9 @@ impl Shard {
             if shared.pool.is_falling() { GROW_HOMES_WHILE_SHRINKING } else { GROW_HOMES_PER_TURN };
         let is_growing = owner.grow_index(shared, homes, now);
         let is_reclaiming = owner.reclaim_in_background(shared, now);
-        let is_walking = owner.evacuate(shared, now) | owner.patrol(shared, now);
+        let is_walking = owner.evacuate(shared, now)
+            | owner.patrol(shared, now)
+            | (owner.packer.is_some() && owner.maintain_packer(shared, now));
         owner.records.heaps.stamp(shared);
         owner.publish_sizes(shared);
         let swept = owner.reclaimer.search.swept().min(owner.records.extents.swept());
@@ -292,6 +305,7 @@ impl Shard {
         let part = self.owner.part(&self.shared);
         part.is_drained.store(true, Ordering::Relaxed);
         part.has_surplus.store(false, Ordering::Relaxed);
+        part.packing.is_behind.store(false, Ordering::Relaxed);
         part.swept.store(u64::MAX, Ordering::Relaxed);
     }
 

@@ -13,6 +13,7 @@ use crate::horizon::WriteClock;
 use crate::index::IndexShared;
 use crate::limits::{PINNED_SHARE, pinned_copies_max};
 use crate::memory::{Arena, AtomicU32Array, page_bytes, whole_pages};
+use crate::packing::{Dictionaries, PackingStatus};
 use crate::pending_flush::PendingFlush;
 use crate::pool::Pool;
 use crate::record::{AGE_MAX, ExportClocks, RecordView};
@@ -86,6 +87,7 @@ pub(crate) struct ShardShared {
     /// thread runs the shard.
     pub(crate) swept: AtomicU64,
     pub(crate) ghost_misses: GhostMisses,
+    pub(crate) packing: CachePadded<PackingStatus>,
 }
 
 /// Why no memory is available for a write.
@@ -135,6 +137,9 @@ pub(crate) struct Shared {
     pub(crate) primaries: Mutex<i32>,
     pub(crate) options: EngineOptions,
     pub(crate) flash: OnceLock<Arc<FlashShared>>,
+    pub(crate) dictionaries: Arc<Dictionaries>,
+    /// With compression: the prefixes of the keys that are never packed.
+    pub(crate) plain_prefixes: OnceLock<Vec<Vec<u8>>>,
 }
 
 impl Shared {
@@ -159,7 +164,12 @@ impl Shared {
     /// mapping or far into other records. Cost: one comparison.
     #[inline]
     pub(crate) fn has_plausible_length(&self, view: RecordView<'_>) -> bool {
-        view.value_len() <= self.in_slab_bytes_max || self.may_be_large(view)
+        self.is_plausible_length(view, view.stored_len())
+    }
+
+    #[inline(always)]
+    pub(crate) fn is_plausible_length(&self, view: RecordView<'_>, value_bytes: u64) -> bool {
+        value_bytes <= self.in_slab_bytes_max || self.may_be_large(view)
     }
 
     #[inline(never)]
@@ -350,6 +360,17 @@ impl Shared {
     pub(crate) fn node_stats(&self) -> ShardStats {
         let shards = self.shards.iter().map(|shard| shard.counters.snapshot());
         shards.fold(ShardStats::default(), |all, shard| all.merge(&shard))
+    }
+
+    /// The memory limit in bytes of plain records. Values of zeros alone would make it almost
+    /// endless.
+    pub(crate) fn plain_limit(&self) -> u64 {
+        let limit = self.pool.limit().max(1);
+        if self.plain_prefixes.get().is_none() {
+            return limit;
+        }
+        let saved: u64 = self.shards.iter().map(|shard| shard.packing.saved_bytes.value()).sum();
+        limit + saved.min(15 * limit)
     }
 
     /// Whether other nodes may have records that a shard has lost without a delete. The losses of

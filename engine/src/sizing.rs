@@ -13,6 +13,7 @@ mod miniature;
 mod tests;
 
 use crate::hash::KeyHash;
+use crate::limits::INDEX_BYTES_PER_KEY;
 use crate::reader::Lookup;
 use crate::record::{HEADER_BYTES, RECORD_ALIGN};
 use crate::time::{Expiry, Now};
@@ -26,8 +27,6 @@ const FACTORS: [f64; 5] = [0.25, 0.5, 1.0, 2.0, 4.0];
 const OWN: usize = 2;
 /// With more keys than this, the sample is halved. They fit into a table of 8,192 entries.
 const KEYS_MAX: usize = 7000;
-/// The share of the index per record, in bytes.
-const INDEX_BYTES: usize = 11;
 
 /// One in a power of two of all keys. It is independent of slots and shards, and contains every
 /// smaller sample.
@@ -87,7 +86,7 @@ struct RecordSize {
 impl RecordSize {
     fn new(key_and_value_bytes: usize, expiry: Expiry) -> Self {
         let record_bytes = (HEADER_BYTES + key_and_value_bytes).next_multiple_of(RECORD_ALIGN);
-        Self { bytes: (record_bytes + INDEX_BYTES) as u32, expiry }
+        Self { bytes: (record_bytes + INDEX_BYTES_PER_KEY) as u32, expiry }
     }
 }
 

@@ -20,6 +20,10 @@ use crate::time::Now;
 use crate::version::Version;
 use rankings::{Rank, Rankings};
 
+/// Added to the class of a slab for records that the packer has passed. Among new records, they
+/// would be copied again whenever their neighbours are packed.
+pub(crate) const SETTLED: usize = TTL_CLASSES;
+
 /// The two queues of S3-FIFO, of which the small one has two parts, and a third for the horizon.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Queue {
@@ -120,7 +124,7 @@ impl Slab {
 pub(crate) struct Slabs {
     slabs: Vec<Option<Slab>>,
     free: Vec<u32>,
-    open: [[Option<SlabId>; TTL_CLASSES]; 4],
+    open: [[Option<SlabId>; SETTLED + TTL_CLASSES]; 4],
     /// Sealed slabs in the order in which they were sealed.
     queues: [BTreeMap<u64, SlabId>; 4],
     next_queued: u64,
@@ -139,7 +143,7 @@ impl Slabs {
         Self {
             slabs: Vec::new(),
             free: Vec::new(),
-            open: [[None; TTL_CLASSES]; 4],
+            open: [[None; SETTLED + TTL_CLASSES]; 4],
             queues: [const { BTreeMap::new() }; 4],
             next_queued: 0,
             rankings: Rankings::default(),
@@ -295,8 +299,10 @@ impl Slabs {
 
     /// Seals the open slabs of moved records.
     pub(crate) fn seal_moved(&mut self) {
-        for queue in [Queue::Moved, Queue::Spared] {
-            (0..TTL_CLASSES).for_each(|class| self.seal(queue, class));
+        for (queue, first) in
+            [(Queue::Moved, 0), (Queue::Spared, 0), (Queue::Small, SETTLED), (Queue::Main, SETTLED)]
+        {
+            (first..SETTLED + TTL_CLASSES).for_each(|class| self.seal(queue, class));
         }
     }
 

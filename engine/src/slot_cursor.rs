@@ -15,6 +15,7 @@ use crate::SlotSet;
 use crate::flash::{Segment, first_order};
 use crate::hash::{HashRange, HashSeed, KeyHasher, Order, Slot};
 use crate::large_record::LargeRecord;
+use crate::limits::UNPACKED_BYTES_PER_TURN;
 use crate::reader::{RecordRef, RecordState, state};
 use crate::record::RecordView;
 use crate::shard::Shard;
@@ -128,7 +129,7 @@ impl SlotCursor {
             if matches!(state(view, flushed, now), RecordState::Alive | RecordState::Deleted)
                 && !view.is_lock()
             {
-                view.copy_to(shard.shared.clocks_for(view, now), out);
+                shard.export(view, shard.shared.clocks_for(view, now), out);
             }
             out.len() < bytes
         });
@@ -149,17 +150,19 @@ impl SlotCursor {
         let mut pinned_bytes = 0;
         self.walk(shard, |view| {
             if state(view, flushed, now) == RecordState::Alive && !view.is_lock() {
-                match LargeRecord::pin(
-                    RecordRef::new(&shard.shared, view),
-                    view,
-                    shard.shared.clocks_for(view, now),
-                ) {
-                    Some(record) => {
-                        pinned_bytes += view.total();
-                        large.push(record);
+                let (shared, clocks) = (&shard.shared, shard.shared.clocks_for(view, now));
+                let record = match view.is_packed() {
+                    true => {
+                        shard.export_packed(view, clocks, shared.medium_bytes_max as usize, out)
                     }
-                    None => view.copy_to(shard.shared.clocks_for(view, now), out),
-                }
+                    false => {
+                        LargeRecord::pin(RecordRef::new(shared, view), view, clocks).or_else(|| {
+                            view.copy_to(clocks, out);
+                            None
+                        })
+                    }
+                };
+                large.extend(record.inspect(|_| pinned_bytes += view.plain_total()));
             }
             out.len() + pinned_bytes < bytes
         });
@@ -171,8 +174,13 @@ impl SlotCursor {
     /// exactly once, even if it is overwritten.
     pub fn visit(&mut self, shard: &Shard, now: Now, mut visit: impl FnMut(RecordRef<'_>) -> bool) {
         let flushed = shard.owner.log.flushed(&shard.shared);
+        let mut unpacked_bytes = 0;
         self.walk(shard, |view| match state(view, flushed, now) {
-            RecordState::Alive => visit(RecordRef::new(&shard.shared, view)),
+            RecordState::Alive => shard.owner.with_value(&shard.shared, view, |value| {
+                unpacked_bytes += view.packed_head().map_or(0, |head| head.plain_len);
+                value.is_none_or(|value| visit(RecordRef::with_value(&shard.shared, view, value)))
+                    && unpacked_bytes < UNPACKED_BYTES_PER_TURN
+            }),
             RecordState::Deleted | RecordState::Expired | RecordState::Flushed => true,
         });
     }

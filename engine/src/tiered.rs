@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! saved   shards 4 | for each shard: position 8 | flushed 8 | delayed flush 4 | flash/saved.rs
+//!         | with compression: "PACK", packing/dictionaries.rs
 //! ```
 
 use std::io::{self, Write};
@@ -13,10 +14,11 @@ use crate::flash::{
     EngineSize, Fields, FlashLayoutError, FlashLoadError, FlashOptions, FlashSettings, FlashShared,
     FlashStats, SavedShard, SegmentStats,
 };
-use crate::shard::{SavedClock, Shard, ShardFlash};
+use crate::shard::{SavedClock, Shard, ShardFlash, load_dictionaries};
 use crate::time::{Expiry, Now, Seconds};
 use crate::version::Version;
 
+const PACKED_MAGIC: &[u8] = b"PACK";
 const HAS_FLASH: &str = "the engine has a flash tier";
 
 impl Engine {
@@ -84,6 +86,9 @@ impl Engine {
             out.write_all(&shard.pending_flush().map_or(0, Expiry::to_bits).to_le_bytes())?;
             shard.owner.flash.as_ref().expect(HAS_FLASH).tier.save(out)?;
         }
+        if shards.iter().any(|shard| shard.owner.packer.is_some()) {
+            out.write_all(&[PACKED_MAGIC, &self.shared.dictionaries.save()].concat())?;
+        }
         Ok(())
     }
 
@@ -126,12 +131,19 @@ impl Engine {
                 &shard.owner.flash.as_ref().expect(HAS_FLASH).tier,
             )?);
         }
+        let flushed = clocks.iter().map(|clock| clock.flushed).max().unwrap_or_default();
+        let dictionaries = fields
+            .0
+            .strip_prefix(PACKED_MAGIC)
+            .map_or(Some(0), |saved| load_dictionaries(shards, saved, flushed))
+            .ok_or(FlashLoadError::Malformed)?;
         shards.iter_mut().for_each(|shard| shard.continue_clocks(&clocks, now));
         thread::scope(|scope| {
             for (shard, part) in shards.iter_mut().zip(&parts) {
                 scope.spawn(move || {
                     part.load(
                         &mut shard.owner.flash.as_mut().expect(HAS_FLASH).tier,
+                        dictionaries,
                         &shared.turns,
                     );
                     shard.poll_flash(now);

@@ -153,6 +153,13 @@ impl Engine {
         if !shared.turns.passed(shared.turns.retire()) {
             return Err(SaveError::ReaderActive);
         }
+        // Dead records count too, because a load parses them.
+        let has_packed = shards.iter().any(|shard| shard.owner.records.packed.has_had_records);
+        let (format, dictionaries) = if has_packed {
+            (Format::Packed, shared.dictionaries.save())
+        } else {
+            (Format::Current, Vec::new())
+        };
         let save = |mut shard: Shard| shard.save(now);
         let shards = thread::scope(|scope| {
             let threads: Vec<_> =
@@ -164,7 +171,8 @@ impl Engine {
         });
         shared.arena.flush()?;
         let metadata = Metadata {
-            format: Format::Current,
+            format,
+            dictionaries,
             identity: identity_of(&shared.arena.label()),
             arena_bytes: shared.arena.bytes(),
             slab_bytes: shared.slab_bytes,

@@ -155,18 +155,17 @@ fn auto_leaves_room_for_stalled_clients_or_says_why_nothing_fits() {
 
 #[test]
 fn waiting_uploads_are_closed_before_their_sockets_reach_the_limit() {
-let Some(container) = in_container(64) else { return };
-let node = Server::wrapped(&container, &["-m", "16", "-t", "1"]);
-let statistics = format!("/proc/{}/root/sys/fs/cgroup/memory.stat", node.pid());
-fs::write(statistics, "anon 30000000\nsock 30000000\n").unwrap();
-let mut stalled: Vec<_> = (0..200).map(|_| node.connect()).collect();
-for client in &mut stalled {
-client.send("set k 0 0 1000000\r\nx");
-let waiting = node.stat_number("ringcache_starving_connections");
-assert!(waiting < 50, "{waiting} clients wait");
+    let Some(container) = in_container(64) else { return };
+    let node = Server::wrapped(&container, &["-m", "16", "-t", "1"]);
+    let statistics = format!("/proc/{}/root/sys/fs/cgroup/memory.stat", node.pid());
+    fs::write(statistics, "anon 30000000\nsock 30000000\n").unwrap();
+    let mut stalled: Vec<_> = (0..200).map(|_| node.connect()).collect();
+    for client in &mut stalled {
+        client.send("set k 0 0 1000000\r\nx");
+        let waiting = node.stat_number("ringcache_starving_connections");
+        assert!(waiting < 50, "{waiting} clients wait");
+    }
 }
-}
-
 
 #[test]
 fn sockets_above_their_share_get_no_replies_that_they_cannot_transmit() {
@@ -193,6 +192,7 @@ fn the_chart_gives_each_pod_what_its_flags_need() {
         ("statefulset", "allocatedMemory=64,threads=3,maxItemMemory=5,tls.secretName=a"),
         ("statefulset", "allocatedMemory=30000,threads=8,flash.enabled=true,persistence.size=1Ti"),
         ("statefulset", "architecture=standalone,replicaCount=1,allocatedMemory=200"),
+        ("statefulset", "architecture=standalone,replicaCount=1,compression.enabled=true"),
         ("proxy", "proxy.enabled=true"),
     ] {
         let chart = concat!(env!("CARGO_MANIFEST_DIR"), "/packaging/chart");

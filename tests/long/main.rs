@@ -6,6 +6,8 @@
 mod backup;
 /// Nodes of a cluster that restart with their records.
 mod cluster_restarts;
+/// `--compress`.
+mod compression;
 /// Nodes that leave a cluster.
 mod departures;
 /// Clusters whose topology is in etcd.

@@ -81,7 +81,7 @@ fn latency_includes_the_wait_for_another_node() {
 fn every_series_of_the_table_exists() {
     let directory = Directory::create();
     let flash = format!("ext_path={}:8m", directory.path().join("flash").display());
-    let nodes = Cluster::formed(1, &["--http", "-1", "--zone", "a", "-o", &flash]);
+    let nodes = Cluster::formed(1, &["--http", "-1", "--zone", "a", "-o", &flash, "--compress"]);
     nodes.await_that("the zone is known", |status| status["nodes"][0]["zone"] == "a");
     let server = &nodes.node(0);
     await_value(|| server.connect().ask("set a 0 0 1\r\nx"), |reply| reply == "STORED");

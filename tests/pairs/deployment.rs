@@ -86,6 +86,7 @@ impl Deployment {
         let small = small_memory_mib(values);
         let memory = match memory {
             Memory::Roomy => "-m 256".to_owned(),
+            Memory::Compressing => format!("-m {small} --compress"),
             Memory::Refusing => format!("-m {small} -M"),
             Memory::Flash => format!(
                 "-m {small} -o ext_path={{node}}.flash:128m,ext_item_size=0 --flash-wait-ms 10000"

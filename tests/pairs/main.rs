@@ -60,7 +60,7 @@ impl Run {
             fills: true,
             has_short_expiries: values == Values::Expiring,
             // Flash takes no record that a peer still needs.
-            may_evict: matches!(memory, Memory::Evicting | Memory::Unequal)
+            may_evict: matches!(memory, Memory::Evicting | Memory::Unequal | Memory::Compressing)
                 || (shape, memory) == (Shape::Peers, Memory::Flash),
             may_lack_memory: memory == Memory::Refusing,
             may_miss: (memory, event) == (Memory::Flash, Event::Pause),
@@ -226,6 +226,7 @@ short_round! {
     a_replica_that_lags_after_a_burst_takes_over: Etcd Roomy Expiring SlowLink Kill;
     a_replica_that_the_log_has_lost_takes_over: Voters Flash Medium SlowLink Kill;
     a_backup_of_flash_fits_into_an_equal_node: Single Flash Large Uring Restore;
+    packed_records_move: Proxied Compressing Medium Epoll Move;
     a_full_cluster_stays_warm: Voters Evicting Small Uring Kill;
     a_full_peer_that_only_receives_has_no_lag: Peers Evicting Medium Uring Flush;
     a_full_cluster_without_evictions_fails_over: Voters Refusing Expiring Uring Kill;

@@ -23,8 +23,9 @@ axis! {
     Shape: Single, Replica, Peers, Voters, Etcd, Proxied
 }
 axis! {
-    /// All but `Roomy` have less `-m` than the keys need. `Refusing` is `-M`.
-    Memory: Roomy, Evicting, Refusing, Flash, Unequal
+    /// All but `Roomy` have less `-m` than the keys need. `Refusing` is `-M`. `Compressing` evicts
+    /// too.
+    Memory: Roomy, Evicting, Refusing, Flash, Unequal, Compressing
 }
 axis! {
     /// `Expiring` values are small, and some of them live for a few seconds.
@@ -105,5 +106,5 @@ fn few_setups_have_every_possible_pair() {
     let chosen = covering(1);
     let pairs = |all: &[Setup]| BTreeSet::from_iter(all.iter().flat_map(|setup| setup.pairs()));
     assert_eq!(pairs(&chosen), pairs(&all()));
-    assert!(chosen.len() < 110, "{} setups", chosen.len());
+    assert!(chosen.len() < 125, "{} setups", chosen.len());
 }

@@ -7,7 +7,7 @@ use super::entry::{Entry, FlashPlace};
 use super::io::{FlashBuffer, FlashIo, Origin, SpareBuffers};
 use super::seal::{SEAL_BYTES, sealed_length};
 use crate::hash::KeyHash;
-use crate::record::{RecordView, imported, parse};
+use crate::record::{RecordView, has_valid_checksum, imported, parse_stored};
 use crate::time::Seconds;
 
 const READS_MAX: usize = SlotMask::BITS as usize;
@@ -55,8 +55,10 @@ impl ReadRecord {
     ) -> Result<Self, FlashBuffer> {
         let bytes = buffer.bytes().get(offset..length).unwrap_or_default();
         let is_valid = sealed_length(bytes, place.salt, place.entry.address()).is_some()
-            && parse(&bytes[SEAL_BYTES..])
-                .is_ok_and(|it| Entry::key_of(KeyHash::of(it.draft.key)) == place.entry.key());
+            && parse_stored(&bytes[SEAL_BYTES..]).is_ok_and(|it| {
+                has_valid_checksum(&it, &bytes[SEAL_BYTES..])
+                    && Entry::key_of(KeyHash::of(it.draft.key)) == place.entry.key()
+            });
         if is_valid { Ok(Self { buffer, offset: offset + SEAL_BYTES }) } else { Err(buffer) }
     }
 

@@ -109,11 +109,16 @@ impl<'b> SavedShard<'b> {
         Ok(Self { segments, entries: fields.bytes(bytes)?.as_chunks().0 })
     }
 
-    /// Fills a tier that is empty.
-    pub(crate) fn load(&self, tier: &mut FlashTier, turns: &Turns) {
+    /// Fills a tier that is empty. Its records may need any of these `dictionaries`.
+    pub(crate) fn load(&self, tier: &mut FlashTier, dictionaries: u64, turns: &Turns) {
         let log = &mut tier.log;
         for saved in &self.segments {
-            log.segments.begin(saved.number, saved.segment, saved.salt, saved.sequence);
+            log.segments.begin(
+                saved.number,
+                Segment { dictionaries, ..saved.segment },
+                saved.salt,
+                saved.sequence,
+            );
             let shared = log.segments.shared(saved.number);
             shared.set_written(saved.written);
             shared.filled.set(saved.filled);

@@ -106,6 +106,8 @@ pub(crate) struct Segment {
     pub(crate) version_max: Version,
     /// The marks of full copies that count on its records. Any other one is read as zero.
     pub(crate) marks: Marks,
+    /// A bit for each dictionary of its records.
+    pub(super) dictionaries: u64,
 }
 
 impl Segment {
@@ -120,6 +122,7 @@ impl Segment {
             version_min: Version(u64::MAX),
             version_max: Version::ZERO,
             marks: Marks::default(),
+            dictionaries: 0,
         }
     }
 
@@ -275,6 +278,7 @@ impl Segments {
         segment.version_min = segment.version_min.min(view.version());
         segment.version_max = segment.version_max.max(view.version());
         segment.marks.add(CopyMark(view.mark()));
+        segment.dictionaries |= view.packed_head().map_or(0, |head| 1 << head.dictionary);
         self.shared(number).filled.add(stored_bytes.into());
         self.shared(number).added.add(entry.bytes().into());
         self.add_entry(entry);

@@ -140,11 +140,16 @@ impl FlashTier {
     }
 
     pub(crate) fn is_too_small(&self, view: RecordView<'_>) -> bool {
-        view.value_len() < self.log.flash.settings.value_bytes_min().into()
+        (view.plain_len() as u64) < self.log.flash.settings.value_bytes_min().into()
     }
 
     pub(crate) fn index_bytes(&self) -> u64 {
         self.log.index.bytes()
+    }
+
+    /// A bit for each dictionary that its records may need.
+    pub(crate) fn dictionaries(&self) -> u64 {
+        self.log.segments.readable().fold(0, |all, (_, segment)| all | segment.dictionaries)
     }
 
     /// Decides about a record that memory would evict. The index may use `index_bytes_max`.

@@ -17,7 +17,8 @@ use crate::time::Seconds;
 /// A record on flash that a lookup needs: pass it to [`Reader::await_flash`](crate::Reader).
 #[derive(Clone, Copy, Debug)]
 pub struct UnreadRecord {
-    pub(crate) place: FlashPlace,
+    /// `None` for a packed record that only waits for a later turn.
+    pub(crate) place: Option<FlashPlace>,
     /// The lookup will change the record, so its owner has to load it.
     pub(crate) needs_load: bool,
 }
@@ -25,7 +26,7 @@ pub struct UnreadRecord {
 impl UnreadRecord {
     /// The length of the record, rounded up by at most an eighth.
     pub fn bytes(&self) -> usize {
-        self.place.entry.bytes() as usize
+        self.place.map_or(0, |place| place.entry.bytes() as usize)
     }
 }
 
@@ -177,7 +178,8 @@ impl FlashWaits {
 
     /// Returns the slot that the wish waits for, as a mask; `None` if there is no room.
     fn start(&mut self, wish: &Wish, awaited: SlotMask, now: Seconds) -> Option<SlotMask> {
-        let UnreadRecord { place, needs_load } = wish.record;
+        let (place, needs_load) =
+            (wish.record.place.expect("it is on flash"), wish.record.needs_load);
         if !self.flash.is_current(place) {
             self.has_changed = true;
             return Some(0);
@@ -214,7 +216,7 @@ impl FlashWaits {
         if is_fetched && !place.entry.is_fetched() {
             self.flash.shard(place.shard).directory.set_fetched(place.entry);
         }
-        let will_load = |wish: &Wish| wish.record.needs_load && wish.record.place == place;
+        let will_load = |wish: &Wish| wish.record.needs_load && wish.record.place == Some(place);
         if self.awaited() & 1 << slot != 0 || self.wishes.get_mut().iter().any(will_load) {
             return;
         }

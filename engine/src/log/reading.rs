@@ -282,7 +282,7 @@ impl<'a> ReadStep<'a> {
     }
 
     fn is_large(&self, view: RecordView<'_>) -> bool {
-        view.total() as u64 > self.shard.shared.medium_bytes_max
+        view.plain_total() as u64 > self.shard.shared.medium_bytes_max
     }
 
     /// Appends a record, or returns it if it is large. An expired one becomes a tombstone, because
@@ -292,13 +292,21 @@ impl<'a> ReadStep<'a> {
         if view.is_lock() && !self.filter.has_locks {
             return None;
         }
-        let record = RecordRef::new(&self.shard.shared, view);
         if view.expiry().is_past(self.now) {
             self.add_tombstone(view, token_after_expiry(view.kind(), view.token() & TOKEN_ON_WIRE));
         } else if view.is_held_lock() {
             view.copy_lock_to(self.now, &mut self.out.bytes);
+        } else if view.is_packed() {
+            let bytes_max = self.shard.shared.medium_bytes_max as usize;
+            return self.shard.export_packed(
+                view,
+                self.clocks(view),
+                bytes_max,
+                &mut self.out.bytes,
+            );
         } else if self.is_large(view)
-            && let Some(large) = LargeRecord::pin(record, view, self.clocks(view))
+            && let Some(large) =
+                LargeRecord::pin(RecordRef::new(&self.shard.shared, view), view, self.clocks(view))
         {
             return Some(large);
         } else {
@@ -403,7 +411,7 @@ impl<'a> ReadStep<'a> {
     /// Returns a touch that is still in effect, or the touched record if the follower may have
     /// dropped it already. If a later touch exists, it follows in the log.
     fn touch_or_touched(&self, view: RecordView<'a>) -> Option<RecordView<'a>> {
-        let change = ExpiryChange::of(view.value())?;
+        let change = ExpiryChange::of(view.stored_value())?;
         let Some(present) = self.find(view, |other| self.view(other).has_key(view.key())) else {
             return Some(view).filter(|_| self.returns_dead);
         };

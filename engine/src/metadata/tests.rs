@@ -30,6 +30,7 @@ fn metadata() -> Metadata {
     let (arena_bytes, slab_bytes, seed) = (64 * 4096, 4096, Some(HashSeed(5 << 100)));
     Metadata {
         format: Format::Current,
+        dictionaries: Vec::new(),
         identity: [3; 16],
         arena_bytes,
         slab_bytes,

@@ -1,12 +1,14 @@
 //! Reads that include the flash tier.
 
 use std::io;
+use std::sync::atomic::Ordering;
 
-use super::{Lookup, Miss, Reader, RecordRef};
+use super::{Lookup, Miss, Reader, RecordRef, RecordState, state};
 use crate::flash::{FlashIo, FlashPlace, FlashRequest, FlashWaits, UnreadRecord};
 use crate::hash::KeyHash;
 use crate::record::RecordView;
 use crate::time::Now;
+use crate::version::Version;
 
 /// The tier that has a key.
 enum Tier<'r> {
@@ -39,7 +41,8 @@ impl Reader {
     /// While the disk has stalled, a record that has not been read is a miss, although it stays.
     ///
     /// Errors: the record is on flash, and this reader has not read it, or `changes` has returned
-    /// true. Repeat the lookup after [`Reader::await_flash`].
+    /// true; or it is packed, and this turn [has unpacked enough](Reader::has_unpacked_enough).
+    /// Repeat the lookup after [`Reader::await_flash`].
     pub fn get_with_flash(
         &self,
         hash: KeyHash,
@@ -47,15 +50,21 @@ impl Reader {
         now: Now,
         changes: impl FnOnce(&RecordRef<'_>) -> bool,
     ) -> Result<Lookup<'_>, UnreadRecord> {
+        let later = UnreadRecord { place: None, needs_load: false };
+        let must_wait = |view: RecordView<'_>| view.is_packed() && self.has_unpacked_enough();
         let place = match self.locate(hash, key) {
             None => return Ok(Lookup::Miss(Miss::Absent)),
-            Some(Tier::Memory(view)) => return Ok(self.classify(hash, view, now)),
+            Some(Tier::Memory(view)) if !self.shared.has_plausible_length(view) => {
+                return Ok(Lookup::Miss(Miss::Absent));
+            }
+            Some(Tier::Memory(view)) if must_wait(view) => return Err(later),
+            Some(Tier::Memory(view)) => return Ok(self.classify_checked(hash, view, now)),
             Some(Tier::Flash(place)) => place,
         };
         let waits = self.flash.as_deref().expect("it has found the record");
         let unread = |needs_load| {
             if !waits.is_stalled(place) {
-                return Err(UnreadRecord { place, needs_load });
+                return Err(UnreadRecord { place: Some(place), needs_load });
             }
             waits.count_late_miss();
             Ok(Lookup::Miss(Miss::Absent))
@@ -63,6 +72,9 @@ impl Reader {
         let Some(view) = waits.record(place) else { return unread(false) };
         if !view.has_key(key) {
             return Ok(Lookup::Miss(Miss::Absent));
+        }
+        if must_wait(view) {
+            return Err(later);
         }
         let found = self.classify_checked(hash, view, now);
         if let Lookup::Hit(record) = &found {
@@ -77,15 +89,31 @@ impl Reader {
     /// Whether either tier has a record of the key. One on flash may have expired.
     pub fn contains(&self, hash: KeyHash, key: &[u8], now: Now) -> bool {
         self.locate(hash, key).is_some_and(|tier| match tier {
-            Tier::Memory(view) => matches!(self.classify(hash, view, now), Lookup::Hit(_)),
+            Tier::Memory(view) => self.is_alive(hash, view, now),
             Tier::Flash(_) => true,
         })
+    }
+
+    fn is_alive(&self, hash: KeyHash, view: RecordView<'_>, now: Now) -> bool {
+        let flushed = Version(self.shard(hash).flushed.load(Ordering::Acquire));
+        state(view, flushed, now) == RecordState::Alive && self.shared.has_plausible_length(view)
+    }
+
+    /// Whether the key has a packed record whose value could not be [pinned](RecordRef::pin) now.
+    /// It should then not be unpacked yet.
+    pub fn lacks_room_to_unpack(&self, hash: KeyHash, key: &[u8], now: Now) -> bool {
+        self.has_pinned()
+            && self.find(hash, key).is_some_and(|view| {
+                view.is_packed()
+                    && self.is_alive(hash, view, now)
+                    && RecordRef::with_value(&self.shared, view, &[]).is_pin_limit_reached()
+            })
     }
 
     /// The record that a key with this hash has on flash, for [`Reader::await_flash`].
     pub fn on_flash(&self, hash: KeyHash) -> Option<UnreadRecord> {
         let place = self.flash.as_ref()?.flash.find(hash.shard(self.shards()), hash)?;
-        Some(UnreadRecord { place, needs_load: false })
+        Some(UnreadRecord { place: Some(place), needs_load: false })
     }
 
     /// Whether the value of a record could not be [pinned](RecordRef::pin) after the reads that
@@ -104,6 +132,9 @@ impl Reader {
         record: UnreadRecord,
         next: impl IntoIterator<Item = UnreadRecord>,
     ) {
+        if record.place.is_none() {
+            return self.await_turn(waiter);
+        }
         let waits = self.flash.as_deref().expect("it has found the record");
         waits.wish(waiter, record, false);
         next.into_iter().for_each(|record| waits.wish(waiter, record, true));
@@ -156,6 +187,7 @@ impl Reader {
     /// next [`Reader::poll_flash`], which may forget their records.
     #[inline]
     pub fn next_woken(&mut self) -> Option<u64> {
-        self.flash.as_mut()?.next_woken()
+        let of_flash = self.flash.as_mut().and_then(|waits| waits.next_woken());
+        of_flash.or_else(|| self.unpacker.get_mut()?.next_woken())
     }
 }

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use crate::checksum::crc32c_append;
 use crate::flash::FlashBuffer;
-use crate::record::{Location, RECORD_ALIGN, RecordView};
+use crate::record::{Draft, Location, RECORD_ALIGN, RecordView};
 use crate::shared::Shared;
 
 /// A value whose memory is not reused until this is dropped. Independent of turns and threads.
@@ -21,7 +21,7 @@ enum PinnedMemory {
         shared: Arc<Shared>,
         location: Location,
     },
-    /// The copy of a record on flash. No record is at the offset zero.
+    /// The copy of a record that is packed or on flash. No record is at the offset zero.
     Copy(Box<FlashBuffer>),
     /// A value from flash or from another node, which counts as pinned.
     Value(Arc<Shared>, Arc<[u8]>),
@@ -49,9 +49,9 @@ impl PinnedValue {
     }
 
     /// Copies a record; `None` if the kernel has no memory.
-    pub(crate) fn copy_of(view: RecordView<'_>) -> Option<Self> {
-        let mut buffer = FlashBuffer::new(RECORD_ALIGN + view.total())?;
-        view.exact_draft().fill(&mut buffer.bytes_mut()[RECORD_ALIGN..]);
+    pub(crate) fn copy_of(record: &Draft<'_>) -> Option<Self> {
+        let mut buffer = FlashBuffer::new(RECORD_ALIGN + record.shape().total())?;
+        record.fill(&mut buffer.bytes_mut()[RECORD_ALIGN..]);
         Some(Self(PinnedMemory::Copy(Box::new(buffer))))
     }
 

@@ -4,7 +4,7 @@ use crate::checksum::{combine, copy_with_crc32c, crc32c, crc32c_of_parts};
 use crate::heap::Span;
 use crate::limits::{SLAB_RECORD_BYTES_MAX, TOMBSTONE_SECONDS};
 use crate::record::{
-    CopiedAge, HAS_CAS, HAS_FLAGS, HEADER_BYTES, RECORD_ALIGN, RecordKind, stored_access,
+    CopiedAge, HAS_CAS, HAS_FLAGS, HEADER_BYTES, IS_PACKED, RECORD_ALIGN, RecordKind, stored_access,
 };
 use crate::time::{Expiry, Now, Seconds};
 use crate::version::Version;
@@ -50,6 +50,8 @@ pub(crate) struct Draft<'a> {
     pub(crate) mark: u8,
     pub(crate) age: CopiedAge,
     pub(crate) kind: RecordKind,
+    /// Whether `value` has the form of `packed.rs`.
+    pub(crate) is_packed: bool,
     pub(crate) flags: u32,
     pub(crate) explicit_cas: Option<u64>,
     /// The checksum, if it is already known. Otherwise it is computed when the record is written.
@@ -101,6 +103,7 @@ impl<'a> Draft<'a> {
             key,
             value: [value, &[]],
             received: None,
+            is_packed: false,
         }
     }
 
@@ -130,6 +133,7 @@ impl<'a> Draft<'a> {
             key: &[],
             value: [value, &[]],
             received: None,
+            is_packed: false,
         }
     }
 }
@@ -149,6 +153,14 @@ impl Draft<'_> {
         let start = out.len();
         out.resize(start + self.shape().total(), 0);
         self.fill(&mut out[start..]);
+    }
+
+    /// The bytes before the value.
+    pub(crate) fn head(&self, crc: u32) -> Vec<u8> {
+        let mut head = vec![0; self.shape().key_at() + self.key.len()];
+        self.fill_header(&mut head[..HEADER_BYTES], crc);
+        Draft { value: [&[], &[]], ..*self }.fill_fields(&mut head[HEADER_BYTES..]);
+        head
     }
 
     /// Writes the record to `bytes`, which must be exactly `shape().total()` long.
@@ -213,6 +225,7 @@ impl Draft<'_> {
         self.kind as u8
             | if shape.has_flags { HAS_FLAGS } else { 0 }
             | if shape.has_cas { HAS_CAS } else { 0 }
+            | if self.is_packed { IS_PACKED } else { 0 }
     }
 
     #[inline]

@@ -5,7 +5,7 @@ use crate::checksum::{combine, crc32c_append, crc32c_of_parts};
 use crate::hash::KeyHash;
 use crate::limits::KEY_BYTES_MAX;
 use crate::record::draft::{checked_header, checksum};
-use crate::record::{HAS_CAS, HAS_FLAGS, HEADER_BYTES, RecordKind, RecordView, Shape};
+use crate::record::{HAS_CAS, HAS_FLAGS, HEADER_BYTES, IS_PACKED, RecordKind, RecordView, Shape};
 
 /// A partially computed checksum.
 #[derive(Clone, Copy, Debug)]
@@ -27,7 +27,7 @@ impl RecordView<'_> {
     pub(crate) fn plausible_shape(self, left: u64) -> Option<Shape> {
         let [key_len, kind] = self.key_len_and_kind();
         let shape = self.shape_of(key_len, kind);
-        let is_plausible = kind & !(HAS_FLAGS | HAS_CAS) <= RecordKind::Flush as u8
+        let is_plausible = kind & !(HAS_FLAGS | HAS_CAS | IS_PACKED) <= RecordKind::Flush as u8
             && (1..=KEY_BYTES_MAX).contains(&shape.key_len)
             && shape.total() as u64 <= left;
         is_plausible.then_some(shape)

@@ -3,7 +3,9 @@
 use std::num::NonZeroU8;
 
 use crate::record::draft::{Draft, Shape, checksum};
-use crate::record::{HAS_CAS, HAS_FLAGS, HEADER_BYTES, RecordKind, TOKEN_EVICTED, TOKEN_ON_WIRE};
+use crate::record::{
+    HAS_CAS, HAS_FLAGS, HEADER_BYTES, IS_PACKED, RecordKind, TOKEN_EVICTED, TOKEN_ON_WIRE,
+};
 use crate::time::{Expiry, Now};
 use crate::version::Version;
 
@@ -44,11 +46,17 @@ pub(crate) struct ParsedRecord<'a> {
 #[inline(always)]
 pub(crate) fn parse(bytes: &[u8]) -> Result<ParsedRecord<'_>, RecordError> {
     let received = parse_without_checksum(bytes)?;
+    if has_valid_checksum(&received, bytes) { Ok(received) } else { Err(RecordError::Checksum) }
+}
+
+/// Whether the record that was parsed from `bytes` matches its checksum.
+#[inline(always)]
+pub(crate) fn has_valid_checksum(received: &ParsedRecord<'_>, bytes: &[u8]) -> bool {
     let end = received.draft.shape().end();
     let long = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"));
     let word = |at: usize| u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes"));
     let crc = checksum(Version(long(0)), word(16), bytes[24], bytes[25], &bytes[HEADER_BYTES..end]);
-    if crc == word(20) { Ok(received) } else { Err(RecordError::Checksum) }
+    crc == word(20)
 }
 
 /// Length of the record at the start of `bytes`, including padding. Does not verify the checksum.
@@ -62,7 +70,7 @@ pub fn record_bytes(bytes: &[u8]) -> Result<usize, RecordError> {
 ///
 /// Errors: `head` is truncated, or is not the start of a record with a key.
 pub fn tombstone_of(head: &[u8], now: Now) -> Result<Vec<u8>, RecordError> {
-    let (kind, shape) = parse_header(head)?;
+    let (kind, shape) = parse_header(head, 0)?;
     let end = shape.key_at() + shape.key_len;
     if kind == RecordKind::Flush {
         return Err(RecordError::Kind(kind as u8));
@@ -77,18 +85,18 @@ pub fn tombstone_of(head: &[u8], now: Now) -> Result<Vec<u8>, RecordError> {
 
 /// The length of the record with this header, including padding; `None` if the header is invalid.
 pub(crate) fn length_in_header(header: &[u8]) -> Option<usize> {
-    parse_header(header).ok().map(|(_, shape)| shape.total())
+    parse_header(header, IS_PACKED).ok().map(|(_, shape)| shape.total())
 }
 
-/// Reads the kind and the layout from a record's header.
+/// Reads the kind and the layout from a record's header. Its kind may have `local_bits`.
 #[inline(always)]
-fn parse_header(bytes: &[u8]) -> Result<(RecordKind, Shape), RecordError> {
+fn parse_header(bytes: &[u8], local_bits: u8) -> Result<(RecordKind, Shape), RecordError> {
     if bytes.len() < HEADER_BYTES {
         return Err(RecordError::Short { have: bytes.len(), need: HEADER_BYTES });
     }
     let kind_byte = bytes[25];
     let kind = RecordKind::of(kind_byte)
-        .filter(|_| kind_byte >> 6 == 0)
+        .filter(|_| (kind_byte & !local_bits) >> 6 == 0)
         .ok_or(RecordError::Kind(kind_byte))?;
     let shape = Shape {
         key_len: usize::from(bytes[24]),
@@ -108,7 +116,17 @@ fn parse_header(bytes: &[u8]) -> Result<(RecordKind, Shape), RecordError> {
 /// verified.
 #[inline(always)]
 pub(crate) fn parse_without_checksum(bytes: &[u8]) -> Result<ParsedRecord<'_>, RecordError> {
-    let (kind, shape) = parse_header(bytes)?;
+    parse_with(bytes, 0)
+}
+
+/// Like [`parse_without_checksum`], for a record of this node's own files, which may be packed.
+pub(crate) fn parse_stored(bytes: &[u8]) -> Result<ParsedRecord<'_>, RecordError> {
+    parse_with(bytes, IS_PACKED)
+}
+
+#[inline(always)]
+fn parse_with(bytes: &[u8], local_bits: u8) -> Result<ParsedRecord<'_>, RecordError> {
+    let (kind, shape) = parse_header(bytes, local_bits)?;
     if bytes.len() < shape.total() {
         return Err(RecordError::Short { have: bytes.len(), need: shape.total() });
     }
@@ -130,6 +148,7 @@ pub(crate) fn parse_without_checksum(bytes: &[u8]) -> Result<ParsedRecord<'_>, R
         key: &bytes[key_at..key_at + shape.key_len],
         value: [&bytes[key_at + shape.key_len..shape.end()], &[]],
         received: None,
+        is_packed: bytes[25] & local_bits != 0,
     };
     Ok(ParsedRecord { draft, total: shape.total() })
 }

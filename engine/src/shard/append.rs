@@ -134,7 +134,7 @@ impl Owner {
             _ if draft.kind != RecordKind::Value => access,
             None => {
                 let growth =
-                    |old: RecordView<'_>| (shape.value_len as u64).saturating_sub(old.value_len());
+                    |old: RecordView<'_>| (shape.value_len as u64).saturating_sub(old.stored_len());
                 let aging = replaced.map_or(bytes, |old| overwrite_bytes(bytes, growth(old)));
                 census.count((shared, &self.records), record, bytes, aging);
                 with_tick(access, shared.clock.tick())
@@ -264,11 +264,24 @@ impl Owner {
         now: Now,
         bytes_max: u64,
     ) -> Option<Location> {
+        self.append_among(shared, draft, (queue, 0), now, bytes_max)
+    }
+
+    /// Like [`Owner::append`]. `first_class` is zero or `SETTLED`.
+    #[inline(always)]
+    pub(super) fn append_among(
+        &mut self,
+        shared: &Shared,
+        draft: &Draft<'_>,
+        (queue, first_class): (Queue, usize),
+        now: Now,
+        bytes_max: u64,
+    ) -> Option<Location> {
         let bytes = draft.shape().total();
         if bytes as u64 > SLAB_RECORD_BYTES_MAX {
-            return self.append_extent(shared, draft, queue, bytes_max);
+            return self.append_extent(shared, draft, queue.base(), bytes_max);
         }
-        let class = self.class(shared, draft.expiry, now);
+        let class = first_class + self.class(shared, draft.expiry, now);
         let id = match self.records.slabs.open(queue, class) {
             Some(id) if self.records.slabs.get(id).filled + bytes as u64 <= shared.slab_bytes => id,
             _ => self.open_slab(shared, queue, class, bytes_max)?,
@@ -320,12 +333,14 @@ impl Owner {
         if draft.kind == RecordKind::Tombstone {
             slab.tombstone_bytes += bytes as u64;
         }
-        if draft.token & (TOKEN_LATE | TOKEN_LOCK) != 0 {
+        if draft.token & (TOKEN_LATE | TOKEN_LOCK) | u8::from(draft.is_packed) != 0 {
             if draft.token & TOKEN_LATE != 0 {
                 slab.late_at = self.log.clock.latest();
             }
             if draft.token & TOKEN_LOCK != 0 {
                 self.records.count_lock(shared, draft);
+            } else if draft.is_packed {
+                self.records.count_packed(shared, draft);
             }
         }
         publish(&shared.arena, room, draft)
@@ -374,6 +389,8 @@ impl Owner {
         }
         if draft.token & TOKEN_LOCK != 0 {
             self.records.count_lock(shared, draft);
+        } else if draft.is_packed {
+            self.records.count_packed(shared, draft);
         }
         let reservation = Reservation { offset: span.record_offset(), bytes: bytes as usize };
         Some(publish(&shared.arena, reservation, draft))

@@ -20,7 +20,10 @@ impl Owner {
             return self.create_number(shared, write, arithmetic, now);
         };
         let view = RecordView::at(&shared.arena, place.location);
-        if view.value().is_empty() {
+        let Some(value) = self.plain_value(shared, view) else {
+            return Outcome::bare(Status::NotFound);
+        };
+        if value.is_empty() {
             return Outcome::bare(Status::NonNumeric);
         }
         if arithmetic
@@ -29,7 +32,7 @@ impl Owner {
         {
             return Outcome::bare(Status::Exists);
         }
-        let Some(present) = parse_counter(view.value()) else {
+        let Some(present) = parse_counter(&value) else {
             return Outcome::bare(Status::NonNumeric);
         };
         let number = if arithmetic.decrement {
@@ -42,8 +45,8 @@ impl Owner {
         // memcached writes a result that is not longer in place and pads it with spaces, so clients
         // see the old length. A longer result becomes a new item in memcached, neither stale nor
         // fetched.
-        let has_grown = digits_len > view.value().len();
-        let value_len = digits_len.max(view.value().len());
+        let has_grown = digits_len > value.len();
+        let value_len = digits_len.max(value.len());
         let mut longer = Vec::new();
         let text = if value_len <= COUNTER_TEXT_MAX {
             &digits[..value_len]
@@ -62,7 +65,7 @@ impl Owner {
         if !has_grown {
             (draft.access, draft.token) = (access, token);
         }
-        let outcome = self.commit(shared, write, draft, Known::Nothing, now);
+        let outcome = self.commit(shared, write, &mut draft, Known::Nothing, now);
         Outcome { number, expiry_before, ..outcome }
     }
 
@@ -85,7 +88,7 @@ impl Owner {
         let outcome = self.commit(
             shared,
             write,
-            super::store::draft(write, &store, now),
+            &mut super::store::draft(write, &store, now),
             Known::Nothing,
             now,
         );

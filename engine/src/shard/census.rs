@@ -73,7 +73,7 @@ impl Census {
 
     #[cold]
     fn take_sample(&mut self, shared: &Shared, records: &Records, hash: KeyHash, version: Version) {
-        let (written, limit) = ((self.stride - self.left) as u64, shared.pool.limit().max(1));
+        let (written, limit) = ((self.stride - self.left) as u64, shared.plain_limit());
         self.written += written;
         shared.clock.advance(std::mem::take(&mut self.aging), limit);
         self.observe(shared.clock.tick(), records.slabs.next_sequence());
@@ -121,7 +121,7 @@ impl Census {
         let (mut short, mut all) = (0, 0);
         for sample in &self.samples {
             if let Some(view) = sample.find(shared, records) {
-                short += if view.value_len() < least.into() { sample.bytes } else { 0 };
+                short += if view.plain_len() < least as usize { sample.bytes } else { 0 };
                 all += sample.bytes;
             }
         }

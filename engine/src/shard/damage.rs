@@ -135,7 +135,7 @@ impl Owner {
     /// Whether the record at a location matches its checksum. If not, marks its slab as corrupted.
     pub(super) fn is_intact_at(&mut self, shared: &Shared, location: Location) -> bool {
         let is_intact =
-            self.plausible_record(shared, location).is_some_and(|view| view.is_intact());
+            self.plausible_record(shared, location).is_some_and(|view| self.is_sound(shared, view));
         if !is_intact {
             self.mark_corrupt_at(shared, location);
         }
@@ -195,7 +195,7 @@ impl Owner {
             Some((view, self.records.place_of(shared, view.hash(), entry.location)?))
         });
         let Some((view, place)) = found else { return self.remove_unreadable(shared, entry) };
-        if !view.is_intact() {
+        if !self.is_sound(shared, view) {
             let lost =
                 LostRecord { key: Some(view.key().into()), trace: KeyTrace::of(view.hash()) };
             self.note_removal(view.hash(), RemovalReason::Corrupted, Some(now.wall));

@@ -36,7 +36,7 @@ impl Owner {
         let outcome = Outcome {
             cas: shared.cas_of(view),
             flags: view.flags(),
-            value_bytes: view.value().len() as u32,
+            value_bytes: view.plain_len() as u32,
             ..Outcome::bare(Status::Deleted)
         };
         if delete.invalidate || delete.clear {
@@ -170,6 +170,7 @@ impl Owner {
         if delete.clear {
             replacement.flags = delete.flags;
             replacement.value = [&[], &[]];
+            replacement.is_packed = false;
             replacement.token = 0;
             if !delete.invalidate {
                 replacement.explicit_cas = Some(delete.explicit_cas.unwrap_or(shared.cas_of(view)));

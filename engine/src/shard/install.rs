@@ -9,6 +9,7 @@ mod mode;
 use std::cmp::Ordering;
 use std::sync::atomic::Ordering::Relaxed;
 
+use crate::checksum::crc32c;
 use crate::flash::Purpose;
 use crate::hash::KeyHash;
 use crate::index::Place;
@@ -105,6 +106,11 @@ impl Shard {
             RecordKind::Value if is_lock => {
                 draft.access = stored_access(now.seconds);
                 mode.lock_expiry(draft.expiry, now)
+            }
+            RecordKind::Value
+                if owner.packer.as_ref().is_some_and(|it| it.delays_installs(owner, shared)) =>
+            {
+                return Ok((InstallOutcome::TryAgain, total));
             }
             RecordKind::Value => mode.value_expiry(draft.expiry, now),
             RecordKind::Tombstone | RecordKind::Touch | RecordKind::Flush => {
@@ -433,5 +439,10 @@ fn is_same(view: RecordView<'_>, draft: &Draft<'_>) -> bool {
     view.kind() == draft.kind
         && view.flags() == draft.flags
         && view.explicit_cas() == draft.explicit_cas
-        && view.value() == draft.value[0]
+        && match view.packed_head() {
+            Some(head) => {
+                (head.plain_len, head.crc) == (draft.value[0].len(), crc32c(draft.value[0]))
+            }
+            None => view.value() == draft.value[0],
+        }
 }

@@ -17,7 +17,7 @@ use crate::marks::Marks;
 use crate::metadata::{LoadRefusal, LoadSummary, Metadata, ShardMetadata, SlabForm, SlabMetadata};
 use crate::record::{
     CopiedAge, Draft, Location, ParsedRecord, RecordKind, RecordView, continue_lock, imported,
-    parse_without_checksum,
+    parse_stored,
 };
 use crate::shard::install::{InstallMode, InstallOutcome};
 use crate::shard::price::Prices;
@@ -131,7 +131,7 @@ impl Shard {
             let bytes = slab.bytes(&shared.arena, metadata.slab_bytes);
             let (mut at, mut record) = (0, 0);
             while at < bytes.len() && record < slab.records {
-                let received = parse_without_checksum(&bytes[at..]);
+                let received = parse_stored(&bytes[at..]);
                 let mut received = received
                     .map_err(|reason| LoadRefusal::Record { slab: slab.number.0, reason })?;
                 if slab.is_alive(record) {
@@ -325,7 +325,7 @@ impl Owner {
         if record >= saved.records {
             return Err(LoadRefusal::Inconsistent("the number of records in a slab"));
         }
-        let received = parse_without_checksum(&saved.bytes(&shared.arena, shared.slab_bytes)[at..])
+        let received = parse_stored(&saved.bytes(&shared.arena, shared.slab_bytes)[at..])
             .map_err(|reason| LoadRefusal::Record { slab: saved.number.0, reason })?;
         // Readers would take its length for a corrupted one.
         if !saved.is_extent() && received.total as u64 > shared.in_slab_bytes_max {
@@ -368,6 +368,7 @@ impl Owner {
             slab.version_max = slab.version_max.max(*version);
             slab.expiry.include(expiry);
         }
+        self.records.packed.has_had_records |= view.is_packed();
         if !is_alive {
             view.set_dead();
             return Ok(false);
@@ -398,6 +399,9 @@ impl Owner {
             imported(draft.access, now.seconds),
         ));
         view.set_mark(0);
+        if draft.is_packed {
+            self.records.count_packed(shared, &draft);
+        }
         let new = NewRecord { location: *location, bytes: *total, kind: *kind };
         if !self.records.insert(shared, *hash, new) {
             // If no place is free and none can be freed, this record is lost and counted as

@@ -4,6 +4,7 @@
 
 mod growth;
 
+use super::packed::PackedLedger;
 use std::sync::atomic::Ordering;
 
 use crate::extent::{ExtentId, ExtentState, Extents};
@@ -33,6 +34,7 @@ pub(crate) struct Records {
     pub(crate) vacancies: Vacancies,
     pub(super) retired: RetiredMemory,
     pub(super) locks: LockLedger,
+    pub(crate) packed: PackedLedger,
 }
 
 /// A record that is in the log, but not yet in the index.
@@ -70,6 +72,7 @@ impl Records {
             vacancies: Vacancies::default(),
             retired: RetiredMemory::default(),
             locks: LockLedger::default(),
+            packed: PackedLedger::default(),
         }
     }
 
@@ -237,6 +240,8 @@ impl Records {
         let view = RecordView::at(&shared.arena, location);
         if view.is_lock() {
             self.uncount_lock(shared, view);
+        } else if view.is_packed() {
+            self.packed.remove(&self.part(shared).packing, view);
         }
         let counters = &self.part(shared).counters;
         let tombstone = (view.kind() == RecordKind::Tombstone).then_some(location);
@@ -335,6 +340,12 @@ impl Records {
             self.locks.add(lock.expiry, lock.shape().total() as u64);
             self.publish_locks(shared);
         }
+    }
+
+    /// Counts a packed record, which the index is about to refer to.
+    #[cold]
+    pub(super) fn count_packed(&mut self, shared: &Shared, draft: &Draft<'_>) {
+        self.packed.add(&self.part(shared).packing, draft);
     }
 
     #[cold]

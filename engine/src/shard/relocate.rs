@@ -22,14 +22,18 @@ impl Owner {
         now: Now,
     ) -> bool {
         let view = RecordView::at(&shared.arena, place.location);
-        let mut draft = Draft { token: view.token() & !TOKEN_LATE, ..view.draft() };
-        let confirmed = &self.log.confirmations;
-        if !confirmed.is_empty()
-            && confirmed.include(self.records.log_order().get(Home::Slab(id)), view)
-        {
-            draft.token |= TOKEN_SENT;
-        }
-        if !self.append_again(shared, place, &draft, (queue, shared.pool.hard_limit()), now) {
+        let draft = Draft { token: self.token_of_copy(Home::Slab(id), view), ..view.exact_draft() };
+        let first_class = self
+            .packer
+            .as_ref()
+            .map_or(0, |packer| packer.first_class(self.records.slabs.get(id), view));
+        if !self.append_again(
+            shared,
+            place,
+            &draft,
+            (queue, first_class, shared.pool.hard_limit()),
+            now,
+        ) {
             if !shared.options.evictions || !shared.is_short() || view.is_held_lock() {
                 self.reclaimer.job = None;
                 return false;
@@ -37,33 +41,42 @@ impl Owner {
             if shared.pool.has_retired() && !shared.pool.is_restricted() {
                 return false;
             }
-            if !self.append_again(shared, place, &draft, (queue, BEYOND_LIMIT), now) {
+            if !self.append_again(shared, place, &draft, (queue, first_class, BEYOND_LIMIT), now) {
                 return self.evict_or_demote(shared, (view.hash(), place), queue.base(), now);
             }
         }
         self.part(shared).counters.records_moved.add(1);
         if queue == Queue::Moved {
-            let class = self.class(shared, draft.expiry, now);
+            let class = first_class + self.class(shared, draft.expiry, now);
             self.records.slabs.include_age(class, self.records.slabs.get(id).age);
         }
         true
     }
 
-    /// Replaces a record with a copy with the same checksum: a new one would hide corruption.
+    /// The token with which a record of `home` moves to the end of the log.
+    #[inline(always)]
+    pub(super) fn token_of_copy(&self, home: Home, view: RecordView<'_>) -> u8 {
+        let confirmed = &self.log.confirmations;
+        let is_sent =
+            !confirmed.is_empty() && confirmed.include(self.records.log_order().get(home), view);
+        view.token() & !TOKEN_LATE | if is_sent { TOKEN_SENT } else { 0 }
+    }
+
+    /// Replaces a record with a copy, which must have its checksum unless that was just verified.
     /// Returns false if there is no memory.
     pub(super) fn append_again(
         &mut self,
         shared: &Shared,
         place: Place,
         draft: &Draft<'_>,
-        (queue, bytes_max): (Queue, u64),
+        (queue, first_class, bytes_max): (Queue, usize, u64),
         now: Now,
     ) -> bool {
         let view = RecordView::at(&shared.arena, place.location);
-        let draft = Draft { crc: Some(view.crc()), ..*draft };
         // With a lock in each slab, no slab could be freed once the overdraft is used up.
         let bytes_max = if view.is_held_lock() { BEYOND_LIMIT } else { bytes_max };
-        let Some(location) = self.append(shared, &draft, queue, now, bytes_max) else {
+        let Some(location) = self.append_among(shared, draft, (queue, first_class), now, bytes_max)
+        else {
             return false;
         };
         if view.token() & !draft.token & TOKEN_LATE != 0 {
@@ -76,7 +89,7 @@ impl Owner {
             };
             *of_copy = late_at.max(*of_copy);
         }
-        let dead = self.records.relocate(shared, place, NewRecord::of(&draft, location));
+        let dead = self.records.relocate(shared, place, NewRecord::of(draft, location));
         self.bury(shared, dead);
         true
     }

@@ -152,8 +152,13 @@ impl Shard {
         let view = owner.record_of(shared, hash, key);
         if let Some(view) = view
             && state(view, owner.log.flushed(shared), now) == RecordState::Alive
+            && let Some(value) = if view.is_packed() {
+                owner.unpacker(shared).value(view)
+            } else {
+                Some(view.value())
+            }
         {
-            return KeyHistory::Present(RecordRef::new(shared, view));
+            return KeyHistory::Present(RecordRef::with_value(shared, view, value));
         }
         match owner.last_removal(shared, hash, view, now) {
             Some(removal) => {
@@ -256,7 +261,7 @@ impl Owner {
                 fetched: view.fetched(),
                 expiry: view.expiry(),
                 idle_seconds: view.idle_seconds(now.seconds),
-                value_bytes: view.value().len(),
+                value_bytes: view.plain_len(),
             });
         }
     }

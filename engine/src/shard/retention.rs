@@ -280,6 +280,9 @@ impl Owner {
             None => self.log.needed_until(view.version(), view.explicit_cas(), token),
         };
         self.raise_lost(home, needed);
+        if let Some(head) = view.packed_head() {
+            self.records.packed.keep_for_followers(head, needed);
+        }
     }
 
     /// The latest version when a late record was last added to `home`. A follower has that record
@@ -365,7 +368,7 @@ impl Owner {
         let view = RecordView::at(&shared.arena, place.location);
         let queue = self.records.queue_of(shared, place.location);
         let token = view.token() | if shared.options.log_changes { TOKEN_LATE } else { 0 };
-        let draft = Draft { token, ..view.draft() };
-        self.append_again(shared, place, &draft, (queue, shared.pool.hard_limit()), now)
+        let draft = Draft { token, ..view.exact_draft() };
+        self.append_again(shared, place, &draft, (queue, 0, shared.pool.hard_limit()), now)
     }
 }

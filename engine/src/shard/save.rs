@@ -1,6 +1,7 @@
 //! Saves the metadata of a shard for the next process, after all reads and writes have ended.
 
 use crate::checksum::crc32c;
+use crate::expiry::TTL_CLASSES;
 use crate::extent::ExtentId;
 use crate::home::Home;
 use crate::memory::FrozenRange;
@@ -136,7 +137,7 @@ impl Owner {
             at: 0,
             rest: 0,
             queue: slab.queue.side(),
-            class: slab.class,
+            class: slab.class % TTL_CLASSES,
             form: match slab.state {
                 SlabState::Open => SlabForm::Open,
                 SlabState::Sealed | SlabState::Damaged | SlabState::Held | SlabState::Retired => {

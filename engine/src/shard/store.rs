@@ -83,7 +83,7 @@ impl Owner {
             _ => {}
         }
         let known = found.map_or(Known::Absent, |_| present.map_or(Known::Nothing, Known::At));
-        let outcome = self.commit(shared, write, draft, known, now);
+        let outcome = self.commit(shared, write, &mut draft, known, now);
         let is_unconditional = store.mode == StoreMode::Set && store.compare.is_none();
         if is_unconditional && outcome.status == Status::NoMemory {
             // No client may read a value that it believes to be replaced.
@@ -97,21 +97,21 @@ impl Owner {
     fn join(&mut self, shared: &Shared, write: &Write<'_>, store: &Store<'_>, now: Now) -> Outcome {
         let Some(place) = self.find_intact(shared, write, now) else {
             let Some(expiry) = store.vivify else { return Outcome::bare(Status::NotStored) };
-            let draft = Draft { expiry, ..draft(write, store, now) };
-            return self.commit(shared, write, draft, Known::Nothing, now);
+            let mut draft = Draft { expiry, ..draft(write, store, now) };
+            return self.commit(shared, write, &mut draft, Known::Nothing, now);
         };
         if store.compare.is_some() && !matches!(compare(shared, place, store), CasCheck::Passed) {
             return Outcome::bare(Status::Exists);
         }
         let view = RecordView::at(&shared.arena, place.location);
-        let (expiry, joined) = (view.expiry(), view.value().len() + store.value.len());
+        let (expiry, joined) = (view.expiry(), view.plain_len() + store.value.len());
         if item_bytes(write.key.len(), view.flags(), joined)
             > u64::from(shared.options.item_bytes_max)
         {
             self.part(shared).counters.too_large.add(1);
             return Outcome::bare(Status::TooLarge);
         }
-        let room = view.total() + store.value.len() + RECORD_ALIGN;
+        let room = view.plain_total() + store.value.len() + RECORD_ALIGN;
         if let Err(shortage) = self.make_room(shared, room, expiry, now) {
             return self.fail(shared, shortage);
         }
@@ -120,11 +120,14 @@ impl Owner {
             return Outcome::bare(Status::NotStored);
         };
         let view = RecordView::at(&shared.arena, place.location);
-        let value = match store.mode {
-            StoreMode::Prepend => [store.value, view.value()],
-            _ => [view.value(), store.value],
+        let Some(present) = self.plain_value(shared, view) else {
+            return Outcome::bare(Status::NotStored);
         };
-        let joined = Draft { expiry, flags: view.flags(), value, ..draft(write, store, now) };
+        let value = match store.mode {
+            StoreMode::Prepend => [store.value, &present[..]],
+            _ => [&present[..], store.value],
+        };
+        let joined = &mut Draft { expiry, flags: view.flags(), value, ..draft(write, store, now) };
         self.put_outcome(shared, write, joined, Some(place), now)
     }
 
@@ -134,7 +137,7 @@ impl Owner {
         &mut self,
         shared: &Shared,
         write: &Write<'_>,
-        mut draft: Draft<'_>,
+        draft: &mut Draft<'_>,
         known: Known,
         now: Now,
     ) -> Outcome {
@@ -166,12 +169,12 @@ impl Owner {
         &mut self,
         shared: &Shared,
         write: &Write<'_>,
-        mut draft: Draft<'_>,
+        draft: &mut Draft<'_>,
         present: Option<Place>,
         now: Now,
     ) -> Outcome {
         draft.version = self.log.clock.next(now.unix_millis);
-        if let Err(shortage) = self.put_over(shared, write.hash, &draft, present, now) {
+        if let Err(shortage) = self.put_over(shared, write.hash, draft, present, now) {
             return self.fail(shared, shortage);
         }
         draft.outcome(shared.cas_mask())
@@ -199,8 +202,8 @@ impl Owner {
             return Outcome::bare(Status::Exists);
         }
         let store = Store { explicit_cas, ..Store::set(&[], 0, expiry) };
-        let draft = Draft { token: TOKEN_TAKEN, ..draft(write, &store, now) };
-        let outcome = self.commit(shared, write, draft, Known::Nothing, now);
+        let mut draft = Draft { token: TOKEN_TAKEN, ..draft(write, &store, now) };
+        let outcome = self.commit(shared, write, &mut draft, Known::Nothing, now);
         match outcome.status {
             Status::Stored => Outcome { status: Status::Created, ..outcome },
             _ => outcome,
@@ -240,6 +243,7 @@ pub(super) fn draft<'a>(write: &Write<'a>, store: &Store<'a>, now: Now) -> Draft
         key: write.key,
         value: [store.value, &[]],
         received: None,
+        is_packed: false,
     }
 }
 

@@ -32,7 +32,7 @@ impl Owner {
             status: Status::Touched,
             cas: shared.cas_of(view),
             number: 0,
-            value_bytes: view.value().len() as u32,
+            value_bytes: view.plain_len() as u32,
             flags: view.flags(),
             expiry,
             expiry_before: view.expiry(),

@@ -7,8 +7,8 @@ use crate::flash::Purpose;
 use crate::hash::{KeyHash, KeyHasher};
 use crate::reader::Reader;
 use crate::record::{
-    ACCESS_FETCHED, ACCESS_UNREPORTED, CREDIT_OF_A_STORE, CREDIT_OF_AN_ACCESS, RecordKind,
-    RecordView, age_of, credit_of, with_age, with_credit, with_idle_seconds,
+    ACCESS_FETCHED, ACCESS_UNREPORTED, CREDIT_OF_A_STORE, CREDIT_OF_AN_ACCESS, PackedHead,
+    RecordKind, RecordView, age_of, credit_of, with_age, with_credit, with_idle_seconds,
 };
 use crate::shard::followers::GroupRole;
 use crate::shard::journal::{Journal, KeyEvent};
@@ -188,7 +188,8 @@ impl Owner {
             let new = written - std::mem::replace(&mut usage.written, written);
             let idle = if is_new_second { IDLE_RECORDS } else { 0 };
             let idle_bytes = idle * held() / records.index().keys().max(1);
-            patrol.hurry(new * PASSES_PER_TURNOVER + idle_bytes, held());
+            let stored = new as f64 * shared.pool.limit() as f64 / shared.plain_limit() as f64;
+            patrol.hurry(stored as u64 * PASSES_PER_TURNOVER + idle_bytes, held());
             let earned = (usage.allowance + new).min(held() / PASSES_PER_TURNOVER);
             usage.allowance = earned.max(idle * WRITTEN_PER_READ);
         }
@@ -197,6 +198,13 @@ impl Owner {
             return false;
         }
         patrol.step((shared, records), now.seconds, |view, access| {
+            let is_retired = |head: PackedHead| records.packed.retired >> head.dictionary & 1 != 0;
+            if records.packed.retired != 0
+                && view.packed_head().is_some_and(is_retired)
+                && !records.part(shared).packing.want_plain(view.hash())
+            {
+                return None;
+            }
             if !reports || access & ACCESS_UNREPORTED == 0 {
                 return Some(access);
             }

@@ -54,7 +54,7 @@ impl<'s> HomeBatch<'s> {
 
     /// The length of all records.
     pub(super) fn bytes(&self) -> usize {
-        self.locations.iter().map(|location| self.view(*location).total()).sum()
+        self.locations.iter().map(|location| self.view(*location).plain_total()).sum()
     }
 
     /// Visits all records whose length is plausible, and prefetches those of the `next` batch.
@@ -96,7 +96,7 @@ impl<'s> HomeBatch<'s> {
 
     fn prefetched_part(&self, location: Location) -> Option<&'s [u8]> {
         let view = self.view(location);
-        let value = self.shard.shared.has_plausible_length(view).then(|| view.value())?;
+        let value = self.shard.shared.has_plausible_length(view).then(|| view.stored_value())?;
         value.get(PREFETCHED.start..value.len().min(PREFETCHED.end))
     }
 }

@@ -9,9 +9,11 @@ use std::thread;
 use crate::engine::{Contents, Engine, build, slabs};
 use crate::hash::HashSeed;
 use crate::memory::{Arena, UnusedRange, page_bytes};
-use crate::metadata::{LoadRefusal, LoadSummary, Metadata, ShardMetadata, SlabMetadata, label};
+use crate::metadata::{
+    Format, LoadRefusal, LoadSummary, Metadata, ShardMetadata, SlabMetadata, label,
+};
 use crate::pool::FreeSpace;
-use crate::shard::Shard;
+use crate::shard::{Shard, load_dictionaries};
 use crate::shared::EngineOptions;
 use crate::time::Now;
 use crate::warm::{MemoryFile, map};
@@ -57,6 +59,15 @@ fn memory_needed(metadata: &Metadata) -> u64 {
     let bytes: u64 = slabs.map(|slab| metadata.range_of(slab)).map(|it| it.end - it.start).sum();
     let keys: u64 = metadata.shards.iter().map(ShardMetadata::keys).sum();
     bytes + bytes / 4 + keys * INDEX_BYTES_PER_KEY
+}
+
+fn continue_packing(shards: &mut [Shard], metadata: &Metadata) -> Result<(), LoadRefusal> {
+    if metadata.format == Format::Packed {
+        let flushed = metadata.shards.iter().map(|shard| shard.flushed).max().unwrap_or_default();
+        load_dictionaries(shards, &metadata.dictionaries, flushed)
+            .ok_or(LoadRefusal::Inconsistent("a dictionary"))?;
+    }
+    Ok(())
 }
 
 /// Whether each slab of address space has only extents of one heap, as in every file that a node
@@ -108,6 +119,7 @@ fn load_in_place(
     let contents = Contents { free, slab_bytes_used: metadata.slab_bytes_used(), keys };
     let built = build(options, slab_bytes, readers_max, arena, contents);
     let (engine, mut shards) = built.map_err(|_| LoadRefusal::Mapping(metadata.arena_bytes))?;
+    continue_packing(&mut shards, metadata)?;
     let loaded =
         for_each_shard(&mut shards, |number, shard| shard.load(&metadata.shards[number], now))?;
     Ok((engine, shards, loaded))
@@ -140,6 +152,7 @@ fn reinstall(
         Contents { free, slab_bytes_used: 0, keys: vec![keys; usize::from(options.shards)] };
     let built = build(options, slab_bytes, readers_max, arena, contents);
     let (engine, mut shards) = built.map_err(|_| LoadRefusal::Mapping(metadata.end()))?;
+    continue_packing(&mut shards, metadata)?;
     let mut loaded = LoadSummary::default();
     shards.iter_mut().for_each(|shard| shard.continue_from(&metadata.shards, now));
     let mut pages = SavedPages::of(metadata);

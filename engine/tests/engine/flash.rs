@@ -1,6 +1,7 @@
 //! The flash tier, with a disk in memory.
 
 mod capacity;
+mod compression;
 mod disk;
 mod errors;
 mod following;

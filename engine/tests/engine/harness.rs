@@ -1,6 +1,8 @@
 //! The harness of the engine's tests: nodes without sockets, a generator of random writes, and a
 //! model of the records that these writes must produce.
 
+#[path = "../../../tests/support/src/documents.rs"]
+pub mod documents;
 pub mod memory;
 
 #[path = "../../../tests/support/src/random.rs"]
@@ -79,6 +81,7 @@ impl Node {
     pub fn maintain(&mut self) {
         for shard in &mut self.shards {
             shard.maintain(self.now);
+            shard.pack_alone(self.now);
         }
         self.reader.end_turn();
     }

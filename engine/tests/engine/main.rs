@@ -5,6 +5,7 @@
 
 mod bulk_load;
 mod clocks;
+mod compression;
 mod damage;
 mod evictions;
 mod extents;

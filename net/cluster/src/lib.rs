@@ -30,10 +30,10 @@
 //! register store                  where the topology is stored: Paxos, or an external store
 //! lease ownership observations    one node's lease, its slots, and its view of the other nodes
 //! contacts standing               the addresses that answer it, and whether it may vote
+//! room                            what a group can hold, and which moves may evict
 //! probes survey                   whom it hears in a large cluster, and what voters pass on
 //! restart                         its claim on the role whose records it has saved
 //! warming                         the slots whose missing keys it may read from other servers
-//! room                            what a group can hold, and which moves may evict
 //! plan command                    changes of the topology: by the leader, by an operator
 //! node                            the state machine that combines all of the above
 //! duties                          in-sync sets and moves: what the topology asks of the records

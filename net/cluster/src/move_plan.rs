@@ -186,8 +186,8 @@ pub fn bytes_of(
     group: GroupId,
     slots: u16,
 ) -> u64 {
-    let all = topology
-        .group(group)
-        .map_or(0, |group| observations.activity(group.primary).load.record_bytes);
+    let all = topology.group(group).map_or(0, |group| {
+        RoomEstimate::of(topology, observations).load(group.primary).record_bytes
+    });
     (all / u64::from(topology.slots.count(Some(group)).max(slots).max(1))) * u64::from(slots)
 }

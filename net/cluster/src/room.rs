@@ -12,6 +12,25 @@ const FULL_PERCENT: u64 = 85;
 /// Below this percentage, a node does not evict even if its records are tiny.
 const ROOMY_PERCENT: u64 = 60;
 
+fn plain(bytes: u64, gain_permille: u64) -> u64 {
+    bytes.saturating_add((bytes / 1000).saturating_mul(gain_permille))
+}
+
+/// The gain of compression for a node's records and for its memory, if full nodes have the gain
+/// `possible`. A node whose heartbeats this one does not get counts as one of these.
+fn gains(observations: &Observations, node: NodeId, possible: u64) -> (u64, u64) {
+    let tiers = observations.heartbeat(node).map(|it| it.fields.tiers());
+    tiers.map_or((possible, possible), |it| {
+        (it.gain_permille, if it.compresses { possible } else { 0 })
+    })
+}
+
+/// The loads of a primary and its replica in bytes of plain records.
+pub(crate) fn plain_loads(observations: &Observations, pair: [NodeId; 2]) -> [NodeLoad; 2] {
+    let (gain_permille, _) = gains(observations, pair[0], 0);
+    pair.map(|node| RoomEstimate { observations, short_permille: 0, gain_permille }.load(node))
+}
+
 /// The estimate of room that the planner and all commands use.
 #[derive(Clone, Copy)]
 pub(crate) struct RoomEstimate<'a> {
@@ -19,25 +38,40 @@ pub(crate) struct RoomEstimate<'a> {
     /// The thousandths of the cluster's bytes that cannot move to flash. All slots have the same
     /// mix of records, so this also holds for a node that has none yet.
     short_permille: u64,
+    /// The highest gain of compression, which every node with `--compress` reaches when it is full.
+    gain_permille: u64,
 }
 
 impl<'a> RoomEstimate<'a> {
     pub(crate) fn of(topology: &Topology, observations: &'a Observations) -> Self {
         let heard = topology.groups.iter().filter_map(|it| observations.heartbeat(it.primary));
+        let gain_permille =
+            heard.clone().map(|it| it.fields.tiers().gain_permille).max().unwrap_or(0);
         let short_permille = heard.map(|it| it.fields.tiers().short_permille).max().unwrap_or(0);
-        Self { observations, short_permille }
+        Self { observations, short_permille, gain_permille }
     }
 
-    fn load(self, node: NodeId) -> NodeLoad {
-        self.observations.activity(node).load
+    /// The load of a node in bytes of plain records.
+    pub(crate) fn load(self, node: NodeId) -> NodeLoad {
+        let load = self.observations.activity(node).load;
+        let (own, possible) = gains(self.observations, node, self.gain_permille);
+        NodeLoad {
+            record_bytes: plain(load.record_bytes, own),
+            memory_bytes: plain(load.memory_bytes, possible),
+            ..load
+        }
     }
 
     /// The memory of a node, and as much of its flash as the records can use. 0: it is unknown.
     pub(crate) fn capacity(self, node: NodeId) -> u64 {
-        let all = self.load(node).memory_bytes;
+        let all = self.observations.activity(node).load.memory_bytes;
         let flash = self.observations.heartbeat(node).map_or(0, |it| it.fields.tiers().flash_bytes);
         let memory = all.saturating_sub(flash);
-        memory.saturating_mul(1000).checked_div(self.short_permille).map_or(all, |it| it.min(all))
+        let stored = memory
+            .saturating_mul(1000)
+            .checked_div(self.short_permille)
+            .map_or(all, |it| it.min(all));
+        plain(stored, gains(self.observations, node, self.gain_permille).1)
     }
 
     /// The bytes that `node` could receive without an eviction if it had the capacity of `like`.

@@ -9,6 +9,7 @@ use crate::fields::Condition;
 use crate::heartbeat::{Heartbeat, Intent, Silence};
 use crate::ids::{ClusterId, Epoch, NodeId, Time};
 use crate::observations::Observations;
+use crate::room::plain_loads;
 use crate::timing;
 use crate::topology::Topology;
 use crate::troubles::LinkTrouble;
@@ -159,7 +160,7 @@ impl Surveyor {
             .iter()
             .flat_map(|group| group.in_sync.iter().map(|replica| [group.primary, *replica]));
         let is_uneven = |pair: &[NodeId; 2]| {
-            let [primary, replica] = pair.map(|node| heard.activity(node).load);
+            let [primary, replica] = plain_loads(heard, *pair);
             primary.excess_over(replica) > 0
         };
         let uneven: BTreeSet<NodeId> = pairs.filter(is_uneven).flatten().collect();

@@ -12,6 +12,7 @@ import { bytes, count, percent, plural } from "./units.js";
  * @property {number} bytes
  * @property {number} share
  * @property {number} never_read_bytes
+ * @property {number} [saved_bytes]
  *
  * @typedef {{ factor: number, limit_bytes: number, hit_ratio: number }} SizeEstimate
  * @typedef {{ reads: number, sampled_keys: number, sizes: SizeEstimate[] }} SizingReport
@@ -22,6 +23,7 @@ import { bytes, count, percent, plural } from "./units.js";
  * @property {number} nodes
  * @property {number} limit_bytes
  * @property {FlashUsage} [flash]
+ * @property {number} [compression_cpu_seconds]
  * @property {RecordGroup} total
  * @property {number} sampled_records
  * @property {boolean} is_exact
@@ -78,7 +80,7 @@ function showReport(report) {
   show("memory",
     element("div", {}, errors),
     element("p", {}, element("strong", {}, summary(report)), " ",
-      report.flash ? tiers(report, report.flash) : advice(report.sizing)),
+      report.flash ? tiers(report, report.flash) : advice(report.sizing), compression(report)),
     element("div", { class: "tables" },
       hasRecords && [
         prefixTable(report),
@@ -118,6 +120,17 @@ function tiers({ total, limit_bytes }, flash) {
   return `In memory: ${memory}. On flash: ${disk}; ${index}.`;
 }
 
+/** @param {RecordGroup} group */
+const ratio = (group) => (1 + (group.saved_bytes ?? 0) / Math.max(group.bytes, 1)).toFixed(1);
+
+/** @param {MemoryReport} report */
+function compression({ total, compression_cpu_seconds = 0 }) {
+  if (!total.saved_bytes) return "";
+  const plain = `${bytes(total.bytes + total.saved_bytes)}: ${ratio(total)} times as much`;
+  const time = `${compression_cpu_seconds.toFixed(1)} s of CPU time since the start`;
+  return ` Uncompressed, the records would take ${plain}. Compressing has taken ${time}.`;
+}
+
 /** @param {SizingReport | null} sizing */
 function advice(sizing) {
   if (!sizing) return "Whether more memory would help is unknown: there are too few recent reads.";
@@ -149,6 +162,7 @@ function groupTable(title, groups, label = (group) => group.name) {
     "Bytes": (group) => bytes(group.bytes),
     "Share": (group) => percent(group.share),
     "Never read": neverRead,
+    ...(groups.some((group) => group.saved_bytes) && { "Ratio": ratio }),
   };
   /** @param {RecordGroup} group */
   const name = (group) => [label(group), bar(group.share, "color-0")];

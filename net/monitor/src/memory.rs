@@ -86,8 +86,25 @@ pub struct MemoryReport {
     /// The effect of less or more memory; `None` while there are too few reads, and with flash,
     /// which the estimates do not simulate.
     pub sizing: Option<SizingReport>,
+    /// What `--compress` would gain on the nodes that run without it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub compression: Option<CompressionEstimate>,
+    /// The time that the other nodes have spent on compressing since they started.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub compression_cpu_seconds: Option<f64>,
     /// Why records are missing from this report.
     pub errors: Vec<String>,
+}
+
+/// What `--compress` would gain.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct CompressionEstimate {
+    /// The number of nodes that it is for.
+    pub nodes: u32,
+    /// The factor by which they would hold more records.
+    pub gain: f64,
+    /// The hit ratio with these, or with four times the present ones if that is less.
+    pub hit_ratio: Option<f64>,
 }
 
 /// The records on flash, and the room for them.
@@ -134,6 +151,13 @@ pub struct RecordGroup {
     pub never_read_records: u64,
     /// Their bytes.
     pub never_read_bytes: u64,
+    /// What compression saves, in addition to `bytes`.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub saved_bytes: u64,
+}
+
+fn is_zero(bytes: &u64) -> bool {
+    *bytes == 0
 }
 
 /// The hit ratio of recent reads, and estimates for other amounts of memory.
@@ -159,12 +183,23 @@ pub struct SizeEstimate {
 }
 
 impl RecordGroup {
+    /// The bytes without compression.
+    pub fn plain_bytes(&self) -> u64 {
+        self.bytes + self.saved_bytes
+    }
+
+    /// The ratio of compression.
+    pub fn ratio(&self) -> f64 {
+        self.plain_bytes() as f64 / self.bytes.max(1) as f64
+    }
+
     /// Adds the counts of another group.
     pub fn add(&mut self, other: &Self) {
         self.records += other.records;
         self.bytes += other.bytes;
         self.never_read_records += other.never_read_records;
         self.never_read_bytes += other.never_read_bytes;
+        self.saved_bytes += other.saved_bytes;
     }
 }
 
@@ -184,6 +219,14 @@ impl MemoryReport {
         add_by_name(&mut self.times_to_live, other.times_to_live);
         self.errors.extend(other.errors);
         other.flash.into_iter().for_each(|flash| self.flash.get_or_insert_default().add(flash));
+        if let Some(seconds) = other.compression_cpu_seconds {
+            *self.compression_cpu_seconds.get_or_insert_default() += seconds;
+        }
+        if let Some(other) = other.compression {
+            let own = self.compression.get_or_insert_default();
+            own.nodes += other.nodes;
+            own.gain += (other.gain - own.gain) * f64::from(other.nodes) / f64::from(own.nodes);
+        }
         if let Some(sizing) = other.sizing {
             self.sizing.get_or_insert_default().add(sizing);
         }
@@ -196,6 +239,12 @@ impl MemoryReport {
             self.other_prefixes.add(&group);
         }
         self.sizing.take_if(|_| self.flash.is_some());
+        if let Some(estimate) = self.compression.as_mut().filter(|it| it.nodes == self.nodes) {
+            estimate.hit_ratio = self
+                .sizing
+                .as_ref()
+                .and_then(|it| it.hit_ratio_at(estimate.gain / self.total.ratio()));
+        }
         self.is_exact = self.sampled_records == self.total.records;
         let all_bytes = self.total.bytes.max(1) as f64;
         let lists = [&mut self.prefixes, &mut self.value_sizes, &mut self.times_to_live];
@@ -210,6 +259,19 @@ impl MemoryReport {
 }
 
 impl SizingReport {
+    /// Interpolates between the simulated sizes.
+    fn hit_ratio_at(&self, factor: f64) -> Option<f64> {
+        let below = self.sizes.iter().rfind(|size| size.factor <= factor)?;
+        let Some(above) = self.sizes.iter().find(|size| size.factor > factor) else {
+            return Some(below.hit_ratio);
+        };
+        Some(
+            below.hit_ratio
+                + (above.hit_ratio - below.hit_ratio)
+                    * (factor / below.factor).log(above.factor / below.factor),
+        )
+    }
+
     fn add(&mut self, other: Self) {
         if self.sizes.is_empty() {
             return *self = other;

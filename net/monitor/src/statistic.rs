@@ -54,6 +54,8 @@ pub enum StatScope {
     Warming,
     /// Those with a flash tier.
     Flash,
+    /// Those with `--compress`, or with compressed records.
+    Compression,
     /// Those with a certificate for clients or for other nodes.
     Certificate,
 }

@@ -15,6 +15,9 @@ const CONNECTION_BYTES: u64 = 4 << 10;
 const STALLED_BYTES: u64 = 128 << 10;
 /// The keys and the state of an encrypted one.
 const TLS_BYTES: u64 = 8 << 10;
+/// With compression: a worker's state of zstd and its unpacked values, and a training.
+const CODEC_BYTES: u64 = 3 << 20;
+const TRAINING_BYTES: u64 = 4 << 20;
 /// Page tables, tables of slabs, and the history of removed and read keys take `-m` divided by
 /// this.
 const TABLES_SHARE: u64 = 64;
@@ -36,6 +39,8 @@ pub struct MemoryBudget {
     pub forwards: bool,
     /// `--copy-memory` of a member. A proxy keeps its copies and replies within `-m`.
     pub copy_bytes: Option<u64>,
+    /// `--compress`.
+    pub compresses: bool,
     /// `--warm-from`.
     pub warms: bool,
     /// With flash: each worker's write buffers.
@@ -60,7 +65,8 @@ impl MemoryBudget {
             + when(self.replicates, 2 * link)
             + when(self.forwards, 3 * link)
             + self.flash_write_bytes.map_or(0, |writes| writes + flash_reads);
-        let has_copied_replies = self.copy_bytes.is_some() || self.flash_write_bytes.is_some();
+        let has_copied_replies =
+            self.copy_bytes.is_some() || self.flash_write_bytes.is_some() || self.compresses;
         let bytes = memory_bytes
             + overdraft(memory_bytes)
             + memory_bytes / TABLES_SHARE
@@ -71,13 +77,15 @@ impl MemoryBudget {
             + Self::socket_bytes(memory_bytes)
             + self.copy_bytes.unwrap_or(0)
             + when(has_copied_replies, pinned_copies_max(memory_bytes))
+            + when(self.compresses, TRAINING_BYTES + workers * CODEC_BYTES)
             + when(self.warms, memory_bytes / WARM_WRITTEN_SHARE);
         bytes.next_multiple_of(1 << 20)
     }
 
-/// What sockets take in addition to the total if all clients stall at once.
-pub fn stalled_bytes(&self) -> u64 { u64::from(self.connections) * STALLED_BYTES }
-
+    /// What sockets take in addition to the total if all clients stall at once.
+    pub fn stalled_bytes(&self) -> u64 {
+        u64::from(self.connections) * STALLED_BYTES
+    }
 
     /// The part of the total for the kernel's socket buffers.
     pub fn socket_bytes(memory_bytes: u64) -> u64 {

@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use ringcache_engine::{FlashStats, LockUsage, Now, ShardStats};
+use ringcache_engine::{CompressionStats, FlashStats, LockUsage, Now, ShardStats};
 use ringcache_protocol::fetch::FetchableShards;
 use ringcache_protocol::observe::WatchCounts;
 use ringcache_protocol::tuning::Tuning;
@@ -109,6 +109,7 @@ struct Snapshot<'n> {
     records: ShardStats,
     locks: LockUsage,
     flash: Option<FlashSnapshot>,
+    compression: CompressionStats,
     memory_limit: u64,
     verbosity: u8,
     tuning: Tuning,
@@ -143,6 +144,7 @@ impl<'n> Snapshot<'n> {
             counters,
             records,
             locks: stats.shared.engine.lock_usage(),
+            compression: stats.shared.engine.compression_stats(),
             flash: stats
                 .shared
                 .engine

@@ -56,12 +56,14 @@ pub fn push_value(record: &RecordRef<'_>, value: &[u8], output: &mut SendBuffer)
 #[inline]
 pub fn push_data(record: &RecordRef<'_>, value: &[u8], output: &mut SendBuffer) {
     match value.len() >= PINNED_VALUE_BYTES_MIN {
-        true => push_large(record, value, output),
+        true => push_large(*record, output),
         false => output.push(value),
     }
 }
 
-fn push_large(record: &RecordRef<'_>, value: &[u8], output: &mut SendBuffer) {
+/// With a reference, every hit would have to store its record on the stack.
+fn push_large(record: RecordRef<'_>, output: &mut SendBuffer) {
+    let value = record.value();
     if let Some(pinned) = record.pin() {
         return output.push_pinned(pinned);
     }

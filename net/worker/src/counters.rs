@@ -99,6 +99,8 @@ counters! {
         writes_in_doubt: Total,
         /// Replication bytes that the kernel has sent without copying them.
         zero_copy_bytes: TotalBytes,
+/// The CPU time of packing.
+packing_micros: Total,
     }
     statistics {
         /// Turns of the workers' event loops.

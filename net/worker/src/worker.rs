@@ -185,8 +185,12 @@ impl Worker {
         }
         self.sleeper.send_messages(&mut self.local, &mut self.driver);
         self.local.reader.end_turn();
-        if self.has_work() {
+        let packs = self.local.shard.is_packing_due(self.local.shard.id());
+        if packs || self.has_work() {
             self.driver.submit(Wait::No);
+            if packs {
+                self.local.pack();
+            }
             self.links.iter_mut().for_each(|links| links.yield_core());
         } else {
             let wait = self.next_timeout(needs_maintenance).map_or(Wait::Alarm, Wait::UpTo);
@@ -296,6 +300,7 @@ impl Worker {
     fn has_work(&self) -> bool {
         !self.completions.is_empty()
             || self.clients.has_work()
+            || self.local.reader.has_waiters()
             || self.datagrams.as_ref().is_some_and(|datagrams| datagrams.has_work())
             || self.links.as_ref().is_some_and(|links| links.has_work())
             || self.upstream.as_ref().is_some_and(|upstream| upstream.has_work(&self.local))

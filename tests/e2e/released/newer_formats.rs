@@ -9,7 +9,7 @@ use ringcache_test_support::text;
 use super::fixture::{Fixture, PastNode, RELEASES};
 use crate::server::run_ringcached;
 
-const READABLE: &str = "this version reads formats 1.1, 4.1 and 8.1";
+const READABLE: &str = "this version reads formats 1.1, 4.1, 8.1 and 16.1";
 
 /// Inode, length, number of blocks and all data of each file, or `None` if it does not exist.
 fn snapshot(fixture: &Fixture, names: &[&str]) -> Vec<Option<([u64; 3], Vec<u8>)>> {

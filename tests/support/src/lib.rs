@@ -23,6 +23,7 @@ pub mod application;
 pub mod certificates;
 pub mod cluster;
 pub mod disk;
+pub mod documents;
 pub mod error;
 pub mod etcd;
 pub mod frames;

@@ -76,6 +76,7 @@ impl FlashNode {
         let (now, disk, reader) = (self.now, &mut self.disk, &mut self.reader);
         for (number, shard) in self.shards.iter_mut().enumerate() {
             shard.maintain(now);
+            shard.pack_alone(now);
             shard.poll_flash(now);
             std::iter::from_fn(|| shard.next_flash_io()).for_each(|io| disk.start(number, io));
         }

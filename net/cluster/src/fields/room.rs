@@ -5,6 +5,7 @@
 //! | 55 | heartbeats | [`TierReport`], two words of 8 bytes |
 //! | 56 | settings | empty: the latest command that moves slots had no `--evict` |
 //! | 57 | heartbeats | the sender's [`FollowerReport`]s, four words each |
+//! | 58 | heartbeats | the last two fields of [`TierReport`], a word each |
 
 use crate::format::OptionalFields;
 use crate::ids::NodeId;
@@ -12,15 +13,21 @@ use crate::ids::NodeId;
 const TIERS: u16 = 55;
 const FORBIDS_EVICTIONS: u16 = 56;
 const FOLLOWERS: u16 = 57;
+const COMPRESSION: u16 = 58;
 const FOLLOWERS_MAX: usize = 4;
+const GAIN_PERMILLE_MAX: u64 = 100_000;
 
-/// How far flash counts as room.
+/// How far flash and compression count as room.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TierReport {
     /// The part of the node's capacity that is flash.
     pub flash_bytes: u64,
     /// The thousandths of its records' bytes that are too short for flash.
     pub short_permille: u64,
+    /// Whether the node has `--compress`.
+    pub compresses: bool,
+    /// The thousandths by which its records would be longer if they were plain.
+    pub gain_permille: u64,
 }
 
 impl TierReport {
@@ -28,6 +35,13 @@ impl TierReport {
     pub fn note_short(&mut self, permille: u64) {
         if permille.abs_diff(self.short_permille) > 2 + self.short_permille / 5 {
             self.short_permille = permille;
+        }
+    }
+
+    /// Like [`TierReport::note_short`], for the gain of compression.
+    pub fn note_gain(&mut self, permille: u64) {
+        if permille.abs_diff(self.gain_permille) > (1000 + self.gain_permille) / 16 {
+            self.gain_permille = permille;
         }
     }
 }
@@ -61,11 +75,18 @@ impl OptionalFields {
 
     pub(crate) fn tiers(&self) -> TierReport {
         let [flash_bytes, short_permille] = self.rows(TIERS).next().unwrap_or_default();
-        TierReport { flash_bytes, short_permille: short_permille.min(1000) }
+        let [compresses, gain] = self.rows(COMPRESSION).next().unwrap_or_default();
+        TierReport {
+            flash_bytes,
+            short_permille: short_permille.min(1000),
+            compresses: compresses != 0,
+            gain_permille: gain.min(GAIN_PERMILLE_MAX),
+        }
     }
 
     pub(crate) fn set_tiers(&mut self, tiers: TierReport) {
         self.set_rows(TIERS, [[tiers.flash_bytes, tiers.short_permille]].into_iter());
+        self.set_rows(COMPRESSION, [[tiers.compresses.into(), tiers.gain_permille]].into_iter());
     }
 
     pub(crate) fn followers(&self) -> impl Iterator<Item = (NodeId, FollowerReport)> {

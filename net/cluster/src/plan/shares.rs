@@ -113,10 +113,10 @@ impl<'a> Shares<'a> {
 
     /// Whether a rolling restart to less memory may have reached the source and not the target. The
     /// target would then evict what it has received, so the source keeps it while it has room.
-    fn may_shrink_next(&self, view: &View<'_>, source: &Share<'_>, target: &Share<'_>) -> bool {
+    fn may_shrink_next(&self, source: &Share<'_>, target: &Share<'_>) -> bool {
         let (from, to, estimate) = (source.group.primary, target.group.primary, self.estimate);
         let joined = |node| self.next.node(node).map(|member| member.term);
-        let slot_bytes = view.load(source.group).record_bytes / u64::from(source.current.max(1));
+        let slot_bytes = estimate.load(from).record_bytes / u64::from(source.current.max(1));
         estimate.capacity(from) < estimate.capacity(to)
             && joined(from) > joined(to)
             && estimate.free_bytes(from, from) > 0
@@ -176,7 +176,7 @@ impl<'a> Shares<'a> {
                 let (from, to) = (source.group.id, target.group.id);
                 if is_better(target, best_rank)
                     && from != to
-                    && (is_leaving || !self.may_shrink_next(view, source, target))
+                    && (is_leaving || !self.may_shrink_next(source, target))
                     && view.observations.may_hand_over(from, to, view.now)
                 {
                     (best, best_rank) = (Some((longest, from, to)), rank(target));

@@ -22,7 +22,8 @@ fn small_replicas(sight: &Sight<'_>) -> Option<ClusterProblem> {
     let small = pairs.filter(|(group, it)| risk::slots_without_room(sight, group, *it) > 0);
     let names = list(small.map(|(_, replica)| sight.address(replica)));
     let text = format!("these replicas have no room for all records of their primaries: {names}");
-    let advice = "give the nodes of a group the same -m and flash, and free the disks of their -e";
+    let advice = "give the nodes of a group the same -m, --compress and flash, \
+                  and free the disks of their -e";
     (!names.is_empty()).then(|| ClusterProblem::new(Exposed, "small_replica", text, advice))
 }
 

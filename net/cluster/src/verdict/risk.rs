@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use super::{Sight, keys, share_of_keys};
 use crate::ids::{NodeId, VoterId, host};
+use crate::room::plain_loads;
 use crate::topology::{Group, Member};
 
 /// Nodes that fail together.
@@ -192,9 +193,8 @@ fn failing_slots(
 
 /// The share of a group's records, in slots, for which a smaller replica has no room.
 pub(super) fn slots_without_room(sight: &Sight<'_>, group: &Group, replica: NodeId) -> u16 {
-    let load = |node| sight.node.observations().activity(node).load;
-    let primary = load(group.primary);
-    let excess = u128::from(primary.excess_over(load(replica)));
+    let [primary, replica] = plain_loads(sight.node.observations(), [group.primary, replica]);
+    let excess = u128::from(primary.excess_over(replica));
     let slots = u128::from(sight.topology.slots.count(Some(group.id)));
     (slots * excess).div_ceil(primary.record_bytes.max(1).into()) as u16
 }

@@ -41,6 +41,8 @@ pub struct SampledRecord<'r> {
     pub value_bytes: usize,
     /// The length of the whole record.
     pub bytes: usize,
+    /// What it would take more without compression.
+    pub saved_bytes: usize,
     /// Time until it expires; `None`: never.
     pub ttl_seconds: Option<u32>,
     /// Whether it was read since it was last stored.
@@ -85,6 +87,7 @@ impl Census {
             bytes,
             never_read_records: unread * weight,
             never_read_bytes: unread * bytes,
+            saved_bytes: record.saved_bytes as u64 * weight,
             ..RecordGroup::default()
         };
         self.sampled += 1;
@@ -120,6 +123,7 @@ impl Census {
             records: scale(group.records),
             bytes: scale(group.bytes),
             share: 0.0,
+            saved_bytes: scale(group.saved_bytes),
             never_read_records: scale(group.never_read_records),
             never_read_bytes: scale(group.never_read_bytes),
         };

@@ -3,7 +3,14 @@
 use super::*;
 
 fn record(key: &[u8], value_bytes: usize) -> SampledRecord<'_> {
-    SampledRecord { key, value_bytes, bytes: value_bytes, ttl_seconds: None, is_read: false }
+    SampledRecord {
+        key,
+        value_bytes,
+        bytes: value_bytes,
+        saved_bytes: 0,
+        ttl_seconds: None,
+        is_read: false,
+    }
 }
 
 fn finished(census: Census, fraction: f64, limit: usize) -> MemoryReport {

@@ -19,6 +19,11 @@ image:
 allocatedMemory: 1024
 # The largest value, in megabytes (-I).
 maxItemMemory: 1
+compression:
+  # Compress cold values in a full cache (--compress). Read docs/compression.md first.
+  enabled: false
+  # The prefixes of keys that are never compressed.
+  except: []
 # Connections of each pod (-c).
 connectionLimit: 10000
 # Workers of each pod (-t).

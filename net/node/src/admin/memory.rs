@@ -81,8 +81,15 @@ impl MemorySurvey {
     ) -> Result<MemoryReport, AdminError> {
         let report = sampling::sample(&self.shared.engine, &self.tasks, query, routes)?;
         readings::update_sizing(&self.shared);
+        let micros: u64 = self.shared.workers.iter().map(|it| it.packing_micros.value()).sum();
         Ok(MemoryReport {
             nodes: 1,
+            compression_cpu_seconds: self
+                .shared
+                .engine
+                .compression_stats()
+                .is_on
+                .then_some(micros as f64 / 1e6),
             limit_bytes: self.shared.engine.memory_limit(),
             sizing: self.shared.traffic.sizing.report(),
             ..report

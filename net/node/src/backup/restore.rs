@@ -227,7 +227,7 @@ fn next_batch(
 
 /// Does the background work and the I/O of a shard without a worker. Returns whether work is left.
 pub fn maintain_alone(shard: &mut Shard, flash_files: &[File], now: Now) -> bool {
-    let has_more = shard.maintain(now) | shard.poll_flash(now);
+    let has_more = shard.maintain(now) | shard.pack_alone(now) | shard.poll_flash(now);
     while let Some(io) = shard.next_flash_io() {
         let (io, result) = execute_file_io(flash_files, io);
         shard.finish_flash_io(io, &result, now);

@@ -50,7 +50,7 @@ pub struct BackupSource<'a> {
 impl BackupSource<'_> {
     /// Size of all records of the node.
     pub fn record_bytes(&self) -> u64 {
-        self.engine.node_stats().bytes
+        self.engine.node_stats().bytes + self.engine.compression_stats().saved_bytes
     }
 }
 

@@ -46,6 +46,15 @@ pub(super) fn report_load(context: &MoveContext) {
         // A few records say little about those that will fill the node.
         let counted = record_bytes.max(memory_bytes.saturating_sub(tiers.flash_bytes) / 16);
         tiers.note_short(1000 * short_bytes / counted.max(1));
+        let compression = host.compression();
+        tiers.compresses = compression.is_on;
+        tiers.note_gain(
+            1000 * compression.saved_bytes
+                / compression
+                    .stored_bytes
+                    .max(host.memory_bytes().saturating_sub(flash_bytes) / 2)
+                    .max(1),
+        );
         let reported = cluster.call(move |node, _| {
             node.report_load(load, &hot);
             node.report_room(tiers, &followers);

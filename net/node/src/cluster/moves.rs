@@ -69,6 +69,9 @@ pub trait MoveHost: Send + Sync {
     /// The size of the flash tier, and the bytes of the records that are too short for it.
     fn flash_and_short_bytes(&self) -> (u64, u64);
 
+    /// The state of compression.
+    fn compression(&self) -> ringcache_engine::CompressionStats;
+
     /// The sampled requests of each slot since the node started.
     fn slot_volumes(&self) -> Vec<Volume>;
 

@@ -114,6 +114,7 @@ pub fn command() -> Command {
         .arg(repeated("extended", 'o', "list", "comma separated extended options, listed below"))
         .next_help_heading("Memory and workers")
         .args(memory_flags())
+        .args(compression_flags())
         .next_help_heading("Clients")
         .args(protocol_flags())
         .next_help_heading("Operation")
@@ -396,6 +397,17 @@ fn upstream_flags() -> [Arg; 2] {
             "HOST:PORT,... of memcached or Ringcache servers from which missing keys are fetched",
         ),
         long_only("warm-timeout-ms", "num", "how long a miss waits for them (default: 100)"),
+    ]
+}
+
+fn compression_flags() -> [Arg; 2] {
+    [
+        Arg::new("compress")
+            .long("compress")
+            .help("compress cold values in a full cache; clients see no difference")
+            .action(ArgAction::SetTrue),
+        long_only("compress-except", "prefix", "never compress keys with this prefix; repeatable")
+            .action(ArgAction::Append),
     ]
 }
 

@@ -1,6 +1,7 @@
 //! `-m` and `-I`, and the memory that a configuration needs.
 
 use ringcache_engine::limits::ITEM_BYTES_MAX;
+use ringcache_monitor::key_text::unescape;
 use ringcache_worker::limits::UDP_UNSENT_BYTES_MAX;
 
 use super::amounts::{Unit, without_remark};
@@ -40,11 +41,20 @@ pub(super) fn largest_within(
         )
     })?;
     // Room for stalled clients may lower `-m` to 80 % of a large limit, and to half of a small one.
-let least = (limit - (limit / 5).max((limit / 2).min(204 << 20))).div_ceil(1 << 20);
-while high - low > 1 {
+    let least = (limit - (limit / 5).max((limit / 2).min(204 << 20))).div_ceil(1 << 20);
+    while high - low > 1 {
         let middle = low.midpoint(high);
-        match read(middle << 20).map(|config| (config.needed_bytes(), config.budget().stalled_bytes())) { Ok((bytes, _)) if bytes > limit => (high, needed) = (middle, bytes),
-Ok((bytes, stalled)) if bytes + stalled > limit && middle > least && read((middle - 1) << 20).is_ok() => high = middle,
+        match read(middle << 20)
+            .map(|config| (config.needed_bytes(), config.budget().stalled_bytes()))
+        {
+            Ok((bytes, _)) if bytes > limit => (high, needed) = (middle, bytes),
+            Ok((bytes, stalled))
+                if bytes + stalled > limit
+                    && middle > least
+                    && read((middle - 1) << 20).is_ok() =>
+            {
+                high = middle
+            }
             _ => low = middle,
         }
     }
@@ -68,6 +78,7 @@ impl Config {
             connections: self.clients.connections_max,
             item_bytes: self.sessions.item_bytes_max.into(),
             has_tls: self.tls.enabled,
+            compresses: self.memory.compression.is_some(),
             replicates: self.replication.is_enabled() && self.proxy.is_none(),
             forwards: self.forwards(),
             copy_bytes: self.cluster.is_some().then_some(self.copy_bytes),
@@ -84,6 +95,7 @@ impl Config {
 
     pub(super) fn read_memory(&mut self, flags: &Flags, bytes: u64) -> Result<(), ConfigError> {
         self.memory.bytes = bytes;
+        self.memory.compression = compression(flags)?;
         if let Some(text) = flags.text("max-item-size") {
             self.sessions.item_bytes_max = item_bytes(text)?;
         }
@@ -102,6 +114,31 @@ impl Config {
         }
         Ok(())
     }
+}
+
+/// Parses `--compress` and `--compress-except`.
+fn compression(flags: &Flags) -> Result<Option<Vec<Vec<u8>>>, ConfigError> {
+    let prefixes: Vec<Vec<u8>> = flags.texts("compress-except").map(unescape).collect();
+    let problem = match flags.given("compress") {
+        false if prefixes.is_empty() => return Ok(None),
+        false => "--compress-except needs --compress",
+        true if flags.given("disable-evictions") => {
+            "-M cannot be used with --compress: a node evicts if writes are faster than packing"
+        }
+        true if flags.has("proxy") => {
+            "--compress cannot be combined with --proxy: a proxy has no records"
+        }
+        true if prefixes.iter().any(Vec::is_empty) => {
+            "--compress-except needs the start of a key, as in session:"
+        }
+        // Taken literally, a list or a pattern would protect nothing.
+        true if flags.texts("compress-except").any(|it| it.contains([',', '*', ' '])) => {
+            "--compress-except takes one prefix, no list or pattern: repeat the flag, and write \
+             \\x2c or \\x2a for a comma or a star in a key"
+        }
+        true => return Ok(Some(prefixes)),
+    };
+    Err(usage(problem))
 }
 
 /// Parses `-I`.

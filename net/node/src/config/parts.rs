@@ -52,6 +52,8 @@ pub struct MemoryOptions {
     pub bytes: u64,
     /// False with `-M`.
     pub evictions: bool,
+    /// With `--compress`: the prefixes of `--compress-except`.
+    pub compression: Option<Vec<Vec<u8>>>,
     /// `-e`: the file that holds the records' memory, so that the next process can reuse it.
     pub file: Option<PathBuf>,
     /// `--downtime-max`: for how long saved records stay valid while the machine runs.
@@ -71,6 +73,7 @@ impl Default for MemoryOptions {
         Self {
             bytes: 64 << 20,
             evictions: true,
+            compression: None,
             file: None,
             downtime_max: Duration::from_secs(3600),
             huge_pages: false,

@@ -4,12 +4,15 @@ use clap::Args;
 use ringcache_monitor::admin::AdminRequest;
 use ringcache_monitor::key_text::{printable, readable, unescape};
 use ringcache_monitor::memory::{
-    FlashUsage, MemoryQuery, MemoryReport, MemoryScope, RecordGroup, SizingReport,
+    CompressionEstimate, FlashUsage, MemoryQuery, MemoryReport, MemoryScope, RecordGroup,
+    SizingReport,
 };
 use ringcache_monitor::units::{bytes, count, percent};
 
 /// A smaller gain of the hit ratio is within the error of its estimate.
 const GAIN_MIN: f64 = 0.01;
+/// A smaller gain of compression is not worth its CPU time.
+const COMPRESSION_GAIN_MIN: f64 = 1.1;
 /// With fewer simulated keys, the estimates can be off by more than a few percentage points.
 const RELIABLE_KEYS: u64 = 500;
 
@@ -70,17 +73,24 @@ pub fn describe(report: &MemoryReport) -> String {
             "Whether more memory would help is unknown: there are too few recent reads.\n".into()
         }
     };
+    text += &compression(report);
     if report.total.records > 0 {
+        let has_ratios = report.total.saved_bytes > 0;
         let name = |group: &RecordGroup| match group.name.as_str() {
             "" => "(no delimiter)".to_owned(),
             name => readable(name),
         };
         let named = report.prefixes.iter().map(|group| (name(group), group));
-        text += &table("PREFIX", named.chain([("(all others)".into(), &report.other_prefixes)]));
+        text += &table(
+            "PREFIX",
+            has_ratios,
+            named.chain([("(all others)".into(), &report.other_prefixes)]),
+        );
         for (title, groups) in
             [("VALUE SIZE", &report.value_sizes), ("TIME LEFT TO LIVE", &report.times_to_live)]
         {
-            text += &table(title, groups.iter().map(|group| (group.name.clone(), group)));
+            text +=
+                &table(title, has_ratios, groups.iter().map(|group| (group.name.clone(), group)));
         }
     }
     text.extend(report.sizing.as_ref().map(hit_ratios));
@@ -115,6 +125,31 @@ fn summary(MemoryReport { total, nodes, limit_bytes, flash, .. }: &MemoryReport)
     )
 }
 
+fn compression(report: &MemoryReport) -> String {
+    let (total, mut text) = (&report.total, String::new());
+    if total.saved_bytes > 0 {
+        let (plain, ratio) = (bytes(total.plain_bytes() as f64), total.ratio());
+        text += &format!("Uncompressed, they would take {plain}: {ratio:.1} times as much.\n");
+        text.extend(
+            report.compression_cpu_seconds.map(|it| {
+                format!("Compressing has taken {it:.1} s of CPU time since the start.\n")
+            }),
+        );
+    } else if report.compression_cpu_seconds.is_some() {
+        text += "Nothing is compressed: the cache is not full, or its values do not shrink.\n";
+    }
+    let Some(CompressionEstimate { nodes, gain, hit_ratio }) = report.compression else {
+        return text;
+    };
+    if gain < COMPRESSION_GAIN_MIN {
+        return text + "--compress would hardly shrink these values.\n";
+    }
+    let place = if nodes < report.nodes { "the nodes without it" } else { "the same memory" };
+    text += &format!("With --compress, {place} would hold about {gain:.1} times as many records");
+    text.extend(hit_ratio.map(|it| format!(",\nfor a hit ratio of about {}", percent(it))));
+    text + ".\n"
+}
+
 fn never_read(group: &RecordGroup) -> String {
     percent(group.never_read_bytes as f64 / group.bytes.max(1) as f64)
 }
@@ -138,13 +173,19 @@ fn advice(sizing: &SizingReport) -> String {
 }
 
 /// The name comes last, because its width is unknown.
-fn table<'r>(title: &str, groups: impl Iterator<Item = (String, &'r RecordGroup)>) -> String {
+fn table<'r>(
+    title: &str,
+    has_ratios: bool,
+    groups: impl Iterator<Item = (String, &'r RecordGroup)>,
+) -> String {
     let rows = groups.filter(|(_, group)| group.records > 0).map(|(name, group)| {
         let (records, size) = (count(group.records as f64), bytes(group.bytes as f64));
         let (share, unread) = (percent(group.share), never_read(group));
-        format!("{records:>8}  {size:>9}  {share:>7}  {unread:>10}  {name}\n")
+        let ratio = if has_ratios { format!("{:>5.1}  ", group.ratio()) } else { String::new() };
+        format!("{records:>8}  {size:>9}  {share:>7}  {unread:>10}  {ratio}{name}\n")
     });
-    format!("\n RECORDS      BYTES    SHARE  NEVER READ  {title}\n{}", rows.collect::<String>())
+    let (ratio, rows) = (if has_ratios { "RATIO  " } else { "" }, rows.collect::<String>());
+    format!("\n RECORDS      BYTES    SHARE  NEVER READ  {ratio}{title}\n{rows}")
 }
 
 fn hit_ratios(sizing: &SizingReport) -> String {

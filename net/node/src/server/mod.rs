@@ -198,8 +198,8 @@ fn prepare_records<'a>(
     let (options, seed) = (config.engine_options(), config.replication.hash_seed);
     let backups = VerifiedBackups::check(&config.restore)?;
     let flash = FlashFiles::lock(config)?;
-    let downtime_max = config.memory.downtime_max;
-    let sources = RecordSources { options, seed, backups, clock, flash, trace, downtime_max };
+    let memory = config.memory.clone();
+    let sources = RecordSources { options, seed, backups, clock, flash, trace, memory };
     let cluster_seed = seed.filter(|_| config.cluster.is_some());
     let records = match &config.memory.file {
         Some(path) => {

@@ -10,6 +10,7 @@ use ringcache_cluster::Claim;
 use ringcache_engine::{Engine, EngineOptions, HashSeed, Shard};
 use ringcache_monitor::admin::SaveOutcome;
 use ringcache_protocol::tuning::Tuning;
+use ringcache_uring::sys;
 use ringcache_worker::clock::Clock;
 use ringcache_worker::shared::WorkerShared;
 
@@ -24,11 +25,15 @@ use super::{ServeError, hash_seed};
 use crate::backup::restore::maintain_alone;
 use crate::cluster::{Cluster, ClusterError};
 use crate::config;
+use crate::threads;
 
 /// How often a node that waits for its cluster checks whether it has found one.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Rounds of maintenance without progress after which a start leaves the rest to the workers.
 const IDLE_ROUNDS_MAX: u32 = 10_000;
+
+/// Workers come first, but packing waits for a training, so it must not starve.
+const TRAINER_NICE: i32 = 5;
 
 /// Where the records are stored.
 pub(super) enum Records {
@@ -47,8 +52,7 @@ pub(super) struct RecordSources<'a> {
     pub clock: &'a Clock,
     pub flash: Option<FlashFiles>,
     pub trace: AddressTrace,
-    /// `--downtime-max`.
-    pub downtime_max: Duration,
+    pub memory: config::MemoryOptions,
 }
 
 impl Records {
@@ -56,6 +60,11 @@ impl Records {
     pub fn anonymous(sources: &RecordSources<'_>) -> Result<Self, ServeError> {
         hash_seed::set(sources.seed.or_else(|| sources.flash.as_ref()?.seed()));
         let (engine, mut shards) = Engine::open(&sources.options, sources.options.shards)?;
+        sources
+            .memory
+            .compression
+            .iter()
+            .for_each(|except| engine.add_compression(&mut shards, except));
         if sources.flash.is_none() {
             sources.backups.install(&engine, &mut shards, (sources.clock, &[]))?;
         }
@@ -105,7 +114,7 @@ impl Records {
         let mut facts = RestartFacts {
             flash: flash.map(|flash| flash.found.clone()).unwrap_or_default(),
             outdated: sources.trace.outdated(),
-            expired: sources.trace.expired(sources.downtime_max),
+            expired: sources.trace.expired(sources.memory.downtime_max),
             replicates: flash.is_some_and(FlashFiles::replicates),
             ..RestartFacts::default()
         };
@@ -136,7 +145,7 @@ impl Records {
         let (facts, former_flash) = self.facts(sources);
         let facts = RestartFacts { has_replicas, ..facts };
         let plan = facts.plan();
-        let RecordSources { options, seed, backups, clock, flash, trace, .. } = sources;
+        let RecordSources { options, seed, backups, clock, flash, trace, memory } = sources;
         former_flash.into_iter().for_each(|former| former.outdate(facts.memory.stop.as_ref()));
         flash.iter_mut().zip(plan.discards_flash).for_each(|(flash, why)| flash.discard(why));
         let mut state = match self {
@@ -150,7 +159,13 @@ impl Records {
             },
             Records::File(mut file) => {
                 file.discards = plan.discards_memory;
-                file.open(options, (*seed, flash.as_ref().map(FlashFiles::seed)), clock)?
+                let mut state =
+                    file.open(options, (*seed, flash.as_ref().map(FlashFiles::seed)), clock)?;
+                memory
+                    .compression
+                    .iter()
+                    .for_each(|except| state.engine.add_compression(&mut state.shards, except));
+                state
             }
         };
         let (is_loaded, mut is_flash_loaded) = (state.loaded.is_some(), false);
@@ -174,12 +189,29 @@ impl Records {
             let files: &[File] = flash.as_ref().map_or(&[], |it| &it.files);
             backups.install(&state.engine, &mut state.shards, (clock, files))?;
         }
+        if memory.compression.is_some() {
+            start_trainer(&state.engine)?;
+        }
         // The files of a stop are consumed only if this start has all of them.
         let has_all = is_loaded && (is_flash_loaded || !facts.had_flash);
         let consumed = facts.memory.stop.filter(|_| has_all);
         trace.note_start(consumed.map(|stop| stop.at));
         Ok(state)
     }
+}
+
+fn start_trainer(engine: &Engine) -> Result<(), ServeError> {
+    let trainer = engine.trainer();
+    let train = move || {
+        sys::set_nice(TRAINER_NICE);
+        loop {
+            trainer.await_sample();
+            trainer.train();
+        }
+    };
+    threads::spawn("trainer", train)
+        .map(drop)
+        .map_err(|source| ServeError::System { what: "cannot start a thread", source })
 }
 
 /// Moves the loaded records that exceed `-m` to flash, at the speed of the disk. Workers would

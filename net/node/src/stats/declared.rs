@@ -2,7 +2,9 @@
 //! `net/worker/src/counters.rs`.
 
 use ringcache_engine::FlashStats;
-use ringcache_monitor::statistic::StatScope::{self, Certificate, Cluster, Flash, Node, Warming};
+use ringcache_monitor::statistic::StatScope::{
+    self, Certificate, Cluster, Compression, Flash, Node, Warming,
+};
 use ringcache_monitor::statistic::StatUnit::{Bytes, Number, Seconds, Total, TotalBytes};
 use ringcache_monitor::statistic::Statistic;
 use ringcache_uring::queued_stderr;
@@ -89,6 +91,30 @@ statistics! {
         |node| node.certificate.map_or(0, |it| it.lifetime_seconds())
         => "ringcache_certificate_lifetime_seconds";
 
+    /// Records in memory that are compressed.
+    compressed_records: Number, Compression, |it| it.compression.records
+        => "ringcache_compressed_records";
+    /// The memory that they would take more without compression.
+    compression_saved_bytes: Bytes, Compression, |it| it.compression.saved_bytes
+        => "ringcache_compression_saved_bytes";
+    /// The plain size of all records in memory, in percent of what they take.
+    compression_ratio_percent: Number, Compression, |it| (100.0 * it.compression.ratio()) as u64;
+    /// Values that were passed to zstd, including those that gained too little.
+    compression_input_bytes: TotalBytes, Compression, |it| it.compression.input_bytes
+        => "ringcache_compression_input_bytes_total";
+    /// CPU time that workers have spent on compressing, in microseconds.
+    compression_cpu_us: Total, Compression, |it| it.counters.packing_micros;
+    /// The same in seconds.
+    compression_cpu_seconds: Total, Compression, |it| it.counters.packing_micros / 1_000_000
+        => "ringcache_compression_cpu_seconds_total";
+    /// Reads that had to decompress their value.
+    compressed_reads: Total, Compression, |it| it.compression.reads
+        => "ringcache_compressed_reads_total";
+    /// Dictionaries in use.
+    dictionaries: Number, Compression, |it| it.compression.dictionaries => "ringcache_dictionaries";
+    /// Their memory, which is part of -m.
+    dictionary_bytes: Bytes, Compression, |it| it.compression.dictionary_bytes;
+
     /// Memory of the flash index, which is part of -m.
     flash_index_bytes: Bytes, Flash, |it| flash(it).index_bytes => "ringcache_flash_index_bytes";
     /// How often eviction had to wait for the disk.
@@ -135,6 +161,7 @@ fn has(snapshot: &Snapshot, scope: StatScope) -> bool {
         Node => true,
         Cluster => snapshot.config.forwards(),
         Warming => snapshot.warm_open.is_some(),
+        Compression => snapshot.compression.is_on || snapshot.compression.records > 0,
         Flash => snapshot.flash.is_some(),
         Certificate => snapshot.certificate.is_some(),
     }
@@ -174,6 +201,7 @@ mod tests {
             table(Node, "on every node"),
             table(Cluster, "in a cluster"),
             table(Warming, "with `--warm-from` or `--cluster`"),
+            table(Compression, "with `--compress`"),
             table(Flash, "with flash"),
             table(Certificate, "with certificates"),
         ];

@@ -60,6 +60,7 @@ fn snapshot(config: &Config) -> Snapshot<'_> {
         counters: CounterSums::default(),
         records: ShardStats::default(),
         flash: None,
+        compression: Default::default(),
         locks: LockUsage::default(),
         memory_limit: config.memory.bytes,
         verbosity: 0,

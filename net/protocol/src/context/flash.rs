@@ -68,6 +68,18 @@ impl<'r> CommandContext<'_, '_, 'r> {
         self.read_context.read(hash, key, plain).map_err(start).ok()
     }
 
+    /// Waits for a later turn if this one may unpack no more. A command that reads after its write
+    /// must ask before it writes.
+    #[inline]
+    pub fn await_turn(&mut self) -> bool {
+        let (reader, waiter) = (self.session.reader, self.session.session_id.0);
+        let waits = reader.has_unpacked_enough();
+        if waits {
+            self.pending_replies.await_flash(FlashWait::Write, || reader.await_turn(waiter));
+        }
+        waits
+    }
+
     /// Waits until this worker's shard has loaded a record or written a buffer. Returns false if a
     /// write that has to try again does not depend on that.
     #[cold]

@@ -69,7 +69,11 @@ impl<'a> SessionContext<'a> {
     /// `None` unless it is a plain one in memory, and its value can be sent now.
     #[inline]
     pub fn plain_record(&self, hash: KeyHash, key: &[u8]) -> Option<(RecordRef<'a>, u32)> {
-        let Lookup::Hit(record) = self.reader.get(hash, key, self.now) else { return None };
+        let found = match self.reader.has_unpacked_enough() {
+            true => self.reader.get_plain(hash, key, self.now),
+            false => self.reader.get(hash, key, self.now),
+        };
+        let Lookup::Hit(record) = found else { return None };
         let Token { stale, taken } = record.token();
         let must_wait =
             record.value().len() >= PINNED_VALUE_BYTES_MIN && record.is_pin_limit_reached();

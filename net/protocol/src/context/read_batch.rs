@@ -91,7 +91,7 @@ pub enum ReplyDelay<'i> {
     PinLimit(BatchedRead<'i>),
     /// The key is missing here, but the upstream may have it.
     NeedsFetch(BatchedRead<'i>),
-    /// The record has to be read from flash.
+    /// The record has to be read from flash, or unpacked in a later turn.
     NeedsFlash(BatchedRead<'i>, UnreadRecord),
 }
 
@@ -211,10 +211,10 @@ fn answer<'i, 'r>(
         return Err(ReplyDelay::OutputFull(*read));
     }
     let found = read_context.reader.compare(*candidate, read.hash, read.key, read_context.now);
-    if matches!(found, Lookup::Miss(_))
-        && (read_context.reader.has_flash() || read_context.fetchable.is_some())
+    if let Lookup::Miss(miss) = found
+        && (read_context.reader.needs_second_look() || read_context.fetchable.is_some())
     {
-        return answer_miss(read, found, read_context, output);
+        return answer_miss(read, Lookup::Miss(miss), read_context, output);
     }
     if let Lookup::Hit(record) = &found
         && record.value().len() >= PINNED_VALUE_BYTES_MIN
@@ -228,7 +228,7 @@ fn answer<'i, 'r>(
     Ok(())
 }
 
-/// Answers a read whose key may be on flash or at the upstream.
+/// Answers a read whose key may be packed, on flash or at the upstream.
 #[inline(never)]
 fn answer_miss<'i, 'r>(
     read: &BatchedRead<'i>,
@@ -236,11 +236,15 @@ fn answer_miss<'i, 'r>(
     read_context: &ReadContext<'r>,
     output: &mut SendBuffer,
 ) -> Result<(), ReplyDelay<'i>> {
-    if read_context.reader.has_flash() {
+    if read_context.reader.needs_second_look() {
         let plain = if let ReadReply::Meta(plain) = &read.reply { Some(plain) } else { None };
-        let on_flash = read_context.read_flash(read.hash, read.key, plain);
         let may_wait = read_context.may_wait && read.reply.has_value();
-        found = match on_flash {
+        if may_wait
+            && read_context.reader.lacks_room_to_unpack(read.hash, read.key, read_context.now)
+        {
+            return Err(ReplyDelay::PinLimit(*read));
+        }
+        found = match read_context.read_flash(read.hash, read.key, plain) {
             Err(unread) if may_wait && read_context.reader.is_pin_limit_near(unread) => {
                 return Err(ReplyDelay::PinLimit(*read));
             }

@@ -27,11 +27,14 @@ impl<'r> CommandContext<'_, '_, 'r> {
             return false;
         }
         let reader = read_context.reader;
-        self.waits_for_sends = match reader.get(hash, key, read_context.now) {
+        self.waits_for_sends = match reader.get_plain(hash, key, read_context.now) {
             Lookup::Hit(record) => {
                 record.value().len() >= PINNED_VALUE_BYTES_MIN && record.is_pin_limit_reached()
             }
-            Lookup::Miss(_) => reader.on_flash(hash).is_some_and(|it| reader.is_pin_limit_near(it)),
+            Lookup::Miss(_) => {
+                reader.on_flash(hash).is_some_and(|it| reader.is_pin_limit_near(it))
+                    || reader.lacks_room_to_unpack(hash, key, read_context.now)
+            }
         };
         self.waits_for_sends
     }
@@ -48,7 +51,7 @@ impl<'r> CommandContext<'_, '_, 'r> {
         let hash = KeyHash::of(key);
         let write = Write { hash, key, op: Op::Touch { expiry, fetches: false } };
         let read_context = self.read_context();
-        if self.has_to_wait(hash, key) {
+        if self.has_to_wait(hash, key) || self.await_turn() {
             return TouchProgress::Wait;
         }
         // The touch of a lock may be refused, and must not take effect in another way.
@@ -66,7 +69,11 @@ impl<'r> CommandContext<'_, '_, 'r> {
                 WriteProgress::Done(outcome) => {
                     // The touch has left the record in the memory of this worker's shard.
                     let found = read_after_touch(key, &outcome, read_context);
-                    TouchProgress::Found(found.unwrap_or(Lookup::Miss(Miss::Absent)))
+                    TouchProgress::Found(
+                        found.unwrap_or_else(|_| {
+                            read_context.reader.get(hash, key, read_context.now)
+                        }),
+                    )
                 }
             };
         }

@@ -47,8 +47,8 @@ impl<'r> ReadContext<'r> {
         key: &[u8],
         plain: Option<&PlainGet<'_>>,
     ) -> Result<Lookup<'r>, UnreadRecord> {
-        match self.reader.get(hash, key, self.now) {
-            Lookup::Miss(Miss::Absent) if self.reader.has_flash() => {
+        match self.reader.get_plain(hash, key, self.now) {
+            Lookup::Miss(Miss::Absent) if self.reader.needs_second_look() => {
                 self.read_flash(hash, key, plain)
             }
             found => Ok(found),

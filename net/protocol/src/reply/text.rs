@@ -21,12 +21,12 @@ pub fn encode_reply(
     output: &mut SendBuffer,
 ) {
     read_context.counters.cmd_get.add(1);
-    match found {
+    match &found {
         Lookup::Hit(record) => {
             read_context.counters.get_hits.add(1);
-            push_record(&record, cas, read_context, output);
+            push_record(record, cas, read_context, output);
         }
-        Lookup::Miss(miss) => read_context.counters.count_miss(miss),
+        Lookup::Miss(miss) => read_context.counters.count_miss(*miss),
     }
 }
 

@@ -58,7 +58,8 @@ impl Sizing {
         let flushed = engine.flushed();
         let (before, flushed_before) =
             replay.updated.replace((now, flushed)).unwrap_or((now, flushed));
-        replay.model.begin_period(engine.usable_memory(), before);
+        let plain_bytes = engine.usable_memory() as f64 * engine.compression_stats().ratio();
+        replay.model.begin_period(plain_bytes as u64, before);
         let mut received = 0;
         for access in replay.accesses.try_iter().take(QUEUE_ACCESSES) {
             replay.model.replay(access, now);

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use ringcache_engine::{Now, Shard};
+use ringcache_engine::{Now, Shard, ShardId};
 use ringcache_uring::driver::{Driver, Wait};
 use ringcache_uring::loan::Lender;
 use ringcache_uring::sys;
@@ -109,10 +109,15 @@ impl Sleeper {
     }
 
     /// Sends the messages of this turn, and wakes their receivers. While memory is short, it wakes
-    /// all other workers, because one of their shards may have to evict.
+    /// all other workers, because one of their shards may have to evict. Only its owner packs a
+    /// shard.
     pub fn send_messages(&self, local: &mut Local, driver: &mut Driver) {
         if local.shard.is_memory_short() {
             local.other_workers().for_each(|worker| self.wake(worker, driver));
+        } else if local.shard.may_have_packed() {
+            let packing =
+                local.other_workers().filter(|worker| local.shard.is_packing_due(ShardId(*worker)));
+            packing.for_each(|worker| self.wake(worker, driver));
         }
         while let Some(worker) = local.outbox.borrowed.next_to_replicate() {
             if local.shared.replication.is_some() {

@@ -25,7 +25,11 @@ pod is a proxy. With allocatedMemory auto, it is the least with which the pod st
     {{- $reads := div (div $memory $own.threads) 8 | min (mul 16 $mib) -}}
     {{- $worker = add $worker (max (mul 4 $mib) $item) (mul 3 $reads) -}}
   {{- end -}}
-  {{- if or $isCluster $v.flash.enabled -}}
+  {{- if ($v.compression).enabled -}}
+    {{- $worker = add $worker (mul 3 $mib) -}}
+    {{- $node = add $node (mul 4 $mib) -}}
+  {{- end -}}
+  {{- if or $isCluster $v.flash.enabled ($v.compression).enabled -}}
     {{- $node = add $node (div $memory 32 | max (mul 16 $mib) | min (div $memory 4)) -}}
   {{- end -}}
 {{- end -}}

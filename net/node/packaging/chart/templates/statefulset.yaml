@@ -94,6 +94,12 @@ spec:
             {{- if $v.flash.enabled }}
             - --extended=ext_path=/var/lib/ringcache/flash:{{ include "ringcache.mebibytes" $v.flash.size }}m
             {{- end }}
+            {{- if ($v.compression).enabled }}
+            - --compress
+            {{- range $v.compression.except }}
+            - {{ print "--compress-except=" . | replace "$" "$$" | quote }}
+            {{- end }}
+            {{- end }}
             {{- range $v.extraArgs }}
             - {{ kindIs "string" . | ternary . (int64 .) | quote }}
             {{- end }}

@@ -6,8 +6,12 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use ringcache_engine::{Engine, HashRange, LargeRecordCursor, Now, RecordRef, SlotCursor};
-use ringcache_monitor::memory::{Census, FlashUsage, MemoryQuery, MemoryReport, SampledRecord};
+use ringcache_engine::{
+    CompressionTrial, Engine, HashRange, LargeRecordCursor, Now, RecordRef, SlotCursor,
+};
+use ringcache_monitor::memory::{
+    Census, CompressionEstimate, FlashUsage, MemoryQuery, MemoryReport, SampledRecord,
+};
 use ringcache_worker::routes::Routes;
 use ringcache_worker::tasks::{ShardContext, Stopped, TaskSender};
 
@@ -34,9 +38,15 @@ pub(super) fn sample(
     routes: Option<Arc<Routes>>,
 ) -> Result<MemoryReport, Stopped> {
     let began = Instant::now();
+    // The page renews its report all the time, and a trial takes a training.
+    let tries = !engine.compression_stats().is_on && !query.is_for_page;
     let new_tally = || {
         let census = Census::new(query.delimiter.unwrap_or_default(), query.depth);
-        Box::new(Tally { census, routes: routes.clone() })
+        Box::new(Tally {
+            census,
+            routes: routes.clone(),
+            trial: tries.then(CompressionTrial::default),
+        })
     };
     let (mut large, mut small) = (new_tally(), new_tally());
     for worker in 0..tasks.workers() {
@@ -66,7 +76,18 @@ pub(super) fn sample(
         }
     }
     let mut report = small.census.into_report(fraction);
-    report.add(large.census.into_report(1.0));
+    let of_large = large.census.into_report(1.0);
+    let trials = small.trial.as_ref().zip(large.trial.as_ref());
+    let gain = trials.map(|(small, large)| {
+        CompressionTrial::gain(&[
+            (small, report.total.plain_bytes()),
+            (large, of_large.total.plain_bytes()),
+        ])
+    });
+    report.add(of_large);
+    report.compression = gain
+        .filter(|_| report.total.records > 0)
+        .map(|gain| CompressionEstimate { nodes: 1, gain, hit_ratio: None });
     if let Some(flash) = flash {
         report.add(sample_flash(new_tally(), tasks, flash)?);
     }
@@ -98,6 +119,7 @@ fn sample_flash(
 /// A census that travels between this thread and the workers.
 struct Tally {
     census: Census,
+    trial: Option<CompressionTrial>,
     routes: Option<Arc<Routes>>,
 }
 
@@ -155,10 +177,12 @@ impl Tally {
         let sampled = SampledRecord {
             key: record.key(),
             value_bytes: record.value().len(),
-            bytes: record.footprint(),
+            bytes: record.footprint() - record.saved_bytes(),
+            saved_bytes: record.saved_bytes(),
             ttl_seconds: record.expiry().left(now),
             is_read: record.fetched(),
         };
         self.census.add(sampled, weight);
+        self.trial.iter_mut().for_each(|trial| trial.add(record.key(), record.value(), weight));
     }
 }

@@ -70,7 +70,8 @@ fn describe(
     let flushed = shards.iter().map(|(flushed, _)| flushed.0).max().unwrap_or_default();
     let share = |all: u64| all * u64::from(slots.count) / u64::from(owned.max(1));
     let keys = share(shards.iter().map(|(_, keys)| keys).sum());
-    Ok(MoveReply::Serving { flushed, bytes: share(context.host.record_bytes()), keys })
+    let plain_bytes = context.host.record_bytes() as f64 * context.host.compression().ratio();
+    Ok(MoveReply::Serving { flushed, bytes: share(plain_bytes as u64), keys })
 }
 
 /// Waits until all writes that were accepted before the fence have been executed.

@@ -93,6 +93,10 @@ impl MoveHost for ThreadContext {
         (engine.flash_stats().unwrap_or_default().capacity_bytes, engine.short_record_bytes())
     }
 
+    fn compression(&self) -> ringcache_engine::CompressionStats {
+        self.shared.engine.compression_stats()
+    }
+
     fn slot_volumes(&self) -> Vec<Volume> {
         self.shared.traffic.slots.totals().collect()
     }

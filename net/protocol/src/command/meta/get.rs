@@ -106,7 +106,7 @@ fn get_with_write(
 ) -> Flow {
     let hash = KeyHash::of(key.bytes);
     let read_context = context.read_context();
-    if flags.has(b'v') && context.has_to_wait(hash, key.bytes) {
+    if flags.has(b'v') && context.has_to_wait(hash, key.bytes) || context.await_turn() {
         return Flow::Wait;
     }
     let touch = flags.touch.map(|exptime| expiry(exptime, read_context.now));
@@ -163,8 +163,8 @@ fn get_with_write(
     let template = ReplyTemplate { verb: Verb::MetaGet, silent: false };
     context.execute(&write, template, command.args, command.line_bytes, |outcome, output| {
         // The write has left the record in the memory of this worker's shard.
-        let found = read_after_write(key, flags, outcome, read_context);
-        let found = found.unwrap_or(Lookup::Miss(Miss::Absent));
+        let found = read_after_write(key, flags, outcome, read_context)
+            .unwrap_or_else(|_| read_context.reader.get(hash, key.bytes, read_context.now));
         encode_after_write(key, flags, (outcome, found), read_context, output)
     })
 }

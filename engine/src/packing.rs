@@ -1,0 +1,71 @@
+//! Compresses values with zstd, and keeps the node's dictionaries
+//! (docs/decisions/0074-compression.md). `shard/packer.rs` chooses the records.
+//!
+//! - `codec`: packs one value.
+//! - `sample`: the values from which a dictionary is trained.
+//! - `renewal`: decides when the node needs a new dictionary.
+//! - `dictionaries`: what shards, readers and the trainer share.
+//! - `unpacker`: the only way to the value of a packed record.
+//! - `trial`: what a node without compression would gain.
+
+mod codec;
+mod dictionaries;
+mod renewal;
+mod sample;
+mod trial;
+mod unpacker;
+
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use crate::hash::KeyHash;
+use crate::stats::Counter;
+pub(crate) use codec::{Compressor, Dictionary, Encoder, PackStep, is_promising};
+pub(crate) use dictionaries::Dictionaries;
+pub use dictionaries::DictionaryTrainer;
+pub use trial::CompressionTrial;
+pub(crate) use unpacker::Unpacker;
+
+/// Keys that wait to be unpacked by one shard.
+const WANTED_MAX: usize = 256;
+
+/// What other threads know about the packed records of a shard. The flags are only hints.
+#[derive(Default)]
+pub(crate) struct PackingStatus {
+    /// The shard has records to pack or to unpack.
+    pub(crate) is_due: AtomicBool,
+    /// It can still free a good amount of memory by packing.
+    pub(crate) is_behind: AtomicBool,
+    pub(crate) records: Counter,
+    /// The bytes that they would take more if they were plain.
+    pub(crate) saved_bytes: Counter,
+    /// The bytes of all values that were ever passed to zstd.
+    pub(crate) input_bytes: Counter,
+    wanted: Mutex<Vec<KeyHash>>,
+    wanted_count: AtomicU64,
+}
+
+impl PackingStatus {
+    /// Asks the owner to unpack a record that is hot, seems corrupted, or has a retired dictionary.
+    /// Never waits, and returns false if the request is dropped.
+    pub(crate) fn want_plain(&self, hash: KeyHash) -> bool {
+        let Some(mut wanted) = self.wanted.try_lock().ok().filter(|it| it.len() < WANTED_MAX)
+        else {
+            return false;
+        };
+        wanted.push(hash);
+        self.wanted_count.store(wanted.len() as u64, Ordering::Relaxed);
+        self.is_due.store(true, Ordering::Relaxed);
+        true
+    }
+
+    pub(crate) fn has_wanted(&self) -> bool {
+        self.wanted_count.load(Ordering::Relaxed) > 0
+    }
+
+    pub(crate) fn next_wanted(&self) -> Option<KeyHash> {
+        let mut wanted = self.wanted.try_lock().ok()?;
+        self.wanted_count.store(wanted.len().saturating_sub(1) as u64, Ordering::Relaxed);
+        wanted.pop()
+    }
+}

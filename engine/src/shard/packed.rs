@@ -1,0 +1,96 @@
+//! Counts the packed records of a shard, and holds their dictionaries for as long as a live record,
+//! a segment on flash, a follower of the log or a reader may need them.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use super::shard_log::ShardLog;
+use crate::limits::DICTIONARIES_MAX;
+use crate::packing::{Dictionary, PackingStatus};
+use crate::record::{Draft, PackedHead, RecordView, Shape};
+use crate::shared::Shared;
+use crate::version::Version;
+
+#[derive(Default)]
+pub(crate) struct PackedLedger {
+    /// By the number of the dictionary; empty until one is used.
+    uses: Vec<DictionaryUse>,
+    pub(crate) has_had_records: bool,
+    /// A bit for each retired dictionary that live records have.
+    pub(super) retired: u64,
+}
+
+#[derive(Default)]
+struct DictionaryUse {
+    dictionary: Option<Arc<Dictionary>>,
+    records: u64,
+    /// Followers below this version need one of its dead records.
+    lost: Version,
+    /// The stamp of `Turns::retire` since which nothing has needed it.
+    unused_since: Option<u64>,
+}
+
+fn saved_bytes(shape: Shape, head: PackedHead) -> u64 {
+    Shape { value_len: head.plain_len, ..shape }.total().saturating_sub(shape.total()) as u64
+}
+
+impl PackedLedger {
+    fn used(&mut self, number: usize) -> &mut DictionaryUse {
+        self.uses.resize_with(DICTIONARIES_MAX, DictionaryUse::default);
+        self.uses[number].unused_since = None;
+        &mut self.uses[number]
+    }
+
+    /// Call this before a record with the dictionary is added.
+    pub(super) fn hold(&mut self, dictionary: &Arc<Dictionary>) {
+        self.used(dictionary.number).dictionary.get_or_insert_with(|| Arc::clone(dictionary));
+    }
+
+    pub(super) fn add(&mut self, status: &PackingStatus, draft: &Draft<'_>) {
+        let head = PackedHead::read(draft.value[0]);
+        self.has_had_records = true;
+        self.used(head.dictionary).records += 1;
+        status.records.add(1);
+        status.saved_bytes.add(saved_bytes(draft.shape(), head));
+    }
+
+    /// The record may be corrupted.
+    #[cold]
+    pub(super) fn remove(&mut self, status: &PackingStatus, view: RecordView<'_>) {
+        let Some(head) = view.packed_head() else { return };
+        let used = self.used(head.dictionary);
+        used.records = used.records.saturating_sub(1);
+        status.records.lower(1);
+        status.saved_bytes.lower(saved_bytes(view.shape(), head));
+    }
+
+    /// Notes a dead record that followers below `needed` lack.
+    #[cold]
+    pub(super) fn keep_for_followers(&mut self, head: PackedHead, needed: Version) {
+        let used = self.used(head.dictionary);
+        used.lost = used.lost.max(needed);
+    }
+
+    /// Releases the dictionaries that nothing needs. `on_flash` has a bit for those of flash.
+    pub(super) fn review(&mut self, shared: &Shared, log: &mut ShardLog, on_flash: u64) {
+        shared.dictionaries.make_room(|number| {
+            self.uses.get(number).filter(|_| on_flash >> number & 1 == 0).map(|it| it.records)
+        });
+        self.retired = 0;
+        for (number, used) in self.uses.iter_mut().enumerate() {
+            let Some(dictionary) = &used.dictionary else { continue };
+            self.retired |= u64::from(used.records > 0 && dictionary.is_retired()) << number;
+            let is_followed = !log.followers.have_read(used.lost)
+                && used.lost > log.forgotten.max(log.flushed(shared));
+            if used.records > 0 || on_flash >> number & 1 != 0 || is_followed {
+                used.unused_since = None;
+            } else if shared
+                .turns
+                .passed(*used.unused_since.get_or_insert_with(|| shared.turns.retire()))
+            {
+                log.forget(std::mem::take(used).lost);
+                shared.dictionaries.releases.fetch_add(1, Ordering::Relaxed);
+            }
+        }
+    }
+}
