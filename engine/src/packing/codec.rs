@@ -15,7 +15,7 @@ use crate::time::Seconds;
 /// long.
 pub(super) const LEVEL: i32 = 3;
 /// Plain bytes in one frame.
-const FRAME_BYTES: usize = 64 * 1024;
+const FRAME_BYTES: usize = 48 * 1024;
 /// A value must shrink by `1 / GAIN_SHARE`.
 const GAIN_SHARE: usize = 8;
 /// Among 64 random bytes, 57 differ on average. Base64 has 41, and text fewer.

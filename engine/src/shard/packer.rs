@@ -31,14 +31,18 @@ const MARGIN_SHARE: u64 = 24;
 /// A node that receives a packed cache must hold no less than its source, although its dictionary
 /// differs. So its plain window is shorter by this factor.
 const RECEIVER_FACTOR: u64 = 4;
-/// The work of one step in bytes that are packed, and while the packer is behind.
+/// The work of one step in bytes that are packed, and once the plain window has grown by half.
 const STEP_WORK: usize = 16 * 1024;
-const URGENT_STEP_WORK: usize = 80 * 1024;
+const URGENT_STEP_WORK: usize = 48 * 1024;
 /// The work of looking at a record, and that of moving it.
 const VISIT_WORK: usize = 16;
 const MOVE_WORK: usize = 128;
 /// After this many refused values in a row, only one in as many is tried.
 const REFUSALS_MAX: u32 = 32;
+/// After this many bytes without a gain, the packer works up to `SKIM_FACTOR` times less often, and looks
+/// only at that part of each slab.
+const FUTILE_BYTES_MAX: u64 = 1 << 20;
+const SKIM_FACTOR: u64 = 8;
 /// The most bytes per second that are searched for the records of retired dictionaries.
 const RETIRING_BYTES_MAX: u64 = 4 << 20;
 
@@ -51,6 +55,7 @@ pub(crate) struct Packer {
     window: WriteWindow,
     /// The cursor may advance up to this sequence.
     ripe_end: u64,
+    is_urgent: bool,
     /// The bytes of hot records that have entered the window again.
     rewritten: u64,
     /// The bytes of hot records that may stay plain. Each packed byte adds one.
@@ -63,6 +68,8 @@ pub(crate) struct Packer {
     /// The plain and the packed bytes since the dictionaries were last told.
     tally: (usize, usize),
     refusals: u32,
+    /// The bytes of live plain records that were passed since one was last packed.
+    futile_bytes: u64,
     reviewed: (Seconds, Version),
     /// The work that is left of this step.
     budget: usize,
@@ -99,6 +106,10 @@ impl Packer {
                 && shared.shards.iter().any(|shard| shard.packing.is_behind.load(Relaxed))
     }
 
+    fn skims(&self) -> bool {
+        self.futile_bytes > FUTILE_BYTES_MAX
+    }
+
     fn written(&self, owner: &Owner) -> u64 {
         owner.reclaimer.evictor.census.written + self.rewritten
     }
@@ -114,10 +125,22 @@ impl Packer {
             let receives = owner.log.followers.role == GroupRole::Replica
                 || census.copied_until > self.sequence;
             let plain = share / PLAIN_SHARE / if receives { RECEIVER_FACTOR } else { 1 };
+            self.is_urgent = self.sequence < self.window.end_before(plain + plain / 2);
             let is_full = free_bytes(owner, shared) < shared.pool.limit() / FREE_SHARE;
-            self.ripe_end = if is_full { self.window.end_before(plain) } else { 0 };
+            let slack = if self.skims() {
+                (SKIM_FACTOR * WriteWindow::stride(share)).min(plain / 2)
+            } else {
+                0
+            };
+            let starts = self.sequence < self.window.end_before(plain + slack);
+            self.ripe_end = match is_full {
+                true if starts => self.window.end_before(plain),
+                true => self.ripe_end,
+                false => 0,
+            };
             is_behind = is_full
-                && self.sequence < self.window.end_before(plain + WriteWindow::stride(share));
+                && self.sequence
+                    < self.window.end_before(plain + slack + WriteWindow::stride(share));
         }
         let has_ripe = self.sequence < self.ripe_end;
         let is_due = has_ripe && !shared.dictionaries.is_training()
@@ -152,7 +175,7 @@ impl Packer {
                 self.unpack(owner, shared, place, now);
             }
         }
-        self.budget = if status.is_behind.load(Relaxed) { URGENT_STEP_WORK } else { STEP_WORK };
+        self.budget = if self.is_urgent { URGENT_STEP_WORK } else { STEP_WORK };
         if self.sequence < self.ripe_end && !shared.dictionaries.is_training() {
             owner.records.vacancies.close();
             if self.unfinished.is_none() {
@@ -230,6 +253,9 @@ impl Packer {
         now: Now,
     ) -> bool {
         while self.offset < part.filled && self.budget > 0 {
+            if self.skims() && self.offset > part.filled / SKIM_FACTOR {
+                return true;
+            }
             self.spend(VISIT_WORK);
             let view =
                 RecordView::at(&shared.arena, Location::from_offset(part.start + self.offset));
@@ -237,7 +263,13 @@ impl Packer {
             let Some(shape) = view.plausible_shape(part.filled - self.offset) else { return true };
             let next = self.offset + shape.total() as u64;
             shared.arena.prefetch(part.start + next);
-            if !is_candidate(owner, shared, view, now) || self.pack(owner, shared, view, now) {
+            let is_plain = !(view.is_dead() || view.is_packed());
+            self.futile_bytes +=
+                if is_plain && self.unfinished.is_none() { next - self.offset } else { 0 };
+            if !is_plain
+                || !is_candidate(owner, shared, view, now)
+                || self.pack(owner, shared, view, now)
+            {
                 self.offset = next;
             }
         }
@@ -284,6 +316,7 @@ impl Packer {
                     (0, (self.tally.0 + value.len(), self.tally.1 + packed.len()));
                 self.hot_allowance = (self.hot_allowance + value.len() as u64)
                     .min(shared.share_bytes() / PLAIN_SHARE / 2);
+                self.futile_bytes = 0;
                 let draft = Draft { is_packed: true, value: [packed, &[]], ..view.draft() };
                 let is_replaced = replace(owner, shared, place, draft, now);
                 return self.has_moved(shared, is_replaced);
@@ -323,7 +356,7 @@ impl Packer {
 }
 
 fn is_candidate(owner: &Owner, shared: &Shared, view: RecordView<'_>, now: Now) -> bool {
-    !(view.is_dead() || view.is_packed() || view.is_lock())
+    !view.is_lock()
         && state(view, owner.log.flushed(shared), now) == RecordState::Alive
         && shared
             .plain_prefixes

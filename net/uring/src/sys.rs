@@ -35,7 +35,7 @@ pub use process::{
 };
 pub use resources::{
     Limit, Resource, allowed_processors, limit, lock_all_memory, pin_thread, raise_limit,
-    set_idle_priority, set_nice,
+    set_idle_priority, set_nice, set_nice_with_short_slices,
 };
 pub use sockets::{
     SocketEnd, acknowledge_now, bind_udp, limit_unsent, listen, listen_tcp, receive_now, send_now,

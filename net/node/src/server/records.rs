@@ -203,7 +203,7 @@ impl Records {
 fn start_trainer(engine: &Engine) -> Result<(), ServeError> {
     let trainer = engine.trainer();
     let train = move || {
-        sys::set_nice(TRAINER_NICE);
+        sys::set_nice_with_short_slices(TRAINER_NICE);
         loop {
             trainer.await_sample();
             trainer.train();

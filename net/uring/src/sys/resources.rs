@@ -23,6 +23,24 @@ pub fn set_idle_priority() {
     unsafe { libc::sched_setscheduler(0, libc::SCHED_IDLE, &raw const parameters) };
 }
 
+/// Like [`set_nice`], with the shortest time slice, so that a thread that wakes up does not wait for
+/// milliseconds. Linux before 6.12 ignores the slice.
+pub fn set_nice_with_short_slices(nice: i32) {
+    let attributes = libc::sched_attr {
+        size: size_of::<libc::sched_attr>() as u32,
+        sched_policy: libc::SCHED_BATCH as u32,
+        sched_flags: 0,
+        sched_nice: nice,
+        sched_priority: 0,
+        sched_runtime: 100_000,
+        sched_deadline: 0,
+        sched_period: 0,
+    };
+    // SAFETY: the pointer is valid for reads of the size that it names; 0 is the calling thread. A
+    // refusal changes nothing.
+    unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw const attributes, 0) };
+}
+
 /// A resource limit of this process.
 #[derive(Clone, Copy, Debug)]
 pub struct Limit {
