@@ -209,8 +209,15 @@ fn a_node_that_nobody_has_written_to_warms_again() {
     let upstream = Server::ringcached(&["-t", "1"]);
     assert_eq!(upstream.ask("set key 0 0 3\r\nold"), "STORED");
     let address = format!("127.0.0.1:{}", upstream.port());
-    let mut node =
-        start_on_fixed_port(&["-t", "1", "--warm-from", &address, "--warm-timeout-ms", "20000"]);
+    let mut node = start_on_fixed_port(&[
+        "-t",
+        "1",
+        "--warm-unsafe",
+        "--warm-from",
+        &address,
+        "--warm-timeout-ms",
+        "20000",
+    ]);
     for _ in 0..2 {
         await_stat(&node, "ringcache_warm_open", 1);
         assert_eq!(node.ask("get key"), "VALUE key 0 3");
@@ -226,8 +233,17 @@ fn a_delete_after_a_warm_restart_outlasts_the_memory_file() {
     assert_eq!(upstream.ask("set key 0 0 3\r\nold"), "STORED");
     let (address, folder) = (format!("127.0.0.1:{}", upstream.port()), Directory::create());
     let memory = folder.path().join("memory").display().to_string();
-    let mut node =
-        start_on_fixed_port(&["-t", "1", "-m", "16", "-e", &memory, "--warm-from", &address]);
+    let mut node = start_on_fixed_port(&[
+        "-t",
+        "1",
+        "-m",
+        "16",
+        "-e",
+        &memory,
+        "--warm-unsafe",
+        "--warm-from",
+        &address,
+    ]);
     node.signal("USR1");
     node.wait();
     node.restart();

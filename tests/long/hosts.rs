@@ -189,6 +189,7 @@ fn the_chart_gives_each_pod_what_its_flags_need() {
     let Some(helm) = peer_program("helm") else { return };
     for (template, values) in [
         ("statefulset", "threads=2"),
+        ("statefulset", "warmRestart.enabled=true,persistence.size=1Ti"),
         ("statefulset", "allocatedMemory=64,threads=3,maxItemMemory=5,tls.secretName=a"),
         ("statefulset", "allocatedMemory=30000,threads=8,flash.enabled=true,persistence.size=1Ti"),
         ("statefulset", "architecture=standalone,replicaCount=1,allocatedMemory=200"),

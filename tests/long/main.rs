@@ -40,6 +40,8 @@ mod page;
 mod placement;
 /// Reads that copies, replicas and proxies answer.
 mod reads;
+/// Restarts under the file systems and folders of supervisors.
+mod supervisors;
 /// Long values that a primary sends without a copy.
 mod values_in_place;
 /// The health of a cluster in `ringctl`, the probes, the metrics and the log.

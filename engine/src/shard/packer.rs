@@ -39,8 +39,8 @@ const VISIT_WORK: usize = 16;
 const MOVE_WORK: usize = 128;
 /// After this many refused values in a row, only one in as many is tried.
 const REFUSALS_MAX: u32 = 32;
-/// After this many bytes without a gain, the packer works up to `SKIM_FACTOR` times less often, and looks
-/// only at that part of each slab.
+/// After this many bytes without a gain, the packer works up to `SKIM_FACTOR` times less often, and
+/// looks only at that part of each slab.
 const FUTILE_BYTES_MAX: u64 = 1 << 20;
 const SKIM_FACTOR: u64 = 8;
 /// The most bytes per second that are searched for the records of retired dictionaries.

@@ -100,6 +100,8 @@ pub struct Config {
     pub upstream: UpstreamOptions,
     /// Whether the start has removed the servers of `--warm-from`, because old values could return.
     pub ignores_upstream: bool,
+    /// `--warm-unsafe`.
+    pub accepts_lost_note: bool,
     /// Other `-o` settings, for `stats settings`.
     pub tuning: Tuning,
     /// `-Y`: users and passwords of the text protocol.
@@ -136,6 +138,7 @@ impl Default for Config {
             copy_bytes: 0,
             upstream: UpstreamOptions::default(),
             ignores_upstream: false,
+            accepts_lost_note: false,
             tuning: Tuning::default(),
             auth_file: None,
             sasl_file: None,

@@ -188,6 +188,14 @@ impl Clock {
         Self::parse(bytes).map(|([_, unix, ..], _)| unix)
     }
 
+    /// The time since that clock was saved; `None` after a reboot.
+    pub fn uptime_since(bytes: &[u8]) -> Option<std::time::Duration> {
+        let ([.., monotonic, boot], _) = Self::parse(bytes)?;
+        (boot == boot_id()).then(|| {
+            std::time::Duration::from_millis(sys::monotonic_millis().saturating_sub(monotonic))
+        })
+    }
+
     /// The words of a saved clock, and the bytes after it.
     fn parse(bytes: &[u8]) -> Option<([u64; 4], &[u8])> {
         let (saved, rest) = bytes.split_at_checked(SAVED_BYTES)?;

@@ -389,7 +389,7 @@ fn http_flags() -> [Arg; 3] {
     ]
 }
 
-fn upstream_flags() -> [Arg; 2] {
+fn upstream_flags() -> [Arg; 3] {
     [
         long_only(
             "warm-from",
@@ -397,6 +397,10 @@ fn upstream_flags() -> [Arg; 2] {
             "HOST:PORT,... of memcached or Ringcache servers from which missing keys are fetched",
         ),
         long_only("warm-timeout-ms", "num", "how long a miss waits for them (default: 100)"),
+        Arg::new("warm-unsafe")
+            .long("warm-unsafe")
+            .help("warm even if a restart could forget that, and fetch deleted keys")
+            .action(ArgAction::SetTrue),
     ]
 }
 

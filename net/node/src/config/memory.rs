@@ -78,6 +78,7 @@ impl Config {
             connections: self.clients.connections_max,
             item_bytes: self.sessions.item_bytes_max.into(),
             has_tls: self.tls.enabled,
+            has_file: self.memory.file.is_some(),
             compresses: self.memory.compression.is_some(),
             replicates: self.replication.is_enabled() && self.proxy.is_none(),
             forwards: self.forwards(),

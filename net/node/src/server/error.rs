@@ -81,7 +81,14 @@ pub enum ServeError {
         /// The problem with the file.
         source: FlashFileError,
     },
-    /// A node of a cluster was asked to keep its records, and has failed.
+    /// `--warm-from` has no place for its note.
+    #[error(
+        "--warm-from must remember that it was used, or deleted keys return after a restart, and \
+         /var/tmp is not a durable place here: set STATE_DIRECTORY to a folder that outlasts this \
+         process (StateDirectory=, a volume), or accept the risk with --warm-unsafe"
+    )]
+    NoWarmingNote,
+    /// A node was asked to keep its records, and has failed.
     #[error("-e: the records were not saved, so the next start lacks them: {0}")]
     Save(String),
     /// A primary has stopped without saving its records or handing them over.
@@ -128,9 +135,10 @@ impl ServeError {
                 crate::config::EXIT_FAILURE
             }
             ServeError::Credentials(CredentialsError::Secret { .. }) => crate::config::EXIT_SYSTEM,
-            ServeError::Tls(_) | ServeError::Credentials(_) | ServeError::Unprotected { .. } => {
-                crate::config::EXIT_USAGE
-            }
+            ServeError::Tls(_)
+            | ServeError::Credentials(_)
+            | ServeError::Unprotected { .. }
+            | ServeError::NoWarmingNote => crate::config::EXIT_USAGE,
             _ => crate::config::EXIT_SYSTEM,
         }
     }

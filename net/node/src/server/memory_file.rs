@@ -45,6 +45,8 @@ use reserve::ReservedMetadata;
 const METADATA_SUFFIX: &str = ".meta";
 /// Rounds of maintenance after which a start leaves the remaining evictions to the workers.
 const EVICTION_ROUNDS_MAX: u32 = 1_000;
+/// A folder that its group can write, and whose files get that group.
+const GROUP_FOLDER_MODE: u32 = 0o2020;
 /// Size of the blocks that `st_blocks` counts.
 const STAT_BLOCK_BYTES: u64 = 512;
 
@@ -325,13 +327,25 @@ fn log_outcome(path: &Path, outcome: StartOutcome, evictions: u64) {
     }
 }
 
-/// Opens or creates the file such that no other user has it open.
+/// Opens or creates the file such that no other user has it open, except for a group that shares
+/// its folder.
 fn open_private(path: &Path) -> Result<File, MemoryFileError> {
     let file = files::open_private(path)?;
-    if file.metadata()?.mode() & 0o077 == 0 {
+    let (own, folder) = (file.metadata()?, fs::metadata(path.parent().unwrap_or(path))?);
+    // Kubernetes gives a volume to the pod's `fsGroup` in this way before each start.
+    let is_of_group =
+        folder.mode() & GROUP_FOLDER_MODE == GROUP_FOLDER_MODE && folder.gid() == own.gid();
+    if own.mode() & if is_of_group { 0o007 } else { 0o077 } == 0 {
         return Ok(file);
     }
+    files::lock(&file)?;
     formats::check(path, &file)?;
+    if formats::has_saved_records(path) {
+        return Err(refusal(
+            path,
+            "other users can open it: if you trust them, run `chmod 600` on it",
+        ));
+    }
     // A process that has opened the file keeps its access even if the mode changes.
     tracing::warn!(
         file = %path.display(),

@@ -91,7 +91,8 @@ use worker_threads::{RunningWorker, WorkerThread};
 pub fn serve(mut config: Config) -> Result<(), ServeError> {
     let descriptors = prepare_process(&mut config)?;
     let mut parts = NodeParts::new(&config);
-    let start_signals = || signals::start(Arc::clone(&parts.reload));
+    let supervisor = config.process.service.notify_socket.clone();
+    let start_signals = || signals::start(Arc::clone(&parts.reload), supervisor.clone());
     let early_stop = (!config.process.daemonize).then(start_signals).transpose()?;
     // Read before the privileges are dropped: the user of -u may not be allowed to read the keys.
     if config.tls.enabled {
@@ -103,7 +104,7 @@ pub fn serve(mut config: Config) -> Result<(), ServeError> {
     let http_access = HttpAccess::read(http_options, &credentials, auth, tls)?;
     let (sockets, admin_listener) = open_sockets(&config)?;
     let trace = sockets.trace(&config);
-    let warming = WarmingNote::write(&mut config, &trace);
+    let warming = WarmingNote::write(&mut config, &trace)?;
     // Request the seed before the replication port is open: two nodes that start at the same time
     // must not wait for each other.
     config.replication.hash_seed = choose_seed(&config, &credentials);
@@ -327,11 +328,11 @@ fn run(
     // In this order: a script that waits for the pid file to disappear may start the next process
     // at once, which needs the lock.
     drop(files.memory);
-    let has_flash = files.flash.map(FlashFiles::unlock).is_some();
+    files.flash.into_iter().for_each(FlashFiles::unlock);
     stop_step("removing the pid file", || drop(pid_file));
     let Some(cluster) = cluster else {
         return match outcome {
-            SaveOutcome::Failed { reason } if has_flash => Err(ServeError::Save(reason)),
+            SaveOutcome::Failed { reason } => Err(ServeError::Save(reason)),
             _ => saved_alone,
         };
     };

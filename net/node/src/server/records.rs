@@ -120,6 +120,16 @@ impl Records {
         };
         let Records::File(file) = self else { return (facts, None) };
         facts.memory = file.found.clone();
+        // The folder of the trace may be gone, but the saved clock tells the downtime too.
+        let stops = [&facts.memory.stop, &facts.flash.stop]
+            .into_iter()
+            .flatten()
+            .filter(|_| file.claim.is_none());
+        facts.expired.extend(
+            stops
+                .filter(|stop| Clock::uptime_since(&stop.clock) > Some(sources.memory.downtime_max))
+                .map(|stop| stop.at),
+        );
         let Some(companion) = &file.companion else {
             facts.had_flash = facts.flash.stop.is_some() && facts.flash.stop == facts.memory.stop;
             return (facts, None);

@@ -13,6 +13,7 @@ use ringcache_worker::shared::WorkerShared;
 
 use super::ServeError;
 use super::error::start_thread;
+use super::start_report::notify;
 use crate::cluster::Cluster;
 use crate::config::EXIT_SYSTEM;
 use crate::node::reload::Reload;
@@ -22,6 +23,8 @@ use crate::threads;
 const STOP_TIME_MAX: Duration = Duration::from_secs(25);
 /// The time that remains for a stop that has waited longer, because a replica was catching up.
 const STOP_TIME_LEFT: Duration = Duration::from_secs(10);
+/// The time that systemd should leave for saving after such a wait.
+const SAVE_TIME: Duration = Duration::from_secs(120);
 /// How long a stop waits for an optional step, or for a start that has not opened the records yet.
 const STEP_TIME_MAX: Duration = Duration::from_secs(2);
 
@@ -36,6 +39,8 @@ pub(super) struct StopRequest {
     pub is_saving: AtomicBool,
     /// A replica has been catching up since the deadline was last extended.
     has_waited: AtomicBool,
+    /// systemd's socket for notifications.
+    supervisor: Option<String>,
 }
 
 impl StopRequest {
@@ -50,8 +55,11 @@ impl StopRequest {
 }
 
 /// Starts the thread that waits for signals. It runs until the process ends.
-pub(super) fn start(reload: Arc<Reload>) -> Result<Arc<StopRequest>, ServeError> {
-    let request = Arc::new(StopRequest::default());
+pub(super) fn start(
+    reload: Arc<Reload>,
+    supervisor: Option<String>,
+) -> Result<Arc<StopRequest>, ServeError> {
+    let request = Arc::new(StopRequest { supervisor, ..StopRequest::default() });
     let noted = Arc::clone(&request);
     start_thread("signals", move || {
         loop {
@@ -87,6 +95,10 @@ fn limit_stop(request: &StopRequest) {
     }
     thread::sleep(STOP_TIME_MAX - STEP_TIME_MAX);
     while request.has_waited.swap(false, Ordering::SeqCst) {
+        if let Some(socket) = &request.supervisor {
+            // The supervisor would otherwise kill a node that has yet to save its records.
+            _ = notify(socket, &format!("EXTEND_TIMEOUT_USEC={}", SAVE_TIME.as_micros()));
+        }
         thread::sleep(STOP_TIME_LEFT);
     }
     if !request.keeps_records() && !request.is_saving.load(Ordering::SeqCst) {

@@ -82,7 +82,7 @@ impl StartReport {
             tracing::warn!(path = %path.display(), %error, "cannot write the port file");
         }
         if let Some(socket) = &options.service.notify_socket
-            && let Err(error) = notify(socket)
+            && let Err(error) = notify(socket, "READY=1")
         {
             tracing::warn!(socket, %error, "cannot notify the service manager");
         }
@@ -97,11 +97,11 @@ impl StartReport {
     }
 }
 
-/// Tells the service manager that the start has succeeded, as described in sd_notify(3).
-fn notify(socket: &str) -> io::Result<()> {
+/// Tells the service manager about a change, as described in sd_notify(3).
+pub(super) fn notify(socket: &str, message: &str) -> io::Result<()> {
     let address = match socket.strip_prefix('@') {
         Some(name) => SocketAddr::from_abstract_name(name)?,
         None => SocketAddr::from_pathname(socket)?,
     };
-    UnixDatagram::unbound()?.send_to_addr(b"READY=1", &address).map(drop)
+    UnixDatagram::unbound()?.send_to_addr(message.as_bytes(), &address).map(drop)
 }

@@ -4,6 +4,7 @@
 
 use std::path::PathBuf;
 
+use super::ServeError;
 use super::restart::trace::AddressTrace;
 use crate::config::Config;
 use crate::files;
@@ -18,21 +19,27 @@ pub(super) struct WarmingNote(Option<PathBuf>);
 
 impl WarmingNote {
     /// Writes the note. If an earlier process has left one, removes the upstream from `config`.
-    pub fn write(config: &mut Config, trace: &AddressTrace) -> Self {
+    pub fn write(config: &mut Config, trace: &AddressTrace) -> Result<Self, ServeError> {
         let servers = match &config.cluster {
             Some(cluster) => cluster.settings.fields.warm_from().join(","),
             None => config.upstream.servers.join(","),
         };
+        if !servers.is_empty() && !config.accepts_lost_note && trace.may_lose_notes() {
+            // A member must still start, and its cluster can begin to warm by a command.
+            config.cluster.as_ref().ok_or(ServeError::NoWarmingNote)?;
+            end(config, &ServeError::NoWarmingNote.to_string());
+            return Ok(Self(None));
+        }
         // A supervisor's folder belongs to one node, whose address can change.
         let state = config.process.service.state_directory.as_ref();
         let own = state.map(|it| it.join(format!("warmed-{}", config.sockets.port.unwrap_or(0))));
         let is_own = own.is_some();
         let Some(path) = own.or_else(|| trace.note_path("warmed", !servers.is_empty())) else {
-            return Self(None);
+            return Ok(Self(None));
         };
         if servers.is_empty() {
             _ = files::remove(&path);
-            return Self(None);
+            return Ok(Self(None));
         }
         // In `/var/tmp`, a note with other servers belongs to an unrelated use of the address.
         let is_same =
@@ -40,12 +47,12 @@ impl WarmingNote {
         if is_own && path.exists() || is_same() {
             let path = path.display();
             end(config, &format!("an earlier process has used it. To warm anyway, remove {path}"));
-            return Self(None);
+            return Ok(Self(None));
         }
         if let Err(error) = files::replace(&path, &servers) {
             end(config, &format!("cannot write {}: {error}", path.display()));
         }
-        Self(Some(path))
+        Ok(Self(Some(path)))
     }
 
     /// Keeps the note, unless a single node has stopped and its clients have changed nothing.

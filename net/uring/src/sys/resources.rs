@@ -23,8 +23,8 @@ pub fn set_idle_priority() {
     unsafe { libc::sched_setscheduler(0, libc::SCHED_IDLE, &raw const parameters) };
 }
 
-/// Like [`set_nice`], with the shortest time slice, so that a thread that wakes up does not wait for
-/// milliseconds. Linux before 6.12 ignores the slice.
+/// Like [`set_nice`], with the shortest time slice, so that a thread that wakes up does not wait
+/// for milliseconds. Linux before 6.12 ignores the slice.
 pub fn set_nice_with_short_slices(nice: i32) {
     let attributes = libc::sched_attr {
         size: size_of::<libc::sched_attr>() as u32,

@@ -25,6 +25,7 @@ pod is a proxy. With allocatedMemory auto, it is the least with which the pod st
     {{- $reads := div (div $memory $own.threads) 8 | min (mul 16 $mib) -}}
     {{- $worker = add $worker (max (mul 4 $mib) $item) (mul 3 $reads) -}}
   {{- end -}}
+  {{- if $v.warmRestart.enabled }}{{ $node = add $node (div $memory 60) }}{{ end -}}
   {{- if ($v.compression).enabled -}}
     {{- $worker = add $worker (mul 3 $mib) -}}
     {{- $node = add $node (mul 4 $mib) -}}

@@ -32,6 +32,12 @@ pub(super) fn check(path: &Path, file: &File) -> Result<(), MemoryFileError> {
         .map_err(|reason| MemoryFileError::Format { reason, file: path.to_owned() })
 }
 
+/// Whether a stop has left metadata for the memory file at `path`.
+pub(super) fn has_saved_records(path: &Path) -> bool {
+    read_head(&with_suffix(path, METADATA_SUFFIX))
+        .is_ok_and(|head| memmem::find(&head, ENGINE_MAGIC).is_some())
+}
+
 fn read_head(path: &Path) -> io::Result<Vec<u8>> {
     let mut head = Vec::new();
     open_metadata(path)?.take(HEAD_BYTES).read_to_end(&mut head)?;

@@ -8,14 +8,14 @@ use std::path::{Path, PathBuf};
 
 use ringcache_engine::EngineOptions;
 
+use crate::budget::MemoryBudget;
 use crate::files::{NEW_SUFFIX, PRIVATE_MODE, Replacement, with_suffix};
 
-/// The metadata has a bit for each record, and a record with its index entry has over 32 bytes.
-const MEMORY_PER_BYTE: u64 = 256;
 /// Room for a worker's descriptions of slabs, and for its part of the replication state.
 const SHARD_BYTES: u64 = 64 << 10;
-/// Room for the descriptions of slabs in a large memory.
-const MEMORY_PER_SLAB_BYTE: u64 = 4096;
+/// Room for dictionaries: a share of the memory, up to a limit.
+const DICTIONARIES_SHARE: u64 = 64;
+const DICTIONARIES_BYTES_MAX: u64 = 4 << 20;
 
 /// The metadata file that the stop will write. Dropping this frees its space.
 pub(super) struct ReservedMetadata {
@@ -27,8 +27,8 @@ impl ReservedMetadata {
     /// Only warns if that fails, because there may be space at the stop.
     pub fn new(path: PathBuf, options: &EngineOptions) -> Self {
         let memory = options.memory_bytes;
-        let bytes = memory / MEMORY_PER_BYTE
-            + memory / MEMORY_PER_SLAB_BYTE
+        let bytes = MemoryBudget::metadata_bytes(memory)
+            + (memory / DICTIONARIES_SHARE).min(DICTIONARIES_BYTES_MAX)
             + u64::from(options.shards) * SHARD_BYTES;
         let reserved = create(&path).and_then(|mut new| {
             io::copy(&mut io::repeat(0).take(bytes), new.file())?;

@@ -57,6 +57,9 @@ impl LastStop {
 #[derive(Clone)]
 pub(in crate::server) struct AddressTrace {
     directory: PathBuf,
+    /// Whether a supervisor has provided the folder. It then belongs to this service, whoever owns
+    /// it and whichever network namespace the service gets.
+    is_provided: bool,
     /// The two parts of each file's name: the network with the port, and the host.
     addresses: Vec<(String, String)>,
     ports: Vec<SocketAddr>,
@@ -82,11 +85,20 @@ impl AddressTrace {
         let addresses = names.chain(socket.map(|it| ("unix".to_owned(), format!("{it:08x}"))));
         let usual = || PathBuf::from(format!("/var/tmp/ringcache-{}", sys::user_id()));
         let directory = state.map_or_else(usual, Path::to_owned);
-        Self { directory, addresses: addresses.collect(), ports: ports.to_vec(), is_in_cluster }
+        Self {
+            directory,
+            is_provided: state.is_some(),
+            addresses: addresses.collect(),
+            ports: ports.to_vec(),
+            is_in_cluster,
+        }
     }
 
     fn has_private_directory(&self) -> bool {
-        fs::symlink_metadata(&self.directory).is_ok_and(|it| is_private(&it))
+        match self.is_provided {
+            true => self.directory.is_dir(),
+            false => fs::symlink_metadata(&self.directory).is_ok_and(|it| is_private(&it)),
+        }
     }
 
     /// The path of a file about the first address, with the extension `kind`. Creates the folder if
@@ -96,6 +108,18 @@ impl AddressTrace {
         let is_usable =
             if is_needed { self.create_directory() } else { self.has_private_directory() };
         is_usable.then(|| self.directory.join(format!("{port}-{host}.{kind}")))
+    }
+
+    /// Whether a note that a later start at this address needs could be lost.
+    pub fn may_lose_notes(&self) -> bool {
+        let is_durable = || {
+            let folder = fs::canonicalize(&self.directory).ok()?;
+            let mounts = fs::read("/proc/self/mountinfo").ok()?;
+            Some(outlasts_service(&String::from_utf8_lossy(&mounts), &folder))
+        };
+        !(self.is_provided
+            || self.addresses.is_empty()
+            || self.create_directory() && is_durable() == Some(true))
     }
 
     /// Returns whether the folder is usable, and warns otherwise.
@@ -114,7 +138,10 @@ impl AddressTrace {
         else {
             return false;
         };
-        let mut hosts = self.addresses.iter().filter(|own| own.0 == port).map(|own| &own.1);
+        let is_same = |own: &str| {
+            own == port || self.is_provided && own.rsplit('-').next() == port.rsplit('-').next()
+        };
+        let mut hosts = self.addresses.iter().filter(|own| is_same(&own.0)).map(|own| &own.1);
         hosts.any(|own| own == host || own == ANY_HOST || host == ANY_HOST)
     }
 
@@ -176,6 +203,20 @@ impl AddressTrace {
     }
 }
 
+/// Whether the mount of `folder` is neither in memory, nor the root of a container, nor systemd's
+/// `PrivateTmp`. `mounts` has the format of proc_pid_mountinfo(5).
+fn outlasts_service(mounts: &str, folder: &Path) -> bool {
+    let parents = mounts.lines().filter_map(|line| {
+        let mut fields = line.split(' ');
+        let (root, point) = (fields.nth(3)?, fields.next()?);
+        let kind = fields.skip_while(|field| *field != "-").nth(1)?;
+        let is_temporary = ["tmpfs", "ramfs", "overlay"].iter().any(|it| kind.contains(it))
+            || root.contains("/systemd-private-");
+        folder.starts_with(point).then_some((point.len(), is_temporary))
+    });
+    parents.max_by_key(|(length, _)| *length).is_some_and(|(_, is_temporary)| !is_temporary)
+}
+
 fn connections_file(stops: &Path) -> PathBuf {
     stops.with_extension("connections")
 }
@@ -231,5 +272,35 @@ mod tests {
             assert_eq!(trace(saved, false).outdated() == [7], is_outdated, "{saved}, {between}");
         }
         fs::remove_dir_all(&state).expect("a stop has created it");
+    }
+
+    #[test]
+    fn only_a_mount_of_a_disk_outlasts_the_service() {
+        for (root, kind, expected) in [
+            ("/", "xfs", true),
+            ("/", "tmpfs", false),
+            ("/", "fuse.fuse-overlayfs", false),
+            ("/var/tmp/systemd-private-1-memcached.service-a/tmp", "ext4", false),
+        ] {
+            let mounts = [
+                "1 0 8:1 / / rw - ext4 /dev/a rw",
+                &format!("2 1 8:1 {root} /var/tmp rw shared:1 - {kind} a rw"),
+                "3 1 0:9 / /var/tmp/ring rw - tmpfs a rw",
+            ];
+            assert_eq!(
+                outlasts_service(&mounts.join("\n"), Path::new("/var/tmp/ringcache-0")),
+                expected,
+                "{root} {kind}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_provided_folder_counts_in_every_network_namespace() {
+        let ports = ["0.0.0.0:11211".parse().expect("valid")];
+        let overlaps = |state, name| AddressTrace::of(&ports, None, state, false).overlaps(name);
+        assert!(overlaps(Some(Path::new("/state")), "7-11211-any.stops"));
+        assert!(!overlaps(Some(Path::new("/state")), "7-11212-any.stops"));
+        assert!(!overlaps(None, "7-11211-any.stops"));
     }
 }

@@ -1,0 +1,85 @@
+//! Restarts with the volumes and private folders that systemd and Kubernetes provide.
+
+use std::fs::{self, Permissions};
+use std::io;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::process::Command;
+
+use ringcache_test_support::process::Signal;
+use ringcache_test_support::text;
+
+use crate::server::{Directory, Server, in_namespace, ringcached_path, run, run_ringcached};
+
+fn chmod(path: impl AsRef<Path>, mode: u32) {
+    fs::set_permissions(path, Permissions::from_mode(mode)).unwrap();
+}
+
+#[test]
+fn saved_records_survive_a_volumes_group_and_are_never_deleted() {
+    let volume = Directory::create();
+    let memory = volume.path().join("memory").display().to_string();
+    let mut node = Server::ringcached(&["-e", &memory]);
+    node.connect().set("key", "value");
+    node.stop_with(Signal::USR1).unwrap();
+    chmod(&memory, 0o660);
+    let refused = run_ringcached(&["-l", "127.0.0.1", "-p", "-1", "-e", &memory]);
+    assert!(text(&refused.stderr).contains("chmod 600"), "{refused:?}");
+    chmod(volume.path(), 0o2770);
+    node.restart();
+    assert_eq!(node.connect().get("key").as_deref(), Some("value"));
+}
+
+#[test]
+fn a_volume_notes_a_run_without_the_memory_file() {
+    let volume = Directory::create();
+    chmod(volume.path(), 0o2775);
+    let (memory, port) =
+        (volume.path().join("memory").display().to_string(), crate::ports::free_port().to_string());
+    let mut supervisor = Command::new("env");
+    supervisor.arg(format!("STATE_DIRECTORY={}", volume.path().display()));
+    let serve = |flags: &[&str], value: &str| {
+        let mut node = Server::wrapped(&supervisor, &[flags, &["-p", &port]].concat());
+        let found = node.connect().get("key");
+        node.connect().set("key", value);
+        node.stop_with(Signal::USR1).unwrap();
+        found
+    };
+    serve(&["-e", &memory], "first");
+    assert_eq!(serve(&["-e", &memory], "old").as_deref(), Some("first"));
+    serve(&[], "new");
+    assert_eq!(serve(&["-e", &memory], ""), None);
+}
+
+#[test]
+fn warming_needs_a_place_for_its_note() {
+    let Some(mut service) = in_namespace("--mount", "mount -t tmpfs none /var/tmp") else { return };
+    let upstream = Server::ringcached(&[]);
+    let flags = [
+        "-p",
+        &crate::ports::free_port().to_string(),
+        "--warm-from",
+        &format!("127.0.0.1:{}", upstream.port()),
+    ];
+    drop(Server::wrapped(&service, &[&flags[..], &["--warm-unsafe"]].concat()));
+    let refused = run(service.arg(ringcached_path()).args(["-l", "127.0.0.1"]).args(flags));
+    assert!(
+        !refused.status.success() && text(&refused.stderr).contains("--warm-unsafe"),
+        "{refused:?}"
+    );
+}
+
+#[test]
+fn the_shortest_extents_are_saved_on_a_full_file_system() {
+    let Some(service) = in_namespace("--mount", "mount -t tmpfs -o size=100m none /mnt") else {
+        return;
+    };
+    let mut node = Server::wrapped(&service, &["-v", "-t", "1", "-e", "/mnt/memory"]);
+    let mut client = node.connect();
+    (0..30_000).for_each(|key| client.send(format!("ms {key} 1510 q\r\n{:1510}\r\n", "")));
+    assert_eq!(client.ask("mn"), "MN");
+    let mut other = fs::File::create(format!("/proc/{}/root/mnt/other", node.pid())).unwrap();
+    io::copy(&mut io::Read::take(io::repeat(0), 100 << 20), &mut other).expect_err("it is full");
+    node.stop_with(Signal::USR1).unwrap();
+    assert!(node.stderr().contains("saved the records"), "{}", node.stderr());
+}
