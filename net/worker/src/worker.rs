@@ -19,6 +19,7 @@ mod locks;
 mod lookahead;
 pub mod message;
 mod observing;
+mod packing;
 mod peer_connection;
 mod serving;
 mod sleeping;
@@ -50,6 +51,7 @@ use host::{Host, host};
 use links::Links;
 use local::Local;
 use message::WorkerInbox;
+use packing::PackingPace;
 use serving::ClientServer;
 use sleeping::Sleeper;
 pub use start::{WorkerInit, WorkerIo};
@@ -78,6 +80,7 @@ pub struct Worker {
     inbox: WorkerInbox,
     queues: ThreadQueues,
     sleeper: Sleeper,
+    packing: PackingPace,
     clients: ClientServer,
     /// The listeners, on worker 0.
     acceptor: Option<Acceptor>,
@@ -115,6 +118,7 @@ impl Worker {
             inbox: mesh.inbox,
             queues: init.queues,
             sleeper: Sleeper::new(init.wakers, spin_time, lends.then_some(mesh.lender)),
+            packing: PackingPace::default(),
             clients: ClientServer::default(),
             acceptor: (!listeners.is_empty())
                 .then(|| Acceptor::new(listeners, options, init.handshake_queue)),
@@ -189,7 +193,7 @@ impl Worker {
         if packs || self.has_work() {
             self.driver.submit(Wait::No);
             if packs {
-                self.local.pack();
+                self.packing.step(&mut self.local);
             }
             self.links.iter_mut().for_each(|links| links.yield_core());
         } else {

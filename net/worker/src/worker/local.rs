@@ -11,7 +11,6 @@ use ringcache_protocol::node_control::{NodeControl, SessionId};
 use ringcache_protocol::observe::Streams;
 use ringcache_replication::wire::liveness::Moment;
 use ringcache_uring::connection::ConnectionId;
-use ringcache_uring::sys;
 
 use super::forwarding::LocalCluster;
 use super::locks::WorkerLocks;
@@ -147,13 +146,6 @@ impl Local {
         let writes = self.outbox.borrowed.take_count();
         self.counters().borrowed_writes.add(writes);
         self.shard.maintain(self.now) || borrowed_have_work
-    }
-
-    /// Packs some records. Call it after the replies of the turn have been submitted.
-    pub fn pack(&mut self) {
-        let before = sys::thread_cpu_time();
-        self.shard.pack(self.now);
-        self.counters().packing_micros.add((sys::thread_cpu_time() - before).as_micros() as u64);
     }
 
     /// The numbers of all other workers.

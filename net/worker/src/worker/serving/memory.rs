@@ -52,6 +52,7 @@ pub struct MemoryAccount {
     pub starving: VecDeque<(ConnectionId, ReadSpeed)>,
     /// The one of them that was last retried in turn.
     starving_at: usize,
+    prefers_new: bool,
     /// Forwarded reads that wait for this memory, and the last tick in which a client that had read
     /// everything found none.
     starved_replies: usize,
@@ -420,7 +421,15 @@ impl MemoryAccount {
     /// must be one.
     pub fn next_starving(&mut self, is_newest: bool) -> (usize, ConnectionId) {
         self.starving_at = (self.starving_at + usize::from(!is_newest)) % self.starving.len();
-        let at = if is_newest { self.starving.len() - 1 } else { self.starving_at };
+        // Clients that never read seem fast until their sockets are full. Where hundreds of those
+        // wait, a new client gets every second turn, or it would wait until all of them are closed.
+        let fast_from = self.starving.partition_point(|(_, speed)| *speed < ReadSpeed::Fast);
+        self.prefers_new ^= is_newest;
+        let is_crowded = self.starving.len() - fast_from > STARVING_PER_TURN;
+        let is_new = |at: &usize| self.starving[*at].1 == ReadSpeed::Unknown;
+        let new =
+            fast_from.checked_sub(1).filter(|at| is_crowded && self.prefers_new && is_new(at));
+        let at = if is_newest { new.unwrap_or(self.starving.len() - 1) } else { self.starving_at };
         (at, self.starving[at].0)
     }
 
