@@ -108,7 +108,10 @@ impl Shard {
                 mode.lock_expiry(draft.expiry, now)
             }
             RecordKind::Value
-                if owner.packer.as_ref().is_some_and(|it| it.delays_installs(owner, shared)) =>
+                if owner
+                    .packer
+                    .as_ref()
+                    .is_some_and(|it| it.delays_install(owner, shared, total)) =>
             {
                 return Ok((InstallOutcome::TryAgain, total));
             }

@@ -97,8 +97,10 @@ impl Packer {
     /// Whether a received value must wait, because it would evict a record that can be packed
     /// instead, or because only the next [`Packer::observe`] can tell that.
     #[inline(never)]
-    pub(super) fn delays_installs(&self, owner: &Owner, shared: &Shared) -> bool {
-        let (free, limit) = (free_bytes(owner, shared), shared.pool.limit());
+    pub(super) fn delays_install(&self, owner: &Owner, shared: &Shared, bytes: usize) -> bool {
+        // A long value also raises the headroom of its heap.
+        let free = free_bytes(owner, shared).saturating_sub(2 * bytes as u64);
+        let limit = shared.pool.limit();
         free < limit / FREE_SHARE
             && shared.plain_prefixes.get().is_some()
             && self.window.is_outdated(self.written(owner), shared.share_bytes())

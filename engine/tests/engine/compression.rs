@@ -396,12 +396,13 @@ fn another_thread_never_misses_while_dictionaries_are_replaced() {
     let is_done = &AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(move || {
-for number in (0..9000).cycle().take_while(|_| !is_done.load(Ordering::Relaxed)) {
-let (key, expected) = (key(number), value(number));
-assert!(matches!(reader.get(KeyHash::of(&key), &key, now), Lookup::Hit(it) if it.value() == expected), "{number}");
-reader.end_turn();
-}
-});
+            for number in (0..9000).cycle().take_while(|_| !is_done.load(Ordering::Relaxed)) {
+                let (key, expected) = (key(number), value(number));
+                let found = reader.get(KeyHash::of(&key), &key, now);
+                assert!(matches!(found, Lookup::Hit(it) if it.value() == expected), "{number}");
+                reader.end_turn();
+            }
+        });
         for _ in 0..5 {
             pass(&mut node, 1, 90_000);
             pass(&mut node, 12, 1);
