@@ -212,7 +212,7 @@ fn a_node_that_nobody_has_written_to_warms_again() {
     let mut node = start_on_fixed_port(&[
         "-t",
         "1",
-        "--warm-unsafe",
+        "--warm-anyway",
         "--warm-from",
         &address,
         "--warm-timeout-ms",
@@ -240,7 +240,7 @@ fn a_delete_after_a_warm_restart_outlasts_the_memory_file() {
         "16",
         "-e",
         &memory,
-        "--warm-unsafe",
+        "--warm-anyway",
         "--warm-from",
         &address,
     ]);

@@ -9,10 +9,18 @@ use std::process::Command;
 use ringcache_test_support::process::Signal;
 use ringcache_test_support::text;
 
-use crate::server::{Directory, Server, in_namespace, ringcached_path, run, run_ringcached};
+use crate::server::{
+    Directory, Launch, Listen, Server, in_namespace, ringcached_path, run, run_ringcached,
+};
 
 fn chmod(path: impl AsRef<Path>, mode: u32) {
     fs::set_permissions(path, Permissions::from_mode(mode)).unwrap();
+}
+
+fn start_at(port: u16, wrapper: &Command, flags: &[&str]) -> Server {
+    let words = [wrapper.get_program()].into_iter().chain(wrapper.get_args());
+    let (listen, wrapper) = (Listen::Port(port), words.map(Into::into).collect());
+    Server::start(Launch { listen, wrapper, ..Launch::ringcached(flags) })
 }
 
 #[test]
@@ -35,11 +43,11 @@ fn a_volume_notes_a_run_without_the_memory_file() {
     let volume = Directory::create();
     chmod(volume.path(), 0o2775);
     let (memory, port) =
-        (volume.path().join("memory").display().to_string(), crate::ports::free_port().to_string());
+        (volume.path().join("memory").display().to_string(), crate::ports::free_port());
     let mut supervisor = Command::new("env");
     supervisor.arg(format!("STATE_DIRECTORY={}", volume.path().display()));
     let serve = |flags: &[&str], value: &str| {
-        let mut node = Server::wrapped(&supervisor, &[flags, &["-p", &port]].concat());
+        let mut node = start_at(port, &supervisor, flags);
         let found = node.connect().get("key");
         node.connect().set("key", value);
         node.stop_with(Signal::USR1).unwrap();
@@ -55,16 +63,15 @@ fn a_volume_notes_a_run_without_the_memory_file() {
 fn warming_needs_a_place_for_its_note() {
     let Some(mut service) = in_namespace("--mount", "mount -t tmpfs none /var/tmp") else { return };
     let upstream = Server::ringcached(&[]);
-    let flags = [
-        "-p",
-        &crate::ports::free_port().to_string(),
-        "--warm-from",
-        &format!("127.0.0.1:{}", upstream.port()),
-    ];
-    drop(Server::wrapped(&service, &[&flags[..], &["--warm-unsafe"]].concat()));
-    let refused = run(service.arg(ringcached_path()).args(["-l", "127.0.0.1"]).args(flags));
+    let port = crate::ports::free_port();
+    let flags = ["--warm-from", &format!("127.0.0.1:{}", upstream.port())];
+    drop(start_at(port, &service, &[&flags[..], &["--warm-anyway"]].concat()));
+    let refused = run(service
+        .arg(ringcached_path())
+        .args(["-l", "127.0.0.1", "-p", &port.to_string()])
+        .args(flags));
     assert!(
-        !refused.status.success() && text(&refused.stderr).contains("--warm-unsafe"),
+        !refused.status.success() && text(&refused.stderr).contains("--warm-anyway"),
         "{refused:?}"
     );
 }

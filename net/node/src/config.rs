@@ -100,7 +100,7 @@ pub struct Config {
     pub upstream: UpstreamOptions,
     /// Whether the start has removed the servers of `--warm-from`, because old values could return.
     pub ignores_upstream: bool,
-    /// `--warm-unsafe`.
+    /// `--warm-anyway`.
     pub accepts_lost_note: bool,
     /// Other `-o` settings, for `stats settings`.
     pub tuning: Tuning,

@@ -397,8 +397,8 @@ fn upstream_flags() -> [Arg; 3] {
             "HOST:PORT,... of memcached or Ringcache servers from which missing keys are fetched",
         ),
         long_only("warm-timeout-ms", "num", "how long a miss waits for them (default: 100)"),
-        Arg::new("warm-unsafe")
-            .long("warm-unsafe")
+        Arg::new("warm-anyway")
+            .long("warm-anyway")
             .help("warm even if a restart could forget that, and fetch deleted keys")
             .action(ArgAction::SetTrue),
     ]

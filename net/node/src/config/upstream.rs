@@ -14,7 +14,7 @@ impl Config {
     /// Reads the flags. Call this after the flags for replication have been read: replicas and
     /// peers cannot have an upstream.
     pub(super) fn read_upstream(&mut self, flags: &Flags) -> Result<(), ConfigError> {
-        self.accepts_lost_note = flags.given("warm-unsafe");
+        self.accepts_lost_note = flags.given("warm-anyway");
         let options = &mut self.upstream;
         if let Some(list) = flags.text("warm-from").filter(|_| self.cluster.is_none()) {
             options.servers =

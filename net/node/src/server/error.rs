@@ -85,7 +85,7 @@ pub enum ServeError {
     #[error(
         "--warm-from must remember that it was used, or deleted keys return after a restart, and \
          /var/tmp is not a durable place here: set STATE_DIRECTORY to a folder that outlasts this \
-         process (StateDirectory=, a volume), or accept the risk with --warm-unsafe"
+         process (StateDirectory=, a volume), or accept the risk with --warm-anyway"
     )]
     NoWarmingNote,
     /// A node was asked to keep its records, and has failed.

@@ -25,7 +25,7 @@ use ringcache_uring::sys;
 use ringcache_worker::clock::Clock;
 
 use super::restart::companion::Companion;
-use super::restart::{Discard, SavedStop, TierFiles};
+use super::restart::{Discard, StopTime, TierFiles};
 use super::{ServeError, hash_seed};
 use crate::config::Config;
 use crate::files::{self, PRIVATE_MODE, PrivateFileError};
@@ -332,7 +332,7 @@ impl FormerFlash {
     }
 
     /// Keeps later starts from loading the records that were saved at `stop`.
-    pub fn outdate(self, stop: Option<&SavedStop>) {
+    pub fn outdate(self, stop: Option<&StopTime>) {
         if self.found.stop.as_ref().is_some_and(|own| Some(own) == stop)
             && let Err(error) = saved::invalidate(&self.file)
         {
@@ -344,7 +344,7 @@ impl FormerFlash {
 fn tier_files(labels: &[Label], saved: Option<&Result<SavedIndex, String>>) -> TierFiles {
     let clock = saved.and_then(|it| it.as_ref().ok()).map(|it| it.header.clock.clone());
     TierFiles {
-        stop: clock.and_then(|clock| Some(SavedStop { at: Clock::saved_at(&clock)?, clock })),
+        stop: clock.and_then(|clock| Some(StopTime { at: Clock::saved_at(&clock)?, clock })),
         used_at: labels.iter().filter_map(|label| label.used_at()).max(),
         is_loadable: false,
     }

@@ -16,6 +16,7 @@
 mod formats;
 mod owner;
 mod reserve;
+mod saved_stop;
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read};
@@ -34,12 +35,13 @@ use ringcache_worker::identity::random_word;
 use ringcache_worker::shared::WorkerShared;
 
 use super::restart::companion::Companion;
-use super::restart::{Discard, SavedStop, TierFiles};
+use super::restart::{Discard, TierFiles};
 use super::{ServeError, hash_seed, saved_claim, saved_state};
 use crate::cluster::WrongClaim;
 use crate::files::{self, PrivateFileError, with_suffix};
 use crate::limits::METADATA_BYTES_MIN;
 use reserve::ReservedMetadata;
+use saved_stop::SavedStop;
 
 /// The metadata has the name of the memory file, followed by this.
 const METADATA_SUFFIX: &str = ".meta";
@@ -134,8 +136,6 @@ pub(super) struct InitialState {
     pub replication_state: saved_state::SavedState,
     /// The records of an earlier process, if they were loaded.
     pub loaded: Option<LoadSummary>,
-    /// Whether records of the last stop are missing, so that replicas must keep theirs.
-    pub lacks_records: bool,
     /// The memory file of the records; `None` without `-e`.
     pub memory_file: Option<OpenMemoryFile>,
 }
@@ -176,14 +176,14 @@ impl LockedMemoryFile {
             let file = open_locked(&absolute, needed)?;
             let metadata = with_suffix(&absolute, METADATA_SUFFIX);
             // The start reports unreadable metadata when it loads the records.
-            let saved = read_metadata(&metadata, file.metadata()?.len()).unwrap_or_default();
+            let bytes = read_metadata(&metadata, file.metadata()?.len()).unwrap_or_default();
+            let saved = SavedStop::read(&bytes);
             let claim = owner::check(&saved, cluster_seed).map_err(|it| refusal(path, it))?;
             let may_load = claim.is_some() || cluster_seed.is_none();
-            let clock = &saved[..saved.len() - Clock::new(None).resume(&saved).len()];
-            let stop = Clock::saved_at(clock).map(|at| SavedStop { at, clock: clock.to_vec() });
+            let stop = saved.time();
             let companion = stop.as_ref().and_then(|stop| Companion::read(&absolute, stop.at));
             let used_at = files::changed_at(&file.metadata()?);
-            let found = TierFiles { stop, used_at, is_loadable: may_load && !saved.is_empty() };
+            let found = TierFiles { stop, used_at, is_loadable: may_load && !bytes.is_empty() };
             let (path, discards) = (path.to_owned(), None);
             Ok(Self { path, metadata, file, claim, may_load, found, companion, discards })
         };
@@ -219,11 +219,21 @@ impl LockedMemoryFile {
         }
         let saved = saved.filter(|_| discards.is_none());
         let metadata = ReservedMetadata::new(metadata, options);
-        let saved = saved.as_deref().map(|saved| clock.resume(saved));
-        let (replication_state, saved) = saved.map(saved_state::split).unzip();
-        let saved = saved.map(saved_claim::split).map(|(found, metadata)| {
-            if may_load && found == claim { metadata } else { saved_claim::TRUNCATED }
-        });
+        let (replication_state, saved) = saved
+            .as_deref()
+            .map(SavedStop::read)
+            .map(|saved| {
+                clock.resume(saved.clock);
+                (
+                    saved.replication,
+                    if may_load && saved.claim == claim {
+                        saved.engine
+                    } else {
+                        saved_claim::TRUNCATED
+                    },
+                )
+            })
+            .unzip();
         hash_seed::set(seed.or_else(|| saved.and_then(Engine::seed_in)).or(flash_seed.flatten()));
         let open =
             if flash_seed.is_some() { Engine::open_whole_file } else { Engine::open_in_file };
@@ -240,7 +250,6 @@ impl LockedMemoryFile {
             shards,
             replication_state,
             loaded,
-            lacks_records: false,
             memory_file: Some(OpenMemoryFile { path: absolute, metadata, file }),
         })
     }
@@ -256,14 +265,12 @@ impl OpenMemoryFile {
         shards: Vec<Shard>,
     ) -> io::Result<()> {
         let now = shared.clock.now();
-        let node_state = [
-            stop_clock,
-            saved_state::to_bytes(saved_state::of(shared, &shards)),
-            claim.map(saved_claim::to_bytes).unwrap_or_default(),
-        ]
-        .concat();
+        let replication = saved_state::of(shared, &shards);
         let saved = shared.engine.save(shards, now).map_err(io::Error::other);
-        let saved = saved.and_then(|it| self.metadata.write([&node_state, &it]));
+        let saved = saved.and_then(|engine| {
+            SavedStop { clock: &stop_clock, replication, claim, engine: &engine }
+                .write(|parts| self.metadata.write(parts))
+        });
         match &saved {
             Ok(()) => {
                 tracing::info!(

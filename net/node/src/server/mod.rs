@@ -138,16 +138,15 @@ pub fn serve(mut config: Config) -> Result<(), ServeError> {
         }
     }
     let has_replicas = parts.cluster.as_ref().is_some_and(|cluster| cluster.has_replicas());
-    let InitialState { engine, shards, replication_state, loaded, lacks_records, memory_file } =
+    let (InitialState { engine, shards, replication_state, loaded, memory_file }, continuity) =
         records.open(&mut sources, &config.tuning, has_replicas)?;
     let saving = SavingFiles { memory: memory_file, flash: sources.flash, trace: sources.trace };
-    let is_empty = engine.node_stats().items == 0;
-    let emptied_at = replication_state.emptied_at_start(is_empty || lacks_records);
-    if loaded.is_some() || !is_empty && config.restore.paths.is_empty() {
+    let emptied_at = replication_state.emptied_at_start(continuity.lacks_records);
+    if continuity.ends_warming {
         warming::end_for_saved_records(&mut config);
     }
     if let Some(opened) = &mut opened {
-        opened.begin(replication_state, loaded, is_empty || lacks_records);
+        opened.begin(replication_state, loaded, continuity.lacks_records);
     }
     let started = parts.clock.now().seconds;
     let node = Arc::new(Node::from_parts(parts, config, engine, started, emptied_at));

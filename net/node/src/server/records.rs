@@ -17,7 +17,7 @@ use ringcache_worker::shared::WorkerShared;
 use super::flash_files::{FlashFiles, FormerFlash};
 use super::memory_file::{InitialState, LockedMemoryFile, MemoryFileError, OpenMemoryFile};
 use super::restart::trace::AddressTrace;
-use super::restart::{Discard, RestartFacts};
+use super::restart::{Continuity, LoadedTiers, RestartFacts};
 use super::restoring::VerifiedBackups;
 use super::saved_state::SavedState;
 use super::signals::{StopRequest, stop_step};
@@ -151,7 +151,7 @@ impl Records {
         sources: &mut RecordSources<'_>,
         tuning: &Tuning,
         has_replicas: bool,
-    ) -> Result<InitialState, ServeError> {
+    ) -> Result<(InitialState, Continuity), ServeError> {
         let (facts, former_flash) = self.facts(sources);
         let facts = RestartFacts { has_replicas, ..facts };
         let plan = facts.plan();
@@ -164,7 +164,6 @@ impl Records {
                 shards,
                 replication_state: SavedState::default(),
                 loaded: None,
-                lacks_records: false,
                 memory_file: None,
             },
             Records::File(mut file) => {
@@ -180,20 +179,13 @@ impl Records {
         };
         let (is_loaded, mut is_flash_loaded) = (state.loaded.is_some(), false);
         if let Some(flash) = flash {
-            if facts.replicates && !is_loaded {
-                flash.discard(Discard::NeedsMemory);
-            }
+            facts.discards_flash(is_loaded).into_iter().for_each(|why| flash.discard(why));
             is_flash_loaded = flash.open((&state.engine, &mut state.shards), clock)?;
             config::tune_flash(&state.engine, tuning);
             move_excess(&state.engine, &mut state.shards, &flash.files, clock);
         }
-        state.lacks_records = is_loaded && facts.lacks_flash(is_flash_loaded);
         if facts.had_flash && !is_flash_loaded {
             tracing::warn!("the records that the last stop saved on flash are not loaded");
-        }
-        if state.lacks_records || flash.is_some() && !is_flash_loaded {
-            // The saved positions would claim the records that were on flash.
-            state.replication_state.positions = Default::default();
         }
         if flash.is_some() || state.memory_file.is_some() {
             let files: &[File] = flash.as_ref().map_or(&[], |it| &it.files);
@@ -202,11 +194,17 @@ impl Records {
         if memory.compression.is_some() {
             start_trainer(&state.engine)?;
         }
-        // The files of a stop are consumed only if this start has all of them.
-        let has_all = is_loaded && (is_flash_loaded || !facts.had_flash);
-        let consumed = facts.memory.stop.filter(|_| has_all);
-        trace.note_start(consumed.map(|stop| stop.at));
-        Ok(state)
+        let continuity = facts.continuity(LoadedTiers {
+            memory: is_loaded,
+            flash: flash.is_some().then_some(is_flash_loaded),
+            is_empty: state.engine.node_stats().items == 0,
+            has_backups: !backups.is_empty(),
+        });
+        if !continuity.keeps_positions {
+            state.replication_state.positions = Default::default();
+        }
+        trace.note_start(continuity.consumed);
+        Ok((state, continuity))
     }
 }
 

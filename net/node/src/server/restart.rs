@@ -10,7 +10,7 @@ pub(super) mod trace;
 
 /// A graceful stop that has saved records.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct SavedStop {
+pub(super) struct StopTime {
     /// The Unix time in milliseconds.
     pub at: u64,
     /// The saved clock, which is equal in the files of one stop.
@@ -21,7 +21,7 @@ pub(super) struct SavedStop {
 #[derive(Clone, Debug, Default)]
 pub(super) struct TierFiles {
     /// The stop after which they have not been used.
-    pub stop: Option<SavedStop>,
+    pub stop: Option<StopTime>,
     /// Otherwise, a Unix time in milliseconds at which a process has used them.
     pub used_at: Option<u64>,
     /// Whether this start has the tier, and its flags and files fit the saved records.
@@ -66,14 +66,38 @@ pub(super) enum Discard {
 
 /// What a start does with the saved records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct RestartPlan {
+pub(super) struct StartPlan {
     pub discards_memory: Option<Discard>,
     pub discards_flash: Option<Discard>,
 }
 
+/// The result of loading the tiers and the backups.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct LoadedTiers {
+    pub memory: bool,
+    /// `None` without flash.
+    pub flash: Option<bool>,
+    pub is_empty: bool,
+    pub has_backups: bool,
+}
+
+/// How far a node continues the process that has saved its records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Continuity {
+    /// Records of the last stop are missing, so replicas must keep theirs.
+    pub lacks_records: bool,
+    /// Whether the saved positions of replication are true. They claim the records of both tiers.
+    pub keeps_positions: bool,
+    /// The node has records of an earlier process, but not its memory of the keys that were
+    /// written.
+    pub ends_warming: bool,
+    /// The time of the stop, if this start has all of its files.
+    pub consumed: Option<u64>,
+}
+
 impl TierFiles {
     /// Whether a process has used these files after a stop of the other tier.
-    fn is_later_than(&self, other: &SavedStop) -> bool {
+    fn is_later_than(&self, other: &StopTime) -> bool {
         match &self.stop {
             Some(own) => own != other && own.at >= other.at,
             None => self.used_at.is_some_and(|at| at > other.at),
@@ -82,7 +106,7 @@ impl TierFiles {
 }
 
 impl RestartFacts {
-    pub fn plan(&self) -> RestartPlan {
+    pub fn plan(&self) -> StartPlan {
         let Self { memory, flash, .. } = self;
         let outdated = |own: &TierFiles, other: &TierFiles, reason| {
             let stop = own.stop.as_ref()?;
@@ -106,11 +130,30 @@ impl RestartFacts {
         if self.replicates && !has_memory && flash.is_loadable {
             discards_flash = discards_flash.or(Some(Discard::NeedsMemory));
         }
-        RestartPlan { discards_memory, discards_flash }
+        StartPlan { discards_memory, discards_flash }
+    }
+
+    /// The plan for flash, once it is known whether the memory file `is_loaded`.
+    pub fn discards_flash(&self, is_loaded: bool) -> Option<Discard> {
+        self.plan()
+            .discards_flash
+            .or((self.replicates && !is_loaded).then_some(Discard::NeedsMemory))
+    }
+
+    pub fn continuity(&self, loaded: LoadedTiers) -> Continuity {
+        let has_flash = loaded.flash == Some(true);
+        let is_partial = loaded.memory && self.lacks_flash(has_flash);
+        let has_all = loaded.memory && (has_flash || !self.had_flash);
+        Continuity {
+            lacks_records: loaded.is_empty || is_partial,
+            keeps_positions: loaded.memory && !is_partial && loaded.flash != Some(false),
+            ends_warming: loaded.memory || !loaded.is_empty && !loaded.has_backups,
+            consumed: self.memory.stop.as_ref().filter(|_| has_all).map(|stop| stop.at),
+        }
     }
 
     /// Whether the records of the memory file are only a part of those of its stop.
-    pub fn lacks_flash(&self, is_flash_loaded: bool) -> bool {
+    fn lacks_flash(&self, is_flash_loaded: bool) -> bool {
         self.was_incomplete || self.had_flash && !is_flash_loaded
     }
 }
@@ -152,9 +195,19 @@ mod tests {
                 seen.memory.is_loadable && plan.discards_memory.is_none(),
                 seen.flash.is_loadable && plan.discards_flash.is_none(),
             ];
+            let is_empty = loaded == [false; 2];
+            let next = seen.continuity(LoadedTiers {
+                memory: loaded[0],
+                flash: flash.then_some(loaded[1]),
+                is_empty,
+                has_backups: false,
+            });
+            let is_whole = loaded == [true, seen.had_flash];
+            assert_eq!((next.ends_warming, next.consumed.is_some()), (!is_empty, is_whole));
+            assert!(is_whole || !next.keeps_positions && (next.lacks_records || !loaded[0]));
             self.runs += 1;
             let at = 10 * self.runs;
-            let stop = (end != End::Killed).then(|| SavedStop { at, clock: vec![at as u8] });
+            let stop = (end != End::Killed).then(|| StopTime { at, clock: vec![at as u8] });
             let used = TierFiles { stop, used_at: Some(at - 5), is_loadable: false };
             facts.outdated.extend(has_trace.then_some(at - 10));
             if seen.had_flash && !flash {
@@ -197,7 +250,7 @@ mod tests {
 
     #[test]
     fn a_node_that_replicates_keeps_flash_only_with_memory_and_a_cluster_needs_both() {
-        let stop = Some(SavedStop { at: 1, clock: vec![1] });
+        let stop = Some(StopTime { at: 1, clock: vec![1] });
         let tier = |is_loadable| TierFiles { stop: stop.clone(), used_at: None, is_loadable };
         let plan = |memory, flash, has_replicas| {
             let (memory, flash, common) = (tier(memory), tier(flash), RestartFacts::default());

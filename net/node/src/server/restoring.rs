@@ -34,6 +34,10 @@ impl VerifiedBackups {
         Ok(Self { files, check: started.elapsed() })
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.files.is_empty()
+    }
+
     /// Installs the records of all backups.
     ///
     /// Errors: a file has changed since it was verified.

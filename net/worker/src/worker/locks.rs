@@ -228,7 +228,8 @@ fn poll_waits(local: &mut Local) -> Option<Box<FetchRequest>> {
         None | Some(Err(LockDenial::NotOwned)) => true,
         Some(Err(LockDenial::NoLease | LockDenial::Quiet)) => false,
         Some(Ok(())) => {
-            !matches!(reader.get_plain(request.hash, &request.key, *now), Lookup::Hit(it) if it.is_lock())
+            let found = reader.get_plain(request.hash, &request.key, *now);
+            !matches!(found, Lookup::Hit(it) if it.is_lock())
         }
     };
     let at = if *is_stopping { Duration::MAX } else { *at };

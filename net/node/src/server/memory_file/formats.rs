@@ -8,9 +8,8 @@ use std::path::Path;
 
 use memchr::memmem;
 use ringcache_engine::Engine;
-use ringcache_worker::clock::Clock;
 
-use super::{METADATA_SUFFIX, MemoryFileError, open_metadata, saved_claim, saved_state};
+use super::{METADATA_SUFFIX, MemoryFileError, SavedStop, open_metadata, saved_claim};
 use crate::files::with_suffix;
 
 /// Enough of the metadata file to contain the start of the engine's part.
@@ -54,16 +53,18 @@ fn engine_part(head: &[u8]) -> Option<&[u8]> {
     if let Some(at) = memmem::find(head, ENGINE_MAGIC) {
         return Some(saved_claim::split(&head[at..]).1);
     }
-    let after_clock = Clock::new(None).resume(head);
-    let (_, after_state) = saved_state::split(after_clock);
-    let is_truncated = after_clock.len() < head.len() && after_state.len() == after_clock.len();
-    (!is_truncated).then_some(after_state)
+    let SavedStop { clock, engine, .. } = SavedStop::read(head);
+    let is_truncated = !clock.is_empty() && clock.len() + engine.len() == head.len();
+    (!is_truncated).then_some(engine)
 }
 
 #[cfg(test)]
 mod tests {
 
+    use ringcache_worker::clock::Clock;
+
     use super::*;
+    use crate::server::saved_state;
 
     fn is_refused(head: &[u8]) -> bool {
         Engine::check_formats(&[], engine_part(head)).is_err()

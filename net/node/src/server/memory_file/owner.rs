@@ -3,9 +3,9 @@
 
 use ringcache_cluster::Claim;
 use ringcache_engine::{Engine, HashSeed};
-use ringcache_worker::clock::Clock;
 
-use super::{saved_claim, saved_state};
+use super::SavedStop;
+use super::saved_state;
 
 /// Why this node must not load saved records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -32,11 +32,10 @@ pub enum OtherOwner {
 /// Returns the claim in the contents of a metadata file. `cluster_seed` is the hash seed of this
 /// node if it has a cluster. Damaged metadata belongs to nobody.
 pub(super) fn check(
-    bytes: &[u8],
+    saved: &SavedStop<'_>,
     cluster_seed: Option<HashSeed>,
 ) -> Result<Option<Claim>, OtherOwner> {
-    let (_, after_state) = saved_state::split(Clock::new(None).resume(bytes));
-    let (claim, metadata) = saved_claim::split(after_state);
+    let (claim, metadata) = (saved.claim, saved.engine);
     let Some(own_seed) = cluster_seed else {
         return claim.map_or(Ok(None), |claim| Err(OtherOwner::Cluster(claim.cluster.0)));
     };

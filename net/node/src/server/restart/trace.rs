@@ -57,8 +57,8 @@ impl LastStop {
 #[derive(Clone)]
 pub(in crate::server) struct AddressTrace {
     directory: PathBuf,
-    /// Whether a supervisor has provided the folder. It then belongs to this service, whoever owns
-    /// it and whichever network namespace the service gets.
+    /// Whether a supervisor has provided the folder. It then belongs to this service, no matter who
+    /// owns it and whichever network namespace the service gets.
     is_provided: bool,
     /// The two parts of each file's name: the network with the port, and the host.
     addresses: Vec<(String, String)>,
