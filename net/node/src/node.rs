@@ -30,7 +30,7 @@ use reload::Reload;
 
 pub mod reload;
 
-/// A running node. There is one per process, in an `Arc`. Only `server/mod.rs` sees all of it, and
+/// A running node. There is one per process, in an `Arc`. Only `server` sees all of it, and
 /// passes each thread the parts that it uses. Workers get only `shared`, and the operations of
 /// [`NodeControl`](ringcache_protocol::node_control::NodeControl).
 pub struct Node {

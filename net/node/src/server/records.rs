@@ -44,12 +44,11 @@ pub(super) enum Records {
 }
 
 /// The inputs from which the records of a new node come.
-pub(super) struct RecordSources<'a> {
+pub(super) struct RecordSources {
     pub options: EngineOptions,
     /// The hash seed, if flags or other nodes determine it.
     pub seed: Option<HashSeed>,
     pub backups: VerifiedBackups,
-    pub clock: &'a Clock,
     pub flash: Option<FlashFiles>,
     pub trace: AddressTrace,
     pub memory: config::MemoryOptions,
@@ -57,7 +56,7 @@ pub(super) struct RecordSources<'a> {
 
 impl Records {
     /// Creates the engine in anonymous memory, and restores the backups unless they need flash.
-    pub fn anonymous(sources: &RecordSources<'_>) -> Result<Self, ServeError> {
+    pub fn anonymous(sources: &RecordSources, clock: &Clock) -> Result<Self, ServeError> {
         hash_seed::set(sources.seed.or_else(|| sources.flash.as_ref()?.seed()));
         let (engine, mut shards) = Engine::open(&sources.options, sources.options.shards)?;
         sources
@@ -66,7 +65,7 @@ impl Records {
             .iter()
             .for_each(|except| engine.add_compression(&mut shards, except));
         if sources.flash.is_none() {
-            sources.backups.install(&engine, &mut shards, (sources.clock, &[]))?;
+            sources.backups.install(&engine, &mut shards, (clock, &[]))?;
         }
         Ok(Records::Anonymous(engine, shards))
     }
@@ -109,7 +108,7 @@ impl Records {
     }
 
     /// Collects what the files show. Also returns a flash file that the flags no longer name.
-    fn facts(&self, sources: &RecordSources<'_>) -> (RestartFacts, Option<FormerFlash>) {
+    fn facts(&self, sources: &RecordSources) -> (RestartFacts, Option<FormerFlash>) {
         let flash = sources.flash.as_ref();
         let mut facts = RestartFacts {
             flash: flash.map(|flash| flash.found.clone()).unwrap_or_default(),
@@ -148,14 +147,14 @@ impl Records {
     /// this call, they are lost. `has_replicas`: the node's cluster has replicas.
     pub fn open(
         self,
-        sources: &mut RecordSources<'_>,
+        (sources, clock): (&mut RecordSources, &Clock),
         tuning: &Tuning,
         has_replicas: bool,
     ) -> Result<(InitialState, Continuity), ServeError> {
         let (facts, former_flash) = self.facts(sources);
         let facts = RestartFacts { has_replicas, ..facts };
         let plan = facts.plan();
-        let RecordSources { options, seed, backups, clock, flash, trace, memory } = sources;
+        let RecordSources { options, seed, backups, flash, trace, memory } = sources;
         former_flash.into_iter().for_each(|former| former.outdate(facts.memory.stop.as_ref()));
         flash.iter_mut().zip(plan.discards_flash).for_each(|(flash, why)| flash.discard(why));
         let mut state = match self {

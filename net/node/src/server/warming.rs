@@ -15,7 +15,11 @@ const NOTE_BYTES_MAX: u64 = 64 << 10;
 
 /// A file that records that this process has used `--warm-from`. Dropping the value removes the
 /// file, so a start that fails leaves none.
-pub(super) struct WarmingNote(Option<PathBuf>);
+#[derive(Default)]
+pub(super) struct WarmingNote {
+    path: Option<PathBuf>,
+    is_kept: bool,
+}
 
 impl WarmingNote {
     /// Writes the note. If an earlier process has left one, removes the upstream from `config`.
@@ -28,18 +32,18 @@ impl WarmingNote {
             // A member must still start, and its cluster can begin to warm by a command.
             config.cluster.as_ref().ok_or(ServeError::NoWarmingNote)?;
             end(config, &ServeError::NoWarmingNote.to_string());
-            return Ok(Self(None));
+            return Ok(Self::default());
         }
         // A supervisor's folder belongs to one node, whose address can change.
         let state = config.process.service.state_directory.as_ref();
         let own = state.map(|it| it.join(format!("warmed-{}", config.sockets.port.unwrap_or(0))));
         let is_own = own.is_some();
         let Some(path) = own.or_else(|| trace.note_path("warmed", !servers.is_empty())) else {
-            return Ok(Self(None));
+            return Ok(Self::default());
         };
         if servers.is_empty() {
             _ = files::remove(&path);
-            return Ok(Self(None));
+            return Ok(Self::default());
         }
         // In `/var/tmp`, a note with other servers belongs to an unrelated use of the address.
         let is_same =
@@ -47,25 +51,30 @@ impl WarmingNote {
         if is_own && path.exists() || is_same() {
             let path = path.display();
             end(config, &format!("an earlier process has used it. To warm anyway, remove {path}"));
-            return Ok(Self(None));
+            return Ok(Self::default());
         }
         if let Err(error) = files::replace(&path, &servers) {
             end(config, &format!("cannot write {}: {error}", path.display()));
         }
-        Ok(Self(Some(path)))
+        Ok(Self { path: Some(path), is_kept: false })
     }
 
-    /// Keeps the note, unless a single node has stopped and its clients have changed nothing.
-    pub fn keep_if_needed(mut self, node: &Node, has_stopped: bool) {
+    /// Call this before clients can write.
+    pub fn keep(&mut self) {
+        self.is_kept = true;
+    }
+
+    /// Removes the note of a single node that has stopped, if its clients have changed nothing.
+    pub fn remove_if_unused(mut self, node: &Node) {
         // A node that has ignored the flag does not track writes.
         let has_writes = node.shared.upstream.as_ref().is_none_or(|it| it.report(0).has_writes);
-        self.0.take_if(|_| has_writes || !has_stopped || node.cluster.is_some());
+        self.is_kept = has_writes || node.cluster.is_some();
     }
 }
 
 impl Drop for WarmingNote {
     fn drop(&mut self) {
-        _ = self.0.as_deref().map(files::remove);
+        _ = self.path.as_deref().filter(|_| !self.is_kept).map(files::remove);
     }
 }
 
