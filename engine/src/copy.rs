@@ -12,6 +12,7 @@
 
 use std::sync::atomic::Ordering;
 
+use crate::catalog::Field;
 use crate::flash::Segment;
 use crate::hash::Order;
 use crate::limits::{MARKS_PER_STEP, SWEEP_KEYS};
@@ -65,11 +66,15 @@ impl Shard {
         // Flushed segments must be gone before a lower flush version could show them again.
         let before = owner.log.flushed(shared);
         owner.flash.iter_mut().for_each(|flash| flash.tier.check_segments(before, flash.polled));
-        let flushed = &owner.part(shared).flushed;
+        let (flushed, catalog) = (&owner.part(shared).flushed, owner.records.slabs.catalog.iter());
         if owner.authority == authority.number {
+            catalog.for_each(|it| {
+                it.raise(owner.shard_id().0.into(), Field::Flushed, authority.flushed.0)
+            });
             flushed.fetch_max(authority.flushed.0, Ordering::AcqRel);
             shared.pending_flush.cancel(authority.flushed);
         } else {
+            catalog.for_each(|it| it.set(Field::Flushed, authority.flushed.0));
             flushed.store(authority.flushed.0, Ordering::Release);
             shared.pending_flush.forget();
         }

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 
 use crossbeam_utils::CachePadded;
 
+use crate::catalog::Catalog;
 use crate::hash::ShardId;
 use crate::horizon::WriteClock;
 use crate::index::{IndexShared, buckets_for, table_bytes};
@@ -14,6 +15,7 @@ use crate::limits::{
 };
 use crate::lock::LockUsage;
 use crate::memory::{Arena, AtomicU32Array, address_space_max, page_bytes};
+use crate::packing::Dictionaries;
 use crate::pending_flush::PendingFlush;
 use crate::pool::{FreeSpace, Pool};
 use crate::reader::Reader;
@@ -89,7 +91,7 @@ impl Engine {
         let slab_bytes = check(options)?;
         let arena = reserve(options, Arena::reserve)?;
         let empty = Contents::empty(&arena, slab_bytes, options.shards);
-        build(options, slab_bytes, readers_max, arena, empty)
+        build(options, slab_bytes, readers_max, (arena, None), empty)
     }
 
     /// Creates a reader. Any thread may create it and move it to its worker.
@@ -270,7 +272,7 @@ pub(crate) fn build(
     options: &EngineOptions,
     slab_bytes: u64,
     readers: u16,
-    arena: Arena,
+    (arena, catalog): (Arena, Option<Catalog>),
     contents: Contents,
 ) -> Result<(Engine, Vec<Shard>), OpenError> {
     let slabs = slabs(&arena, slab_bytes) as usize;
@@ -304,9 +306,10 @@ pub(crate) fn build(
         contents.keys.iter().map(&mut shard).collect::<Result<Box<[ShardShared]>, OpenError>>()?;
     let used = contents.slab_bytes_used + tables_bytes;
     let low_bytes = u64::from(options.shards) * 4 * slab_bytes;
+    let mut pool = Pool::new(slab_bytes, options.shards, options.memory_bytes, contents.free, used);
+    (pool.prefers_huge, pool.catalog) = (options.huge_pages, catalog.clone());
     let shared = Arc::new(Shared {
-        pool: Pool::new(slab_bytes, options.shards, options.memory_bytes, contents.free, used)
-            .with_huge_pages(options.huge_pages),
+        pool,
         turns: Turns::new(usize::from(readers)),
         pins: words(2 * ((arena.bytes() >> medium_bytes_max.ilog2()) as usize + 1))?,
         pinned: AtomicU64::new(0),
@@ -314,7 +317,7 @@ pub(crate) fn build(
         clock: WriteClock::default(),
         slab_ids: words(slabs)?,
         shards,
-        pending_flush: PendingFlush::default(),
+        pending_flush: PendingFlush::new(catalog.clone()),
         cas_mask: AtomicU64::new(u64::MAX),
         untracked_before: AtomicU64::new(0),
         incoming_bytes: AtomicU64::new(0),
@@ -327,7 +330,7 @@ pub(crate) fn build(
         arena,
         options: options.clone(),
         flash: OnceLock::new(),
-        dictionaries: Arc::default(),
+        dictionaries: Arc::new(Dictionaries::new(catalog)),
         plain_prefixes: OnceLock::new(),
     });
     let shards =

@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 
+use crate::catalog::{Catalog, Field, Listing};
 use crate::expiry::ExpirySpan;
 use crate::heap::{HeapKind, Span, TAG_BYTES};
 use crate::memory::{Arena, LINE_BYTES};
@@ -100,6 +101,18 @@ impl Extent {
         next_sequence.saturating_sub(u64::from((next_sequence as u32).wrapping_sub(self.queued)))
     }
 
+    fn listing(&self) -> Listing {
+        Listing {
+            start: self.offset,
+            is_extent: true,
+            flag: self.heap == HeapKind::Shared,
+            queue: self.queue as u8,
+            detail: self.rest,
+            order: self.queued,
+            filled: self.bytes,
+        }
+    }
+
     fn place(&mut self, (heap, span): (HeapKind, Span)) {
         (self.heap, self.offset) = (heap, span.record_offset());
         let rest = span.end() - self.offset - self.bytes();
@@ -135,13 +148,15 @@ pub(crate) struct Extents {
     queues: [List; 3],
     queue_bytes: [u64; 2],
     pass: SweepPass,
+    catalog: Option<Catalog>,
     /// Includes the expiry of all live records, except those that the current pass has yet to see.
     expiry: ExpirySpan,
 }
 
 impl Extents {
-    pub(crate) fn new() -> Self {
+    pub(crate) fn new(catalog: Option<Catalog>) -> Self {
         Self {
+            catalog,
             table: Table::default(),
             log: List::default(),
             groups: BTreeMap::new(),
@@ -177,7 +192,7 @@ impl Extents {
         self.queue_bytes
     }
 
-    /// Adds a record of `bytes` at the end of the log and of a queue.
+    /// Adds a complete record of `bytes` at the end of the log and of a queue.
     #[inline]
     pub(crate) fn add(
         &mut self,
@@ -216,7 +231,16 @@ impl Extents {
         .expiry
         .include(expiry);
         self.expiry.include(expiry);
+        self.list_new(id);
         ExtentId(id)
+    }
+
+    #[inline]
+    fn list_new(&self, id: u32) {
+        if let Some(catalog) = &self.catalog {
+            catalog.set(Field::Newest, self.table[id].offset);
+            catalog.list(self.table[id].listing());
+        }
     }
 
     #[inline]
@@ -242,6 +266,7 @@ impl Extents {
         assert_eq!(self.get(id).state, ExtentState::Live, "only live extents are in a queue");
         self.dequeue(id.0);
         self.enqueue(id.0, queue, next_sequence);
+        self.catalog.iter().for_each(|it| it.list(self.get(id).listing()));
     }
 
     /// Takes an extent out of its queue for good.
@@ -252,13 +277,17 @@ impl Extents {
 
     /// Records that the record was copied to `memory`. It keeps its place in the log and its queue.
     pub(crate) fn move_to(&mut self, arena: &Arena, id: ExtentId, memory: (HeapKind, Span)) {
+        let old = self.get(id).offset;
         self.get_mut(id).place(memory);
+        self.list_new(id.0);
+        self.catalog.iter().for_each(|it| it.unlist(old));
         arena.set_tag(memory.1.offset, id.0);
     }
 
     #[inline]
     pub(crate) fn remove(&mut self, id: ExtentId) -> Extent {
         self.dequeue(id.0);
+        self.catalog.iter().for_each(|it| it.unlist(self.get(id).offset));
         let group = self.get(id).sequence / GROUP_SEQUENCES;
         let links = self.get(id).in_log;
         let is_in_group = |other: &u32| self.table[*other].sequence / GROUP_SEQUENCES == group;
@@ -330,12 +359,6 @@ impl Extents {
     pub(crate) fn middle_ages(&self, next_sequence: u64) -> [u64; 3] {
         let oldest = self.queues.map(|queue| queue.first().map(|id| &self.table[id]));
         oldest.map(|it| it.map_or(0, |it| it.age(next_sequence).midpoint(next_sequence - 1)))
-    }
-
-    /// The records of a queue, oldest first.
-    pub(crate) fn in_queue(&self, queue: Queue) -> impl Iterator<Item = ExtentId> {
-        let first = self.queues[queue as usize].first();
-        std::iter::successors(first, |id| self.table[*id].in_queue.next()).map(ExtentId)
     }
 
     /// The log, starting at a sequence. Cost: O(log n).

@@ -20,8 +20,8 @@
 //!
 //! ```text
 //! limits sync stats time expiry hash version turn  limits, counters, and plain values
-//! memory pool table heap                           raw memory, its limit, and its allocators
 //! checksum lock                                    CRC32C; the expiry and the count of locks
+//! memory catalog pool table heap                   raw memory, its limit, and its allocators
 //! record slab extent home index metadata           record format and record locations
 //! marks horizon                                    the marks of full copies; the age of records
 //! packing                                          zstd, and its dictionaries
@@ -64,6 +64,7 @@ pub mod turn;
 pub mod version;
 pub mod write;
 
+mod catalog;
 mod clear;
 mod compression;
 mod copy;
@@ -143,7 +144,7 @@ pub use slot_cursor::SlotCursor;
 pub use stats::{Counter, EvictionAges, ShardStats};
 pub use time::{Expiry, Now, OncePerSecond, STEADY_EPOCH_SECONDS, Seconds, WALL_SECONDS_MIN};
 pub use version::Version;
-pub use warm::{MemoryFile, SaveError, StartOutcome};
+pub use warm::{LoadOptions, MemoryFile, SaveError, StartOutcome};
 pub use write::{
     Arithmetic, Delete, Op, Outcome, Status, Store, StoreMode, Write, WriteRefusal, small_cas,
 };

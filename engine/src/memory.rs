@@ -25,7 +25,7 @@ use std::sync::atomic::{AtomicU8, AtomicU32, Ordering};
 
 use memmap2::{Advice, MmapOptions, MmapRaw};
 
-pub(crate) use atomics::{AtomicU32Array, CacheLine, CacheLines, LINE_BYTES};
+pub(crate) use atomics::{AtomicU32Array, CacheLine, CacheLines, FileWords, LINE_BYTES};
 pub(crate) use mapping::address_space_max;
 use mapping::{Mapping, release_pages};
 
@@ -130,18 +130,16 @@ impl Arena {
         Ok(Self { start: map.start, map, bytes: bytes as u64, file: None })
     }
 
-    /// Maps a file and sets its length to `bytes`. With `empty`, deletes the file's content first.
+    /// Maps a file and sets its length to `bytes`. Only its first `kept` bytes are preserved.
     /// The file is sparse: parts that are not written use no disk space.
-    pub(crate) fn of_file(file: OwnedFd, bytes: u64, empty: bool, huge: bool) -> io::Result<Self> {
+    pub(crate) fn of_file(file: OwnedFd, bytes: u64, kept: u64, huge: bool) -> io::Result<Self> {
         let len = usize::try_from(bytes).map_err(|_| io::ErrorKind::OutOfMemory)?;
         let wanted = libc::off_t::try_from(bytes).map_err(|_| io::ErrorKind::OutOfMemory)?;
         let resize = |length| {
             // SAFETY: no pointers; the file is not mapped yet.
             checked(unsafe { libc::ftruncate(file.as_raw_fd(), length) })
         };
-        if empty {
-            resize(0)?;
-        }
+        resize(kept.cast_signed())?;
         resize(wanted)?;
         let map = Mapping::from(MmapOptions::new().len(len).map_raw(&file)?);
         map.advise(if huge { Advice::HugePage } else { Advice::NoHugePage }, 0, len);
@@ -217,11 +215,6 @@ impl Arena {
         bytes.try_into().expect("the label has a fixed length")
     }
 
-    /// Whether the memory is in a file.
-    pub(crate) fn is_file(&self) -> bool {
-        self.file.is_some()
-    }
-
     /// Writes the label of a file and waits until it is on disk. This is also the first check that
     /// the file system can allocate and release space.
     pub(crate) fn set_label(&mut self, label: &[u8; LABEL_BYTES]) -> io::Result<()> {
@@ -236,11 +229,6 @@ impl Arena {
         // SAFETY: every mapping is larger than a label (1); `self` is borrowed exclusively (4).
         unsafe { self.reserved(0, LABEL_BYTES) }.copy_from_slice(label);
         self.map.whole.iter().try_for_each(|map| map.flush_range(0, LABEL_BYTES))
-    }
-
-    /// Waits until all written data is in the file. Returns immediately on in-memory file systems.
-    pub(crate) fn flush(&self) -> io::Result<()> {
-        self.map.whole.iter().try_for_each(MmapRaw::flush)
     }
 
     /// The bytes of a slab that nobody writes to.
@@ -395,7 +383,7 @@ impl Arena {
 }
 
 /// Allocates or releases disk space of a file. Retries if a signal interrupts the call.
-fn allocate(file: &OwnedFd, mode: i32, offset: u64, bytes: u64) -> io::Result<()> {
+fn allocate(file: &impl AsRawFd, mode: i32, offset: u64, bytes: u64) -> io::Result<()> {
     loop {
         // SAFETY: no pointers. A hole turns bytes of a mapping to zeros: only `decommit` punches
         // one, under clause 5.

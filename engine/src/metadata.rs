@@ -1,10 +1,11 @@
-//! The metadata of a memory file: a description of its slabs and extents, written when a node
-//! exits and verified when the next one starts.
+//! The description of a memory file. Its slabs and extents are in the file's catalog. The formats
+//! of earlier releases list them in the metadata, which only a graceful stop could write.
 //!
 //! ```text
 //! header  magic 8 bytes, format u32, record format u32, length u64, crc u32, identity 16 bytes,
 //!         arena bytes u64, slab bytes u32, number of shards u32, seed 16 bytes, lost u64;
-//!         then the shards; in format 16, then the dictionaries
+//!         then in format 16, after a graceful stop, the checksum of the catalog u32;
+//!         in earlier formats, the shards
 //! shard   position u64, flushed u64, time of a delayed flush u32, eviction prices 3 x u64,
 //!         number of slabs u32; then the slabs
 //! slab    number u32, queue u8, class u8, form u8 (0 sealed, 1 open), zero u8, filled u32, zero
@@ -20,7 +21,9 @@
 //! before it is used. `format.rs` describes how the earlier formats differ.
 
 mod format;
+mod listed;
 mod outcome;
+mod records;
 
 use std::ops::Range;
 
@@ -29,7 +32,6 @@ use crate::expiry::TTL_CLASSES;
 use crate::hash::HashSeed;
 use crate::heap::{HeapKind, Span, TAG_BYTES};
 use crate::limits::{ARENA_BYTES_MAX, ITEM_BYTES_MAX, SHARDS_MAX, SLAB_BYTES_MAX, SLAB_BYTES_MIN};
-use crate::memory::{Arena, FrozenRange, LABEL_BYTES};
 use crate::pool::{FreeSpace, SlabNumber};
 use crate::record::{HEADER_BYTES, RECORD_ALIGN};
 use crate::slab::Queue;
@@ -40,6 +42,7 @@ pub use format::UnsupportedFormat;
 pub(crate) use format::{Format, check_formats, identity_of, label};
 use format::{MAGIC, RECORD_FORMAT};
 pub use outcome::{LoadRefusal, LoadSummary};
+pub(crate) use records::RecordWalk;
 
 /// Bytes that the checksum does not cover: itself and everything before it.
 const UNCOVERED_BYTES: usize = 28;
@@ -61,11 +64,15 @@ pub(crate) struct Metadata {
     pub(crate) shards: Vec<ShardMetadata>,
     /// See `packing/dictionaries.rs`.
     pub(crate) dictionaries: Vec<u8>,
+    /// The checksum of the catalog at a graceful stop.
+    pub(crate) seal: Option<u32>,
 }
 
 /// The metadata of one shard.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct ShardMetadata {
+    /// Only in format 16.
+    pub(crate) listed: Option<listed::ListedShard>,
     /// No version assigned so far is greater.
     pub(crate) position: Version,
     pub(crate) flushed: Version,
@@ -85,7 +92,7 @@ pub(crate) struct SlabMetadata {
     /// Unused bytes of an extent after its record.
     pub(crate) rest: u8,
     pub(crate) queue: Queue,
-    pub(crate) class: usize,
+    pub(crate) class: u8,
     pub(crate) form: SlabForm,
     pub(crate) filled: u64,
     pub(crate) records: u32,
@@ -107,12 +114,11 @@ pub(crate) enum SlabForm {
 pub(crate) const HAS_AGES: u64 = 16;
 
 impl ShardMetadata {
-    pub(crate) fn has_ages(&self) -> bool {
-        self.prices[2] == HAS_AGES
-    }
-
     /// Number of keys.
     pub(crate) fn keys(&self) -> u64 {
+        if let Some(listed) = &self.listed {
+            return listed.keys;
+        }
         let bits = self.slabs.iter().flat_map(|slab| &slab.live);
         bits.map(|bits| u64::from(bits.count_ones())).sum::<u64>() + self.extents().count() as u64
     }
@@ -127,32 +133,9 @@ impl SlabMetadata {
         self.form == SlabForm::Extent
     }
 
-    pub(crate) fn is_alive(&self, record: u32) -> bool {
-        self.is_extent() || self.live[record as usize / 8] >> (record % 8) & 1 != 0
-    }
-
     /// Offset of its first record in the arena.
     pub(crate) fn start(&self, slab_bytes: u64) -> u64 {
         u64::from(self.number.0) * slab_bytes + u64::from(self.at)
-    }
-
-    /// The filled bytes, if they match their checksum.
-    pub(crate) fn verify<'a>(
-        &self,
-        arena: &'a Arena,
-        slab_bytes: u64,
-    ) -> Result<&'a [u8], LoadRefusal> {
-        let bytes = self.bytes(arena, slab_bytes);
-        if crc32c(bytes) == self.crc {
-            Ok(bytes)
-        } else {
-            Err(LoadRefusal::Slab { slab: self.number.0 })
-        }
-    }
-
-    /// The filled bytes.
-    pub(crate) fn bytes<'a>(&self, arena: &'a Arena, slab_bytes: u64) -> &'a [u8] {
-        arena.frozen(&FrozenRange { offset: self.start(slab_bytes), bytes: self.filled })
     }
 
     /// The bytes of the arena that it occupies, without the tag of an extent.
@@ -164,7 +147,7 @@ impl SlabMetadata {
 
     /// The heap of an extent.
     pub(crate) fn heap(&self) -> HeapKind {
-        if self.class == HeapKind::Private as usize { HeapKind::Private } else { HeapKind::Shared }
+        if self.class == HeapKind::Private as u8 { HeapKind::Private } else { HeapKind::Shared }
     }
 
     /// The memory of an extent in its new heap.
@@ -175,13 +158,12 @@ impl SlabMetadata {
 }
 
 impl Metadata {
-    /// The label of the memory file that this metadata describes.
-    pub(crate) fn label(&self) -> [u8; LABEL_BYTES] {
-        self.format.label(self.identity)
-    }
-
     /// Serializes metadata of the current format.
     pub(crate) fn encode(&self) -> Vec<u8> {
+        self.encode_with(self.seal.map(u32::to_le_bytes).as_slice().as_flattened())
+    }
+
+    fn encode_with(&self, rest: &[u8]) -> Vec<u8> {
         let mut out = Vec::new();
         out.extend_from_slice(&MAGIC);
         out.extend_from_slice(&(self.format as u32).to_le_bytes());
@@ -195,8 +177,7 @@ impl Metadata {
             out.extend_from_slice(&seed.0.to_le_bytes());
             out.extend_from_slice(&self.lost.to_le_bytes());
         }
-        self.shards.iter().for_each(|shard| shard.encode(&mut out));
-        out.extend_from_slice(&self.dictionaries);
+        out.extend_from_slice(rest);
         let length = out.len() as u64;
         out[16..24].copy_from_slice(&length.to_le_bytes());
         let crc = crc32c(&out[UNCOVERED_BYTES..]);
@@ -220,7 +201,7 @@ impl Metadata {
         let (arena_bytes, slab_bytes, shards) =
             (decoder.u64()?, u64::from(decoder.u32()?), decoder.u32()?);
         let (seed, lost) = match format {
-            Format::Packed | Format::Current | Format::WithRuns => {
+            Format::Current | Format::WithExtents | Format::WithRuns => {
                 (Some(HashSeed(decoder.u128()?)), decoder.u64()?)
             }
             Format::WithoutSeed => (None, 0),
@@ -240,9 +221,10 @@ impl Metadata {
             seed,
             lost,
             shards,
-            dictionaries: decoder.0.to_vec(),
+            dictionaries: Vec::new(),
+            seal: (format == Format::Current).then(|| decoder.u32().ok()).flatten(),
         };
-        if !decoder.0.is_empty() && format != Format::Packed {
+        if !decoder.0.is_empty() {
             return Err(LoadRefusal::Inconsistent("bytes after the last shard"));
         }
         metadata.check()?;
@@ -270,7 +252,7 @@ impl Metadata {
                 if slab.is_extent() {
                     continue;
                 }
-                let opened = &mut opened[slab.queue as usize][slab.class];
+                let opened = &mut opened[slab.queue as usize][usize::from(slab.class)];
                 if *opened {
                     return Err(LoadRefusal::Inconsistent(
                         "a slab after the open one of its class",
@@ -337,33 +319,10 @@ impl Metadata {
 }
 
 impl ShardMetadata {
-    fn encode(&self, out: &mut Vec<u8>) {
-        let [mean, pressure, change] = self.prices;
-        for word in [self.position.0, self.flushed.0] {
-            out.extend_from_slice(&word.to_le_bytes());
-        }
-        out.extend_from_slice(&self.flush_at.map_or(0, |at| at.0).to_le_bytes());
-        for word in [mean, pressure, change] {
-            out.extend_from_slice(&word.to_le_bytes());
-        }
-        out.extend_from_slice(&(self.slabs.len() as u32).to_le_bytes());
-        for slab in &self.slabs {
-            out.extend_from_slice(&slab.number.0.to_le_bytes());
-            out.extend_from_slice(&[
-                slab.queue as u8,
-                slab.class as u8,
-                slab.form as u8,
-                slab.rest,
-            ]);
-            out.extend_from_slice(&(slab.filled as u32).to_le_bytes());
-            out.extend_from_slice(&slab.at.to_le_bytes());
-            out.extend_from_slice(&slab.records.to_le_bytes());
-            out.extend_from_slice(&slab.crc.to_le_bytes());
-            out.extend_from_slice(if slab.is_extent() { &[1] } else { &slab.live });
-        }
-    }
-
     fn decode(decoder: &mut Decoder<'_>, format: Format) -> Result<Self, LoadRefusal> {
+        if format == Format::Current {
+            return Ok(Self::default());
+        }
         let (position, flushed) = (Version(decoder.u64()?), Version(decoder.u64()?));
         let flush_at = Some(Seconds(decoder.u32()?)).filter(|at| at.0 != 0);
         let prices = [decoder.u64()?, decoder.u64()?, decoder.u64()?];
@@ -371,7 +330,7 @@ impl ShardMetadata {
         let slabs = (0..count)
             .filter_map(|_| SlabMetadata::decode(decoder, format).transpose())
             .collect::<Result<Vec<_>, _>>()?;
-        Ok(Self { position, flushed, flush_at, prices, slabs })
+        Ok(Self { position, flushed, flush_at, prices, slabs, listed: None })
     }
 }
 
@@ -388,12 +347,12 @@ impl SlabMetadata {
             _ => return Err(LoadRefusal::Inconsistent("the queue of a slab")),
         };
         let (filled, at) = (u64::from(decoder.u32()?), decoder.u32()?);
-        let class = if form == 2 { HeapKind::Shared as usize } else { usize::from(class) };
+        let class = if form == 2 { HeapKind::Shared as u8 } else { class };
         let (form, at) = match (form, at) {
             (0, 0) => (SlabForm::Sealed, 0),
             (1, 0) => (SlabForm::Open, 0),
             (2, 0) => (SlabForm::Extent, format.run_margin()? as u32),
-            (3, _) if matches!(format, Format::Current | Format::Packed) => (SlabForm::Extent, at),
+            (3, _) if format == Format::WithExtents => (SlabForm::Extent, at),
             _ => return Err(LoadRefusal::Inconsistent("the form of a slab")),
         };
         let (records, crc) = (decoder.u32()?, decoder.u32()?);
@@ -424,7 +383,7 @@ impl SlabMetadata {
             0 => 0,
             used => last >> used,
         });
-        if self.class >= TTL_CLASSES || !has_form || !fits || surplus != 0 {
+        if usize::from(self.class) >= TTL_CLASSES || !has_form || !fits || surplus != 0 {
             return Err(LoadRefusal::Inconsistent("the lengths of a slab"));
         }
         Ok(())

@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
 
+use crate::catalog::{Catalog, Field};
 use crate::time::{Expiry, Now};
 use crate::version::Version;
 
@@ -15,9 +16,19 @@ pub(crate) struct PendingFlush {
     /// The version of the latest request.
     requested: AtomicU64,
     lock: Mutex<()>,
+    catalog: Option<Catalog>,
 }
 
 impl PendingFlush {
+    pub(crate) fn new(catalog: Option<Catalog>) -> Self {
+        Self { catalog, ..Self::default() }
+    }
+
+    fn set_time(&self, at: u32) {
+        self.catalog.iter().for_each(|it| it.set(Field::FlushAt, at.into()));
+        self.at.store(at, Ordering::Release);
+    }
+
     fn lock(&self) -> MutexGuard<'_, ()> {
         self.lock.lock().expect("no thread panics while it holds the lock")
     }
@@ -26,7 +37,7 @@ impl PendingFlush {
     pub(crate) fn request(&self, requested: Version, at: Expiry) {
         let _guard = self.lock();
         if requested.0 > self.requested.load(Ordering::Relaxed) {
-            self.at.store(at.to_bits(), Ordering::Relaxed);
+            self.set_time(at.to_bits());
             self.requested.store(requested.0, Ordering::Release);
         }
     }
@@ -34,7 +45,7 @@ impl PendingFlush {
     /// Cancels every request, because a new authority now controls flushes.
     pub(crate) fn forget(&self) {
         let _guard = self.lock();
-        self.at.store(0, Ordering::Relaxed);
+        self.set_time(0);
         self.requested.store(0, Ordering::Release);
     }
 
@@ -43,7 +54,7 @@ impl PendingFlush {
         if self.at.load(Ordering::Relaxed) != 0 {
             let _guard = self.lock();
             if self.requested.load(Ordering::Relaxed) <= flushed.0 {
-                self.at.store(0, Ordering::Release);
+                self.set_time(0);
             }
         }
     }
@@ -75,7 +86,7 @@ impl PendingFlush {
             flush();
             // Release ordering: a thread that sees no pending flush also sees the new flushed
             // version.
-            self.at.store(0, Ordering::Release);
+            self.set_time(0);
         }
     }
 }

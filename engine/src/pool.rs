@@ -30,6 +30,7 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
 
+use crate::catalog::Catalog;
 use crate::limits::{self, OVERDRAFT_SHARE, WARM_BYTES_MAX};
 use crate::memory::{Arena, HUGE_PAGE_BYTES, UnusedRange};
 use crate::time::Seconds;
@@ -68,7 +69,9 @@ pub(crate) struct Pool {
     populates: AtomicBool,
     /// While it is high, [`Pool::warm_up`] pays off.
     pub(crate) fill_rate: FillRate,
+    /// `-L`: all new memory is taken in huge pages, however slowly it is filled.
     pub(crate) prefers_huge: bool,
+    pub(crate) catalog: Option<Catalog>,
     /// The second of the last [`Pool::tick`].
     last_tick: AtomicU32,
 }
@@ -101,15 +104,17 @@ impl Pool {
             populates: AtomicBool::new(false),
             fill_rate: FillRate::default(),
             prefers_huge: false,
+            catalog: None,
             last_tick: AtomicU32::new(0),
         };
         pool.update_overdraft();
         pool
     }
 
-    /// Sets `-L`: all new memory is taken in huge pages, however slowly it is filled.
-    pub(crate) fn with_huge_pages(self, prefers_huge: bool) -> Self {
-        Self { prefers_huge, ..self }
+    /// Makes a range writable, with its entries in the catalog.
+    fn commit(&self, arena: &Arena, offset: u64, bytes: u64) -> bool {
+        self.catalog.iter().all(|it| it.make_room(offset..offset + bytes))
+            && arena.commit(offset, bytes)
     }
 
     /// Adds free slabs.
@@ -316,7 +321,7 @@ impl Pool {
         }
         let number = self.retry_without_warm(&mut lists, arena, self.slab_bytes, |free| {
             let number = free.take(1)?;
-            if !arena.commit(self.offset(number), self.slab_bytes) {
+            if !self.commit(arena, self.offset(number), self.slab_bytes) {
                 free.put(number..number + 1);
                 return None;
             }
@@ -422,7 +427,7 @@ impl Pool {
     /// Makes charged pages of a heap writable. After a failure they are refunded.
     pub(crate) fn commit_pages(&self, arena: &Arena, pages: Range<u64>) -> bool {
         let bytes = pages.end - pages.start;
-        let commit = |_: &mut FreeSpace| arena.commit(pages.start, bytes).then_some(());
+        let commit = |_: &mut FreeSpace| self.commit(arena, pages.start, bytes).then_some(());
         let is_committed =
             self.retry_without_warm(&mut self.lists(), arena, bytes, commit).is_some();
         if !is_committed {

@@ -289,6 +289,9 @@ impl Shard {
             | owner.patrol(shared, now)
             | (owner.packer.is_some() && owner.maintain_packer(shared, now));
         owner.records.heaps.stamp(shared);
+        if let Some(catalog) = &owner.records.slabs.catalog {
+            owner.note_turn(shared, catalog, now);
+        }
         owner.publish_sizes(shared);
         let swept = owner.reclaimer.search.swept().min(owner.records.extents.swept());
         owner.part(shared).swept.store(swept.0, Ordering::Relaxed);

@@ -13,6 +13,7 @@ mod rankings;
 
 use std::collections::BTreeMap;
 
+use crate::catalog::{Catalog, Listing};
 use crate::expiry::{ExpirySpan, TTL_CLASSES};
 use crate::limits::SLAB_RECORD_BYTES_MAX;
 use crate::pool::SlabNumber;
@@ -79,6 +80,8 @@ pub(crate) struct SlabId(pub(crate) u32);
 #[derive(Debug)]
 pub(crate) struct Slab {
     pub(crate) number: SlabNumber,
+    /// See [`Catalog::entry`].
+    pub(crate) entry: usize,
     pub(crate) state: SlabState,
     pub(crate) queue: Queue,
     pub(crate) class: usize,
@@ -136,11 +139,13 @@ pub(crate) struct Slabs {
     next_sequence: u64,
     slab_bytes: u64,
     used: u64,
+    pub(crate) catalog: Option<Catalog>,
 }
 
 impl Slabs {
-    pub(crate) fn new(slab_bytes: u64) -> Self {
+    pub(crate) fn new(slab_bytes: u64, catalog: Option<Catalog>) -> Self {
         Self {
+            catalog,
             slabs: Vec::new(),
             free: Vec::new(),
             open: [[None; SETTLED + TTL_CLASSES]; 4],
@@ -191,6 +196,7 @@ impl Slabs {
         let sequence = self.take_sequence();
         let slab = Slab {
             number,
+            entry: Catalog::entry(u64::from(number.0) * self.slab_bytes),
             state: SlabState::Open,
             queue,
             class,
@@ -221,7 +227,23 @@ impl Slabs {
             self.open[queue as usize][class].replace(id).is_none(),
             "the previous open slab was sealed"
         );
+        self.list(id);
         id
+    }
+
+    /// Updates the entry of a slab in the catalog of a memory file.
+    pub(crate) fn list(&self, id: SlabId) {
+        let (Some(catalog), slab) = (&self.catalog, self.get(id)) else { return };
+        let is_open = slab.state == SlabState::Open;
+        catalog.list(Listing {
+            start: slab.start(self.slab_bytes),
+            is_extent: false,
+            flag: is_open,
+            queue: slab.queue as u8,
+            detail: slab.class as u8,
+            order: if is_open { slab.sequence } else { slab.age } as u32,
+            filled: slab.filled as u32,
+        });
     }
 
     /// Extends the log by a slab or an extent, and returns its sequence.
@@ -255,6 +277,7 @@ impl Slabs {
         (slab.state, slab.queue, slab.queued) = (SlabState::Sealed, queue, queued);
         slab.age = if queue == Queue::Moved { slab.age } else { end };
         self.queues[queue as usize].insert(queued, id);
+        self.list(id);
         self.rerank(id);
     }
 
@@ -294,15 +317,6 @@ impl Slabs {
         if let Some(id) = self.open(Queue::Moved, class) {
             let slab = self.get_mut(id);
             slab.age = slab.age.max(age);
-        }
-    }
-
-    /// Seals the open slabs of moved records.
-    pub(crate) fn seal_moved(&mut self) {
-        for (queue, first) in
-            [(Queue::Moved, 0), (Queue::Spared, 0), (Queue::Small, SETTLED), (Queue::Main, SETTLED)]
-        {
-            (first..SETTLED + TTL_CLASSES).for_each(|class| self.seal(queue, class));
         }
     }
 
@@ -351,6 +365,7 @@ impl Slabs {
         let sequence = slab.sequence;
         self.log.remove(&sequence);
         self.used -= 1;
+        self.catalog.iter().for_each(|it| it.unlist(self.get(id).start(self.slab_bytes)));
     }
 
     /// Removes a retired slab from the table.
@@ -385,13 +400,6 @@ impl Slabs {
     pub(crate) fn in_log(&self, id: SlabId, sequence: u64) -> Option<&Slab> {
         let slab = self.slabs.get(id.0 as usize)?.as_ref()?;
         (slab.sequence == sequence && slab.state != SlabState::Retired).then_some(slab)
-    }
-
-    /// The sealed slabs of the small or the main queue, oldest first.
-    pub(crate) fn in_queue(&self, queue: Queue) -> Vec<SlabId> {
-        let parts = [Queue::Moved, Queue::Small, Queue::Main, Queue::Spared].into_iter();
-        let parts = parts.filter(|part| part.base() == queue);
-        parts.flat_map(|part| self.queues[part as usize].values().copied()).collect()
     }
 
     /// Length of the table, including free entries.

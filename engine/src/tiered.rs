@@ -5,15 +5,19 @@
 //!         | with compression: "PACK", packing/dictionaries.rs
 //! ```
 
+use std::fs::File;
 use std::io::{self, Write};
 use std::sync::Arc;
 use std::thread;
 
+use crate::catalog::{CatalogReader, Field};
 use crate::engine::Engine;
+use crate::flash::read_mirror;
 use crate::flash::{
     EngineSize, Fields, FlashLayoutError, FlashLoadError, FlashOptions, FlashSettings, FlashShared,
     FlashStats, SavedShard, SegmentStats,
 };
+use crate::metadata::Metadata;
 use crate::shard::{SavedClock, Shard, ShardFlash, load_dictionaries};
 use crate::time::{Expiry, Now, Seconds};
 use crate::version::Version;
@@ -92,6 +96,42 @@ impl Engine {
         Ok(())
     }
 
+    /// Keeps a copy of the flash index in the memory file, for [`Engine::flash_after_crash`]. It
+    /// takes 12 bytes of the memory limit for each record on flash. Call it once, after
+    /// [`Engine::load_flash`]. It does nothing without flash or without a memory file.
+    pub fn mirror_flash(&self, shards: &mut [Shard]) -> io::Result<()> {
+        for Shard { owner, .. } in shards {
+            if let (Some(flash), Some(catalog)) = (&mut owner.flash, &owner.records.slabs.catalog) {
+                flash.tier.start_mirror(catalog.clone())?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The bytes for [`Engine::load_flash`] that a memory file has for its
+    /// [`Engine::crash_metadata`]. Call this before the file is loaded. They lack the records that
+    /// were in write buffers, and one per shard that was being changed.
+    pub fn flash_after_crash(file: &File, metadata: &[u8]) -> Option<Vec<u8>> {
+        let metadata = Metadata::decode(metadata).ok().filter(|it| it.belongs_to(file))?;
+        let shards = metadata.shards.len();
+        let catalog = CatalogReader::open(file, metadata.arena_bytes, shards).ok()?;
+        let mut saved = (shards as u32).to_le_bytes().to_vec();
+        for shard in 0..shards {
+            saved.extend(
+                [catalog.field(shard, Field::Position), catalog.highest(Field::Flushed)]
+                    .map(u64::to_le_bytes)
+                    .as_flattened(),
+            );
+            saved.extend((catalog.field(0, Field::FlushAt) as u32).to_le_bytes());
+            read_mirror(file, &catalog, shard, &mut saved)?;
+        }
+        let dictionaries = catalog.dictionaries().ok()?;
+        if catalog.highest(Field::Packs) != 0 {
+            saved.extend([PACKED_MAGIC, &dictionaries].concat());
+        }
+        Some(saved)
+    }
+
     /// The number of shards and the [size of segments](FlashOptions::segment_bytes) with which the
     /// bytes of [`Engine::save_flash`] can be loaded.
     pub fn saved_flash_layout(saved: &[u8]) -> Option<(u32, u32)> {
@@ -137,7 +177,8 @@ impl Engine {
             .strip_prefix(PACKED_MAGIC)
             .map_or(Some(0), |saved| load_dictionaries(shards, saved, flushed))
             .ok_or(FlashLoadError::Malformed)?;
-        shards.iter_mut().for_each(|shard| shard.continue_clocks(&clocks, now));
+        shards.iter_mut().for_each(|shard| shard.continue_clocks(&clocks));
+        shards[0].flush_if_due(now);
         thread::scope(|scope| {
             for (shard, part) in shards.iter_mut().zip(&parts) {
                 scope.spawn(move || {

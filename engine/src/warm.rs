@@ -1,29 +1,30 @@
-//! Warm restart: the node's memory is in a file, and the metadata that a node saves when it stops
-//! lets the next one load it.
+//! Warm restart: the node's memory is in a file, which the next process can load however this one
+//! ends.
 //!
 //! ```text
-//! file      label | slab 1 | slab 2 | ...                  mapped, written as records are stored
-//! metadata  a description of each slab, its live records   written once, after the last write
+//! file      label | slab 1 | slab 2 | ... | catalog     mapped, written as records are stored
+//! metadata  the identity and the layout of the file     about 90 bytes, which the caller keeps
 //! ```
 //!
-//! Metadata describes one state of one file. Both contain the file's identity, which changes at
-//! every start, and the metadata contains a checksum of each slab. Loading reads and checks all
-//! records and rebuilds the index. So a node starts either with exactly the saved records or empty.
+//! The identity changes at every start. Loading checks all records and rebuilds the index.
 //! docs/decisions/0010-warm-restart.md gives the reasons.
 
 mod load;
+#[cfg(test)]
+mod tests;
 
 use std::io;
 use std::os::fd::OwnedFd;
 use std::thread;
 
+use crate::catalog::{Catalog, CatalogReader};
 use crate::engine::{Contents, Engine, OpenError, build, check, reserve};
 use crate::hash::HashSeed;
 use crate::limits::{ARENA_BYTES_MAX, SLAB_BYTES_MAX};
 use crate::memory::Arena;
 use crate::metadata::{
-    Format, LoadRefusal, LoadSummary, Metadata, UnsupportedFormat, check_formats, identity_of,
-    label,
+    Format, LoadRefusal, LoadSummary, Metadata, ShardMetadata, UnsupportedFormat, check_formats,
+    identity_of, label,
 };
 use crate::shard::Shard;
 use crate::shared::EngineOptions;
@@ -38,6 +39,22 @@ pub struct MemoryFile {
     pub file: OwnedFd,
     /// The new identity of the file: random, and different at each start.
     pub identity: [u8; 16],
+}
+
+/// Options of [`Engine::load_file`].
+#[derive(Clone, Copy)]
+#[non_exhaustive]
+pub struct LoadOptions<'a> {
+    /// See [`Engine::open_whole_file`].
+    pub loads_all: bool,
+    /// Is called on any thread with the percentage that has been loaded.
+    pub progress: &'a (dyn Fn(u64) + Sync),
+}
+
+impl Default for LoadOptions<'_> {
+    fn default() -> Self {
+        Self { loads_all: false, progress: &|_| () }
+    }
 }
 
 /// How a node with a memory file starts.
@@ -80,7 +97,7 @@ impl Engine {
         metadata: Option<&[u8]>,
         now: Now,
     ) -> Result<(Engine, Vec<Shard>, StartOutcome), OpenError> {
-        Self::open_file(options, readers_max, (memory, metadata), false, now)
+        Self::load_file(options, readers_max, (memory, metadata), LoadOptions::default(), now)
     }
 
     /// Like [`Engine::open_in_file`], but loads all records even if they exceed the memory limit.
@@ -92,37 +109,40 @@ impl Engine {
         metadata: Option<&[u8]>,
         now: Now,
     ) -> Result<(Engine, Vec<Shard>, StartOutcome), OpenError> {
-        Self::open_file(options, readers_max, (memory, metadata), true, now)
+        Self::load_file(
+            options,
+            readers_max,
+            (memory, metadata),
+            LoadOptions { loads_all: true, ..LoadOptions::default() },
+            now,
+        )
     }
 
-    fn open_file(
+    /// Like [`Engine::open_in_file`], with options.
+    pub fn load_file(
         options: &EngineOptions,
         readers_max: u16,
         (memory, metadata): (MemoryFile, Option<&[u8]>),
-        loads_all: bool,
+        how: LoadOptions<'_>,
         now: Now,
     ) -> Result<(Engine, Vec<Shard>, StartOutcome), OpenError> {
         let slab_bytes = check(options)?;
         let outcome = match metadata.map(Metadata::decode) {
             None => StartOutcome::Empty,
             Some(Err(refusal)) => StartOutcome::Refused(refusal),
-            Some(Ok(metadata)) => {
-                match load(options, slab_bytes, readers_max, &memory, (&metadata, loads_all), now) {
+            Some(Ok(mut metadata)) => {
+                match load(options, slab_bytes, readers_max, &memory, (&mut metadata, how), now) {
                     Ok((engine, shards, loaded)) => {
-                        engine.shared.shards[0]
-                            .counters
-                            .lost_before_start
-                            .set(metadata.lost + loaded.lost);
                         return Ok((engine, shards, StartOutcome::Loaded(loaded)));
                     }
                     Err(refusal) => StartOutcome::Refused(refusal),
                 }
             }
         };
-        let mut arena = map(options, &memory, |bytes| bytes, true)?;
-        arena.set_label(&label(memory.identity)).map_err(OpenError::File)?;
+        let (arena, catalog) = map(options, &memory, |bytes| bytes, 0)?;
         let empty = Contents::empty(&arena, slab_bytes, options.shards);
-        let (engine, shards) = build(options, slab_bytes, readers_max, arena, empty)?;
+        let (engine, shards) =
+            build(options, slab_bytes, readers_max, (arena, Some(catalog)), empty)?;
         Ok((engine, shards, outcome))
     }
 
@@ -147,52 +167,62 @@ impl Engine {
     /// records, and the file system writes everything to disk.
     pub fn save(&self, shards: Vec<Shard>, now: Now) -> Result<Vec<u8>, SaveError> {
         let shared = &*self.shared;
-        if !shared.arena.is_file() {
-            return Err(SaveError::NoFile);
-        }
+        let catalog = shared.pool.catalog.as_ref().ok_or(SaveError::NoFile)?;
         if !shared.turns.passed(shared.turns.retire()) {
             return Err(SaveError::ReaderActive);
         }
-        // Dead records count too, because a load parses them.
-        let has_packed = shards.iter().any(|shard| shard.owner.records.packed.has_had_records);
-        let (format, dictionaries) = if has_packed {
-            (Format::Packed, shared.dictionaries.save())
-        } else {
-            (Format::Current, Vec::new())
-        };
-        let save = |mut shard: Shard| shard.save(now);
-        let shards = thread::scope(|scope| {
-            let threads: Vec<_> =
-                shards.into_iter().map(|shard| scope.spawn(move || save(shard))).collect();
-            threads
-                .into_iter()
-                .map(|thread| thread.join().expect("a panic ends the process"))
-                .collect()
+        let count = shards.len();
+        thread::scope(|scope| {
+            shards.into_iter().for_each(|mut shard| _ = scope.spawn(move || shard.seal(now)))
         });
-        shared.arena.flush()?;
+        let seal = CatalogReader::open(catalog.file(), shared.arena.bytes(), count)?
+            .visit(|_, _, _| ())?;
+        catalog.file().sync_data()?;
+        Ok(self.metadata(Some(seal)))
+    }
+
+    /// Metadata that can take the place of that of [`Engine::save`] if the process ends without it.
+    /// The next start then has every completed write. It is valid only for the same file and until
+    /// the machine stops, because the kernel writes pages to a disk in any order. `None` without a
+    /// memory file.
+    pub fn crash_metadata(&self) -> Option<Vec<u8>> {
+        self.shared.pool.catalog.as_ref().map(|_| self.metadata(None))
+    }
+
+    fn metadata(&self, seal: Option<u32>) -> Vec<u8> {
+        let shared = &*self.shared;
         let metadata = Metadata {
-            format,
-            dictionaries,
+            format: Format::Current,
+            dictionaries: Vec::new(),
             identity: identity_of(&shared.arena.label()),
             arena_bytes: shared.arena.bytes(),
             slab_bytes: shared.slab_bytes,
             seed: Some(HashSeed::own()),
-            lost: shared.node_stats().lost(),
-            shards,
+            lost: 0,
+            shards: shared.shards.iter().map(|_| ShardMetadata::default()).collect(),
+            seal,
         };
-        Ok(metadata.encode())
+        metadata.encode()
     }
 }
 
-/// Maps the file. `size` adjusts the number of bytes that the options ask for.
+/// Maps the file, of which the first `kept` bytes are preserved, and gives it its new identity.
+/// `size` adjusts the number of bytes that the options ask for.
 fn map(
     options: &EngineOptions,
     memory: &MemoryFile,
     size: impl Fn(u64) -> u64,
-    empty: bool,
-) -> Result<Arena, OpenError> {
-    reserve(options, |bytes| {
+    kept: u64,
+) -> Result<(Arena, Catalog), OpenError> {
+    let mut arena = reserve(options, |bytes| {
         let bytes = size(bytes).next_multiple_of(u64::from(SLAB_BYTES_MAX)).min(ARENA_BYTES_MAX);
-        Arena::of_file(memory.file.try_clone()?, bytes, empty, options.huge_pages)
-    })
+        Arena::of_file(memory.file.try_clone()?, bytes, kept, options.huge_pages)
+    })?;
+    // First, so that the old metadata never meets the new catalog.
+    arena.set_label(&label(memory.identity)).map_err(OpenError::File)?;
+    let catalog = memory
+        .file
+        .try_clone()
+        .and_then(|file| Catalog::create(file.into(), arena.bytes(), options.shards));
+    Ok((arena, catalog.map_err(OpenError::File)?))
 }

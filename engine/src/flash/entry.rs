@@ -68,6 +68,11 @@ impl EntryKey {
 }
 
 impl Entry {
+    pub(super) fn from_bytes(bytes: &[u8; 12]) -> Self {
+        let [a, b, c, d, word @ ..] = *bytes;
+        Self { rank: u32::from_le_bytes([a, b, c, d]), word: u64::from_le_bytes(word) }
+    }
+
     pub(super) fn new(key: EntryKey, address: u32, bytes: u32) -> Self {
         let word = key.0 << TAG_SHIFT | u64::from(address) << 8 | u64::from(length_code(bytes));
         Self { rank: key.rank(), word }

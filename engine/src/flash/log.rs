@@ -55,6 +55,11 @@ impl FlashLog {
         &self.flash.shard(self.shard).counters
     }
 
+    /// The memory of the index and of its mirror.
+    pub(super) fn index_bytes(&self) -> u64 {
+        self.index.bytes() + self.segments.mirror.as_ref().map_or(0, |mirror| mirror.bytes)
+    }
+
     /// Appends a record after [`Writer::prepare`], and points its key's entry to it.
     pub(super) fn append(
         &mut self,
@@ -79,8 +84,9 @@ impl FlashLog {
 
     pub(super) fn remove(&mut self, key: EntryKey, turns: &Turns) {
         let directory = &self.flash.shard(self.shard).directory;
-        if let Some(entry) = self.index.remove(directory, key, turns) {
+        if let Some(entry) = directory.find(key) {
             self.segments.remove_entry(entry);
+            self.index.remove(directory, key, turns);
         }
     }
 

@@ -16,13 +16,12 @@ use super::index::FlashIndex;
 use super::segments::{Segment, SegmentState};
 use super::tier::FlashTier;
 use super::writer::CLASSES;
+use crate::catalog::Catalog;
 use crate::expiry::ExpirySpan;
+use crate::flash::mirror::{ENTRY_BYTES, Mirror, SEGMENT_BYTES};
 use crate::marks::{CopyMark, Marks};
 use crate::turn::Turns;
 use crate::version::Version;
-
-const ENTRY_BYTES: usize = 12;
-const SEGMENT_BYTES: usize = 72;
 
 /// Why the saved index of a flash tier cannot be loaded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -127,9 +126,7 @@ impl<'b> SavedShard<'b> {
         log.segments.update_free();
         let directory = &log.flash.shard(log.shard).directory;
         for bytes in self.entries {
-            let (rank, word) = bytes.split_first_chunk().expect("an entry starts with its rank");
-            let word = u64::from_le_bytes(word.try_into().expect("eight bytes"));
-            let entry = Entry { rank: u32::from_le_bytes(*rank), word };
+            let entry = Entry::from_bytes(bytes);
             let (segment, offset) = log.flash.layout.split(entry.address());
             if (segment as usize) < log.segments.count()
                 && offset < log.segments.shared(segment).written()
@@ -146,21 +143,30 @@ impl<'b> SavedShard<'b> {
 }
 
 impl FlashTier {
+    /// Copies the index into the memory file, and keeps that copy up to date.
+    pub(crate) fn start_mirror(&mut self, catalog: Catalog) -> io::Result<()> {
+        let (segments, mut mirror) =
+            (&self.log.segments, Mirror::create(catalog, &self.log.flash.layout)?);
+        let mut next = Some(0);
+        while let Some(from) = next {
+            next = self.scan(from, |entry, _| mirror.add(segments.number_of(entry), entry));
+        }
+        for (number, _) in segments.readable() {
+            mirror.sort(number);
+            mirror.describe(number, segments.saved(number));
+        }
+        self.log.segments.mirror = Some(mirror);
+        Ok(())
+    }
+
     /// Writes the bytes for [`SavedShard::read`]. Records that are not on the disk are left out.
     pub(crate) fn save(&self, out: &mut dyn Write) -> io::Result<()> {
         let (segments, layout) = (&self.log.segments, &self.log.flash.layout);
         let mut bytes = Vec::new();
         let head = [layout.segments(), layout.segment_bytes(), segments.readable().count() as u32];
         bytes.extend(head.map(u32::to_le_bytes).as_flattened());
-        for (number, segment) in segments.readable() {
-            let shared = segments.shared(number);
-            let salt = shared.salt().expect("it is readable");
-            let words =
-                [[number, salt, shared.written(), segment.class as u32], segment.expiry.to_words()];
-            words.iter().flatten().for_each(|word| bytes.extend(word.to_le_bytes()));
-            let counts = [&shared.sequence, &shared.filled, &shared.added].map(|it| it.value());
-            let longs = counts.into_iter().chain([segment.version_min.0, segment.version_max.0]);
-            longs.for_each(|long| bytes.extend(long.to_le_bytes()));
+        for (number, _) in segments.readable() {
+            bytes.extend(segments.saved(number).map(u64::to_le_bytes).as_flattened());
         }
         bytes.extend(self.records().to_le_bytes());
         let mut next = Some(0);

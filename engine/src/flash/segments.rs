@@ -19,6 +19,7 @@ use super::lifetimes::Lifetimes;
 use super::stats::SegmentStats;
 use super::{FlashShard, FlashShared};
 use crate::expiry::ExpirySpan;
+use crate::flash::mirror::{Mirror, SEGMENT_BYTES};
 use crate::hash::ShardId;
 use crate::marks::{CopyMark, Marks};
 use crate::record::RecordView;
@@ -179,6 +180,7 @@ pub(super) struct Segments {
     freeing: Vec<u32>,
     opened: u64,
     pub(super) losses: Losses,
+    pub(super) mirror: Option<Mirror>,
 }
 
 impl Segments {
@@ -192,7 +194,16 @@ impl Segments {
         order.sort_unstable();
         let all = vec![Segment::new(SegmentState::Free, 0); order.len()];
         let free = order.into_iter().map(|(_, number)| number).collect();
-        Self { flash, shard, all, free, freeing: Vec::new(), opened: 0, losses: Losses::default() }
+        Self {
+            flash,
+            shard,
+            all,
+            free,
+            freeing: Vec::new(),
+            opened: 0,
+            mirror: None,
+            losses: Losses::default(),
+        }
     }
 
     pub(super) fn part(&self) -> &FlashShard {
@@ -282,6 +293,27 @@ impl Segments {
         self.shared(number).filled.add(stored_bytes.into());
         self.shared(number).added.add(entry.bytes().into());
         self.add_entry(entry);
+        self.mirror.iter_mut().for_each(|mirror| mirror.add(number, entry));
+    }
+
+    /// The description of a segment in the format of `saved.rs`.
+    pub(super) fn saved(&self, number: u32) -> [u64; SEGMENT_BYTES / 8] {
+        let (segment, shared) = (self.get(number), self.shared(number));
+        let (pair, expiry) = (
+            |low: u32, high: u32| u64::from(high) << 32 | u64::from(low),
+            segment.expiry.to_words(),
+        );
+        [
+            pair(number, shared.salt().unwrap_or(0)),
+            pair(shared.written(), segment.class as u32),
+            pair(expiry[0], expiry[1]),
+            pair(expiry[2], expiry[3]),
+            shared.sequence.value(),
+            shared.filled.value(),
+            shared.added.value(),
+            segment.version_min.0,
+            segment.version_max.0,
+        ]
     }
 
     pub(super) fn add_entry(&mut self, entry: Entry) {
@@ -295,6 +327,7 @@ impl Segments {
     pub(super) fn remove_entry(&mut self, entry: Entry) {
         let number = self.number_of(entry);
         self.get_mut(number).entries -= 1;
+        self.mirror.iter().for_each(|mirror| mirror.remove(number, entry));
         if self.get(number).is_readable() {
             self.shared(number).live.sub(entry.bytes().into());
             self.part().counters.records.sub(1);
@@ -321,6 +354,7 @@ impl Segments {
         if !self.get(number).is_readable() {
             return;
         }
+        self.mirror.iter_mut().for_each(|mirror| mirror.clear(number));
         let (shared, counters) = (self.shared(number), &self.part().counters);
         let is_eviction = entries > 0 && matches!(loss, Loss::Evicted | Loss::Failed);
         counters.records.sub(entries);

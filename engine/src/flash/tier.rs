@@ -144,7 +144,7 @@ impl FlashTier {
     }
 
     pub(crate) fn index_bytes(&self) -> u64 {
-        self.log.index.bytes()
+        self.log.index_bytes()
     }
 
     /// A bit for each dictionary that its records may need.
@@ -163,7 +163,8 @@ impl FlashTier {
         if self.is_too_small(view) {
             return Admission::TooSmall;
         }
-        let FlashLog { flash, segments, writer, wear, index, shard, .. } = &mut self.log;
+        let index_bytes = self.log.index_bytes();
+        let FlashLog { flash, segments, writer, wear, shard, .. } = &mut self.log;
         let bytes = flash.layout.stored_bytes(view.total());
         if bytes > flash.layout.segment_bytes() {
             return Admission::TooLarge;
@@ -181,7 +182,7 @@ impl FlashTier {
         let is_cleaning = self.cleaner.is_running();
         let may_clean = self.may_clean || segments.opened() != self.opened;
         let kept_free = usize::from(is_cleaning || may_clean);
-        let has_index_room = index.bytes() <= index_bytes_max + index_bytes_max / 8;
+        let has_index_room = index_bytes <= index_bytes_max + index_bytes_max / 8;
         if (has_index_room || !segments.needs_sweep())
             && (segments.free() > 0 || !is_cleaning)
             && writer.prepare(segments, (class_of(view.expiry(), now), bytes), kept_free, now)
@@ -207,6 +208,11 @@ impl FlashTier {
 
     pub(crate) fn count_skipped(&self) {
         self.log.counters().skipped.add(1);
+    }
+
+    /// Call this with the key before memory may get a record of it, and with `None` afterwards.
+    pub(crate) fn doubt(&self, hash: Option<KeyHash>) {
+        self.log.segments.mirror.iter().for_each(|mirror| mirror.doubt(hash.map(Entry::key_of)));
     }
 
     /// Removes the entry of a key that memory may have by now.
@@ -320,10 +326,11 @@ impl FlashTier {
             has_cleaned || has_freed || self.is_blocked && log.segments.needs_sweep();
         self.free_segments(flushed, index_bytes_max, turns, now);
         self.is_blocked &= !self.has_advanced;
+        let index_bytes = self.log.index_bytes();
         let FlashLog { flash, shard, index, segments, wear, .. } = &mut self.log;
         let part = flash.shard(*shard);
         let has_retired = index.recycle(&part.directory, turns);
-        part.counters.index_bytes.set(index.bytes());
+        part.counters.index_bytes.set(index_bytes);
         part.counters.paused_shards.set(wear.is_paused().into());
         let is_limited = !wear.is_paused() && wear.allowance() != Allowance::All;
         part.counters.limited_shards.set(is_limited.into());
@@ -335,7 +342,7 @@ impl FlashTier {
     fn free_segments(&mut self, flushed: Version, index_bytes_max: u64, turns: &Turns, now: Now) {
         let log = &mut self.log;
         let reserve = (log.segments.count() / FREE_SHARE).max(2);
-        if log.index.bytes() > index_bytes_max && !log.segments.needs_sweep() {
+        if log.index_bytes() > index_bytes_max && !log.segments.needs_sweep() {
             let excess = log.segments.readable().count().div_ceil(2 * FREE_SHARE);
             (0..excess).for_each(|_| _ = log.segments.drop_oldest());
         }

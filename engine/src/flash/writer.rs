@@ -195,6 +195,7 @@ impl Writer {
             }
             !is_next
         });
+        segments.mirror.iter().for_each(|mirror| mirror.describe(number, segments.saved(number)));
     }
 
     /// The bytes in the fullest open segment.

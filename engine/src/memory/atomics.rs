@@ -1,13 +1,15 @@
 //! Zeroed atomics in mappings of their own: the buckets of an index, and words per slab. The
 //! `SAFETY` comments cite the clauses of the parent module.
 
+use std::fs::File;
 use std::io;
 use std::ops::Range;
-use std::sync::atomic::{AtomicU32, AtomicU64};
+use std::os::unix::fs::FileExt;
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
-use memmap2::{Advice, MmapRaw};
+use memmap2::{Advice, MmapOptions, MmapRaw};
 
-use super::{inner_pages, release_pages, small_pages};
+use super::{allocate, inner_pages, page_bytes, release_pages, small_pages, whole_pages};
 
 /// Tables of at least this size have huge pages, because random accesses to small pages would
 /// nearly always miss the TLB. While such a table is filled, it can use one huge page more than the
@@ -90,5 +92,65 @@ impl AtomicU32Array {
     pub(crate) fn as_slice(&self) -> &[AtomicU32] {
         // SAFETY: as for `CacheLines::as_slice`.
         unsafe { std::slice::from_raw_parts(self.map.as_ptr().cast(), self.count) }
+    }
+}
+
+/// Atomics in a sparse part of a file. Use each byte with only one width, and only after
+/// [`FileWords::allocate`]: on a full file system, any other access ends the process.
+pub(crate) struct FileWords {
+    file: File,
+    offset: u64,
+    map: MmapRaw,
+    /// Nonzero for each page that has space.
+    pages: AtomicU32Array,
+}
+
+impl FileWords {
+    /// Appends `bytes` of zeros to a file whose length is `offset`.
+    pub(crate) fn append_to(file: File, offset: u64, bytes: u64) -> io::Result<Self> {
+        let bytes = whole_pages(bytes);
+        file.set_len(offset + bytes)?;
+        let map = MmapOptions::new().offset(offset).len(bytes as usize).map_raw(&file)?;
+        let pages = AtomicU32Array::zeroed((bytes / page_bytes()) as usize)?;
+        Ok(Self { file, offset, map, pages })
+    }
+
+    #[inline]
+    pub(crate) fn words(&self) -> &[AtomicU32] {
+        // SAFETY: the mapping is page-aligned and lives as long as `self`, and any bytes are valid
+        // atomics.
+        unsafe { std::slice::from_raw_parts(self.map.as_ptr().cast(), self.map.len() / 4) }
+    }
+
+    #[inline]
+    pub(crate) fn longs(&self) -> &[AtomicU64] {
+        // SAFETY: as for `words`.
+        unsafe { std::slice::from_raw_parts(self.map.as_ptr().cast(), self.map.len() / 8) }
+    }
+
+    /// Makes a range of bytes usable. Cost: a system call, unless it already is.
+    pub(crate) fn allocate(&self, bytes: Range<u64>) -> io::Result<()> {
+        let (first, end) = (bytes.start / page_bytes(), bytes.end.div_ceil(page_bytes()));
+        let pages = &self.pages.as_slice()[first as usize..end as usize];
+        if pages.iter().any(|page| page.load(Ordering::Acquire) == 0) {
+            let (offset, bytes) =
+                (self.offset + first * page_bytes(), (end - first) * page_bytes());
+            allocate(&self.file, libc::FALLOC_FL_KEEP_SIZE, offset, bytes)?;
+            pages.iter().for_each(|page| page.store(1, Ordering::Release));
+        }
+        Ok(())
+    }
+
+    /// Frees whole pages, and then writes `bytes` at their start.
+    pub(crate) fn replace(&self, range: Range<u64>, bytes: &[u8]) -> io::Result<()> {
+        let pages = (range.start / page_bytes()) as usize..(range.end / page_bytes()) as usize;
+        self.pages.as_slice()[pages].iter().for_each(|page| page.store(0, Ordering::Relaxed));
+        let mode = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
+        allocate(&self.file, mode, self.offset + range.start, range.end - range.start)?;
+        self.file.write_all_at(bytes, self.offset + range.start)
+    }
+
+    pub(crate) fn file(&self) -> &File {
+        &self.file
     }
 }

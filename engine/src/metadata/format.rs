@@ -42,10 +42,9 @@ pub(crate) enum Format {
     /// Like format 4 without the seed and the count of lost records. No release wrote it.
     WithoutSeed = 2,
     WithRuns = 4,
-    Current = 8,
-    /// Like format 8, with packed records and their dictionaries. A node without them writes
-    /// format 8, which earlier releases can load.
-    Packed = 16,
+    WithExtents = 8,
+    /// The file has a catalog, and may have packed records.
+    Current = 16,
 }
 
 /// A memory file or its metadata has a format that this release can't read.
@@ -67,10 +66,10 @@ pub(super) struct ReadableFormats;
 
 impl fmt::Display for ReadableFormats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let [first, runs, current, packed] =
-            [Format::First, Format::WithRuns, Format::Current, Format::Packed]
+        let [first, runs, extents, current] =
+            [Format::First, Format::WithRuns, Format::WithExtents, Format::Current]
                 .map(|format| format!("{}.{RECORD_FORMAT}", format as u32));
-        write!(f, "formats {first}, {runs}, {current} and {packed}")
+        write!(f, "formats {first}, {runs}, {extents} and {current}")
     }
 }
 
@@ -81,7 +80,7 @@ impl Format {
             return Err(LoadRefusal::UnknownFormat);
         }
         let (format, record_format) = (decoder.u32()?, decoder.u32()?);
-        [Self::First, Self::WithoutSeed, Self::WithRuns, Self::Current, Self::Packed]
+        [Self::First, Self::WithoutSeed, Self::WithRuns, Self::WithExtents, Self::Current]
             .into_iter()
             .find(|known| *known as u32 == format && record_format == RECORD_FORMAT)
             .ok_or(LoadRefusal::Format { format, record_format })
@@ -96,7 +95,9 @@ impl Format {
                 Err(LoadRefusal::Format { format: self as u32, record_format: RECORD_FORMAT })
             }
             Self::WithRuns => Ok(RUN_MARGIN),
-            Self::Current | Self::Packed => Err(LoadRefusal::Inconsistent("the form of a slab")),
+            Self::WithExtents | Self::Current => {
+                Err(LoadRefusal::Inconsistent("the form of a slab"))
+            }
         }
     }
 

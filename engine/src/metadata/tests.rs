@@ -2,6 +2,36 @@
 
 use super::*;
 
+/// Writes the formats of earlier releases.
+fn encode(metadata: &Metadata) -> Vec<u8> {
+    let mut shards = Vec::new();
+    metadata.shards.iter().for_each(|shard| shard.encode(&mut shards));
+    metadata.encode_with(&shards)
+}
+
+impl ShardMetadata {
+    fn encode(&self, out: &mut Vec<u8>) {
+        let [mean, pressure, change] = self.prices;
+        for word in [self.position.0, self.flushed.0] {
+            out.extend_from_slice(&word.to_le_bytes());
+        }
+        out.extend_from_slice(&self.flush_at.map_or(0, |at| at.0).to_le_bytes());
+        for word in [mean, pressure, change] {
+            out.extend_from_slice(&word.to_le_bytes());
+        }
+        out.extend_from_slice(&(self.slabs.len() as u32).to_le_bytes());
+        for slab in &self.slabs {
+            out.extend_from_slice(&slab.number.0.to_le_bytes());
+            out.extend_from_slice(&[slab.queue as u8, slab.class, slab.form as u8, slab.rest]);
+            out.extend_from_slice(&(slab.filled as u32).to_le_bytes());
+            out.extend_from_slice(&slab.at.to_le_bytes());
+            out.extend_from_slice(&slab.records.to_le_bytes());
+            out.extend_from_slice(&slab.crc.to_le_bytes());
+            out.extend_from_slice(if slab.is_extent() { &[1] } else { &slab.live });
+        }
+    }
+}
+
 fn metadata() -> Metadata {
     let slab = |number, form, filled, records| SlabMetadata {
         number: SlabNumber(number),
@@ -24,12 +54,14 @@ fn metadata() -> Metadata {
         position: Version(9),
         flushed: Version(3),
         flush_at: Some(Seconds(5)),
+        listed: None,
         prices: [1000, 2, 3],
         slabs,
     };
     let (arena_bytes, slab_bytes, seed) = (64 * 4096, 4096, Some(HashSeed(5 << 100)));
     Metadata {
-        format: Format::Current,
+        format: Format::WithExtents,
+        seal: None,
         dictionaries: Vec::new(),
         identity: [3; 16],
         arena_bytes,
@@ -42,12 +74,12 @@ fn metadata() -> Metadata {
 
 #[test]
 fn metadata_survives_encoding() {
-    assert_eq!(Metadata::decode(&metadata().encode()), Ok(metadata()));
+    assert_eq!(Metadata::decode(&encode(&metadata())), Ok(metadata()));
     let mut former = Metadata { format: Format::WithoutSeed, seed: None, lost: 0, ..metadata() };
     let refusal = LoadRefusal::Format { format: 2, record_format: RECORD_FORMAT };
     assert_eq!(former.format.run_margin(), Err(refusal), "its large records have two layouts");
     former.shards[0].slabs.retain(|slab| slab.form != SlabForm::Extent);
-    assert_eq!(Metadata::decode(&former.encode()), Ok(former));
+    assert_eq!(Metadata::decode(&encode(&former)), Ok(former));
 }
 
 /// Each of these has a valid checksum.
@@ -68,7 +100,7 @@ fn inconsistent_metadata_is_refused() {
     for (number, change) in changes.into_iter().enumerate() {
         let mut metadata = metadata();
         change(&mut metadata);
-        let decoded = Metadata::decode(&metadata.encode());
+        let decoded = Metadata::decode(&encode(&metadata));
         assert!(matches!(decoded, Err(LoadRefusal::Inconsistent(_))), "{number}: {decoded:?}");
     }
 }

@@ -13,6 +13,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, Weak};
 use super::codec::{Compressor, Dictionary, Encoder};
 use super::renewal::Renewal;
 use super::sample::ValueSample;
+use crate::catalog::Catalog;
 use crate::limits::DICTIONARIES_MAX;
 use crate::pool::Pool;
 use crate::time::Seconds;
@@ -52,6 +53,7 @@ struct State {
     /// The bytes that the memory limit includes.
     charged: u64,
     memory_bytes: u64,
+    catalog: Option<Catalog>,
 }
 
 #[derive(Default)]
@@ -77,8 +79,14 @@ impl State {
         (1..=most).filter(|number| self.all.iter().all(|(used, _)| used != number))
     }
 
-    fn add(&mut self, dictionary: &Arc<Dictionary>) {
-        self.all.push((dictionary.number, Arc::downgrade(dictionary)));
+    /// Returns false if the memory file has no room for it.
+    fn add(&mut self, dictionary: &Arc<Dictionary>) -> bool {
+        let is_stored = self
+            .catalog
+            .iter()
+            .all(|it| it.set_dictionary(dictionary.number, &saved_form(dictionary)));
+        self.all.extend(is_stored.then(|| (dictionary.number, Arc::downgrade(dictionary))));
+        is_stored
     }
 
     fn start_over(&mut self) {
@@ -86,7 +94,16 @@ impl State {
     }
 }
 
+fn saved_form(dictionary: &Dictionary) -> Vec<u8> {
+    let head = [dictionary.number as u32, dictionary.trained_at.0, dictionary.bytes.len() as u32];
+    [head.map(u32::to_le_bytes).as_flattened(), &dictionary.bytes].concat()
+}
+
 impl Dictionaries {
+    pub(crate) fn new(catalog: Option<Catalog>) -> Self {
+        Self { state: Mutex::new(State { catalog, ..State::default() }), ..Self::default() }
+    }
+
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().expect(UNPOISONED)
     }
@@ -144,7 +161,9 @@ impl Dictionaries {
     pub(crate) fn review(&self, pool: &Pool, flushed: Version, now: Seconds) {
         let state = &mut *self.lock();
         state.memory_bytes = pool.configured();
-        state.all.retain(|(_, it)| it.strong_count() > 0);
+        for (number, _) in state.all.extract_if(.., |(_, it)| it.strong_count() == 0) {
+            state.catalog.iter().for_each(|it| _ = it.set_dictionary(number, &[]));
+        }
         let is_flushed = flushed > state.flushed;
         state.flushed = flushed.max(state.flushed);
         let has_ended =
@@ -181,16 +200,7 @@ impl Dictionaries {
 
     /// The bytes for [`Dictionaries::load`]. The caller protects them with a checksum.
     pub(crate) fn save(&self) -> Vec<u8> {
-        let mut saved = Vec::new();
-        for it in self.lock().alive() {
-            saved.extend(
-                [it.number as u32, it.trained_at.0, it.bytes.len() as u32]
-                    .map(u32::to_le_bytes)
-                    .as_flattened(),
-            );
-            saved.extend(&it.bytes);
-        }
-        saved
+        self.lock().alive().flat_map(|it| saved_form(&it)).collect()
     }
 
     /// Adds the dictionaries of a process that had `flushed` this version. Both tiers save the same
@@ -206,7 +216,7 @@ impl Dictionaries {
                 saved.split_off(..length).filter(|_| (1..DICTIONARIES_MAX).contains(&number))?;
             let known = state.alive().find(|it| it.number == number);
             let dictionary = known
-                .or_else(|| Dictionary::new(number, trained_at, bytes).inspect(|it| state.add(it)));
+                .or_else(|| Dictionary::new(number, trained_at, bytes).filter(|it| state.add(it)));
             loaded.push(dictionary.filter(|it| *it.bytes == *bytes)?);
         }
         Some(loaded)
@@ -246,8 +256,7 @@ impl DictionaryTrainer {
         if state.flushed == flushed {
             let better = new.filter(|_| after * 100 <= before * (100 - GAIN_PERCENT_MIN));
             state.renewal.note_training(better.is_some(), now);
-            if let Some(better) = better {
-                state.add(&better.dictionary);
+            if let Some(better) = better.filter(|it| state.add(&it.dictionary)) {
                 state.newest = Some(better);
             }
         }

@@ -38,6 +38,8 @@ impl RecordView<'_> {
     /// Marks a record that no bucket refers to any more. Must be called only by the owner.
     #[inline]
     pub(crate) fn set_dead(self) {
+        #[cfg(test)]
+        crate::catalog::crash_point();
         self.set_mark(DEAD_MARK);
     }
 

@@ -179,6 +179,8 @@ impl Draft<'_> {
             return self.fill_long(bytes);
         }
         self.fill_fields(&mut bytes[HEADER_BYTES..shape.end()]);
+        #[cfg(test)]
+        crate::catalog::crash_point();
         let crc = self.crc.unwrap_or_else(|| {
             // One checksum call is faster than two, so the checked fields are put directly before
             // the other bytes. `fill_header` overwrites them afterwards.

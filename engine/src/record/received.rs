@@ -41,6 +41,13 @@ pub(crate) struct ParsedRecord<'a> {
     pub(crate) total: usize,
 }
 
+impl ParsedRecord<'_> {
+    /// For a record in a memory file, whose mark is in the place of an age. A touch is never alive.
+    pub(crate) fn is_dead(&self) -> bool {
+        self.draft.age == NonZeroU8::new(super::DEAD_MARK) || self.draft.kind == RecordKind::Touch
+    }
+}
+
 /// Parses the record at the start of `bytes` and verifies its checksum. Never panics, whatever the
 /// input.
 #[inline(always)]

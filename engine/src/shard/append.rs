@@ -5,6 +5,7 @@
 //! without a lock meanwhile, so a record is complete before the index points to it, and free memory
 //! is retired instead of being reused at once.
 
+use crate::catalog::{Field, TORN_SHIFT};
 use crate::expiry::ttl_class;
 use crate::hash::KeyHash;
 use crate::heap::HeapKind;
@@ -309,6 +310,9 @@ impl Owner {
         let offset = slab.start(shared.slab_bytes) + at;
         let changes_rank =
             slab.live + bytes as u64 > slab.live_max || slab.expiry.begins_after(draft.expiry);
+        if let Some(catalog) = &self.records.slabs.catalog {
+            catalog.set(Field::Newest, offset | (bytes as u64) << TORN_SHIFT);
+        }
         let location = self.publish_in_slab(shared, id, Reservation { offset, bytes }, draft);
         if changes_rank {
             self.records.slabs.rerank(id);
@@ -343,7 +347,12 @@ impl Owner {
                 self.records.count_packed(shared, draft);
             }
         }
-        publish(&shared.arena, room, draft)
+        let location = publish(&shared.arena, room, draft);
+        if let Some(catalog) = &self.records.slabs.catalog {
+            let slab = self.records.slabs.get(id);
+            catalog.extend(slab.entry, location.offset(), slab.filled);
+        }
+        location
     }
 
     fn open_slab(
@@ -380,6 +389,8 @@ impl Owner {
             }
             None => self.records.heaps.allocate(shared, bytes, bytes_max)?,
         };
+        let reservation = Reservation { offset: span.record_offset(), bytes: bytes as usize };
+        let location = publish(&shared.arena, reservation, draft);
         let sequence = self.records.slabs.take_sequence();
         self.log.extent_bytes += bytes;
         let place = ((heap, span), bytes);
@@ -392,8 +403,7 @@ impl Owner {
         } else if draft.is_packed {
             self.records.count_packed(shared, draft);
         }
-        let reservation = Reservation { offset: span.record_offset(), bytes: bytes as usize };
-        Some(publish(&shared.arena, reservation, draft))
+        Some(location)
     }
 
     /// Removes an expired or evicted key. Leaves a tombstone of its version if an older record may

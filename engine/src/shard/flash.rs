@@ -300,13 +300,16 @@ impl Owner {
     /// Puts the records that were read into memory. Returns false if one has to wait for memory.
     fn store_loaded(&mut self, shared: &Shared, now: Now) -> bool {
         while let Some(returning) = self.flash.as_mut().and_then(|it| it.tier.next_returning()) {
+            self.flash.iter().for_each(|it| it.tier.doubt(Some(returning.view().hash())));
             let stored = self.store_returning(shared, &returning, now);
             let tier = &mut self.flash.as_mut().expect("it had a record").tier;
             if stored == Err(Shortage::Temporary) && returning.purpose() != Purpose::Recache {
                 tier.postpone_load(returning);
+                tier.doubt(None);
                 return false;
             }
             tier.end_load(returning, stored == Ok(true), &shared.turns);
+            tier.doubt(None);
         }
         true
     }

@@ -110,7 +110,10 @@ impl Owner {
         if let Some(place) = self.on_flash(hash).filter(|place| needs_record(self, *place)) {
             return Err(place);
         }
-        self.flash.iter_mut().for_each(|flash| flash.writing = Some(hash));
+        if let Some(flash) = &mut self.flash {
+            flash.writing = Some(hash);
+            flash.tier.doubt(Some(hash));
+        }
         Ok(())
     }
 
@@ -119,7 +122,9 @@ impl Owner {
     pub(super) fn end_change(&mut self, shared: &Shared, is_replaced: bool) -> bool {
         let Some(flash) = &mut self.flash else { return false };
         let place = flash.writing.take().filter(|_| is_replaced).and_then(|it| flash.tier.find(it));
-        place.inspect(|place| flash.tier.remove(place.entry, &shared.turns)).is_some()
+        place.inspect(|place| flash.tier.remove(place.entry, &shared.turns));
+        flash.tier.doubt(None);
+        place.is_some()
     }
 
     /// Corrects the outcome of a write that has replaced a record on flash without seeing it.

@@ -8,6 +8,7 @@
 
 use std::sync::atomic::Ordering;
 
+use crate::catalog::Field;
 use crate::shard::Shard;
 use crate::shard::shard_log::ShardLog;
 use crate::shared::Shared;
@@ -113,7 +114,8 @@ impl ShardLog {
     }
 
     fn raise_all(&self, shared: &Shared, version: Version) {
-        for part in &shared.shards {
+        for (number, part) in shared.shards.iter().enumerate() {
+            shared.pool.catalog.iter().for_each(|it| it.raise(number, Field::Flushed, version.0));
             part.flushed.fetch_max(version.0, Ordering::AcqRel);
         }
     }

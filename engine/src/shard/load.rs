@@ -1,9 +1,8 @@
 //! Loads the records that the previous process left in its memory file.
 //!
-//! Everything is verified: the checksum of each slab and the format of each record. The index is
+//! Everything is verified: the checksum and the format of each record. The index is
 //! rebuilt from the keys.
 
-use std::num::NonZeroU8;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::thread;
@@ -14,10 +13,11 @@ use crate::heap::{Heap, HeapKind};
 use crate::home::Home;
 use crate::limits::SLAB_RECORD_BYTES_MAX;
 use crate::marks::Marks;
-use crate::metadata::{LoadRefusal, LoadSummary, Metadata, ShardMetadata, SlabForm, SlabMetadata};
+use crate::metadata::{
+    LoadRefusal, LoadSummary, Metadata, RecordWalk, ShardMetadata, SlabForm, SlabMetadata,
+};
 use crate::record::{
     CopiedAge, Draft, Location, ParsedRecord, RecordKind, RecordView, continue_lock, imported,
-    parse_stored,
 };
 use crate::shard::install::{InstallMode, InstallOutcome};
 use crate::shard::price::Prices;
@@ -29,12 +29,17 @@ use crate::version::Version;
 
 /// Records whose index buckets are prefetched together.
 const BATCH: usize = 32;
+/// Slabs and extents after which their descriptions are freed.
+const SHRINK_PARTS: usize = 16 << 10;
 /// The interval at which an idle shard checks whether it has to evict for others.
 const PAUSE: Duration = Duration::from_micros(100);
 
 /// Maximum number of waits for memory while a shard installs a group of slabs: about one second.
 /// After that, records without memory count as lost.
 const WAITS_MAX: u32 = 10_000;
+
+/// More than the counter of a clock that is ahead carries over in one turn.
+const TURN_MILLIS: u64 = 16;
 
 /// A verified record. It must not borrow the record's bytes, because loading writes marks into
 /// them.
@@ -45,6 +50,8 @@ struct LoadedRecord {
     location: Location,
     total: u64,
     is_alive: bool,
+    access: u32,
+    age: CopiedAge,
 }
 
 impl Shard {
@@ -52,7 +59,8 @@ impl Shard {
     /// one pass over all bytes and an index insertion per live record.
     pub(crate) fn load(
         &mut self,
-        saved: &ShardMetadata,
+        mut saved: ShardMetadata,
+        on_loaded: impl Fn(u64),
         now: Now,
     ) -> Result<LoadSummary, LoadRefusal> {
         let (owner, shared) = (&mut self.owner, &*self.shared);
@@ -60,18 +68,25 @@ impl Shard {
         owner.log.raise_flushed(shared, saved.flushed);
         owner.continue_flush(shared, saved.flush_at);
         owner.reclaimer.evictor.prices = Prices::from_word(saved.prices[0]);
-        owner.begin_after(shared, saved.position);
         owner.part(shared).index.populate();
         let mut loaded = LoadSummary::default();
-        HeapKind::ALL.into_iter().try_for_each(|kind| owner.load_heap(shared, saved, kind))?;
-        for slab in &saved.slabs {
+        HeapKind::ALL.into_iter().try_for_each(|kind| owner.load_heap(shared, &saved, kind))?;
+        let (expected, mut slabs) = (saved.keys(), std::mem::take(&mut saved.slabs));
+        slabs.reverse();
+        while let Some(slab) = slabs.pop() {
+            let walk =
+                RecordWalk::new(&shared.arena, (&saved, &slab), shared.slab_bytes).verified()?;
             match slab.is_extent() {
-                true => owner.load_extent(shared, slab, (now, saved.has_ages()), &mut loaded)?,
-                false => owner.load_slab(shared, slab, (now, saved.has_ages()), &mut loaded)?,
+                true => owner.load_extent(shared, (&slab, walk), (now, expected), &mut loaded)?,
+                false => owner.load_slab(shared, (&slab, walk), (now, expected), &mut loaded)?,
+            }
+            on_loaded(slab.filled);
+            // The shard's tables need this memory in a container that is just large enough.
+            if slabs.len().is_multiple_of(SHRINK_PARTS) {
+                slabs.shrink_to_fit();
             }
         }
         owner.records.heaps.park(shared, 0);
-        owner.log.flush_if_due(shared, now);
         owner.publish_sizes(shared);
         Ok(loaded)
     }
@@ -86,17 +101,17 @@ pub(crate) struct SavedClock {
 
 impl Shard {
     /// Continues the clocks and flushes of the previous shards, whatever their number was.
-    pub(crate) fn continue_from(&mut self, metadata: &[ShardMetadata], now: Now) {
+    pub(crate) fn continue_from(&mut self, metadata: &[ShardMetadata]) {
         let clock = |&ShardMetadata { position, flushed, flush_at, .. }| SavedClock {
             position,
             flushed,
             flush_at,
         };
-        self.continue_clocks(&metadata.iter().map(clock).collect::<Vec<_>>(), now);
+        self.continue_clocks(&metadata.iter().map(clock).collect::<Vec<_>>());
     }
 
     /// Like [`Shard::continue_from`], without the rest of the metadata.
-    pub(crate) fn continue_clocks(&mut self, metadata: &[SavedClock], now: Now) {
+    pub(crate) fn continue_clocks(&mut self, metadata: &[SavedClock]) {
         let (owner, shared) = (&mut self.owner, &*self.shared);
         metadata
             .iter()
@@ -106,7 +121,16 @@ impl Shard {
         owner.log.raise_flushed(shared, flushed.unwrap_or(Version::ZERO));
         owner.continue_flush(shared, metadata.iter().filter_map(|saved| saved.flush_at).min());
         owner.begin_after(shared, owner.log.clock.latest());
-        owner.log.flush_if_due(shared, now);
+    }
+
+    /// Starts the log after the loaded records. After a crash, the versions of the last turn's
+    /// deleted records are unknown, so the clock skips ahead.
+    pub(crate) fn begin_log(&mut self, has_crashed: bool) {
+        let clock = &mut self.owner.log.clock;
+        if has_crashed {
+            clock.observe(Version::last_of(clock.latest().unix_millis() + TURN_MILLIS));
+        }
+        self.owner.begin_after(&self.shared, self.owner.log.clock.latest());
     }
 
     /// Moves the clock to the present and publishes it. A flush on another shard must cover the
@@ -114,37 +138,47 @@ impl Shard {
     pub(crate) fn end_load(&mut self, now: Now) {
         self.owner.log.clock.next(now.unix_millis);
         self.owner.publish_latest(&self.shared);
+        if let Some(catalog) = &self.owner.records.slabs.catalog {
+            self.owner.note_turn(&self.shared, catalog, now);
+        }
+    }
+
+    /// Executes a delayed flush that became due during the restart. All shards must have ended
+    /// their load.
+    pub(crate) fn flush_if_due(&mut self, now: Now) {
+        self.owner.log.flush_if_due(&self.shared, now);
     }
 
     /// Installs the live records of previous slabs that belong to this shard. The slabs must be
     /// verified.
     pub(crate) fn install_slabs(
         &mut self,
-        slabs: &[&SlabMetadata],
+        slabs: &[(&ShardMetadata, &SlabMetadata)],
         metadata: &Metadata,
         now: Now,
     ) -> Result<LoadSummary, LoadRefusal> {
         let shared = &*Arc::clone(&self.shared);
         let (mut loaded, mut waits_left) = (LoadSummary::default(), WAITS_MAX);
-        let has_ages = metadata.shards.iter().all(ShardMetadata::has_ages);
-        for slab in slabs {
-            let bytes = slab.bytes(&shared.arena, metadata.slab_bytes);
-            let (mut at, mut record) = (0, 0);
-            while at < bytes.len() && record < slab.records {
-                let received = parse_stored(&bytes[at..]);
-                let mut received = received
-                    .map_err(|reason| LoadRefusal::Record { slab: slab.number.0, reason })?;
-                if slab.is_alive(record) {
-                    received.draft.access = metadata.format.access(received.draft.access, now);
-                    continue_lock(&mut received.draft, now);
-                    received.draft.access = imported(received.draft.access, now.seconds);
-                    received.draft.age = saved_age(received.draft.age, has_ages);
-                    loaded =
-                        loaded.plus(self.install_saved(shared, &received, &mut waits_left, now)?);
+        for saved in slabs {
+            let mut walk = RecordWalk::new(&shared.arena, *saved, metadata.slab_bytes);
+            while let Some(mut record) = walk.next()? {
+                if record.is_alive {
+                    let draft = &mut record.parsed.draft;
+                    if draft.is_packed {
+                        self.owner.packer.get_or_insert_default();
+                    }
+                    draft.access = metadata.format.access(draft.access, now);
+                    continue_lock(draft, now);
+                    draft.access = imported(draft.access, now.seconds);
+                    loaded = loaded.plus(self.install_saved(
+                        shared,
+                        &record.parsed,
+                        &mut waits_left,
+                        now,
+                    )?);
                 }
-                at += received.total;
-                record += 1;
             }
+            loaded.lost += u64::from(walk.bytes < saved.1.filled && self.id().0 == 0);
         }
         self.owner.publish_sizes(shared);
         Ok(loaded)
@@ -161,7 +195,6 @@ impl Shard {
         if !matches!(received.draft.kind, RecordKind::Value | RecordKind::Tombstone) {
             return Err(LoadRefusal::Inconsistent("a live record of the wrong kind"));
         }
-        self.owner.check_version(received.draft.version)?;
         let nothing = LoadSummary::default();
         loop {
             let installed =
@@ -194,11 +227,6 @@ impl Shard {
     }
 }
 
-/// The age of a saved record. In a file without ages, all count as old.
-fn saved_age(mark: CopiedAge, has_ages: bool) -> CopiedAge {
-    mark.filter(|_| has_ages).or(Some(NonZeroU8::MAX))
-}
-
 impl Owner {
     fn continue_flush(&mut self, shared: &Shared, at: Option<Seconds>) {
         if let Some(at) = at {
@@ -213,17 +241,6 @@ impl Owner {
         self.log.issued = position;
         self.log.forget(position);
         self.marks = Marks::ALL;
-    }
-
-    /// Rejects a version above the saved clock of the previous process, which cannot have issued
-    /// it.
-    fn check_version(&self, version: Version) -> Result<(), LoadRefusal> {
-        let is_later = version > self.log.clock.latest();
-        if is_later {
-            Err(LoadRefusal::Inconsistent("a record with a future version"))
-        } else {
-            Ok(())
-        }
     }
 
     /// Builds a heap around its saved extents.
@@ -247,12 +264,15 @@ impl Owner {
     fn load_extent(
         &mut self,
         shared: &Shared,
-        saved: &SlabMetadata,
-        (now, has_ages): (Now, bool),
+        (saved, mut walk): (&SlabMetadata, RecordWalk<'_>),
+        (now, expected): (Now, u64),
         loaded: &mut LoadSummary,
     ) -> Result<(), LoadRefusal> {
-        saved.verify(&shared.arena, shared.slab_bytes)?;
-        let found = self.check_record(shared, saved, 0, 0)?;
+        let Some(found) = self.next_record(shared, &mut walk)? else {
+            self.records.heaps.retire_span(saved.heap(), saved.span(shared.slab_bytes));
+            loaded.lost += 1;
+            return Ok(());
+        };
         let is_misplaced =
             found.total > shared.medium_bytes_max && saved.heap() == HeapKind::Private;
         if found.total != saved.filled || found.total <= SLAB_RECORD_BYTES_MAX || is_misplaced {
@@ -268,7 +288,7 @@ impl Owner {
             expiry,
         ));
         self.records.heaps.adopt(shared, saved.filled);
-        if !self.load_record(shared, home, &found, (now, has_ages), loaded)? {
+        if !self.load_record(shared, home, &found, (now, expected), loaded)? {
             self.retire(shared, home);
         }
         Ok(())
@@ -277,89 +297,86 @@ impl Owner {
     fn load_slab(
         &mut self,
         shared: &Shared,
-        saved: &SlabMetadata,
-        (now, has_ages): (Now, bool),
+        (saved, mut walk): (&SlabMetadata, RecordWalk<'_>),
+        (now, expected): (Now, u64),
         loaded: &mut LoadSummary,
     ) -> Result<(), LoadRefusal> {
         let offset = saved.start(shared.slab_bytes);
-        let filled = saved.verify(&shared.arena, shared.slab_bytes)?.len();
         // An open slab needs its whole memory for further records, even in a copy of the file.
         if saved.form == SlabForm::Open && !shared.arena.commit(offset, shared.slab_bytes) {
             return Err(LoadRefusal::Mapping(offset + shared.slab_bytes));
         }
-        let id = self.records.add_slab(shared, saved.number, saved.queue, saved.class);
+        let id = self.records.add_slab(shared, saved.number, saved.queue, saved.class.into());
         self.records.slabs.get_mut(id).filled = saved.filled;
-        let (mut at, mut records) = (0, 0);
-        while at < filled {
-            let mut batch = [const { None }; BATCH];
-            for found in &mut batch {
-                if at == filled {
-                    break;
+        let mut batch = Vec::with_capacity(BATCH);
+        loop {
+            while batch.len() < BATCH
+                && let Some(found) = self.next_record(shared, &mut walk)?
+            {
+                // Readers would take its length for a corrupted one.
+                if found.total > shared.in_slab_bytes_max {
+                    return Err(LoadRefusal::Inconsistent("a large record in a slab"));
                 }
-                *found = Some(self.check_record(shared, saved, at, records)?);
-                at += found.as_ref().map_or(0, |found| found.total as usize);
-                records += 1;
+                batch.push(found);
             }
-            for found in batch.iter().flatten() {
-                self.load_record(shared, Home::Slab(id), found, (now, has_ages), loaded)?;
+            if batch.is_empty() {
+                break;
+            }
+            for found in batch.drain(..) {
+                self.load_record(shared, Home::Slab(id), &found, (now, expected), loaded)?;
             }
         }
-        if records != saved.records {
-            return Err(LoadRefusal::Inconsistent("the number of records in a slab"));
-        }
+        loaded.lost += u64::from(walk.bytes < saved.filled);
+        self.records.slabs.get_mut(id).filled = walk.bytes;
+        self.records.slabs.list(id);
         if saved.form == SlabForm::Sealed {
-            self.records.slabs.seal(saved.queue, saved.class);
+            self.records.slabs.seal(saved.queue, saved.class.into());
         }
         self.retire_if_dead(shared, id);
         Ok(())
     }
 
-    /// Verifies the record at `at` in a slab and prefetches its index bucket.
-    fn check_record(
+    /// Verifies the next record and prefetches its index bucket.
+    #[inline(always)]
+    fn next_record(
         &self,
         shared: &Shared,
-        saved: &SlabMetadata,
-        at: usize,
-        record: u32,
-    ) -> Result<LoadedRecord, LoadRefusal> {
-        if record >= saved.records {
-            return Err(LoadRefusal::Inconsistent("the number of records in a slab"));
-        }
-        let received = parse_stored(&saved.bytes(&shared.arena, shared.slab_bytes)[at..])
-            .map_err(|reason| LoadRefusal::Record { slab: saved.number.0, reason })?;
-        // Readers would take its length for a corrupted one.
-        if !saved.is_extent() && received.total as u64 > shared.in_slab_bytes_max {
-            return Err(LoadRefusal::Inconsistent("a large record in a slab"));
-        }
-        self.check_version(received.draft.version)?;
-        let hash = KeyHash::of(received.draft.key);
+        walk: &mut RecordWalk<'_>,
+    ) -> Result<Option<LoadedRecord>, LoadRefusal> {
+        let Some(record) = walk.next()? else { return Ok(None) };
+        let Draft { version, kind, access, age, key, .. } = record.parsed.draft;
+        let (hash, total) = (KeyHash::of(key), record.parsed.total as u64);
         self.part(shared).index.prefetch(hash);
-        Ok(LoadedRecord {
-            version: received.draft.version,
-            kind: received.draft.kind,
+        Ok(Some(LoadedRecord {
+            version,
+            kind,
             hash,
-            location: Location::from_offset(saved.start(shared.slab_bytes) + at as u64),
-            total: received.total as u64,
-            is_alive: saved.is_alive(record),
-        })
+            location: record.location,
+            total,
+            is_alive: record.is_alive,
+            access,
+            age,
+        }))
     }
 
-    /// Returns whether the record is alive.
+    /// Returns whether the record is alive. The index grows beyond the `expected` number of keys.
     fn load_record(
         &mut self,
         shared: &Shared,
         home: Home,
         found: &LoadedRecord,
-        (now, has_ages): (Now, bool),
+        (now, expected): (Now, u64),
         loaded: &mut LoadSummary,
     ) -> Result<bool, LoadRefusal> {
-        let LoadedRecord { version, kind, hash, location, total, is_alive } = found;
+        let LoadedRecord { version, kind, hash, location, total, is_alive, age, .. } = found;
+        let mut access = found.access;
+        self.log.clock.observe(*version);
         let view = RecordView::at(&shared.arena, *location);
         if *is_alive && view.is_held_lock() {
-            let mut lock = view.draft();
+            let mut lock = Draft { access, ..view.draft() };
             continue_lock(&mut lock, now);
             view.set_expiry(lock.expiry);
-            view.set_access(lock.access);
+            access = lock.access;
             self.records.count_lock(shared, &lock);
         }
         let expiry = view.expiry();
@@ -368,7 +385,6 @@ impl Owner {
             slab.version_max = slab.version_max.max(*version);
             slab.expiry.include(expiry);
         }
-        self.records.packed.has_had_records |= view.is_packed();
         if !is_alive {
             view.set_dead();
             return Ok(false);
@@ -391,19 +407,20 @@ impl Owner {
         self.part(shared).counters.total_items.add(1);
         loaded.records += 1;
         loaded.bytes += total;
-        let draft = Draft { age: saved_age(NonZeroU8::new(view.mark()), has_ages), ..view.draft() };
+        let draft = Draft { age: *age, ..view.draft() };
         view.set_access(self.count_write(
             shared,
             (*hash, &draft),
             None,
-            imported(draft.access, now.seconds),
+            imported(access, now.seconds),
         ));
         view.set_mark(0);
         if draft.is_packed {
+            self.packer.get_or_insert_default();
             self.records.count_packed(shared, &draft);
         }
         let new = NewRecord { location: *location, bytes: *total, kind: *kind };
-        if !self.records.insert(shared, *hash, new) {
+        if loaded.records > expected || !self.records.insert(shared, *hash, new) {
             // If no place is free and none can be freed, this record is lost and counted as
             // evicted.
             let _ = self.insert(shared, *hash, new, now);

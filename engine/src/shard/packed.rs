@@ -15,7 +15,6 @@ use crate::version::Version;
 pub(crate) struct PackedLedger {
     /// By the number of the dictionary; empty until one is used.
     uses: Vec<DictionaryUse>,
-    pub(crate) has_had_records: bool,
     /// A bit for each retired dictionary that live records have.
     pub(super) retired: u64,
 }
@@ -48,7 +47,6 @@ impl PackedLedger {
 
     pub(super) fn add(&mut self, status: &PackingStatus, draft: &Draft<'_>) {
         let head = PackedHead::read(draft.value[0]);
-        self.has_had_records = true;
         self.used(head.dictionary).records += 1;
         status.records.add(1);
         status.saved_bytes.add(saved_bytes(draft.shape(), head));

@@ -32,7 +32,7 @@ const CLEAN_PERCENT_MIN_NO_EVICTIONS: u64 = 2;
 /// small records: with a value of 1 MB, a record counts as 245.
 const BYTES_PER_RECORD: u64 = 4096;
 /// Records whose index buckets are prefetched together.
-pub(super) const BATCH: usize = 16;
+const BATCH: usize = 16;
 
 /// The records of a slab cannot be walked because a length is corrupted.
 #[derive(Clone, Copy, Debug)]
@@ -281,8 +281,7 @@ impl Owner {
             }
             let start = slab.start(shared.slab_bytes);
             let mut batch = [None; BATCH];
-            let Ok(to) = self.load_batch(shared, start, from, slab.filled, false, &mut batch)
-            else {
+            let Ok(to) = self.load_batch(shared, start, from, slab.filled, &mut batch) else {
                 return self.mark_corrupt(shared, Home::Slab(id), start + from);
             };
             for &(location, hash) in batch.iter().flatten() {
@@ -311,17 +310,16 @@ impl Owner {
             && self.awaits_flash(shared, location, now)
     }
 
-    /// Collects the next records of a slab and prefetches their index buckets. Skips dead ones
-    /// unless `with_dead`. Returns the offset of the next batch.
+    /// Collects the next records of a slab and prefetches their index buckets. Skips dead ones.
+    /// Returns the offset of the next batch.
     ///
     /// Errors: the bytes there are not a valid record.
-    pub(super) fn load_batch(
+    fn load_batch(
         &self,
         shared: &Shared,
         start: u64,
         from: u64,
         filled: u64,
-        with_dead: bool,
         batch: &mut [Option<(Location, KeyHash)>; BATCH],
     ) -> Result<u64, CorruptSlab> {
         let (mut at, mut count) = (from, 0);
@@ -329,7 +327,7 @@ impl Owner {
             let location = Location::from_offset(start + at);
             let view = RecordView::at(&shared.arena, location);
             shared.arena.prefetch_ahead(start + at);
-            if !with_dead && view.is_dead() {
+            if view.is_dead() {
                 at += view.plausible_shape(filled - at).ok_or(CorruptSlab)?.total() as u64;
                 continue;
             }

@@ -63,11 +63,12 @@ pub(super) struct DeadRecord {
 
 impl Records {
     pub(super) fn new(shared: &Shared, id: ShardId) -> Self {
+        let catalog = shared.pool.catalog.as_ref().map(|it| it.of_shard(id.0));
         Self {
             id,
             index: Index::new(&shared.shards[usize::from(id.0)].index),
-            slabs: Slabs::new(shared.slab_bytes),
-            extents: Extents::new(),
+            slabs: Slabs::new(shared.slab_bytes, catalog.clone()),
+            extents: Extents::new(catalog),
             heaps: ShardHeaps::new(id),
             vacancies: Vacancies::default(),
             retired: RetiredMemory::default(),
@@ -198,8 +199,10 @@ impl Records {
 
     #[inline]
     pub(super) fn remove(&mut self, shared: &Shared, place: Place) -> DeadRecord {
+        // In this order, so that no crash brings back a key that a reader has missed.
+        let dead = self.mark_dead(shared, place.location);
         self.index.remove(&self.part(shared).index, place);
-        self.mark_dead(shared, place.location)
+        dead
     }
 
     /// Like [`Records::remove`], for a record whose key is corrupted.
@@ -233,7 +236,7 @@ impl Records {
         }
     }
 
-    /// Marks a record as dead after its index entry is gone. Its length may be corrupted, so the
+    /// Marks a record as dead. Its length may be corrupted, so the
     /// last record of a slab releases all remaining bytes.
     #[inline(always)]
     pub(super) fn mark_dead(&mut self, shared: &Shared, location: Location) -> DeadRecord {

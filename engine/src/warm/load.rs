@@ -2,21 +2,23 @@
 //! their records are installed again.
 
 use std::collections::HashMap;
+use std::fs::File;
 use std::ops::Range;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::thread;
 
+use crate::catalog::Catalog;
 use crate::engine::{Contents, Engine, build, slabs};
 use crate::hash::HashSeed;
-use crate::memory::{Arena, UnusedRange, page_bytes};
+use crate::memory::{Arena, UnusedRange, page_bytes, whole_pages};
 use crate::metadata::{
-    Format, LoadRefusal, LoadSummary, Metadata, ShardMetadata, SlabMetadata, label,
+    Format, LoadRefusal, LoadSummary, Metadata, RecordWalk, ShardMetadata, SlabMetadata,
 };
 use crate::pool::FreeSpace;
 use crate::shard::{Shard, load_dictionaries};
 use crate::shared::EngineOptions;
 use crate::time::Now;
-use crate::warm::{MemoryFile, map};
+use crate::warm::{LoadOptions, MemoryFile, map};
 
 type LoadedEngine = (Engine, Vec<Shard>, LoadSummary);
 
@@ -34,23 +36,62 @@ pub(super) fn load(
     slab_bytes: u64,
     readers_max: u16,
     memory: &MemoryFile,
-    (metadata, loads_all): (&Metadata, bool),
+    (metadata, how): (&mut Metadata, LoadOptions<'_>),
     now: Now,
 ) -> Result<LoadedEngine, LoadRefusal> {
-    let needed = if loads_all { memory_needed(metadata) } else { 0 };
+    let file = File::from(
+        memory.file.try_clone().map_err(|_| LoadRefusal::Mapping(metadata.arena_bytes))?,
+    );
+    if !metadata.belongs_to(&file) {
+        return Err(LoadRefusal::Identity);
+    }
+    if metadata.format == Format::Current {
+        metadata.read_catalog(&file)?;
+    }
+    let progress = &Progress::of(metadata, how.progress);
+    let needed = if how.loads_all { memory_needed(metadata) } else { 0 };
     let roomy = EngineOptions { memory_bytes: options.memory_bytes.max(needed), ..options.clone() };
     let has_same_keys = metadata.shards.len() == usize::from(options.shards)
         && metadata.seed == Some(HashSeed::own());
     let (engine, mut shards, loaded) =
         match has_same_keys && metadata.slab_bytes == slab_bytes && has_separate_heaps(metadata) {
-            true => load_in_place(options, readers_max, memory, metadata, now)?,
-            false => reinstall(&roomy, slab_bytes, readers_max, memory, metadata, now)?,
+            true => load_in_place(options, readers_max, memory, (metadata, progress), now)?,
+            false => reinstall(&roomy, slab_bytes, readers_max, memory, (metadata, progress), now)?,
         };
     if roomy.memory_bytes > options.memory_bytes {
         engine.shared.pool.set_limit(options.memory_bytes);
     }
-    shards.iter_mut().for_each(|shard| shard.end_load(now));
+    engine.shared.shards[0]
+        .counters
+        .lost_before_start
+        .set(metadata.lost.saturating_add(loaded.lost));
+    for shard in &mut shards {
+        shard.begin_log(metadata.format == Format::Current && metadata.seal.is_none());
+        shard.end_load(now);
+    }
+    shards[0].flush_if_due(now);
     Ok((engine, shards, loaded))
+}
+
+/// Reports each further percent of the saved bytes.
+struct Progress<'a> {
+    done: AtomicU64,
+    percent_bytes: u64,
+    report: &'a (dyn Fn(u64) + Sync),
+}
+
+impl<'a> Progress<'a> {
+    fn of(metadata: &Metadata, report: &'a (dyn Fn(u64) + Sync)) -> Self {
+        let all: u64 = metadata.shards.iter().flat_map(|it| &it.slabs).map(|it| it.filled).sum();
+        Self { done: AtomicU64::new(0), percent_bytes: all / 100 + 1, report }
+    }
+
+    fn add(&self, bytes: u64) {
+        let before = self.done.fetch_add(bytes, Ordering::Relaxed);
+        if before % self.percent_bytes + bytes >= self.percent_bytes {
+            (self.report)((before + bytes) / self.percent_bytes);
+        }
+    }
 }
 
 /// A memory limit under which all saved records can be installed without an eviction.
@@ -62,7 +103,7 @@ fn memory_needed(metadata: &Metadata) -> u64 {
 }
 
 fn continue_packing(shards: &mut [Shard], metadata: &Metadata) -> Result<(), LoadRefusal> {
-    if metadata.format == Format::Packed {
+    if !metadata.dictionaries.is_empty() {
         let flushed = metadata.shards.iter().map(|shard| shard.flushed).max().unwrap_or_default();
         load_dictionaries(shards, &metadata.dictionaries, flushed)
             .ok_or(LoadRefusal::Inconsistent("a dictionary"))?;
@@ -83,20 +124,21 @@ fn has_separate_heaps(metadata: &Metadata) -> bool {
     })
 }
 
-/// Maps the file and marks it as used by this process, if the metadata belongs to it.
+/// Maps the file with an empty catalog, and marks it as used by this process.
 fn open(
     options: &EngineOptions,
     memory: &MemoryFile,
-    metadata: &Metadata,
+    metadata: &mut Metadata,
     size: impl Fn(u64) -> u64,
-) -> Result<Arena, LoadRefusal> {
+    now: Now,
+) -> Result<(Arena, Catalog), LoadRefusal> {
     let refused = LoadRefusal::Mapping(size(options.memory_bytes));
-    let mut arena = map(options, memory, size, false).map_err(|_| refused)?;
-    if arena.label() != metadata.label() {
-        return Err(LoadRefusal::Identity);
-    }
-    arena.set_label(&label(memory.identity)).map_err(|_| refused)?;
-    Ok(arena)
+    let (arena, catalog) = map(options, memory, size, metadata.end()).map_err(|_| refused)?;
+    metadata
+        .shards
+        .iter_mut()
+        .for_each(|it| it.finish_last_write(&arena, metadata.slab_bytes, now));
+    Ok((arena, catalog))
 }
 
 /// Every shard loads the slabs of its predecessor in place. One thread per shard.
@@ -104,25 +146,44 @@ fn load_in_place(
     options: &EngineOptions,
     readers_max: u16,
     memory: &MemoryFile,
-    metadata: &Metadata,
+    (metadata, progress): (&mut Metadata, &Progress<'_>),
     now: Now,
 ) -> Result<LoadedEngine, LoadRefusal> {
-    let slab_bytes = metadata.slab_bytes;
-    let arena = open(options, memory, metadata, |bytes| bytes.max(metadata.end()))?;
-    if arena.bytes() < metadata.end() {
-        return Err(LoadRefusal::Mapping(metadata.end()));
-    }
+    let (slab_bytes, end) = (metadata.slab_bytes, metadata.end());
+    let (arena, catalog) = open(options, memory, metadata, |bytes| bytes.max(end), now)?;
+    let lost = make_room(&arena, &catalog, metadata);
     let slabs = slabs(&arena, slab_bytes);
     let free = metadata.free_space(slabs);
     decommit_free(&arena, &free, slab_bytes);
     let keys = metadata.shards.iter().map(ShardMetadata::keys).collect();
     let contents = Contents { free, slab_bytes_used: metadata.slab_bytes_used(), keys };
-    let built = build(options, slab_bytes, readers_max, arena, contents);
+    let built = build(options, slab_bytes, readers_max, (arena, Some(catalog)), contents);
     let (engine, mut shards) = built.map_err(|_| LoadRefusal::Mapping(metadata.arena_bytes))?;
     continue_packing(&mut shards, metadata)?;
-    let loaded =
-        for_each_shard(&mut shards, |number, shard| shard.load(&metadata.shards[number], now))?;
-    Ok((engine, shards, loaded))
+    let saved = std::mem::take(&mut metadata.shards);
+    let loaded = in_parallel(shards.iter_mut().zip(saved), |(shard, saved)| {
+        shard.load(saved, |bytes| progress.add(bytes), now)
+    })?;
+    Ok((engine, shards, LoadSummary { lost: loaded.lost + lost, ..loaded }))
+}
+
+/// Allocates the entries of all saved slabs and extents. On a full file system, old ones give way.
+/// Returns at least one for each of them.
+fn make_room(arena: &Arena, catalog: &Catalog, metadata: &mut Metadata) -> u64 {
+    let mut lost = 0;
+    for shard in &mut metadata.shards {
+        shard.slabs.retain(|slab| {
+            let Range { start, end } = slab.range(metadata.slab_bytes);
+            // The rest of an extent's pages become holes.
+            let has_room = catalog.make_room(start - page_bytes()..whole_pages(end));
+            if !has_room {
+                arena.decommit(UnusedRange { offset: start, bytes: end - start });
+                lost += u64::from(slab.records.max(1));
+            }
+            has_room
+        });
+    }
+    lost
 }
 
 /// Installs every live record as if it came from another node, because the number of shards, the
@@ -133,10 +194,11 @@ fn reinstall(
     slab_bytes: u64,
     readers_max: u16,
     memory: &MemoryFile,
-    metadata: &Metadata,
+    (metadata, progress): (&mut Metadata, &Progress<'_>),
     now: Now,
 ) -> Result<LoadedEngine, LoadRefusal> {
-    let arena = open(options, memory, metadata, |bytes| bytes + metadata.end())?;
+    let end = metadata.end();
+    let (arena, catalog) = open(options, memory, metadata, |bytes| bytes + end, now)?;
     let first = metadata.end().div_ceil(slab_bytes).max(1) as u32;
     let slabs = slabs(&arena, slab_bytes);
     if u64::from(slabs.saturating_sub(first)) * slab_bytes < 2 * options.memory_bytes {
@@ -150,15 +212,16 @@ fn reinstall(
         metadata.shards.iter().map(ShardMetadata::keys).sum::<u64>() / u64::from(options.shards);
     let contents =
         Contents { free, slab_bytes_used: 0, keys: vec![keys; usize::from(options.shards)] };
-    let built = build(options, slab_bytes, readers_max, arena, contents);
+    let built = build(options, slab_bytes, readers_max, (arena, Some(catalog)), contents);
     let (engine, mut shards) = built.map_err(|_| LoadRefusal::Mapping(metadata.end()))?;
     continue_packing(&mut shards, metadata)?;
     let mut loaded = LoadSummary::default();
-    shards.iter_mut().for_each(|shard| shard.continue_from(&metadata.shards, now));
+    shards.iter_mut().for_each(|shard| shard.continue_from(&metadata.shards));
     let mut pages = SavedPages::of(metadata);
     for stride in strides(metadata, options.memory_bytes / STRIDES_MIN) {
         loaded = loaded.plus(install_stride(&engine, &mut shards, metadata, &stride, now)?);
-        pages.free(&engine.shared.arena, stride.iter().map(|slab| metadata.range_of(slab)));
+        pages.free(&engine.shared.arena, stride.iter().map(|(_, slab)| metadata.range_of(slab)));
+        progress.add(stride.iter().map(|(_, slab)| slab.filled).sum());
         // A full file system may have lowered the limit while the file contained a stride twice.
         engine.shared.pool.set_limit(options.memory_bytes);
     }
@@ -183,17 +246,18 @@ fn decommit_free(arena: &Arena, free: &FreeSpace, unit_bytes: u64) {
 
 /// Interleaves the saved slabs of all shards, oldest first, and groups them into strides of about
 /// `bytes_max` bytes, or [`STRIDE_BYTES`] if that is less.
-fn strides(metadata: &Metadata, bytes_max: u64) -> Vec<Vec<&SlabMetadata>> {
+fn strides(metadata: &Metadata, bytes_max: u64) -> Vec<Vec<(&ShardMetadata, &SlabMetadata)>> {
     let longest = metadata.shards.iter().map(|shard| shard.slabs.len()).max().unwrap_or(0);
-    let slabs = (0..longest)
-        .flat_map(|at| metadata.shards.iter().filter_map(move |shard| shard.slabs.get(at)));
+    let slabs = (0..longest).flat_map(|at| {
+        metadata.shards.iter().filter_map(move |shard| Some((shard, shard.slabs.get(at)?)))
+    });
     let (mut strides, mut bytes) = (vec![Vec::new()], 0);
     for slab in slabs {
         if bytes > bytes_max.min(STRIDE_BYTES) {
             strides.push(Vec::new());
             bytes = 0;
         }
-        bytes += slab.filled;
+        bytes += slab.1.filled;
         strides.last_mut().expect("the list starts with one").push(slab);
     }
     strides
@@ -203,18 +267,18 @@ fn install_stride(
     engine: &Engine,
     shards: &mut [Shard],
     metadata: &Metadata,
-    stride: &[&SlabMetadata],
+    stride: &[(&ShardMetadata, &SlabMetadata)],
     now: Now,
 ) -> Result<LoadSummary, LoadRefusal> {
     let arena = &engine.shared.arena;
     let count = shards.len();
-    for_each_shard(shards, |number, _| {
+    in_parallel(0..count, |number| {
         let own = stride.iter().skip(number).step_by(count);
-        own.map(|slab| slab.verify(arena, metadata.slab_bytes))
+        own.map(|slab| RecordWalk::new(arena, *slab, metadata.slab_bytes).verified())
             .try_fold(LoadSummary::default(), |none, slab| slab.map(|_| none))
     })?;
     let busy = AtomicUsize::new(count);
-    let loaded = for_each_shard(shards, |_, shard| {
+    let loaded = in_parallel(shards.iter_mut(), |shard| {
         let loaded = shard.install_slabs(stride, metadata, now);
         busy.fetch_sub(1, Ordering::Relaxed);
         // The others may need memory that this shard has to free.
@@ -254,15 +318,13 @@ impl SavedPages {
 }
 
 /// Calls `step` for every shard, each on its own thread, and returns the sum.
-fn for_each_shard(
-    shards: &mut [Shard],
-    step: impl Fn(usize, &mut Shard) -> Result<LoadSummary, LoadRefusal> + Sync,
+fn in_parallel<T: Send>(
+    shards: impl Iterator<Item = T>,
+    step: impl Fn(T) -> Result<LoadSummary, LoadRefusal> + Sync,
 ) -> Result<LoadSummary, LoadRefusal> {
     let step = &step;
     thread::scope(|scope| {
-        let pairs = shards.iter_mut().enumerate();
-        let threads: Vec<_> =
-            pairs.map(|(at, shard)| scope.spawn(move || step(at, shard))).collect();
+        let threads: Vec<_> = shards.map(|shard| scope.spawn(move || step(shard))).collect();
         threads.into_iter().try_fold(LoadSummary::default(), |sum, thread| {
             Ok(sum.plus(thread.join().expect("a panic ends the process")?))
         })

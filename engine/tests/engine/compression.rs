@@ -345,11 +345,15 @@ fn a_corrupted_packed_record_is_one_miss() {
 #[test]
 fn a_corrupted_dictionary_causes_only_misses() {
     let (node, file) = filled_file();
-    let mut metadata = stop(node);
-    let end = metadata.len();
-    metadata[end - 300..].fill(b'x');
-    let crc = crc32c::crc32c(&metadata[28..]);
-    metadata[24..28].copy_from_slice(&crc.to_le_bytes());
+    let metadata = stop(node);
+    let (at, mut saved) =
+        (crate::harness::memory::catalog_at(&metadata) + (128 << 10), vec![0; 128 << 10]);
+    file.read_exact_at(&mut saved, at).unwrap();
+    let end = 8 + u32::from_le_bytes(saved[..4].try_into().unwrap()) as usize;
+    saved[end - 300..end].fill(b'x');
+    let crc = crc32c::crc32c(&saved[8..end]);
+    saved[4..8].copy_from_slice(&crc.to_le_bytes());
+    file.write_all_at(&saved, at).unwrap();
     let mut node = compressing(start(&file, 1, Some(&metadata)).0);
     let kept = held(&mut node, TWICE);
     pass(&mut node, 30, 1);

@@ -1,11 +1,13 @@
 //! Tests of loading a memory file whose keys were hashed with another seed, or with the hash
 //! function of earlier releases, so that keys move to other shards.
 
+use std::fs::File;
 use std::ops::Range;
+use std::os::unix::fs::FileExt;
 
 use ringcache_engine::{
     Engine, EngineOptions, Expiry, HashSeed, KeyHash, Lookup, MemoryFile, Now, Op, StartOutcome,
-    Store, Write,
+    Store, Version, Write,
 };
 
 use crate::harness::START;
@@ -49,17 +51,18 @@ fn keys_after_restart(change: impl Fn(&mut Vec<u8>) -> Option<HashSeed>) -> u32 
         file: file.try_clone().expect("a descriptor").into(),
         identity: [start; 16],
     };
-    let options = EngineOptions { shards: SHARDS, ..EngineOptions::default() };
+    let options =
+        EngineOptions { shards: SHARDS, slab_bytes: Some(128 << 10), ..EngineOptions::default() };
     let (engine, mut shards, _) =
         Engine::open_in_file(&options, 1, memory(1), None, now).expect("memory");
     for key in (0..KEYS).map(u32::to_le_bytes) {
         let (hash, op) = (KeyHash::of(&key), Op::Store(Store::set(b"value", 0, Expiry::NEVER)));
         shards[usize::from(hash.shard(SHARDS).0)].apply(&Write { hash, key: &key, op }, now);
     }
-    let mut metadata = engine.save(shards, now).expect("the file is writable");
+    let slab_bytes = engine.slab_bytes();
+    let saved = engine.save(shards, now).expect("the file is writable");
     drop(engine);
-    let first_shard_bytes = shard_bytes(&metadata[SHARDS_AT..]);
-    metadata[SHARDS_AT..].rotate_left(first_shard_bytes);
+    let mut metadata = rotated_in_format_8(&file, &saved, slab_bytes);
     let seed = change(&mut metadata);
     update_checksum(&mut metadata);
     assert_eq!(Engine::seed_in(&metadata), seed);
@@ -71,11 +74,30 @@ fn keys_after_restart(change: impl Fn(&mut Vec<u8>) -> Option<HashSeed>) -> u32 
     (0..KEYS).map(u32::to_le_bytes).filter(is_found).count() as u32
 }
 
-/// The length of the first shard's part of the metadata.
-fn shard_bytes(metadata: &[u8]) -> usize {
-    let number_at =
-        |at: usize| u32::from_le_bytes(metadata[at..at + 4].try_into().expect("four bytes"));
-    (0..number_at(44)).fold(48, |slab, _| slab + 24 + number_at(slab + 16).div_ceil(8) as usize)
+/// Describes the first three slabs, each as that of the wrong shard.
+fn rotated_in_format_8(file: &File, saved: &[u8], slab_bytes: u64) -> Vec<u8> {
+    const RECORD_BYTES: usize = 40;
+    let mut shards = vec![Vec::new(); SHARDS.into()];
+    for number in 1..=u32::from(SHARDS) {
+        let mut slab = vec![0; slab_bytes as usize];
+        file.read_exact_at(&mut slab, u64::from(number) * slab_bytes).unwrap();
+        let records = slab.chunks(RECORD_BYTES).take_while(|it| it[24] != 0).count();
+        let (filled, shard) = (records * RECORD_BYTES, KeyHash::of(&slab[28..32]).shard(SHARDS).0);
+        let out = &mut shards[usize::from((shard + 1) % SHARDS)];
+        out.extend(Version::last_of(START + 1000).0.to_le_bytes());
+        out.resize(44, 0);
+        out.extend(
+            [1, number, 0, filled as u32, 0, records as u32, crc32c::crc32c(&slab[..filled])]
+                .map(u32::to_le_bytes)
+                .concat(),
+        );
+        out.extend(
+            (0..records).step_by(8).map(|first| u8::MAX >> (first + 8).saturating_sub(records)),
+        );
+    }
+    let mut metadata = [&saved[..SHARDS_AT], &shards.concat()].concat();
+    metadata[FORMAT_AT] = 8;
+    metadata
 }
 
 /// Updates the length and the checksum of changed metadata.

@@ -21,7 +21,9 @@ const SLAB_BYTES: u64 = 4096;
 const LENGTH_AT: usize = 16;
 const CRC_AT: usize = 24;
 const COVERED_FROM: usize = 28;
-const SHARDS_AT: usize = 84;
+const SEAL_AT: usize = 84;
+/// Offset of the entries in the catalog.
+const ENTRIES_AT: u64 = 8 << 20;
 
 fuzz_target!(|data: &[u8]| {
     let Some((&mode, data)) = data.split_first() else { return };
@@ -30,10 +32,7 @@ fuzz_target!(|data: &[u8]| {
     match mode % 4 {
         0 => {
             let (node, outcome) = Node::start(&options, file, data);
-            assert!(
-                !matches!(outcome, StartOutcome::Loaded(_)) || data == metadata,
-                "{outcome:?}"
-            );
+            assert!(!matches!(outcome, StartOutcome::Loaded(_)) || data == metadata, "{outcome:?}");
             node.check();
         }
         1 => {
@@ -48,7 +47,9 @@ fuzz_target!(|data: &[u8]| {
         }
         _ => {
             change_file(&file, &data[data.len() / 2..]);
-            let forged = forged(changed(&metadata, &data[..data.len() / 2]), &file);
+            let catalog_at = u64::from_le_bytes(metadata[44..52].try_into().expect("eight bytes"));
+            let (of_metadata, of_catalog) = data[..data.len() / 2].split_at(data.len() / 16);
+            let forged = forged(changed(&metadata, of_metadata), &file, catalog_at, of_catalog);
             Node::start(&options, file, &forged).0.exercise();
         }
     }
@@ -94,11 +95,14 @@ fn saved_memory() -> (File, Vec<u8>) {
 }
 
 fn value(key: u8) -> Vec<u8> {
-    vec![key; match key {
-        7 => 30_000,
-        8 | 9 => 2_000,
-        _ => usize::from(key) * 9,
-    }]
+    vec![
+        key;
+        match key {
+            7 => 30_000,
+            8 | 9 => 2_000,
+            _ => usize::from(key) * 9,
+        }
+    ]
 }
 
 /// Every three bytes of `data` change one byte.
@@ -122,48 +126,23 @@ fn change_file(file: &File, data: &[u8]) {
     }
 }
 
-/// Corrects the checksums of the metadata, and those of all slabs that can be found.
-fn forged(mut metadata: Vec<u8>, file: &File) -> Vec<u8> {
-    for (crc_at, offset, bytes) in slabs(&metadata) {
-        let mut slab = vec![0; bytes];
-        if file.read_exact_at(&mut slab, offset).is_ok() {
-            metadata[crc_at..crc_at + 4].copy_from_slice(&crc32c(&slab).to_le_bytes());
-        }
+/// Turns the metadata into that of a crash, which has no checksum of the file, and changes bytes in
+/// the catalog.
+fn forged(mut metadata: Vec<u8>, file: &File, catalog_at: u64, data: &[u8]) -> Vec<u8> {
+    metadata.truncate(SEAL_AT);
+    for change in data.chunks_exact(3) {
+        let offset = if change[0] < 128 {
+            u64::from(change[0])
+        } else {
+            ENTRIES_AT + u64::from(change[0] % 8) * 256 + u64::from(change[1])
+        };
+        file.write_all_at(&change[2..], catalog_at + offset).expect("the file is writable");
     }
     let length = metadata.len() as u64;
     metadata[LENGTH_AT..CRC_AT].copy_from_slice(&length.to_le_bytes());
     let crc = crc32c(&metadata[COVERED_FROM..]);
     metadata[CRC_AT..COVERED_FROM].copy_from_slice(&crc.to_le_bytes());
     metadata
-}
-
-/// The position of each slab's checksum, and the range that it covers. Stops where the metadata is
-/// invalid.
-fn slabs(metadata: &[u8]) -> Vec<(usize, u64, usize)> {
-    let word = |at: usize| {
-        let bytes = metadata.get(at..at + 4)?;
-        Some(u32::from_le_bytes(bytes.try_into().expect("four bytes")) as usize)
-    };
-    let mut slabs = Vec::new();
-    let mut find = || {
-        // One shard: position, flushed, flush, prices.
-        let mut at = SHARDS_AT + 16 + 4 + 24;
-        let count = word(at)?;
-        at += 4;
-        for _ in 0..count {
-            let (number, filled, records) = (word(at)? as u64, word(at + 8)?, word(at + 16)?);
-            if filled > 1 << 16 {
-                return None;
-            }
-            word(at + 20)?;
-            let in_slab = word(at + 12)? as u64;
-            slabs.push((at + 20, number * SLAB_BYTES + in_slab, filled));
-            at = at.checked_add(24 + records.div_ceil(8))?;
-        }
-        Some(())
-    };
-    let _ = find();
-    slabs
 }
 
 /// CRC32C, bit by bit: the inputs are small.

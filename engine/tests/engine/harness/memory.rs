@@ -66,3 +66,8 @@ pub fn tempfile() -> File {
     std::fs::remove_file(&path).expect("the file was created above");
     file
 }
+
+/// The offset of the catalog in the file of this metadata (engine/src/catalog.rs).
+pub fn catalog_at(metadata: &[u8]) -> u64 {
+    u64::from_le_bytes(metadata[44..52].try_into().expect("eight bytes"))
+}
