@@ -9,6 +9,7 @@ mod cluster_restarts;
 /// `--compress`.
 mod compression;
 /// Nodes that leave a cluster.
+mod crashes;
 mod departures;
 /// Clusters whose topology is in etcd.
 mod etcd;

@@ -90,3 +90,31 @@ fn the_shortest_extents_are_saved_on_a_full_file_system() {
     node.stop_with(Signal::USR1).unwrap();
     assert!(node.stderr().contains("saved the records"), "{}", node.stderr());
 }
+
+#[test]
+fn neither_a_private_folder_nor_a_lost_one_hides_a_run_after_a_crash() {
+    let Some(service) = in_namespace("--mount", "mount -t tmpfs none /var/tmp") else { return };
+    let (volume, state, port) =
+        (Directory::create(), Directory::create(), crate::ports::free_port());
+    let kept = ["-e", &volume.path().join("memory").display().to_string(), "--keep", "always"]
+        .map(str::to_owned);
+    let mut with_state = Command::new("env");
+    with_state.arg(format!("STATE_DIRECTORY={}", state.path().display()));
+    let serve = |supervisor: &Command, flags: &[&str]| {
+        let mut node = start_at(port, supervisor, flags);
+        let is_kept = node.connect().get("key").is_some();
+        node.connect().set("key", "value");
+        node.kill();
+        is_kept
+    };
+    let kept = &kept.each_ref().map(String::as_str)[..];
+    assert_eq!(
+        [kept, kept, &[], kept].map(|flags| serve(&service, flags)),
+        [false, true, false, false]
+    );
+    assert!(serve(&with_state, kept));
+    fs::read_dir(state.path())
+        .unwrap()
+        .for_each(|note| fs::remove_file(note.unwrap().path()).unwrap());
+    assert!(!serve(&with_state, kept));
+}

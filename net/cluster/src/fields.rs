@@ -28,7 +28,8 @@
 //! | 52 | settings | see `fields/site.rs` |
 //! | 53 | members; heartbeats until the member has it | the release of the program, as text |
 //! | 54 | introductions | see `fields/warming.rs` |
-//! | 55 to 57 | heartbeats, settings | see `fields/room.rs` |
+//! | 55 to 58 | heartbeats, settings | see `fields/room.rs` |
+//! | 59 | members, heartbeats, introductions | the node's records survive a crash |
 
 mod locks;
 mod reads;
@@ -59,12 +60,13 @@ const MEMORY: u16 = 46;
 const LAST_LOSS: u16 = 48;
 const LAST_TAKEOVER: u16 = 51;
 const RELEASE_NAME: u16 = 53;
+const SURVIVES: u16 = 59;
 
 /// The release of this program.
 pub(crate) const RELEASE: &str = env!("CARGO_PKG_VERSION");
 
 /// The fields that a member takes from the heartbeats of its node.
-const PROFILE: [u16; 5] = [ZONE, MACHINE, DIRECTORY, CLIENT_ADDRESS, MEMORY];
+const PROFILE: [u16; 6] = [SURVIVES, ZONE, MACHINE, DIRECTORY, CLIENT_ADDRESS, MEMORY];
 /// Length of the longest name of a zone.
 const ZONE_BYTES_MAX: usize = 63;
 
@@ -82,6 +84,8 @@ pub struct NodeProfile {
     pub client_address: Option<Address>,
     /// `-m`. Nodes of a similar size are preferred for one group.
     pub memory_bytes: Option<u64>,
+    /// `--keep always`. Its group waits for it as if it had announced its restart.
+    pub survives_crashes: bool,
 }
 
 /// What keeps a running node from doing its work.
@@ -125,11 +129,16 @@ impl NodeProfile {
         fields.set(DIRECTORY, directory.map(|id| id.0.to_le_bytes()).as_ref().map(|id| &id[..]));
         fields.set(CLIENT_ADDRESS, self.client_address.as_deref().map(str::as_bytes));
         fields.set_number(MEMORY, self.memory_bytes);
+        fields.set(SURVIVES, self.survives_crashes.then_some(&[]));
         fields
     }
 }
 
 impl OptionalFields {
+    pub(crate) fn survives_crashes(&self) -> bool {
+        self.get(SURVIVES).is_some()
+    }
+
     /// The zone of a node.
     pub fn zone(&self) -> Option<&str> {
         std::str::from_utf8(self.get(ZONE).filter(|name| is_zone(name))?).ok()

@@ -22,8 +22,8 @@ const TRAINING_BYTES: u64 = 4 << 20;
 /// this.
 const TABLES_SHARE: u64 = 64;
 
-/// The metadata of `-e` has 25 bytes for a record of 1,540, and less for all other sizes.
-const METADATA_SHARE: u64 = 60;
+/// The catalog of `-e` takes 1 / 128 of the addresses that were ever used. They can be twice `-m`.
+const CATALOG_SHARE: u64 = 60;
 
 /// The flags, other than `-m`, that decide how much memory a node takes.
 #[derive(Clone, Copy, Debug, Default)]
@@ -83,7 +83,7 @@ impl MemoryBudget {
             + self.copy_bytes.unwrap_or(0)
             + when(has_copied_replies, pinned_copies_max(memory_bytes))
             + when(self.compresses, TRAINING_BYTES + workers * CODEC_BYTES)
-            + when(self.has_file, Self::metadata_bytes(memory_bytes))
+            + when(self.has_file, memory_bytes / CATALOG_SHARE)
             + when(self.warms, memory_bytes / WARM_WRITTEN_SHARE);
         bytes.next_multiple_of(1 << 20)
     }
@@ -91,11 +91,6 @@ impl MemoryBudget {
     /// What sockets take in addition to the total if all clients stall at once.
     pub fn stalled_bytes(&self) -> u64 {
         u64::from(self.connections) * STALLED_BYTES
-    }
-
-    /// The room that `-e` reserves for the description of its records. On tmpfs, that is memory.
-    pub fn metadata_bytes(memory_bytes: u64) -> u64 {
-        memory_bytes / METADATA_SHARE
     }
 
     /// The part of the total for the kernel's socket buffers.

@@ -48,6 +48,7 @@ fn abort_on_any_panic() {
             thread::sleep(PANIC_TIME_MAX);
             process::abort();
         });
+        server::note_panic();
         queued_stderr::flush();
         print(panic);
         process::abort();

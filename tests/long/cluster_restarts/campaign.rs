@@ -41,13 +41,23 @@ impl RestartCampaign {
         writers.redirect(self.addresses(&[first, other]));
         writers.await_changes(CHANGES);
         self.move_slots(other);
+        let kills = self.warm.flags.iter().any(|flag| flag == "--keep");
         if stops_all {
-            self.warm.stop_all(victim);
+            if kills {
+                self.warm.nodes.running().for_each(|node| node.signal("STOP"));
+                (0..count).for_each(|at| self.warm.nodes.kill(at));
+            } else {
+                self.warm.stop_all(victim);
+            }
             (first..first + count).for_each(|at| self.start(at % count));
             writers.redirect(self.addresses(&[other]));
         } else {
-            self.warm.suspend(victim);
-            if self.has_replicas {
+            if kills {
+                self.warm.nodes.kill(victim);
+            } else {
+                self.warm.suspend(victim);
+            }
+            if self.has_replicas && !kills {
                 writers.await_changes(CHANGES);
                 self.move_slots(other);
             }
@@ -55,6 +65,12 @@ impl RestartCampaign {
         }
         self.warm.await_settled();
         writers.await_changes(CHANGES);
+        // Crashes in quick succession would make a node start empty.
+        if kills && stops_all {
+            self.warm.stop_all(first);
+            (0..count).for_each(|at| self.start(at));
+            self.warm.await_settled();
+        }
         writers.redirect(Vec::new());
     }
 
@@ -90,4 +106,33 @@ fn restarts_without_replicas_lose_and_undo_nothing() {
 #[test]
 fn restarts_with_replicas_lose_and_undo_nothing() {
     RestartCampaign::run(4, &["--replicas", "1"]);
+}
+
+#[test]
+fn kills_without_replicas_lose_and_undo_nothing() {
+    RestartCampaign::run(3, &["--keep", "always"]);
+}
+
+#[test]
+fn kills_with_replicas_lose_and_undo_nothing() {
+    RestartCampaign::run(
+        4,
+        &["--keep", "always", "--replicas", "1", "--replication-mode", "semi-sync"],
+    );
+}
+
+#[test]
+fn a_killed_node_is_awaited_and_keeps_its_locks() {
+    let mut warm = WarmNodes::formed(3, &["--keep", "always", "--lock-prefix", "lock:"]);
+    warm.nodes.set("crash-wait", "1");
+    let (_, lock) = warm.nodes.first_key_of(0, (0..).map(|it| format!("lock:{it}"))).unwrap();
+    let (writers, take) = (warm.fill(), format!("add {lock} 0 30 1\r\nx"));
+    crate::wait::await_that("the lock is granted", || warm.nodes.node(1).ask(&take) == "STORED");
+    warm.nodes.kill(0);
+    std::thread::sleep(std::time::Duration::from_secs(3));
+    warm.start(0);
+    warm.await_settled();
+    assert_eq!(warm.nodes.node(1).ask(&take), "NOT_STORED");
+    assert_eq!(warm.nodes.node(1).connect().get(&lock).as_deref(), Some("x"));
+    assert_eq!(warm.count_lost(1, &writers), 0);
 }

@@ -103,9 +103,9 @@ impl OptionalFields {
         self.set(STOP_MARK, (mark != StopMark::None).then_some(&[mark as u8]));
     }
 
-    /// Whether a member is expected to exit, and to return with its records.
+    /// Whether a member is expected to return with its records if it is down.
     pub fn keeps_records(&self) -> bool {
-        self.stop_mark() != StopMark::None
+        self.stop_mark() != StopMark::None || self.survives_crashes()
     }
 
     /// Whether `ringctl cluster stop` has ordered a member to save its records and exit.

@@ -94,6 +94,21 @@ impl ClusterNode {
         }
     }
 
+    /// The claim that the memory file must have in case the process ends without warning. Store it
+    /// before the effects are executed.
+    pub fn crash_claim(&self) -> Option<Claim> {
+        match self.restart.records {
+            SavedRecords::Claimed { claim, is_loaded } => {
+                (is_loaded && self.restart.has_all_locks).then_some(claim)
+            }
+            SavedRecords::Dropping => None,
+            SavedRecords::None | SavedRecords::Kept => {
+                let known = self.topology().filter(|known| known.format >= format::WIDE)?;
+                known.node(self.id()).map(|own| Claim { cluster: known.cluster, node: own.id })
+            }
+        }
+    }
+
     /// Requests the change that sends [`Effect::Stop`] to all members that are up. The request ends
     /// with the term of the settings, whether or not it was granted. With `is_forced`, records may
     /// be lost and nodes may keep running.

@@ -2,7 +2,6 @@
 //! docs/internals/cluster.md).
 
 use super::{View, restarts, set_state};
-use crate::fields::StopMark;
 use crate::format;
 use crate::heartbeat::Intent;
 use crate::ids::NodeId;
@@ -118,8 +117,8 @@ pub(super) fn is_lost(view: &View<'_>, group: &Group, node: NodeId) -> bool {
     else {
         return false;
     };
-    let is_marked = member.fields.stop_mark() != StopMark::None;
-    let may_resume = view.is_claimed(node) || is_marked && restarts::is_expected(view, member);
+    let may_resume = view.is_claimed(node)
+        || member.fields.keeps_records() && restarts::is_expected(view, member);
     if may_resume && restarts::could_serve(view, group, member) {
         return false;
     }

@@ -1,7 +1,7 @@
 //! Planning rules for nodes that save their records and return with them (section 10 of
 //! docs/internals/cluster.md).
 //!
-//! A process saves when it has stopped serving for good, so its successor has exactly its records.
+//! A memory file has exactly the records with which its process has ended.
 //! The successor may take the role that the topology still gives to that process, as if the process
 //! had only been cut off. This removes the former id, so a claim matches only once.
 

@@ -63,7 +63,10 @@ fn outage(sight: &Sight<'_>, group: &Group) -> Option<ClusterProblem> {
         if is_store_at_fault { "repair etcd first" } else { "restore the majority first" };
     let wait = if sight.has_majority() { "wait a moment" } else { restore };
     let restart = restarts::outage(sight, group);
-    let seconds = sight.topology.settings.fields.crash_wait().as_secs();
+    let (settings, member) = (&sight.topology.settings.fields, sight.topology.node(group.primary));
+    let restart_wait =
+        member.filter(|it| it.fields.keeps_records()).map(|_| settings.restart_wait());
+    let seconds = settings.crash_wait().max(restart_wait.unwrap_or_default()).as_secs();
     let loss =
         format!("unless it returns within {seconds} s, other nodes take its keys over, empty");
     let (kind, cause, advice) = if let Some((cause, advice)) = &restart {

@@ -13,6 +13,7 @@ use crate::samples;
 
 fn profile() -> OptionalFields {
     let profile = NodeProfile {
+        survives_crashes: false,
         zone: Some("eu-1a".into()),
         machine: MachineId(0x0102_0304_0506_0708),
         is_machine_named: true,

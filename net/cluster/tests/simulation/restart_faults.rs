@@ -17,7 +17,8 @@ impl World {
         match self.random.index(12) {
             0 => _ = self.request_stop(at, true),
             1 => self.on_host(self.host_of(at)).into_iter().for_each(|at| self.suspend(at)),
-            2..8 => self.suspend(at),
+            2..5 => self.suspend(at),
+            5..8 => self.kill_and_keep(at),
             _ => (0..self.machines.len()).for_each(|at| self.disturb_file(at)),
         }
     }

@@ -116,6 +116,17 @@ impl World {
         self.crash(at);
     }
 
+    /// Sends SIGKILL to a process with `--keep always`.
+    pub fn kill_and_keep(&mut self, at: usize) {
+        let machine = &mut self.machines[at];
+        let now = machine.clock(self.now);
+        let Some(process) = &machine.process else { return };
+        let (claim, log) = (process.node.crash_claim(), Some(process.records.save(now)));
+        machine.memory_file = claim.map(|claim| MemoryFile { claim, log, load_time: 30 * MS });
+        self.trace(format_args!("{at} is killed with {claim:?}"));
+        self.crash(at);
+    }
+
     /// Starts the machines whose process has saved and exited, perhaps late.
     pub fn start_exited(&mut self) {
         for at in 0..self.machines.len() {

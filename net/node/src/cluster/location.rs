@@ -17,6 +17,8 @@ pub struct NodeLocation {
     pub client_address: Option<Address>,
     /// `-m`.
     pub memory_bytes: Option<u64>,
+    /// `--keep always`.
+    pub survives_crashes: bool,
 }
 
 impl NodeLocation {
@@ -34,6 +36,7 @@ impl NodeLocation {
             is_machine_named: self.machine.is_some(),
             client_address: self.client_address.clone(),
             memory_bytes: self.memory_bytes,
+            survives_crashes: self.survives_crashes,
         }
     }
 }

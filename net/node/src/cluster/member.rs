@@ -8,8 +8,8 @@ use std::time::Duration;
 use ringcache_cluster::limits::FOUNDERS_MAX;
 use ringcache_cluster::locks::LockRules;
 use ringcache_cluster::{
-    Address, ClusterId, ClusterNode, Effect, Envelope, Intent, LinkTrouble, StoreRequest, Time,
-    Topology, VoterWrite, status,
+    Address, Claim, ClusterId, ClusterNode, Effect, Envelope, Intent, LinkTrouble, StoreRequest,
+    Time, Topology, VoterWrite, status,
 };
 use ringcache_replication::state::Replication;
 use ringcache_uring::sys::{self, Signal};
@@ -57,6 +57,7 @@ pub(super) struct Member {
     next_report: Time,
     has_warned_of_format: bool,
     expects_stop: bool,
+    stored_claim: Option<Claim>,
     /// The rules in the flags, until they are compared with those of the cluster.
     wanted_locks: Option<LockRules>,
     health_log: HealthLog,
@@ -87,6 +88,7 @@ impl Member {
             next_report: now + REPORT_INTERVAL,
             has_warned_of_format: false,
             expects_stop: false,
+            stored_claim: None,
             wanted_locks,
             health_log: HealthLog::default(),
         }
@@ -254,6 +256,12 @@ impl Member {
     }
 
     fn execute_effects(&mut self) {
+        if let Some(store) = self.cluster.on_claim.get()
+            && self.stored_claim != self.node.crash_claim()
+        {
+            self.stored_claim = self.node.crash_claim();
+            store(self.stored_claim);
+        }
         let sender = self.sender.take();
         for effect in self.node.take_effects() {
             match effect {

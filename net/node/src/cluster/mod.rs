@@ -59,7 +59,7 @@ mod voter_disk;
 use std::io;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -211,6 +211,8 @@ pub struct Cluster {
     pub former_lag: FormerLag,
     /// What has become of the records at the stop.
     pub saves: Arc<SaveReport>,
+    /// Stores each new [`ClusterNode::crash_claim`], on the cluster thread.
+    pub on_claim: OnceLock<Box<dyn Fn(Option<Claim>) + Send + Sync>>,
     /// Counts the iterations of the cluster thread, which has at least one per tick.
     turns: AtomicU64,
     /// The number of entries in the topology.
@@ -237,6 +239,7 @@ impl Cluster {
             holdings: Holdings::default(),
             former_lag: FormerLag::default(),
             saves: Arc::default(),
+            on_claim: OnceLock::new(),
             turns: AtomicU64::new(0),
             size: AtomicUsize::new(0),
             stuck_since: Mutex::default(),

@@ -323,7 +323,7 @@ fn protocol_flags() -> [Arg; 12] {
     ]
 }
 
-fn operator_flags() -> [Arg; 7] {
+fn operator_flags() -> [Arg; 8] {
     [
         long_only(
             "admin-socket",
@@ -342,6 +342,12 @@ fn operator_flags() -> [Arg; 7] {
             .long("salvage")
             .help("with --restore: skip damaged parts of the backups")
             .action(ArgAction::SetTrue),
+        long_only(
+            "keep",
+            "when",
+            "when the records of -e survive: graceful (after SIGUSR1), or always (also after \
+             SIGTERM and SIGKILL) (default: graceful)",
+        ),
         long_only(
             "downtime-max",
             "time",

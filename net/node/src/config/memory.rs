@@ -97,6 +97,7 @@ impl Config {
     pub(super) fn read_memory(&mut self, flags: &Flags, bytes: u64) -> Result<(), ConfigError> {
         self.memory.bytes = bytes;
         self.memory.compression = compression(flags)?;
+        self.memory.keeps_always = keeps_always(flags)?;
         if let Some(text) = flags.text("max-item-size") {
             self.sessions.item_bytes_max = item_bytes(text)?;
         }
@@ -140,6 +141,16 @@ fn compression(flags: &Flags) -> Result<Option<Vec<Vec<u8>>>, ConfigError> {
         true => return Ok(Some(prefixes)),
     };
     Err(usage(problem))
+}
+
+/// Parses `--keep`.
+pub(super) fn keeps_always(flags: &Flags) -> Result<bool, ConfigError> {
+    match flags.text("keep").map(without_remark) {
+        None | Some("graceful") => Ok(false),
+        Some("always") if flags.has("memory-file") => Ok(true),
+        Some("always") => Err(usage("--keep always needs a memory file, as in -e /dev/shm/cache")),
+        Some(other) => Err(usage(format!("--keep takes graceful or always, not {other:?}"))),
+    }
 }
 
 /// Parses `-I`.

@@ -58,6 +58,8 @@ pub struct MemoryOptions {
     pub file: Option<PathBuf>,
     /// `--downtime-max`: for how long saved records stay valid while the machine runs.
     pub downtime_max: Duration,
+    /// `--keep always`.
+    pub keeps_always: bool,
     /// `-L`.
     pub huge_pages: bool,
     /// `-k`.
@@ -76,6 +78,7 @@ impl Default for MemoryOptions {
             compression: None,
             file: None,
             downtime_max: Duration::from_secs(3600),
+            keeps_always: false,
             huge_pages: false,
             is_locked: false,
             log_changes: false,

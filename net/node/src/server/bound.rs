@@ -16,7 +16,7 @@ use super::memory_file::{InitialState, LockedMemoryFile};
 use super::open_files::{DescriptorNeeds, DescriptorShares};
 use super::records::{RecordSources, Records, SavingFiles};
 use super::replication::OpenedProxy;
-use super::restart::trace::AddressTrace;
+use super::restart::trace::AddressState;
 use super::restoring::VerifiedBackups;
 use super::signals::StopRequest;
 use super::sockets::Sockets;
@@ -54,8 +54,9 @@ impl Bound {
     pub fn open(mut config: Config) -> Result<Self, ServeError> {
         let descriptors = prepare_process(&mut config)?;
         let mut parts = NodeParts::new(&config);
-        let supervisor = config.process.service.notify_socket.clone();
-        let start_signals = || signals::start(Arc::clone(&parts.reload), supervisor.clone());
+        let (supervisor, keeps) =
+            (config.process.service.notify_socket.clone(), config.memory.keeps_always);
+        let start_signals = || signals::start(Arc::clone(&parts.reload), supervisor.clone(), keeps);
         let early_stop = (!config.process.daemonize).then(start_signals).transpose()?;
         // Read before the privileges are dropped: the user of -u may not be allowed to read the
         // keys.
@@ -130,7 +131,6 @@ impl Bound {
         let has_replicas = parts.cluster.as_ref().is_some_and(|cluster| cluster.has_replicas());
         let (InitialState { engine, shards, replication_state, loaded, memory_file }, continuity) =
             records.open((&mut sources, &parts.clock), &config.tuning, has_replicas)?;
-        let files = SavingFiles { memory: memory_file, flash: sources.flash, trace: sources.trace };
         let emptied_at = replication_state.emptied_at_start(continuity.lacks_records);
         if continuity.ends_warming {
             warming::end_for_saved_records(&mut config);
@@ -141,6 +141,7 @@ impl Bound {
         let started = parts.clock.now().seconds;
         let node = Arc::new(Node::from_parts(parts, config, engine, started, emptied_at));
         let Self { worker_parts, admin_listener, start_report, mut warming, .. } = self;
+        let files = SavingFiles::new(&node, memory_file, sources)?;
         warming.keep();
         Ok(Some(Loaded {
             node,
@@ -191,19 +192,23 @@ fn read_link_credentials(config: &Config) -> Result<Arc<Credentials>, ServeError
 /// errors.
 fn prepare_records(
     config: &Config,
-    trace: AddressTrace,
+    trace: AddressState,
     clock: &Clock,
 ) -> Result<(Records, RecordSources), ServeError> {
     let (options, seed) = (config.engine_options(), config.replication.hash_seed);
     let backups = VerifiedBackups::check(&config.restore)?;
-    let flash = FlashFiles::lock(config)?;
+    let cluster_seed = seed.filter(|_| config.cluster.is_some());
+    let file = config
+        .memory
+        .file
+        .as_ref()
+        .map(|path| LockedMemoryFile::lock(path, config.memory.bytes, cluster_seed))
+        .transpose()?;
+    let flash = FlashFiles::lock(config, file.as_ref())?;
     let memory = config.memory.clone();
     let sources = RecordSources { options, seed, backups, flash, trace, memory };
-    let cluster_seed = seed.filter(|_| config.cluster.is_some());
-    let records = match &config.memory.file {
-        Some(path) => {
-            Records::File(LockedMemoryFile::lock(path, config.memory.bytes, cluster_seed)?)
-        }
+    let records = match file {
+        Some(file) => Records::File(file.into()),
         None => Records::anonymous(&sources, clock)?,
     };
     Ok((records, sources))

@@ -89,7 +89,7 @@ pub enum ServeError {
     )]
     NoWarmingNote,
     /// A node was asked to keep its records, and has failed.
-    #[error("-e: the records were not saved, so the next start lacks them: {0}")]
+    #[error("-e: the records were not saved, so the next start may lack them: {0}")]
     Save(String),
     /// A primary has stopped without saving its records or handing them over.
     #[error("no replica has taken over: writes that were not replicated are lost")]

@@ -24,6 +24,7 @@ use ringcache_engine::{Engine, FLASH_BLOCK_BYTES, FlashOptions, HashSeed, Shard}
 use ringcache_uring::sys;
 use ringcache_worker::clock::Clock;
 
+use super::memory_file::LockedMemoryFile;
 use super::restart::companion::Companion;
 use super::restart::{Discard, StopTime, TierFiles};
 use super::{ServeError, hash_seed};
@@ -105,7 +106,10 @@ impl FlashFiles {
     /// Opens and locks the files, and reserves their space. Changes none of their contents.
     ///
     /// Errors: another process or user has a file; it has a newer format; its file system is full.
-    pub fn lock(config: &Config) -> Result<Option<Self>, ServeError> {
+    pub fn lock(
+        config: &Config,
+        memory: Option<&LockedMemoryFile>,
+    ) -> Result<Option<Self>, ServeError> {
         let (mut paths, mut files, mut labels) = (Vec::new(), Vec::new(), Vec::new());
         for (path, bytes) in &config.flash.files {
             let (absolute, file, label) = lock_one(path, *bytes).map_err(|it| failed(path, it))?;
@@ -116,8 +120,15 @@ impl FlashFiles {
         let Some(first) = paths.first() else { return Ok(None) };
         let identity = u128::from_le_bytes(hash_seed::random());
         let options = config.flash_options(identity as u64);
-        let saved = saved::read(first, &files[0], labels[0]);
+        let recovered = memory.and_then(|memory| {
+            let stop = memory.found.stop.clone()?;
+            let saved = SavedIndex::recovered(memory.flash_index()?, stop.clock.clone())?;
+            (saved.header.identity == labels[0].own()?.identity).then_some((saved, stop))
+        });
+        let (recovered, stop) = recovered.unzip();
+        let saved = recovered.map(Ok).or_else(|| saved::read(first, &files[0], labels[0]));
         let mut found = tier_files(&labels, saved.as_ref());
+        found.stop = stop.or(found.stop);
         let fits = |saved: SavedIndex| {
             saved.check(&labels, &options.file_bytes)?;
             match Engine::saved_flash_layout(saved.index()) {
@@ -287,13 +298,7 @@ impl FlashFiles {
         shards: &[Shard],
         clock: &[u8],
     ) -> Result<(), ServeError> {
-        let header = StopHeader {
-            identity: self.identity,
-            seed: HashSeed::own(),
-            had_replication: self.has_replication,
-            clock: clock.to_vec(),
-            file_bytes: self.options.file_bytes.clone(),
-        };
+        let header = self.header(clock);
         let first = &self.paths[0];
         let synced = self.files.iter().try_for_each(File::sync_data);
         let saved = synced.and_then(|()| {
@@ -307,6 +312,21 @@ impl FlashFiles {
         }
         tracing::info!(file = %first.display(), "saved the index of the records on flash");
         Ok(())
+    }
+
+    fn header(&self, clock: &[u8]) -> StopHeader {
+        StopHeader {
+            identity: self.identity,
+            seed: HashSeed::own(),
+            had_replication: self.has_replication,
+            clock: clock.to_vec(),
+            file_bytes: self.options.file_bytes.clone(),
+        }
+    }
+
+    /// What the note in the memory file records about these files.
+    pub fn for_note(&self) -> (PathBuf, Vec<u8>) {
+        (self.paths[0].clone(), self.header(&[]).encode())
     }
 
     /// What the memory file of the stop at this time records about these files.

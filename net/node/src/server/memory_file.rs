@@ -8,15 +8,16 @@
 //! FILE.meta.new  space for the next metadata, while a process runs
 //! ```
 //!
-//! A start reads the metadata and deletes it durably before it touches the first record. If this
-//! process later crashes, the next one therefore finds no metadata and starts empty. Only a
-//! graceful stop preserves the records. Files of a newer or unknown format, and those of another
-//! owner, prevent the start and are not changed.
+//! A start reads the metadata and deletes it durably before it touches the first record. After a
+//! crash, the note in the file takes its place (`run_note`). Files of a newer or unknown format,
+//! and those of another owner, prevent the start and are not changed.
 
 mod formats;
+mod loading;
 mod owner;
 mod reserve;
-mod saved_stop;
+pub(super) mod run_note;
+pub(super) mod saved_stop;
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read};
@@ -26,8 +27,7 @@ use std::path::{Path, PathBuf};
 
 use ringcache_cluster::Claim;
 use ringcache_engine::{
-    Engine, EngineOptions, HashSeed, LoadSummary, MemoryFile, Shard, StartOutcome,
-    UnsupportedFormat,
+    Engine, EngineOptions, HashSeed, LoadSummary, MemoryFile, Shard, UnsupportedFormat,
 };
 use ringcache_uring::sys;
 use ringcache_worker::clock::Clock;
@@ -35,18 +35,17 @@ use ringcache_worker::identity::random_word;
 use ringcache_worker::shared::WorkerShared;
 
 use super::restart::companion::Companion;
-use super::restart::{Discard, TierFiles};
+use super::restart::{Discard, StopTime, TierFiles};
 use super::{ServeError, hash_seed, saved_claim, saved_state};
 use crate::cluster::WrongClaim;
 use crate::files::{self, PrivateFileError, with_suffix};
 use crate::limits::METADATA_BYTES_MIN;
 use reserve::ReservedMetadata;
+use run_note::RunNote;
 use saved_stop::SavedStop;
 
 /// The metadata has the name of the memory file, followed by this.
 const METADATA_SUFFIX: &str = ".meta";
-/// Rounds of maintenance after which a start leaves the remaining evictions to the workers.
-const EVICTION_ROUNDS_MAX: u32 = 1_000;
 /// A folder that its group can write, and whose files get that group.
 const GROUP_FOLDER_MODE: u32 = 0o2020;
 /// Size of the blocks that `st_blocks` counts.
@@ -81,7 +80,7 @@ pub enum MemoryFileError {
     /// The saved records must not be loaded by this node.
     #[error(
         "{reason}. The file was not changed: to give up its records and start empty, delete \
-         {file}{METADATA_SUFFIX}",
+         {file}{METADATA_SUFFIX} and {file}",
         file = file.display()
     )]
     Refused {
@@ -110,7 +109,9 @@ pub(super) struct OpenMemoryFile {
     pub path: PathBuf,
     metadata: ReservedMetadata,
     /// The open file, which holds the lock.
-    file: File,
+    pub file: File,
+    /// See [`RunNote::recoveries`].
+    pub recoveries: u32,
 }
 
 impl Drop for OpenMemoryFile {
@@ -156,6 +157,9 @@ pub(super) struct LockedMemoryFile {
     pub companion: Option<Companion>,
     /// Why the saved records are not loaded.
     pub discards: Option<Discard>,
+    pub note: RunNote,
+    /// Whether the note has the metadata, because the last process has crashed.
+    pub recovers: bool,
 }
 
 impl LockedMemoryFile {
@@ -177,17 +181,51 @@ impl LockedMemoryFile {
             let metadata = with_suffix(&absolute, METADATA_SUFFIX);
             // The start reports unreadable metadata when it loads the records.
             let bytes = read_metadata(&metadata, file.metadata()?.len()).unwrap_or_default();
+            let note = RunNote::read(&file).unwrap_or_default();
+            let warn = |reason: &_| tracing::warn!(file = %path.display(), "its records are not recovered: {reason}");
+            let recovers = bytes.is_empty() && note.check(&file).inspect_err(warn) == Ok(true);
+            let bytes = if recovers { note.stop.clone() } else { bytes };
             let saved = SavedStop::read(&bytes);
             let claim = owner::check(&saved, cluster_seed).map_err(|it| refusal(path, it))?;
             let may_load = claim.is_some() || cluster_seed.is_none();
-            let stop = saved.time();
-            let companion = stop.as_ref().and_then(|stop| Companion::read(&absolute, stop.at));
+            let stop = saved
+                .time()
+                .map(|stop| if recovers { StopTime { at: note.at, ..stop } } else { stop });
+            let companion = match recovers {
+                true => note.flash.clone().map(|(path, _)| Companion {
+                    stop: note.at,
+                    path,
+                    records: 1,
+                    is_complete: true,
+                }),
+                false => stop.as_ref().and_then(|stop| Companion::read(&absolute, stop.at)),
+            };
             let used_at = files::changed_at(&file.metadata()?);
             let found = TierFiles { stop, used_at, is_loadable: may_load && !bytes.is_empty() };
             let (path, discards) = (path.to_owned(), None);
-            Ok(Self { path, metadata, file, claim, may_load, found, companion, discards })
+            Ok(Self {
+                path,
+                metadata,
+                file,
+                claim,
+                may_load,
+                found,
+                companion,
+                discards,
+                note,
+                recovers,
+            })
         };
         lock().map_err(|source| ServeError::MemoryFile { path: path.display().to_string(), source })
+    }
+
+    /// After a crash: the header and the rest of the flash index.
+    pub(super) fn flash_index(&self) -> Option<(&[u8], Vec<u8>)> {
+        let (_, header) = self.note.flash.as_ref().filter(|_| self.recovers)?;
+        Some((
+            header,
+            Engine::flash_after_crash(&self.file, SavedStop::read(&self.note.stop).engine)?,
+        ))
     }
 
     /// The error for records that the node's cluster does not accept.
@@ -205,11 +243,13 @@ impl LockedMemoryFile {
         (seed, flash_seed): (Option<HashSeed>, Option<Option<HashSeed>>),
         clock: &Clock,
     ) -> Result<InitialState, ServeError> {
-        let Self { path, metadata, file, claim, may_load, discards, .. } = self;
+        let Self { path, metadata, file, claim, may_load, discards, note, recovers, .. } = self;
         let absolute = metadata.with_extension("");
         Companion::remove(&absolute);
         let take = || -> Result<_, MemoryFileError> {
             let saved = take_metadata(&metadata, &file)?;
+            let saved = recovers.then_some(note.stop).or(saved);
+            RunNote::begin(&file)?;
             Ok((saved, MemoryFile { file: file.try_clone()?.into(), identity: random_identity() }))
         };
         let failed = |source| ServeError::MemoryFile { path: path.display().to_string(), source };
@@ -218,7 +258,7 @@ impl LockedMemoryFile {
             tracing::warn!(file = %path.display(), "its records are not loaded: {reason}");
         }
         let saved = saved.filter(|_| discards.is_none());
-        let metadata = ReservedMetadata::new(metadata, options);
+        let metadata = ReservedMetadata::new(metadata);
         let (replication_state, saved) = saved
             .as_deref()
             .map(SavedStop::read)
@@ -235,29 +275,33 @@ impl LockedMemoryFile {
             })
             .unzip();
         hash_seed::set(seed.or_else(|| saved.and_then(Engine::seed_in)).or(flash_seed.flatten()));
-        let open =
-            if flash_seed.is_some() { Engine::open_whole_file } else { Engine::open_in_file };
-        let (engine, mut shards, outcome) =
-            open(options, options.shards, memory, saved, clock.now())?;
-        let loaded = if let StartOutcome::Loaded(summary) = outcome { Some(summary) } else { None };
-        if flash_seed.is_none() && engine.node_stats().evictions > 0 {
-            finish_evictions(&mut shards, clock);
+        let (engine, shards, loaded) =
+            loading::load(&path, options, (memory, saved), flash_seed.is_some(), clock)?;
+        if let Some(LoadSummary { records, .. }) = loaded.filter(|_| recovers) {
+            tracing::warn!(
+                records,
+                "recovered the records of a process that has crashed or was killed"
+            );
         }
-        log_outcome(&path, outcome, engine.node_stats().evictions);
         let replication_state = replication_state.filter(|_| loaded.is_some()).unwrap_or_default();
         Ok(InitialState {
             engine,
             shards,
             replication_state,
             loaded,
-            memory_file: Some(OpenMemoryFile { path: absolute, metadata, file }),
+            memory_file: Some(OpenMemoryFile {
+                path: absolute,
+                metadata,
+                file,
+                recoveries: if recovers && loaded.is_some() { note.recoveries + 1 } else { 0 },
+            }),
         })
     }
 }
 
 impl OpenMemoryFile {
-    /// Saves the records for the next start. On failure it logs an error, and the next start is
-    /// empty.
+    /// Saves the records for the next start. On failure it logs an error, and the next start
+    /// recovers them as after a crash.
     pub(super) fn save(
         &mut self,
         shared: &WorkerShared,
@@ -268,8 +312,9 @@ impl OpenMemoryFile {
         let replication = saved_state::of(shared, &shards);
         let saved = shared.engine.save(shards, now).map_err(io::Error::other);
         let saved = saved.and_then(|engine| {
-            SavedStop { clock: &stop_clock, replication, claim, engine: &engine }
-                .write(|parts| self.metadata.write(parts))
+            self.metadata.write(
+                &SavedStop { clock: &stop_clock, replication, claim, engine: &engine }.to_bytes(),
+            )
         });
         match &saved {
             Ok(()) => {
@@ -282,7 +327,7 @@ impl OpenMemoryFile {
                 tracing::error!(
                     metadata = %self.metadata.path.display(),
                     %error,
-                    "cannot save the records: the next start will be empty"
+                    "cannot save the records: the next start has them only before a reboot"
                 )
             }
         }
@@ -292,46 +337,6 @@ impl OpenMemoryFile {
 
 fn refusal(file: &Path, reason: impl ToString) -> MemoryFileError {
     MemoryFileError::Refused { reason: reason.to_string(), file: file.to_owned() }
-}
-
-/// A load can end while memory is still short. If the workers evicted the rest, the log would
-/// report too few dropped records.
-fn finish_evictions(shards: &mut [Shard], clock: &Clock) {
-    for _ in 0..EVICTION_ROUNDS_MAX {
-        let mut has_work = false;
-        shards.iter_mut().for_each(|shard| has_work |= shard.maintain(clock.now()));
-        if !has_work {
-            break;
-        }
-    }
-}
-
-fn log_outcome(path: &Path, outcome: StartOutcome, evictions: u64) {
-    let file = path.display();
-    match outcome {
-        StartOutcome::Empty => tracing::info!(%file, "no saved records: the cache starts empty"),
-        StartOutcome::Refused(reason) => {
-            tracing::warn!(
-                %file,
-                %reason,
-                "cannot use the records in the memory file: the cache starts empty"
-            );
-        }
-        StartOutcome::Loaded(loaded) => {
-            let (records, bytes, expired) = (loaded.records, loaded.bytes, loaded.expired);
-            tracing::info!(
-                %file,
-                records,
-                bytes,
-                expired,
-                "loaded the records of an earlier process"
-            );
-            let dropped = loaded.lost + evictions;
-            if dropped > 0 {
-                tracing::warn!(%file, dropped, "saved records do not fit into the memory of -m");
-            }
-        }
-    }
 }
 
 /// Opens or creates the file such that no other user has it open, except for a group that shares
@@ -347,7 +352,7 @@ fn open_private(path: &Path) -> Result<File, MemoryFileError> {
     }
     files::lock(&file)?;
     formats::check(path, &file)?;
-    if formats::has_saved_records(path) {
+    if formats::has_saved_records(path, &file) {
         return Err(refusal(
             path,
             "other users can open it: if you trust them, run `chmod 600` on it",

@@ -8,7 +8,7 @@
 //!   `replication`, `upstream`, `scrubbing` for corrupted memory, `signals`, `reload` (changed
 //!   files), `watchdog` for blocked workers, `http`.
 //! - Records at the start: `records`, with `restart` (what may be loaded),
-//!   `memory_file` (`-e`), `saved_state` and `saved_claim`
+//!   `memory_file` (`-e`), `keeper` (`--keep`), `saved_state` and `saved_claim`
 //!   (the replication state and a cluster's claim in it), `flash_files` (`-o ext_path`),
 //!   `restoring` (`--restore`), `warming` (`--warm-from`), `hash_seed`.
 //! - Operation: `admin_socket` (for `ringctl`), `start_report` (pid file, port file and systemd),
@@ -23,6 +23,7 @@ mod flash_files;
 mod handshakes;
 mod hash_seed;
 mod http;
+mod keeper;
 mod memory_file;
 mod open_files;
 mod permissions;
@@ -46,6 +47,7 @@ mod worker_threads;
 
 use crate::config::Config;
 pub use error::ServeError;
+pub use memory_file::run_note::note_panic;
 
 /// Runs a node until a signal or a command stops it. Errors in the configuration are reported
 /// before the process becomes a daemon.

@@ -1,13 +1,14 @@
 //! The records with which a node starts, and what becomes of them when it stops.
 
 use std::fs::File;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::thread;
 use std::time::Duration;
 
 use ringcache_cluster::Claim;
-use ringcache_engine::{Engine, EngineOptions, HashSeed, Shard};
+use ringcache_engine::{Engine, EngineOptions, HashSeed, OpenError, Shard};
 use ringcache_monitor::admin::SaveOutcome;
 use ringcache_protocol::tuning::Tuning;
 use ringcache_uring::sys;
@@ -15,8 +16,10 @@ use ringcache_worker::clock::Clock;
 use ringcache_worker::shared::WorkerShared;
 
 use super::flash_files::{FlashFiles, FormerFlash};
+use super::keeper::Keeper;
+use super::memory_file::run_note::RunNote;
 use super::memory_file::{InitialState, LockedMemoryFile, MemoryFileError, OpenMemoryFile};
-use super::restart::trace::AddressTrace;
+use super::restart::trace::AddressState;
 use super::restart::{Continuity, LoadedTiers, RestartFacts};
 use super::restoring::VerifiedBackups;
 use super::saved_state::SavedState;
@@ -25,6 +28,7 @@ use super::{ServeError, hash_seed};
 use crate::backup::restore::maintain_alone;
 use crate::cluster::{Cluster, ClusterError};
 use crate::config;
+use crate::node::Node;
 use crate::threads;
 
 /// How often a node that waits for its cluster checks whether it has found one.
@@ -40,7 +44,7 @@ pub(super) enum Records {
     /// In anonymous memory, which is lost when the process ends.
     Anonymous(Engine, Vec<Shard>),
     /// In the memory file of `-e`.
-    File(LockedMemoryFile),
+    File(Box<LockedMemoryFile>),
 }
 
 /// The inputs from which the records of a new node come.
@@ -50,7 +54,7 @@ pub(super) struct RecordSources {
     pub seed: Option<HashSeed>,
     pub backups: VerifiedBackups,
     pub flash: Option<FlashFiles>,
-    pub trace: AddressTrace,
+    pub trace: AddressState,
     pub memory: config::MemoryOptions,
 }
 
@@ -129,6 +133,15 @@ impl Records {
                 .filter(|stop| Clock::uptime_since(&stop.clock) > Some(sources.memory.downtime_max))
                 .map(|stop| stop.at),
         );
+        if let Some(list) = &file.note.listed_in {
+            match AddressState::is_outdated(list, file.note.at) {
+                Some(is_outdated) => facts.outdated.extend(is_outdated.then_some(file.note.at)),
+                None => {
+                    facts.unlisted =
+                        Some(file.note.at).filter(|_| sources.memory.downtime_max != Duration::MAX)
+                }
+            }
+        }
         let Some(companion) = &file.companion else {
             facts.had_flash = facts.flash.stop.is_some() && facts.flash.stop == facts.memory.stop;
             return (facts, None);
@@ -180,6 +193,9 @@ impl Records {
         if let Some(flash) = flash {
             facts.discards_flash(is_loaded).into_iter().for_each(|why| flash.discard(why));
             is_flash_loaded = flash.open((&state.engine, &mut state.shards), clock)?;
+            if memory.keeps_always {
+                state.engine.mirror_flash(&mut state.shards).map_err(OpenError::File)?;
+            }
             config::tune_flash(&state.engine, tuning);
             move_excess(&state.engine, &mut state.shards, &flash.files, clock);
         }
@@ -240,18 +256,43 @@ fn move_excess(engine: &Engine, shards: &mut [Shard], files: &[File], clock: &Cl
 pub(super) struct SavingFiles {
     pub memory: Option<OpenMemoryFile>,
     pub flash: Option<FlashFiles>,
-    pub trace: AddressTrace,
+    pub trace: AddressState,
+    pub keeper: Option<Arc<Keeper>>,
 }
 
 impl SavingFiles {
-    /// Saves the clock, and notes the stop in the trace. Returns the clock and its time.
-    fn begin(&self, stop: &StopRequest, shared: &WorkerShared) -> (Vec<u8>, u64) {
+    pub fn new(
+        node: &Node,
+        memory: Option<OpenMemoryFile>,
+        sources: RecordSources,
+    ) -> Result<Self, ServeError> {
+        let RecordSources { flash, trace, .. } = sources;
+        let keeper = memory.as_ref().map(|memory| {
+            let note = RunNote {
+                recoveries: memory.recoveries,
+                flash: flash.as_ref().map(FlashFiles::for_note),
+                ..RunNote::default()
+            };
+            Keeper::start(
+                node,
+                memory.file.try_clone().map_err(OpenError::File)?,
+                note,
+                trace.clone(),
+            )
+        });
+        Ok(Self { keeper: keeper.transpose()?, memory, flash, trace })
+    }
+
+    /// Saves the clock, and notes the stop in the trace. Returns the clock, its time, and the file
+    /// that lists it.
+    fn begin(&self, stop: &StopRequest, shared: &WorkerShared) -> (Vec<u8>, u64, Option<PathBuf>) {
         stop.is_saving.store(true, Ordering::SeqCst);
         let clock = shared.clock.save();
         let at = Clock::saved_at(&clock).expect("it was just saved");
         let trace = self.trace.clone();
-        stop_step("recording the stop in the state folder", move || trace.note_stop(at));
-        (clock, at)
+        let listed_in =
+            stop_step("recording the stop in the state folder", move || trace.note_stop(at));
+        (clock, at, listed_in.flatten())
     }
 }
 
@@ -294,7 +335,7 @@ pub(super) fn save_flash_alone(
     if files.memory.is_some() || !stands_alone || !stop.keeps_records() {
         return Ok(());
     }
-    let (clock, _) = files.begin(stop, shared);
+    let (clock, ..) = files.begin(stop, shared);
     files.flash.iter_mut().try_for_each(|flash| flash.save(&shared.engine, shards, &clock))
 }
 
@@ -325,7 +366,7 @@ pub(super) fn save(
         }
     };
     let records = shared.engine.node_stats().items;
-    let (stop_clock, at) = files.begin(stop, shared);
+    let (stop_clock, at, listed_in) = files.begin(stop, shared);
     let file = files.memory.as_mut().expect("checked above");
     let on_flash = files.flash.as_mut().map_or(Ok(()), |flash| {
         let saved = flash.save(&shared.engine, &shards, &stop_clock);
@@ -334,7 +375,11 @@ pub(super) fn save(
         }
         saved
     });
-    match (file.save(shared, (stop_clock, claim), shards), on_flash) {
+    let saved = file.save(shared, (stop_clock, claim), shards);
+    if let Some(keeper) = &files.keeper {
+        keeper.close(saved.is_ok().then_some((at, listed_in)));
+    }
+    match (saved, on_flash) {
         (Ok(()), Ok(())) => SaveOutcome::Saved { records },
         (Err(error), _) => SaveOutcome::Failed { reason: error.to_string() },
         (_, Err(error)) => SaveOutcome::Failed { reason: format!("flash: {error}") },

@@ -8,7 +8,7 @@ pub(super) mod companion;
 mod connections;
 pub(super) mod trace;
 
-/// A graceful stop that has saved records.
+/// The end of a process whose records were kept.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct StopTime {
     /// The Unix time in milliseconds.
@@ -41,6 +41,8 @@ pub(super) struct RestartFacts {
     pub outdated: Vec<u64>,
     /// The times of stops that are older than `--downtime-max`.
     pub expired: Vec<u64>,
+    /// The time of a stop that the state folder should list, but does not.
+    pub unlisted: Option<u64>,
     /// This process replicates, or the one that has saved the flash did.
     pub replicates: bool,
     /// The node is in a cluster whose groups have replicas.
@@ -54,6 +56,11 @@ pub(super) enum Discard {
     Served,
     #[error("they are older than --downtime-max, so another program may have served this address")]
     Expired,
+    #[error(
+        "the state folder no longer lists them, so another process may have served this address \
+         (--downtime-max 0 accepts that risk)"
+    )]
+    Unlisted,
     #[error("a process has used the flash file without them since they were saved")]
     FlashUsed,
     #[error("a process has used the memory file without them since they were saved")]
@@ -114,6 +121,7 @@ impl RestartFacts {
                 (other.is_later_than(stop), reason),
                 (self.outdated.contains(&stop.at), Discard::Served),
                 (self.expired.contains(&stop.at), Discard::Expired),
+                (self.unlisted == Some(stop.at), Discard::Unlisted),
             ];
             reasons.into_iter().find_map(|(applies, reason)| applies.then_some(reason))
         };

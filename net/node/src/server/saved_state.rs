@@ -49,11 +49,17 @@ impl SavedState {
     }
 }
 
+/// The state after a crash, with which replication needs a full copy.
+pub(super) fn without_positions(shared: &WorkerShared) -> SavedState {
+    let emptied_at = shared.replication.as_ref().map_or(shared.emptied_at, |it| it.emptied_at());
+    SavedState { emptied_at, ..SavedState::default() }
+}
+
 /// Returns the replication state after the workers have ended, or the default if it is not known
 /// for certain.
 pub(super) fn of(shared: &WorkerShared, shards: &[Shard]) -> SavedState {
     let Some(replication) = &shared.replication else {
-        return SavedState { emptied_at: shared.emptied_at, ..SavedState::default() };
+        return without_positions(shared);
     };
     let positions = match replication.role() {
         Role::Primary => {

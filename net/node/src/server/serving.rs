@@ -132,6 +132,7 @@ impl Loaded {
             Arc::clone(shared),
             node.cluster.clone(),
             wakers,
+            files.keeper.clone().filter(|_| !config.memory.keeps_always),
         )?;
         let held = Held { node: Arc::clone(node), stop, files, warming, pid_file };
         Ok(Serving { workers, socket_files: [admin_socket_file, socket_file], held })
@@ -162,6 +163,7 @@ impl Stopped {
         let outcome = records::save(&mut files, &stop, shared, cluster, shards);
         // In this order: a script that waits for the pid file to disappear may start the next
         // process at once, which needs the lock.
+        files.keeper.iter().for_each(|keeper| keeper.close(None));
         drop(files.memory);
         files.flash.into_iter().for_each(FlashFiles::unlock);
         stop_step("removing the pid file", || drop(pid_file));

@@ -13,6 +13,7 @@ use ringcache_worker::shared::WorkerShared;
 
 use super::ServeError;
 use super::error::start_thread;
+use super::keeper::{self, Keeper};
 use super::start_report::notify;
 use crate::cluster::Cluster;
 use crate::config::EXIT_SYSTEM;
@@ -48,7 +49,8 @@ impl StopRequest {
         self.received.get().is_some()
     }
 
-    /// Whether SIGUSR1 has requested that the memory file of `-e` is kept for the next start.
+    /// Whether `--keep always` or SIGUSR1 has requested that the memory file of `-e` is kept for
+    /// the next start.
     pub fn keeps_records(&self) -> bool {
         self.keeps_records.load(Ordering::SeqCst)
     }
@@ -58,8 +60,13 @@ impl StopRequest {
 pub(super) fn start(
     reload: Arc<Reload>,
     supervisor: Option<String>,
+    keeps_always: bool,
 ) -> Result<Arc<StopRequest>, ServeError> {
-    let request = Arc::new(StopRequest { supervisor, ..StopRequest::default() });
+    let request = Arc::new(StopRequest {
+        supervisor,
+        keeps_records: keeps_always.into(),
+        ..StopRequest::default()
+    });
     let noted = Arc::clone(&request);
     start_thread("signals", move || {
         loop {
@@ -80,10 +87,15 @@ pub(super) fn start(
 }
 
 /// Runs a step of the stop, and continues without it if its file system hangs.
-pub(super) fn stop_step(what: &str, step: impl FnOnce() + Send + 'static) {
-    if threads::within(STEP_TIME_MAX, step).is_none() {
+pub(super) fn stop_step<T: Send + 'static>(
+    what: &str,
+    step: impl FnOnce() -> T + Send + 'static,
+) -> Option<T> {
+    let result = threads::within(STEP_TIME_MAX, step);
+    if result.is_none() {
         tracing::warn!("{what} has taken {STEP_TIME_MAX:?}: the stop continues without it");
     }
+    result
 }
 
 fn limit_stop(request: &StopRequest) {
@@ -115,10 +127,15 @@ pub(super) fn stop_workers_at(
     shared: Arc<WorkerShared>,
     cluster: Option<Arc<Cluster>>,
     wakers: Arc<Wakers>,
+    keeper: Option<Arc<Keeper>>,
 ) -> Result<(), ServeError> {
     start_thread("stop", move || {
         request.received.wait();
         tracing::info!("stopping");
+        if let Some(keeper) = keeper.filter(|_| request.keeps_records()) {
+            // The supervisor may not wait for as long as a replica needs.
+            stop_step("noting the stop in the memory file", move || keeper::warn(keeper.arm()));
+        }
         if let Some(cluster) = &cluster {
             let waits = || request.has_waited.store(true, Ordering::SeqCst);
             cluster.retire(request.keeps_records(), waits);

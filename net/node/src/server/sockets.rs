@@ -12,7 +12,7 @@ use ringcache_worker::worker::Listener;
 
 use super::ServeError;
 use super::addresses::AddressGroup;
-use super::restart::trace::AddressTrace;
+use super::restart::trace::AddressState;
 use crate::config::{Config, HttpOptions, SocketOptions};
 use crate::socket_file::{self, SocketFile};
 
@@ -66,13 +66,13 @@ impl Sockets {
     }
 
     /// The files in which earlier processes have recorded their use of these addresses.
-    pub(super) fn trace(&self, config: &Config) -> AddressTrace {
+    pub(super) fn trace(&self, config: &Config) -> AddressState {
         let state = config.process.service.state_directory.as_deref();
         // Clients cannot know a port that the kernel has chosen.
         let is_known = config.sockets.port.is_some_and(|port| port != 0);
         let ports = if is_known { self.client_addresses() } else { Vec::new() };
         let socket = self.file.as_ref().map(SocketFile::path);
-        AddressTrace::of(&ports, socket, state, config.forwards())
+        AddressState::of(&ports, socket, state, config.forwards())
     }
 
     /// The addresses of the TCP ports for clients.

@@ -5,7 +5,7 @@
 use std::path::PathBuf;
 
 use super::ServeError;
-use super::restart::trace::AddressTrace;
+use super::restart::trace::AddressState;
 use crate::config::Config;
 use crate::files;
 use crate::node::Node;
@@ -23,7 +23,7 @@ pub(super) struct WarmingNote {
 
 impl WarmingNote {
     /// Writes the note. If an earlier process has left one, removes the upstream from `config`.
-    pub fn write(config: &mut Config, trace: &AddressTrace) -> Result<Self, ServeError> {
+    pub fn write(config: &mut Config, trace: &AddressState) -> Result<Self, ServeError> {
         let servers = match &config.cluster {
             Some(cluster) => cluster.settings.fields.warm_from().join(","),
             None => config.upstream.servers.join(","),

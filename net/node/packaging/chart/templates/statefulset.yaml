@@ -90,6 +90,7 @@ spec:
             {{- end }}
             {{- if $v.warmRestart.enabled }}
             - --memory-file=/var/lib/ringcache/memory
+            - --keep=always
             {{- end }}
             {{- if $v.flash.enabled }}
             - --extended=ext_path=/var/lib/ringcache/flash:{{ include "ringcache.mebibytes" $v.flash.size }}m

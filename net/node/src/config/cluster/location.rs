@@ -42,6 +42,7 @@ pub(super) fn read(
         machine: flags.text("machine").map(str::to_owned),
         client_address: flags.text("advertise-client").map(read_client_address).transpose()?,
         memory_bytes: Some(memory_bytes),
+        survives_crashes: crate::config::memory::keeps_always(flags)?,
     })
 }
 

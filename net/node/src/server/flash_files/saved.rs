@@ -130,7 +130,7 @@ pub(super) struct StopHeader {
 }
 
 impl StopHeader {
-    fn encode(&self) -> Vec<u8> {
+    pub(super) fn encode(&self) -> Vec<u8> {
         let mut bytes = [&INDEX_MAGIC[..], &FORMAT.to_le_bytes()].concat();
         bytes.extend([self.identity, self.seed.0].map(u128::to_le_bytes).as_flattened());
         bytes.push(self.had_replication.into());
@@ -164,14 +164,20 @@ fn take<const BYTES: usize>(bytes: &mut &[u8]) -> Option<[u8; BYTES]> {
 /// An index that matches its checksum.
 pub(super) struct SavedIndex {
     pub header: StopHeader,
-    map: Mmap,
+    bytes: Box<dyn AsRef<[u8]> + Send>,
     index: Range<usize>,
 }
 
 impl SavedIndex {
     /// The bytes for the engine.
     pub fn index(&self) -> &[u8] {
-        &self.map[self.index.clone()]
+        &(*self.bytes).as_ref()[self.index.clone()]
+    }
+
+    /// The index from the memory file of a crashed process, whose last `clock` this is.
+    pub fn recovered((mut header, index): (&[u8], Vec<u8>), clock: Vec<u8>) -> Option<Self> {
+        let header = StopHeader { clock, ..StopHeader::decode(&mut header)? };
+        Some(Self { header, index: 0..index.len(), bytes: Box::new(index) })
     }
 
     fn beside(path: &Path) -> io::Result<Self> {
@@ -197,7 +203,7 @@ impl SavedIndex {
         let (mut rest, _) = map.get(all.clone())?.split_last_chunk().filter(is_intact)?;
         let header = StopHeader::decode(&mut rest)?;
         let end = all.end - size_of::<u32>();
-        Some(Self { header, index: end - rest.len()..end, map })
+        Some(Self { header, index: end - rest.len()..end, bytes: Box::new(map) })
     }
 
     /// Whether the files are those of its stop, and the flags have these lengths for them.

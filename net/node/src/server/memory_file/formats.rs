@@ -9,6 +9,7 @@ use std::path::Path;
 use memchr::memmem;
 use ringcache_engine::Engine;
 
+use super::run_note::RunNote;
 use super::{METADATA_SUFFIX, MemoryFileError, SavedStop, open_metadata, saved_claim};
 use crate::files::with_suffix;
 
@@ -26,15 +27,17 @@ pub(super) fn check(path: &Path, file: &File) -> Result<(), MemoryFileError> {
     let mut label = vec![0; file.metadata()?.len().min(LABEL_BYTES) as usize];
     file.read_exact_at(&mut label, 0)?;
     // The start reports unreadable metadata when it loads the records.
-    let head = read_head(&with_suffix(path, METADATA_SUFFIX)).unwrap_or_default();
+    let head = read_head(&with_suffix(path, METADATA_SUFFIX))
+        .unwrap_or_else(|_| RunNote::read(file).unwrap_or_default().stop);
     Engine::check_formats(&label, engine_part(&head))
         .map_err(|reason| MemoryFileError::Format { reason, file: path.to_owned() })
 }
 
-/// Whether a stop has left metadata for the memory file at `path`.
-pub(super) fn has_saved_records(path: &Path) -> bool {
-    read_head(&with_suffix(path, METADATA_SUFFIX))
-        .is_ok_and(|head| memmem::find(&head, ENGINE_MAGIC).is_some())
+/// Whether a stop or a crash has left metadata for the memory file at `path`.
+pub(super) fn has_saved_records(path: &Path, file: &File) -> bool {
+    RunNote::read(file).is_some_and(|note| note.check(file) == Ok(true))
+        || read_head(&with_suffix(path, METADATA_SUFFIX))
+            .is_ok_and(|head| memmem::find(&head, ENGINE_MAGIC).is_some())
 }
 
 fn read_head(path: &Path) -> io::Result<Vec<u8>> {
@@ -53,9 +56,7 @@ fn engine_part(head: &[u8]) -> Option<&[u8]> {
     if let Some(at) = memmem::find(head, ENGINE_MAGIC) {
         return Some(saved_claim::split(&head[at..]).1);
     }
-    let SavedStop { clock, engine, .. } = SavedStop::read(head);
-    let is_truncated = !clock.is_empty() && clock.len() + engine.len() == head.len();
-    (!is_truncated).then_some(engine)
+    Some(SavedStop::read(head).engine)
 }
 
 #[cfg(test)]

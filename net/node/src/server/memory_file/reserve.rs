@@ -1,21 +1,15 @@
-//! Occupies the space for the metadata from the start. Without metadata all records are lost, and
-//! other files may have filled the file system by the time of the stop.
+//! Occupies the space for the metadata from the start. Other files may have filled the file system
+//! by the time of the stop.
 
 use std::fs;
 use std::io::{self, Read, Seek, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use ringcache_engine::EngineOptions;
-
-use crate::budget::MemoryBudget;
 use crate::files::{NEW_SUFFIX, PRIVATE_MODE, Replacement, with_suffix};
 
-/// Room for a worker's descriptions of slabs, and for its part of the replication state.
-const SHARD_BYTES: u64 = 64 << 10;
-/// Room for dictionaries: a share of the memory, up to a limit.
-const DICTIONARIES_SHARE: u64 = 64;
-const DICTIONARIES_BYTES_MAX: u64 = 4 << 20;
+/// Enough for the positions of the most workers.
+const RESERVED_BYTES: usize = 8 << 10;
 
 /// The metadata file that the stop will write. Dropping this frees its space.
 pub(super) struct ReservedMetadata {
@@ -25,13 +19,9 @@ pub(super) struct ReservedMetadata {
 
 impl ReservedMetadata {
     /// Only warns if that fails, because there may be space at the stop.
-    pub fn new(path: PathBuf, options: &EngineOptions) -> Self {
-        let memory = options.memory_bytes;
-        let bytes = MemoryBudget::metadata_bytes(memory)
-            + (memory / DICTIONARIES_SHARE).min(DICTIONARIES_BYTES_MAX)
-            + u64::from(options.shards) * SHARD_BYTES;
+    pub fn new(path: PathBuf) -> Self {
         let reserved = create(&path).and_then(|mut new| {
-            io::copy(&mut io::repeat(0).take(bytes), new.file())?;
+            new.file().write_all(&[0; RESERVED_BYTES])?;
             Ok(new)
         });
         if let Err(error) = &reserved {
@@ -49,15 +39,14 @@ impl ReservedMetadata {
         self.reserved = None;
     }
 
-    /// Writes the parts, which are then either complete or absent.
-    pub fn write(&mut self, parts: [&[u8]; 2]) -> io::Result<()> {
+    /// Writes the bytes, which are then either complete or absent.
+    pub fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         let reserved = self.reserved.take().filter(Replacement::exists);
         let mut new = reserved.map_or_else(|| create(&self.path), Ok)?;
         let file = new.file();
         file.rewind()?;
-        parts.iter().try_for_each(|part| file.write_all(part))?;
-        let length = file.stream_position()?;
-        file.set_len(length)?;
+        file.write_all(bytes)?;
+        file.set_len(bytes.len() as u64)?;
         new.commit()
     }
 }

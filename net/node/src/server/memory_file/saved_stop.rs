@@ -8,7 +8,7 @@ use crate::server::saved_claim;
 use crate::server::saved_state::{self, SavedState};
 
 /// What a stop leaves next to the memory file.
-pub(super) struct SavedStop<'b> {
+pub(in crate::server) struct SavedStop<'b> {
     /// Empty in the first format.
     pub clock: &'b [u8],
     pub replication: SavedState,
@@ -21,17 +21,17 @@ impl<'b> SavedStop<'b> {
     pub fn read(bytes: &'b [u8]) -> Self {
         let (clock, rest) = bytes.split_at(bytes.len() - Clock::new(None).resume(bytes).len());
         let (replication, rest) = saved_state::split(rest);
-        let (claim, engine) = saved_claim::split(rest);
+        let is_cut = !clock.is_empty()
+            && clock.len() + rest.len() == bytes.len()
+            && !rest.starts_with(saved_claim::TRUNCATED);
+        let (claim, engine) =
+            saved_claim::split(if is_cut { saved_claim::TRUNCATED } else { rest });
         Self { clock, replication, claim, engine }
     }
 
-    /// Passes the bytes to `write` in two parts, because the engine's can be large.
-    pub fn write<T>(self, write: impl FnOnce([&[u8]; 2]) -> T) -> T {
+    pub fn to_bytes(&self) -> Vec<u8> {
         let claim = self.claim.map(saved_claim::to_bytes).unwrap_or_default();
-        write([
-            &[self.clock, &saved_state::to_bytes(self.replication), &claim].concat(),
-            self.engine,
-        ])
+        [self.clock, &saved_state::to_bytes(self.replication.clone()), &claim, self.engine].concat()
     }
 
     pub fn time(&self) -> Option<StopTime> {

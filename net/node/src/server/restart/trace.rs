@@ -1,10 +1,10 @@
 //! The trace of an address: the stops that have saved records there, and whether another process
 //! has served it since. So a start detects a run that had none of its files.
 //!
-//! Each address has a file, which only a stop that saves records creates. It is JSON: by the time
-//! of each stop, whether it is outdated. Other programs don't write that file, so a second one has
-//! the [`connections`] that the kernel listed at the last stop. The kernel soon forgets them, so
-//! that file also tells for how long the machine has run since.
+//! Each address has a file, which only a process that keeps its records creates. It is JSON: by the
+//! time of each stop, whether it is outdated. Other programs don't write that file, so a second one
+//! has the [`connections`] that the kernel listed at the last stop. The kernel soon forgets them,
+//! so that file also tells for how long the machine has run since.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder};
@@ -55,7 +55,7 @@ impl LastStop {
 
 /// The files of the addresses that a node serves.
 #[derive(Clone)]
-pub(in crate::server) struct AddressTrace {
+pub(in crate::server) struct AddressState {
     directory: PathBuf,
     /// Whether a supervisor has provided the folder. It then belongs to this service, no matter who
     /// owns it and whichever network namespace the service gets.
@@ -67,7 +67,7 @@ pub(in crate::server) struct AddressTrace {
     is_in_cluster: bool,
 }
 
-impl AddressTrace {
+impl AddressState {
     /// `state` is the directory that systemd provides.
     pub fn of(
         ports: &[SocketAddr],
@@ -112,14 +112,21 @@ impl AddressTrace {
 
     /// Whether a note that a later start at this address needs could be lost.
     pub fn may_lose_notes(&self) -> bool {
-        let is_durable = || {
-            let folder = fs::canonicalize(&self.directory).ok()?;
-            let mounts = fs::read("/proc/self/mountinfo").ok()?;
-            Some(outlasts_service(&String::from_utf8_lossy(&mounts), &folder))
-        };
-        !(self.is_provided
-            || self.addresses.is_empty()
-            || self.create_directory() && is_durable() == Some(true))
+        !(self.addresses.is_empty()
+            || self.is_durable() && (self.is_provided || self.create_directory()))
+    }
+
+    fn is_durable(&self) -> bool {
+        let folder = fs::canonicalize(&self.directory).or_else(|_| fs::canonicalize("/var/tmp"));
+        let mounts = fs::read("/proc/self/mountinfo").unwrap_or_default();
+        self.is_provided
+            || folder.is_ok_and(|it| outlasts_service(&String::from_utf8_lossy(&mounts), &it))
+    }
+
+    /// The same addresses in a folder that `PrivateTmp` leaves alone, and that lasts as long as a
+    /// memory file on tmpfs.
+    fn in_shared_memory(&self) -> Self {
+        Self { directory: format!("/dev/shm/ringcache-{}", sys::user_id()).into(), ..self.clone() }
     }
 
     /// Returns whether the folder is usable, and warns otherwise.
@@ -146,8 +153,9 @@ impl AddressTrace {
     }
 
     fn overlapping_files(&self) -> Vec<PathBuf> {
-        let all = self.has_private_directory().then(|| fs::read_dir(&self.directory).ok());
-        let all = all.flatten().into_iter().flatten().flatten();
+        let other = (!self.is_provided).then(|| self.in_shared_memory());
+        let folders = other.iter().chain([self]).filter(|it| it.has_private_directory());
+        let all = folders.flat_map(|it| fs::read_dir(&it.directory)).flatten().flatten();
         let own = all.filter(|file| self.overlaps(&file.file_name().to_string_lossy()));
         own.map(|file| file.path()).collect()
     }
@@ -185,21 +193,41 @@ impl AddressTrace {
         }
     }
 
-    /// Adds a stop that has saved records.
-    pub fn note_stop(&self, at: u64) {
-        if self.is_in_cluster || self.addresses.is_empty() || !self.create_directory() {
-            return;
+    /// Whether the file `list` marks the records of this time as outdated. `None`: it lacks them.
+    pub fn is_outdated(list: &Path, at: u64) -> Option<bool> {
+        read(list).get(&at).copied()
+    }
+
+    /// Lists records that will outlast this process. Returns the file if it is durable, and has
+    /// them.
+    pub fn list(&self, at: u64) -> Option<PathBuf> {
+        self.add(at).filter(|_| self.is_durable())
+    }
+
+    fn add(&self, at: u64) -> Option<PathBuf> {
+        let place = if self.is_durable() { self } else { &self.in_shared_memory() };
+        if self.is_in_cluster || self.addresses.is_empty() || !place.create_directory() {
+            return None;
         }
-        let file = |(port, host): &(_, _)| self.directory.join(format!("{port}-{host}.stops"));
+        let file = |(port, host): &(_, _)| place.directory.join(format!("{port}-{host}.stops"));
         for file in self.addresses.iter().map(file) {
             let older = read(&file).into_iter().rev().take(STOPS_MAX - 1);
             write(&file, &older.chain([(at, false)]).collect());
         }
+        std::path::absolute(file(&self.addresses[0]))
+            .ok()
+            .filter(|file| read(file).contains_key(&at))
+    }
+
+    /// Like [`AddressState::list`], at a graceful stop.
+    pub fn note_stop(&self, at: u64) -> Option<PathBuf> {
+        let list = self.add(at)?;
         let (ports, connections) = (self.ports.clone(), connections::all(&self.ports));
         let (boot_id, uptime_millis) = (boot_id(), sys::monotonic_millis());
         let text = serde_json::json!(LastStop { at, ports, connections, boot_id, uptime_millis });
-        let file = connections_file(&file(&self.addresses[0]));
+        let file = connections_file(&list);
         files::replace(&file, &text.to_string()).unwrap_or_else(|error| warn(&file, error));
+        self.is_durable().then_some(list)
     }
 }
 
@@ -259,7 +287,7 @@ mod tests {
         let state = std::env::temp_dir().join(format!("ringcache-trace-{}", std::process::id()));
         let trace = |addresses: &str, is_in_cluster| {
             let ports = Vec::from_iter(addresses.split(' ').map(|it| it.parse().expect("valid")));
-            AddressTrace::of(&ports, None, Some(&state), is_in_cluster)
+            AddressState::of(&ports, None, Some(&state), is_in_cluster)
         };
         for (saved, between, is_outdated) in [
             ("127.0.0.1:1", "0.0.0.0:1", true),
@@ -298,7 +326,7 @@ mod tests {
     #[test]
     fn a_provided_folder_counts_in_every_network_namespace() {
         let ports = ["0.0.0.0:11211".parse().expect("valid")];
-        let overlaps = |state, name| AddressTrace::of(&ports, None, state, false).overlaps(name);
+        let overlaps = |state, name| AddressState::of(&ports, None, state, false).overlaps(name);
         assert!(overlaps(Some(Path::new("/state")), "7-11211-any.stops"));
         assert!(!overlaps(Some(Path::new("/state")), "7-11212-any.stops"));
         assert!(!overlaps(None, "7-11211-any.stops"));
