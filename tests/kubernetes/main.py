@@ -126,6 +126,15 @@ def single_node():
     release.helm(connectionLimit=200)
     await_that("the Service has the new pod", lambda: list(client.exchange(b"mg %d\r\n", [0])))
     client.check("warm restart")
+    (pod,) = release.get("pods")["items"]
+    container = pod["status"]["containerStatuses"][0]["containerID"].split("//")[1]
+    run(f"ctr --namespace k8s.io tasks kill --signal SIGKILL {container}")
+    release.kubectl(
+        "wait pod/ringcache-0 --for jsonpath={.status.containerStatuses[0].restartCount}=1"
+    )
+    release.await_pods()
+    await_that("the Service has the pod again", lambda: list(client.exchange(b"mg %d\r\n", [0])))
+    client.check("kill")
     copy = Release("copy", replicaCount=2)
     copy.helm()
     servers = "--from memcached://ringcache.single --to ringcache:11211"

@@ -79,7 +79,7 @@ persistence:
   size: 1Gi
   storageClass: ""
 
-# Keeps the records of a pod while it restarts. The volume should be a local disk.
+# Keeps the records of a pod over restarts and crashes. The volume should be a local disk.
 warmRestart:
   enabled: false
 
