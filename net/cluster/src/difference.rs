@@ -7,7 +7,7 @@
 //! | 31 | heartbeats | the sender's [`MoveDifference`]s, five words of 8 bytes each |
 //! | 32 | heartbeats | empty: the sender supports validation as the source of a move |
 
-use crate::format::OptionalFields;
+use crate::format::{HeartbeatFields, OptionalFields};
 use crate::ids::{Epoch, NodeId};
 use crate::topology::{Settings, SlotRange};
 
@@ -92,7 +92,7 @@ impl Settings {
     }
 }
 
-impl OptionalFields {
+impl HeartbeatFields {
     /// Whether the sender of a heartbeat computes digests of moving slots, and slows its clients
     /// without a fence.
     pub(crate) fn supports_validation(&self) -> bool {
@@ -130,7 +130,7 @@ mod tests {
             term: 4,
         };
         let beyond = MoveDifference { slots: SlotRange { first: 16_383, count: 2 }, ..one };
-        let mut fields = OptionalFields::default();
+        let mut fields = HeartbeatFields::default();
         fields.set_validation(&[one, beyond]);
         let words = [1_u64, 2, 3, 4, 0x0007_0006_0005].map(u64::to_le_bytes);
         assert!(fields.get(DIFFERENCES).expect("it is set").starts_with(words.as_flattened()));

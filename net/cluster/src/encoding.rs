@@ -143,7 +143,7 @@ impl Writer {
     }
 
     /// Writes the length of all fields, then the tag, the length and the value of each.
-    pub fn fields(&mut self, fields: &OptionalFields) -> &mut Self {
+    pub fn fields<Owner>(&mut self, fields: &OptionalFields<Owner>) -> &mut Self {
         if self.format >= format::WIDE {
             self.u16(fields.bytes() as u16);
             for (tag, value) in fields.iter() {
@@ -222,7 +222,7 @@ impl<'a> Reader<'a> {
         if self.format < format::WIDE { self.u8().map(u16::from) } else { self.u16() }
     }
 
-    pub fn fields(&mut self) -> Result<OptionalFields, DecodeError> {
+    pub fn fields<Owner>(&mut self) -> Result<OptionalFields<Owner>, DecodeError> {
         let length = if self.format < format::WIDE { 0 } else { self.u16()? };
         let (mut input, mut fields) = (Self::new(self.take(length.into())?), BTreeMap::new());
         while !input.rest.is_empty() {

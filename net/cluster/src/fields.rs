@@ -43,7 +43,9 @@ pub(crate) use restarts::{RestartReport, StopMark};
 pub use room::{FollowerReport, TierReport};
 pub(crate) use site::SITE_MAX;
 
-use crate::format::OptionalFields;
+use crate::format::{
+    DescribesNode, HeartbeatFields, MemberFields, OptionalFields, SettingFields, TopologyFields,
+};
 use crate::ids::{Address, Epoch, MachineId, NodeId, VoterId};
 use crate::troubles::LinkTrouble;
 
@@ -122,8 +124,8 @@ fn tag_of(trouble: LinkTrouble) -> u16 {
 
 impl NodeProfile {
     /// The fields of a node with this profile and this voter file.
-    pub fn to_fields(&self, directory: Option<VoterId>) -> OptionalFields {
-        let mut fields = OptionalFields::default();
+    pub fn to_fields(&self, directory: Option<VoterId>) -> HeartbeatFields {
+        let mut fields = HeartbeatFields::default();
         fields.set(ZONE, self.zone.as_deref().map(str::as_bytes));
         fields.set(MACHINE, Some(&self.machine.0.to_le_bytes()));
         fields.set(DIRECTORY, directory.map(|id| id.0.to_le_bytes()).as_ref().map(|id| &id[..]));
@@ -134,7 +136,7 @@ impl NodeProfile {
     }
 }
 
-impl OptionalFields {
+impl<Owner: DescribesNode> OptionalFields<Owner> {
     pub(crate) fn survives_crashes(&self) -> bool {
         self.get(SURVIVES).is_some()
     }
@@ -172,7 +174,9 @@ impl OptionalFields {
     pub(crate) fn memory_bytes(&self) -> Option<u64> {
         self.number(MEMORY)
     }
+}
 
+impl TopologyFields {
     pub(crate) fn last_loss(&self) -> Option<Epoch> {
         self.number(LAST_LOSS)
     }
@@ -189,7 +193,9 @@ impl OptionalFields {
     pub(crate) fn set_last_takeover(&mut self, epoch: Epoch) {
         self.set_number(LAST_TAKEOVER, Some(epoch));
     }
+}
 
+impl<Owner> OptionalFields<Owner> {
     fn number(&self, tag: u16) -> Option<u64> {
         self.get(tag)?.try_into().ok().map(u64::from_le_bytes)
     }
@@ -197,10 +203,12 @@ impl OptionalFields {
     fn set_number(&mut self, tag: u16, number: Option<u64>) {
         self.set(tag, number.map(u64::to_le_bytes).as_ref().map(|bytes| &bytes[..]));
     }
+}
 
+impl MemberFields {
     /// Takes the profile from the fields of a heartbeat, if they have one. Returns whether it has
     /// changed.
-    pub(crate) fn adopt_profile(&mut self, heard: &Self) -> bool {
+    pub(crate) fn adopt_profile(&mut self, heard: &HeartbeatFields) -> bool {
         let differs = PROFILE.iter().any(|tag| self.get(*tag) != heard.get(*tag));
         // Longer values are not valid, and could make the topology too large.
         let is_short = |tag: &u16| heard.get(*tag).is_none_or(|value| value.len() <= 512);
@@ -211,7 +219,9 @@ impl OptionalFields {
         let release = heard.release().filter(|_| self.release().is_none());
         release.inspect(|_| self.set_release(release)).is_some() || adopts
     }
+}
 
+impl HeartbeatFields {
     pub(crate) fn condition(&self) -> Condition {
         let bits = self.get(CONDITION).and_then(<[u8]>::first).copied().unwrap_or(0);
         let [is_blocked, lacks_lease, is_refused_by_store, lacks_majority] =
@@ -253,7 +263,9 @@ impl OptionalFields {
         let ids: Vec<u8> = nodes.flat_map(|node| node.0.to_le_bytes()).collect();
         self.set(tag, Some(&ids[..]).filter(|ids| !ids.is_empty()));
     }
+}
 
+impl SettingFields {
     /// Whether these settings order a repair of the placement.
     pub fn orders_repair(&self) -> bool {
         self.get(REPAIR).is_some()

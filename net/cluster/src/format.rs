@@ -10,6 +10,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::marker::PhantomData;
 use std::sync::Arc;
 
 /// The format of the first release with clusters.
@@ -79,10 +80,37 @@ impl FormatMismatch {
 
 /// Tagged values at the end of a structure. A node keeps the values whose tags it does not know,
 /// so a later version can add one that older nodes may ignore without a new format.
+///
+/// `Owner` names the structure, so that each has only the methods for its own tags.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct OptionalFields(Option<Arc<BTreeMap<u16, Vec<u8>>>>);
+pub struct OptionalFields<Owner = ()>(Option<Arc<BTreeMap<u16, Vec<u8>>>>, PhantomData<Owner>);
 
-impl OptionalFields {
+/// The fields of a member.
+pub type MemberFields = OptionalFields<OfMember>;
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct OfMember;
+
+/// The fields of a heartbeat or an introduction.
+pub type HeartbeatFields = OptionalFields<OfHeartbeat>;
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct OfHeartbeat;
+
+/// The fields of the settings.
+pub type SettingFields = OptionalFields<OfSetting>;
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct OfSetting;
+
+/// The fields of the topology itself.
+pub type TopologyFields = OptionalFields<OfTopology>;
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct OfTopology;
+
+/// An owner with the profile of a node.
+pub trait DescribesNode {}
+impl DescribesNode for OfMember {}
+impl DescribesNode for OfHeartbeat {}
+
+impl<Owner> OptionalFields<Owner> {
     /// Bytes of all fields of one structure. Each has 4 in addition to its value.
     pub const BYTES_MAX: usize = u16::MAX as usize;
 
@@ -108,7 +136,7 @@ impl OptionalFields {
 
     /// Wraps decoded fields, whose size the encoding limits.
     pub(crate) fn from_decoded(fields: BTreeMap<u16, Vec<u8>>) -> Self {
-        Self((!fields.is_empty()).then(|| Arc::new(fields)))
+        Self((!fields.is_empty()).then(|| Arc::new(fields)), PhantomData)
     }
 
     pub(crate) fn get(&self, tag: u16) -> Option<&[u8]> {

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::format::OptionalFields;
+use crate::format::HeartbeatFields;
 use crate::ids::{Address, ClusterId, Epoch, GroupId, NodeId, VoterId};
 use crate::topology::{HandoverToken, Member, Placement, Settings, Topology};
 
@@ -42,7 +42,7 @@ pub struct Heartbeat {
     /// Nodes and voters that the sender's voter has not heard for 500 ms.
     pub silence: Silence,
     /// The sender's profile, its condition and its broken links. Format 2 omits them.
-    pub fields: OptionalFields,
+    pub fields: HeartbeatFields,
 }
 
 impl Topology {

@@ -93,7 +93,10 @@ pub use encoding::{
     VOTER_FILE_BYTES_MAX, VoterFile, VoterFileWrite, move_message_bytes,
 };
 pub use fields::{FollowerReport, NodeProfile, TierReport, check_zone};
-pub use format::{FormatMismatch, FormatRange, OptionalFields, READS as READS_FORMAT};
+pub use format::{
+    FormatMismatch, FormatRange, HeartbeatFields, MemberFields, OptionalFields,
+    READS as READS_FORMAT, SettingFields, TopologyFields,
+};
 pub use heartbeat::{
     CopyProgress, Heartbeat, HeartbeatAnswer, InSyncRequest, Intent, NodeActivity, NodeLoad,
     NodeReport, RequestRate, SettingsRequest, Silence,

@@ -3,7 +3,7 @@
 use std::iter::Sum;
 use std::ops::{Add, Sub};
 
-use crate::format::OptionalFields;
+use crate::format::{DescribesNode, OptionalFields};
 use crate::ids::host;
 
 /// The zone, the machine and the host name of a node, each reduced to a number.
@@ -32,7 +32,7 @@ pub(crate) struct Crowd(Vec<(Place, i32)>);
 type Place = (usize, u64);
 
 impl Location {
-    pub fn of(address: &str, fields: &OptionalFields) -> Self {
+    pub fn of(address: &str, fields: &OptionalFields<impl DescribesNode>) -> Self {
         let host = digest(host(address));
         let machine = fields.machine().map_or(host, |machine| machine.0);
         let size = fields.memory_bytes().and_then(u64::checked_ilog2).unwrap_or(0);

@@ -30,7 +30,7 @@ pub use restarts::StopError;
 
 use crate::contacts::Contacts;
 use crate::difference::MoveDifference;
-use crate::format::OptionalFields;
+use crate::format::HeartbeatFields;
 use crate::heartbeat::{CopyProgress, Heartbeat, NodeReport, Silence};
 use crate::ids::{Address, ClusterId, NodeId, Time, VoterId};
 use crate::lease::Lease;
@@ -77,7 +77,7 @@ pub struct ClusterNode {
     surveyed: Surveyed,
     standing: Standing,
     restart: Restart,
-    profile_fields: OptionalFields,
+    profile_fields: HeartbeatFields,
     is_blocked: bool,
     succession: Succession,
     report: NodeReport,
@@ -415,7 +415,7 @@ impl ClusterNode {
             return self.look_for_cluster_in_store(now);
         };
         // Without fields, so that a cluster in format 2 can answer.
-        let fields = OptionalFields::default();
+        let fields = HeartbeatFields::default();
         let introduction = Introduction { fields, ..self.joining.introduction().clone() };
         for address in self.joining.others() {
             let message = ClusterMessage::Inquiry(introduction.clone());

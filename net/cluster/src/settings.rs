@@ -1,6 +1,8 @@
 //! The settings of a cluster as text: on the command line, in `ringctl cluster set` and in its
 //! status.
 
+mod values;
+
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -8,6 +10,12 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+pub use self::values::WARM_SERVERS_MAX;
+use self::values::{
+    BALANCING, MODES, READ_LAGS, READ_WAITS, SWITCH, WITHOUT_MAJORITY, choose, list, millis,
+    parse_lock_floor, parse_lock_prefixes, parse_lock_ttl_max, parse_move_rate, parse_replicas,
+    parse_servers, parse_site, parse_time, parse_wait, unless_off, word,
+};
 use crate::fields::SITE_MAX;
 use crate::ids::Address;
 use crate::locks::{FLOOR_MAX, floor_at};
@@ -15,172 +23,164 @@ use crate::timing::READ_WAIT_MAX;
 use crate::topology::limits::{ADDRESS_BYTES_MAX, FOUNDERS_MAX};
 use crate::topology::{Balancing, Settings, WithoutMajority};
 
-/// The settings that operators can change.
-pub const NAMES: [&str; 16] = [
-    "replicas",
-    "replication-mode",
-    "min-replicas",
-    "without-majority",
-    "balance",
-    "move-rate",
-    "warm-from",
-    "lock-prefix",
-    "lock-ttl-max",
-    "restart-wait",
-    "verify-moves",
-    "lock-floor",
-    "crash-wait",
-    "read-lag",
-    "read-wait",
-    "site",
+/// A setting that operators can change. Its default is that of [`Settings`].
+pub struct Setting {
+    /// Its name in `ringctl cluster set`, and that of its flag.
+    pub name: &'static str,
+    /// What the help calls its value.
+    pub value: &'static str,
+    /// The help of its flag, without the default.
+    pub help: &'static str,
+    write: fn(&mut Settings, &str) -> Result<(), String>,
+    read: fn(&Settings) -> Value,
+}
+
+impl Setting {
+    /// Its value, as [`set`] accepts it.
+    pub fn text(&self, settings: &Settings) -> String {
+        text_of(&(self.read)(settings))
+    }
+}
+
+fn text_of(value: &Value) -> String {
+    value.as_str().map_or_else(|| value.to_string(), Into::into)
+}
+
+/// All settings. Topologies name them by their positions, so a new one goes last.
+pub static ALL: [Setting; 16] = [
+    Setting {
+        name: "replicas",
+        value: "num",
+        help: "replicas of each primary",
+        write: |it, text| parse_replicas(text).map(|new| it.replicas = new),
+        read: |it| it.replicas.into(),
+    },
+    Setting {
+        name: "replication-mode",
+        value: "mode",
+        help: "when writes are acknowledged: async or semi-sync; outside a cluster also semi-sync:K \
+               (by K replicas) or all",
+        write: |it, text| {
+            choose(text, MODES, "async or semi-sync in a cluster").map(|new| it.is_semi_sync = new)
+        },
+        read: |it| word(it.is_semi_sync, MODES),
+    },
+    Setting {
+        name: "min-replicas",
+        value: "num",
+        help: "refuse writes with fewer connected replicas; in a cluster, in-sync ones",
+        write: |it, text| parse_replicas(text).map(|new| it.min_replicas = new),
+        read: |it| it.min_replicas.into(),
+    },
+    Setting {
+        name: "without-majority",
+        value: "mode",
+        help: "serve or stop while most voters do not answer",
+        write: |it, text| {
+            choose(text, WITHOUT_MAJORITY, "serve or stop").map(|new| it.without_majority = new)
+        },
+        read: |it| word(it.without_majority, WITHOUT_MAJORITY),
+    },
+    Setting {
+        name: "balance",
+        value: "mode",
+        help: "move slots by memory and load: on, memory or off",
+        write: |it, text| choose(text, BALANCING, "on, memory or off").map(|new| it.balance = new),
+        read: |it| word(it.balance, BALANCING),
+    },
+    Setting {
+        name: "move-rate",
+        value: "MB/s",
+        help: "limit for the records that a node takes over; 0: none",
+        write: |it, text| parse_move_rate(text).map(|new| it.move_rate = new),
+        read: |it| it.move_rate.into(),
+    },
+    Setting {
+        name: "warm-from",
+        value: "addr",
+        help: "HOST:PORT,... of memcached or Ringcache servers from which missing keys are fetched",
+        write: |it, text| unless_off(text, parse_servers).map(|new| it.fields.set_warm_from(&new)),
+        read: |it| list(it.fields.warm_from().join(",")),
+    },
+    Setting {
+        name: "lock-prefix",
+        value: "prefix",
+        help: "keys with this prefix are locks with fencing tokens; repeatable",
+        write: |it, text| {
+            unless_off(text, parse_lock_prefixes).map(|new| it.fields.set_lock_prefixes(&new))
+        },
+        read: |it| list(it.fields.lock_prefixes().join(",")),
+    },
+    Setting {
+        name: "lock-ttl-max",
+        value: "seconds",
+        help: "longest time to live of a lock",
+        write: |it, text| parse_lock_ttl_max(text).map(|new| it.fields.set_lock_ttl_max(new)),
+        read: |it| it.fields.lock_ttl_max().into(),
+    },
+    Setting {
+        name: "restart-wait",
+        value: "seconds",
+        help: "how long a group waits for a node that keeps its records",
+        write: |it, text| parse_wait(text).map(|new| it.fields.set_restart_wait(new)),
+        read: |it| it.fields.restart_wait().as_secs().into(),
+    },
+    Setting {
+        name: "verify-moves",
+        value: "mode",
+        help: "compare a copy with its source before a move ends: on or off",
+        write: |it, text| choose(text, SWITCH, "on or off").map(|new| it.set_verifies_moves(new)),
+        read: |it| word(it.verifies_moves(), SWITCH),
+    },
+    Setting {
+        name: "lock-floor",
+        value: "token",
+        help: "new tokens of locks are higher than this one, and than one from the clock",
+        write: |it, text| parse_lock_floor(text).map(|new| it.fields.set_lock_floor(new)),
+        read: |it| it.fields.lock_floor().into(),
+    },
+    Setting {
+        name: "crash-wait",
+        value: "seconds",
+        help: "how long a group without a working replica waits for its primary",
+        write: |it, text| parse_wait(text).map(|new| it.fields.set_crash_wait(new)),
+        read: |it| it.fields.crash_wait().as_secs().into(),
+    },
+    Setting {
+        name: "read-lag",
+        value: "time",
+        help: "how old a read from a copy or a replica may be",
+        write: |it, text| parse_time(text, READ_LAGS).map(|new| it.fields.set_read_lag(new)),
+        read: |it| millis(it.fields.read_lag()),
+    },
+    Setting {
+        name: "read-wait",
+        value: "time",
+        help: "the silence of a node after which its keys in multi-gets are misses",
+        write: |it, text| parse_time(text, READ_WAITS).map(|new| it.fields.set_read_wait(new)),
+        read: |it| millis(it.fields.read_wait()),
+    },
+    Setting {
+        name: "site",
+        value: "num",
+        help: "the number of this site, 1 to 63; it cannot be changed",
+        write: |it, text| parse_site(text, it.fields.site()).map(|new| it.fields.set_site(new)),
+        read: |it| it.fields.site().map_or("off".into(), Value::from),
+    },
 ];
-/// The settings that also have a flag, with which a cluster is formed.
-pub const FLAG_NAMES: &[&str] = NAMES.split_at(9).0;
-/// Highest limit for moves, in megabytes per second.
-const MOVE_RATE_MAX: u64 = 100_000;
-/// Longest `restart-wait` and `crash-wait`, in seconds.
-const RESTART_WAIT_MAX: u64 = 86_400;
-/// The values of `read-lag`.
-const READ_LAGS: RangeInclusive<Duration> = Duration::ZERO..=Duration::from_secs(60);
-/// The values of `read-wait`. A healthy node can be silent for some milliseconds.
-const READ_WAITS: RangeInclusive<Duration> = Duration::from_millis(10)..=READ_WAIT_MAX;
-/// Most servers of `warm-from`. Each miss is a request to every one of them.
-pub const WARM_SERVERS_MAX: usize = 32;
-/// Most prefixes of `lock-prefix`. Each write compares its key with all of them.
-const LOCK_PREFIXES_MAX: usize = 4;
-/// Longest prefix of `lock-prefix`, in bytes.
-const LOCK_PREFIX_BYTES_MAX: usize = 200;
-/// Highest `lock-ttl-max`, in seconds.
-const LOCK_TTL_SECONDS_MAX: u32 = 3600;
+
+/// The names of all settings, with commas between them.
+pub fn names() -> String {
+    ALL.each_ref().map(|setting| setting.name).join(", ")
+}
 
 /// Changes one setting.
 ///
 /// Errors: there is no such setting, or the value is not valid for it.
 pub fn set(settings: &mut Settings, name: &str, value: &str) -> Result<(), String> {
-    let replicas = || {
-        let most = FOUNDERS_MAX as u8 - 1;
-        let replicas = value.parse().ok().filter(|replicas| *replicas <= most);
-        replicas.ok_or_else(|| format!("{name} takes 0 to {most}, not {value}"))
-    };
-    match (name, value) {
-        ("replicas", _) => settings.replicas = replicas()?,
-        ("min-replicas", _) => settings.min_replicas = replicas()?,
-        ("replication-mode", "async") => settings.is_semi_sync = false,
-        ("replication-mode", "semi-sync") => settings.is_semi_sync = true,
-        ("replication-mode", _) => {
-            return Err(format!("{name} takes async or semi-sync in a cluster, not {value}"));
-        }
-        ("without-majority", "serve") => settings.without_majority = WithoutMajority::Serve,
-        ("without-majority", "stop") => settings.without_majority = WithoutMajority::Stop,
-        ("without-majority", _) => return Err(format!("{name} takes serve or stop, not {value}")),
-        ("verify-moves", "on" | "off") => settings.set_verifies_moves(value == "on"),
-        ("verify-moves", _) => return Err(format!("{name} takes on or off, not {value}")),
-        ("balance", "on") => settings.balance = Balancing::Load,
-        ("balance", "memory") => settings.balance = Balancing::Memory,
-        ("balance", "off") => settings.balance = Balancing::Off,
-        ("balance", _) => return Err(format!("{name} takes on, memory or off, not {value}")),
-        ("warm-from", "off") => settings.fields.set_warm_from(&[]),
-        ("warm-from", _) => settings.fields.set_warm_from(&warm_servers(value)?),
-        ("move-rate", _) => {
-            let rate = value.parse().ok().filter(|rate| *rate <= MOVE_RATE_MAX);
-            let wrong = || {
-                format!(
-                    "{name} takes megabytes per second, 0 for no limit, or up to {MOVE_RATE_MAX}, \
-                     not {value}"
-                )
-            };
-            settings.move_rate = rate.ok_or_else(wrong)?;
-        }
-        ("restart-wait", _) => settings.fields.set_restart_wait(parse_wait(name, value)?),
-        ("crash-wait", _) => settings.fields.set_crash_wait(parse_wait(name, value)?),
-        ("read-lag", _) => settings.fields.set_read_lag(parse_time(name, value, READ_LAGS)?),
-        ("read-wait", _) => settings.fields.set_read_wait(parse_time(name, value, READ_WAITS)?),
-        ("lock-prefix", "off") => settings.fields.set_lock_prefixes(&[]),
-        ("lock-prefix", _) => settings.fields.set_lock_prefixes(&parse_lock_prefixes(value)?),
-        ("lock-ttl-max", _) => settings.fields.set_lock_ttl_max(parse_lock_ttl_max(value)?),
-        ("lock-floor", _) => settings.fields.set_lock_floor(parse_lock_floor(value)?),
-        ("site", "off") if settings.fields.site().is_none() => {}
-        ("site", _) => settings.fields.set_site(parse_site(value, settings.fields.site())?),
-        _ => {
-            let names = NAMES.join(", ");
-            return Err(format!("a cluster has no setting {name}; its settings are {names}"));
-        }
-    }
-    Ok(())
-}
-
-fn parse_site(value: &str, present: Option<u8>) -> Result<u8, String> {
-    let site = value.parse().ok().filter(|site| (1..=SITE_MAX).contains(site));
-    match present {
-        Some(present) if site != Some(present) => Err(format!(
-            "this cluster is site {present}, and its records carry that number: only a new cluster \
-             can have another one"
-        )),
-        _ => site.ok_or_else(|| format!("site takes 1 to {SITE_MAX}, not {value}")),
-    }
-}
-
-fn parse_wait(name: &str, value: &str) -> Result<u64, String> {
-    let seconds = value.strip_suffix('s').unwrap_or(value).parse().ok();
-    seconds
-        .filter(|seconds| *seconds <= RESTART_WAIT_MAX)
-        .ok_or_else(|| format!("{name} takes 0 to {RESTART_WAIT_MAX} seconds, not {value}"))
-}
-
-fn parse_time(
-    name: &str,
-    value: &str,
-    allowed: RangeInclusive<Duration>,
-) -> Result<Duration, String> {
-    let time = match (value.strip_suffix("ms"), value.strip_suffix('s')) {
-        (Some(millis), _) => millis.parse().ok().map(Duration::from_millis),
-        (None, Some(seconds)) => seconds.parse().ok().map(Duration::from_secs),
-        // Other settings count seconds, so a number alone could mean either.
-        (None, None) => (value == "0").then_some(Duration::ZERO),
-    };
-    time.filter(|time| allowed.contains(time)).ok_or_else(|| {
-        let [least, most] = [allowed.start(), allowed.end()].map(Duration::as_millis);
-        format!("{name} takes {least}ms to {most}ms, as a whole number with ms or s, not {value}")
-    })
-}
-
-fn parse_lock_prefixes(list: &str) -> Result<Vec<&str>, String> {
-    let mut prefixes = vec![];
-    for prefix in list.split(',').map(str::trim) {
-        let is_plain = !prefix.contains(|it: char| it.is_control() || it.is_whitespace());
-        if !is_plain || !(1..=LOCK_PREFIX_BYTES_MAX).contains(&prefix.len()) {
-            return Err(format!(
-                "lock-prefix takes prefixes of 1 to {LOCK_PREFIX_BYTES_MAX} bytes without spaces, \
-                 with commas between them, or off; not {prefix:?}"
-            ));
-        }
-        if prefix.ends_with('*') {
-            return Err(format!(
-                "lock-prefix takes a prefix, not a pattern: omit the * of {prefix}"
-            ));
-        }
-        if !prefixes.contains(&prefix) {
-            prefixes.push(prefix);
-        }
-    }
-    match prefixes.len() {
-        ..=LOCK_PREFIXES_MAX => Ok(prefixes),
-        count => {
-            Err(format!("lock-prefix takes at most {LOCK_PREFIXES_MAX} prefixes, not {count}"))
-        }
-    }
-}
-
-fn parse_lock_ttl_max(value: &str) -> Result<u32, String> {
-    let seconds = value.strip_suffix('s').unwrap_or(value).parse().ok();
-    seconds.filter(|seconds| (1..=LOCK_TTL_SECONDS_MAX).contains(seconds)).ok_or_else(|| {
-        format!("lock-ttl-max takes 1 to {LOCK_TTL_SECONDS_MAX} seconds, not {value}")
-    })
-}
-
-fn parse_lock_floor(value: &str) -> Result<u64, String> {
-    let token = value.parse().ok().filter(|token| *token <= FLOOR_MAX);
-    token.ok_or_else(|| format!("lock-floor takes a token of at most {FLOOR_MAX}, not {value}"))
+    let unknown = || format!("a cluster has no setting {name}; its settings are {}", names());
+    let setting = ALL.iter().find(|setting| setting.name == name).ok_or_else(unknown)?;
+    (setting.write)(settings, value).map_err(|error| format!("{name} {error}"))
 }
 
 /// Gives settings that switch locks on for the first time a `lock-floor` from the clock.
@@ -194,28 +194,7 @@ pub fn seed_lock_floor(settings: &mut Settings, unix_seconds: u64) {
 ///
 /// Errors: an entry is not an address, or there are too many.
 pub fn warm_servers(list: &str) -> Result<Vec<Address>, String> {
-    let mut servers: Vec<Address> = vec![];
-    for entry in list.split(',').map(str::trim) {
-        let is_address = entry.rsplit_once(':').is_some_and(|(host, port)| {
-            !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port > 0)
-        });
-        let is_plain = entry.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'/');
-        if !is_address || !is_plain || entry.len() > ADDRESS_BYTES_MAX {
-            return Err(format!(
-                "warm-from takes HOST:PORT of each server, with commas between them, not {entry:?}"
-            ));
-        }
-        if !servers.contains(&entry.into()) {
-            servers.push(entry.into());
-        }
-        if servers.len() > WARM_SERVERS_MAX {
-            return Err(format!(
-                "warm-from takes at most {WARM_SERVERS_MAX} servers, because each miss asks all of \
-                 them: name one proxy that divides the keys as your clients did"
-            ));
-        }
-    }
-    Ok(servers)
+    parse_servers(list).map_err(|error| format!("warm-from {error}"))
 }
 
 /// Checks settings that depend on each other.
@@ -236,7 +215,7 @@ pub struct SettingValues(BTreeMap<String, Value>);
 impl SettingValues {
     /// The value of a setting as [`set`] accepts it.
     pub fn get(&self, name: &str) -> Option<String> {
-        self.0.get(name).map(|value| value.as_str().map_or_else(|| value.to_string(), Into::into))
+        self.0.get(name).map(text_of)
     }
 
     /// All names in alphabetical order, with their values.
@@ -247,35 +226,7 @@ impl SettingValues {
 
 /// The settings with the names and values that [`set`] accepts.
 pub fn describe(settings: &Settings) -> SettingValues {
-    let list = |joined: String| if joined.is_empty() { "off".into() } else { joined.into() };
-    let without_majority = match settings.without_majority {
-        WithoutMajority::Serve => "serve",
-        WithoutMajority::Stop => "stop",
-    };
-    let balance = match settings.balance {
-        Balancing::Load => "on",
-        Balancing::Memory => "memory",
-        Balancing::Off => "off",
-    };
-    let values: [(&str, Value); NAMES.len()] = [
-        ("replicas", settings.replicas.into()),
-        ("replication-mode", if settings.is_semi_sync { "semi-sync" } else { "async" }.into()),
-        ("min-replicas", settings.min_replicas.into()),
-        ("without-majority", without_majority.into()),
-        ("verify-moves", if settings.verifies_moves() { "on" } else { "off" }.into()),
-        ("balance", balance.into()),
-        ("move-rate", settings.move_rate.into()),
-        ("restart-wait", settings.fields.restart_wait().as_secs().into()),
-        ("crash-wait", settings.fields.crash_wait().as_secs().into()),
-        ("warm-from", list(settings.fields.warm_from().join(","))),
-        ("lock-prefix", list(settings.fields.lock_prefixes().join(","))),
-        ("lock-ttl-max", settings.fields.lock_ttl_max().into()),
-        ("lock-floor", settings.fields.lock_floor().into()),
-        ("read-lag", format!("{}ms", settings.fields.read_lag().as_millis()).into()),
-        ("read-wait", format!("{}ms", settings.fields.read_wait().as_millis()).into()),
-        ("site", settings.fields.site().map_or("off".into(), Value::from)),
-    ];
-    SettingValues(values.into_iter().map(|(name, value)| (name.to_owned(), value)).collect())
+    SettingValues(ALL.iter().map(|it| (it.name.to_owned(), (it.read)(settings))).collect())
 }
 
 #[cfg(test)]

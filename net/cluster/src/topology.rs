@@ -13,7 +13,7 @@ use indexed::{ListEntry, ListKey};
 pub use placement::{Placement, SlotPin};
 pub use slots::{SlotMap, SlotRange};
 
-use crate::format::OptionalFields;
+use crate::format::{MemberFields, OptionalFields, SettingFields, TopologyFields};
 use crate::ids::{Address, ClusterId, Epoch, GroupId, NodeId, VoterId};
 
 /// Bounds of a topology.
@@ -82,7 +82,7 @@ pub struct Topology {
     /// Transfers that have begun and have neither been committed nor cancelled.
     pub handovers: Vec<Handover>,
     /// The generation of tokens, quiet slots, and fields of later versions.
-    pub fields: OptionalFields,
+    pub fields: TopologyFields,
 }
 
 /// The system that stores the topology and orders its changes (section 11).
@@ -119,7 +119,7 @@ pub struct Settings {
     /// Rate limit for the slots that a primary receives, in megabytes per second. 0 means no limit.
     pub move_rate: u64,
     /// Settings of later versions.
-    pub fields: OptionalFields,
+    pub fields: SettingFields,
 }
 
 impl Settings {
@@ -206,7 +206,7 @@ pub struct Member {
     /// Epoch in which `is_up` last changed.
     pub term: Epoch,
     /// Its zone, its machine and more. Format 2 omits them.
-    pub fields: OptionalFields,
+    pub fields: MemberFields,
 }
 
 impl ListEntry for Member {

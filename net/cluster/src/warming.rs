@@ -13,7 +13,7 @@
 
 use std::time::Duration;
 
-use crate::format::OptionalFields;
+use crate::format::HeartbeatFields;
 use crate::ids::{Address, NodeId, Time};
 use crate::observations::Observations;
 use crate::topology::limits::FOUNDERS_MAX;
@@ -125,7 +125,7 @@ impl WarmableSlots {
     }
 
     /// Adds this state to the fields of a heartbeat.
-    pub fn describe(&self, fields: &mut OptionalFields) {
+    pub fn describe(&self, fields: &mut HeartbeatFields) {
         fields.set_warmable_slots(count(&self.slots));
         fields.set_answering(&self.report.answering);
         fields.set_unwritten(self.unwritten.iter().map(|(token, _)| numbers(*token)));

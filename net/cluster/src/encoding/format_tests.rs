@@ -64,7 +64,7 @@ fn a_proposal_to_rise_is_sent_in_the_new_format() {
 
 #[test]
 fn optional_fields_are_bounded() {
-    let largest = OptionalFields::default().with(1, &[7; OptionalFields::BYTES_MAX - 4]);
+    let largest = OptionalFields::default().with(1, &[7; <OptionalFields>::BYTES_MAX - 4]);
     let largest = largest.expect("it just fits");
     let mut out = Writer { format: 3, ..Writer::default() };
     out.fields(&largest);

@@ -26,7 +26,7 @@ impl Source {
         Self(Random::new(seed), format)
     }
 
-    fn fields(&mut self) -> OptionalFields {
+    fn fields<Owner>(&mut self) -> OptionalFields<Owner> {
         let count_max = if self.1 < format::WIDE { 0 } else { 2 };
         let field = |source: &mut Self| (source.number() as u16, source.list(5, |_| 0xfe));
         let fields = self.list(count_max, field).into_iter().collect();

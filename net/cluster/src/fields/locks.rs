@@ -12,7 +12,7 @@
 
 use std::time::Duration;
 
-use crate::format::OptionalFields;
+use crate::format::{HeartbeatFields, OptionalFields, SettingFields, TopologyFields};
 use crate::ids::Epoch;
 use crate::timing;
 
@@ -59,7 +59,7 @@ fn encode_bounds(bounds: &[[u16; 2]]) -> Vec<u8> {
     bounds.iter().flatten().flat_map(|slot| slot.to_le_bytes()).collect()
 }
 
-impl OptionalFields {
+impl SettingFields {
     /// The prefixes of the keys that are locks. Empty: locks are off.
     pub fn lock_prefixes(&self) -> Vec<String> {
         decode_prefixes(self.get(PREFIXES).unwrap_or_default())
@@ -94,7 +94,9 @@ impl OptionalFields {
     pub(crate) fn set_lock_floor(&mut self, token: u64) {
         self.set_number(FLOOR, Some(token).filter(|token| *token > 0));
     }
+}
 
+impl TopologyFields {
     pub(crate) fn lock_generation(&self) -> u64 {
         self.number(GENERATION).unwrap_or(0)
     }
@@ -134,7 +136,9 @@ impl OptionalFields {
         });
         self.set(SPARED, bytes.as_deref());
     }
+}
 
+impl HeartbeatFields {
     pub(crate) fn scarce_generation(&self) -> Option<u64> {
         self.number(SCARCE_GENERATION)
     }

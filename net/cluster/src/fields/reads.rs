@@ -7,13 +7,13 @@
 
 use std::time::Duration;
 
-use crate::format::OptionalFields;
+use crate::format::{OptionalFields, SettingFields};
 use crate::timing::READ_WAIT_MAX;
 
 const READ_LAG: u16 = 49;
 const READ_WAIT: u16 = 50;
 
-impl OptionalFields {
+impl SettingFields {
     pub(crate) fn read_lag(&self) -> Duration {
         Duration::from_millis(self.number(READ_LAG).unwrap_or(0))
     }

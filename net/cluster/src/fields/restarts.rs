@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::format::OptionalFields;
+use crate::format::{DescribesNode, HeartbeatFields, MemberFields, OptionalFields, SettingFields};
 use crate::ids::{Epoch, NodeId};
 use crate::timing;
 
@@ -41,7 +41,7 @@ pub(crate) enum StopMark {
     Stopped,
 }
 
-impl OptionalFields {
+impl HeartbeatFields {
     /// `None`: the heartbeat is from a version without claims and stops.
     pub(crate) fn restart_report(&self) -> Option<RestartReport> {
         let bits = *self.get(RESTART_FLAGS)?.first()?;
@@ -72,7 +72,9 @@ impl OptionalFields {
         self.set_claimed(report.claimed);
         self.set_number(STOP_REQUEST, report.stop_request);
     }
+}
 
+impl<Owner: DescribesNode> OptionalFields<Owner> {
     /// The process whose records a node claims. A member keeps it if that process was a member too.
     pub(crate) fn claimed(&self) -> Option<NodeId> {
         self.number(CLAIMED).map(NodeId)
@@ -81,7 +83,9 @@ impl OptionalFields {
     pub(crate) fn set_claimed(&mut self, former: Option<NodeId>) {
         self.set_number(CLAIMED, former.map(|node| node.0));
     }
+}
 
+impl MemberFields {
     /// The process whose place a member has taken, with its records.
     pub fn resumed(&self) -> Option<NodeId> {
         self.get(RESUMED).and_then(|_| self.claimed())
@@ -112,7 +116,9 @@ impl OptionalFields {
     pub fn is_stopped(&self) -> bool {
         self.stop_mark() == StopMark::Stopped
     }
+}
 
+impl SettingFields {
     /// The setting `restart-wait`: how long a group waits for a node that has saved its records.
     pub fn restart_wait(&self) -> Duration {
         self.number(RESTART_WAIT).map_or(timing::RESTART_WAIT, Duration::from_secs)

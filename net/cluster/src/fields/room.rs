@@ -7,7 +7,7 @@
 //! | 57 | heartbeats | the sender's [`FollowerReport`]s, four words each |
 //! | 58 | heartbeats | the last two fields of [`TierReport`], a word each |
 
-use crate::format::OptionalFields;
+use crate::format::{HeartbeatFields, OptionalFields, SettingFields};
 use crate::ids::NodeId;
 
 const TIERS: u16 = 55;
@@ -62,7 +62,7 @@ pub enum FollowerReport {
     },
 }
 
-impl OptionalFields {
+impl HeartbeatFields {
     fn rows<const N: usize>(&self, tag: u16) -> impl Iterator<Item = [u64; N]> {
         let (words, _) = self.get(tag).unwrap_or_default().as_chunks::<8>();
         words.as_chunks::<N>().0.iter().map(|row| row.map(u64::from_le_bytes))
@@ -106,7 +106,9 @@ impl OptionalFields {
         });
         self.set_rows(FOLLOWERS, rows);
     }
+}
 
+impl SettingFields {
     pub(crate) fn forbids_evictions(&self) -> bool {
         self.get(FORBIDS_EVICTIONS).is_some()
     }

@@ -4,19 +4,19 @@
 //! |---|---|---|
 //! | 52 | settings | `site` |
 
-use crate::format::OptionalFields;
+use crate::format::{OptionalFields, SettingFields};
 
 const SITE: u16 = 52;
 /// Versions have six bits for the number of a site, and 0 means none.
 pub(crate) const SITE_MAX: u8 = 63;
 
-impl OptionalFields {
+impl SettingFields {
     /// The number that tells the writes of this cluster from those of other sites.
     pub fn site(&self) -> Option<u8> {
         u8::try_from(self.number(SITE)?).ok().filter(|site| (1..=SITE_MAX).contains(site))
     }
 
-    pub(crate) fn set_site(&mut self, site: u8) {
-        self.set_number(SITE, Some(site.into()));
+    pub(crate) fn set_site(&mut self, site: Option<u8>) {
+        self.set_number(SITE, site.map(u64::from));
     }
 }

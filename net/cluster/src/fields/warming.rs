@@ -8,7 +8,7 @@
 //! | 36 | heartbeats | three numbers of 64 bits for each hand-over of slots without writes |
 //! | 54 | introductions | empty: an earlier process of the sender has used `--warm-from` |
 
-use crate::format::OptionalFields;
+use crate::format::{HeartbeatFields, OptionalFields, SettingFields};
 use crate::ids::Address;
 
 const WARM_FROM: u16 = 33;
@@ -21,7 +21,7 @@ fn list_checksum(servers: &[Address]) -> [u8; 4] {
     crc_fast::crc32_iscsi(servers.join(",").as_bytes()).to_le_bytes()
 }
 
-impl OptionalFields {
+impl SettingFields {
     /// The servers from which these settings read missing keys. Empty: warming is off.
     pub fn warm_from(&self) -> Vec<Address> {
         let text = self.get(WARM_FROM).and_then(|text| std::str::from_utf8(text).ok());
@@ -32,7 +32,9 @@ impl OptionalFields {
         let text = servers.join(",");
         self.set(WARM_FROM, Some(text.as_bytes()).filter(|text| !text.is_empty()));
     }
+}
 
+impl HeartbeatFields {
     pub(crate) fn has_warmed(&self) -> bool {
         self.get(HAS_WARMED).is_some()
     }

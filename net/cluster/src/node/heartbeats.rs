@@ -7,7 +7,7 @@ use std::sync::Arc;
 use super::backend::Backend;
 use super::{ClusterMessage, ClusterNode, Effect};
 use crate::fields::{Condition, RELEASE};
-use crate::format::{self, OptionalFields};
+use crate::format::{self, HeartbeatFields};
 use crate::heartbeat::{Heartbeat, HeartbeatAnswer, Intent, NodeReport, Silence};
 use crate::ids::{Address, Time};
 use crate::survey::SurveyScope;
@@ -53,7 +53,7 @@ impl ClusterNode {
             fields: if has_fields {
                 self.own_fields(topology, now)
             } else {
-                OptionalFields::default()
+                HeartbeatFields::default()
             },
         };
         let voters = self.voter_targets(topology, now);
@@ -96,7 +96,7 @@ impl ClusterNode {
         chosen.flat_map(|it| [&it.address, self.contacts.address_of(it)]).cloned().collect()
     }
 
-    fn own_fields(&self, topology: &Topology, now: Time) -> OptionalFields {
+    fn own_fields(&self, topology: &Topology, now: Time) -> HeartbeatFields {
         let mut fields = self.profile_fields.clone();
         let recorded = topology.node(self.id()).and_then(|own| own.fields.release());
         fields.set_release(recorded.is_none().then_some(RELEASE));

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use std::time::Duration;
 
-use crate::format::OptionalFields;
+use crate::format::HeartbeatFields;
 use crate::ids::{Address, NodeId, Time};
 use crate::plan::Founder;
 use crate::timing;
@@ -24,7 +24,7 @@ pub struct Introduction {
     /// The addresses of `--cluster`, in order. Empty: the topology is in an external store.
     pub listed: Vec<Address>,
     /// Its profile, if an operator has named its zone or machine. This needs format 3.
-    pub fields: OptionalFields,
+    pub fields: HeartbeatFields,
 }
 
 /// `--cluster` has one name for all nodes. Its addresses take the place of the list.
@@ -80,7 +80,7 @@ fn describe_list(listed: &[Address]) -> String {
     if listed.is_empty() { "etcd".to_owned() } else { listed.join(",") }
 }
 
-type Located = (Founder, OptionalFields);
+type Located = (Founder, HeartbeatFields);
 
 /// The answers and invitations that a node without a cluster has received.
 #[derive(Debug)]

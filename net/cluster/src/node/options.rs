@@ -2,7 +2,7 @@
 
 use super::joining::{Introduction, SharedName};
 use crate::fields::NodeProfile;
-use crate::format::{self, FormatRange, OptionalFields};
+use crate::format::{self, FormatRange, HeartbeatFields};
 use crate::ids::{Address, NodeId, VoterId};
 use crate::plan::Founder;
 use crate::topology::Settings;
@@ -41,7 +41,7 @@ pub struct NodeOptions {
 
 impl NodeOptions {
     /// The fields that describe this node in format 3.
-    pub(super) fn fields(&self, voter: VoterId) -> OptionalFields {
+    pub(super) fn fields(&self, voter: VoterId) -> HeartbeatFields {
         self.profile.to_fields(Some(voter).filter(|_| !self.listed.is_empty()))
     }
 
@@ -52,7 +52,7 @@ impl NodeOptions {
             Founder { node, voter, address: self.address.clone(), client_port, is_witness };
         let is_located = self.profile.zone.is_some() || self.profile.is_machine_named;
         let has_fields = is_located && self.formats.newest >= format::WIDE;
-        let mut fields = if has_fields { self.fields(voter) } else { OptionalFields::default() };
+        let mut fields = if has_fields { self.fields(voter) } else { HeartbeatFields::default() };
         fields.set_has_warmed(self.has_warmed);
         Introduction { founder, listed: self.listed.clone(), fields }
     }

@@ -4,7 +4,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use crate::format::OptionalFields;
+use crate::format::{HeartbeatFields, OptionalFields};
 use crate::ids::{Address, ClusterId, GroupId, NodeId, VoterId};
 use crate::location::{Crowd, Location};
 use crate::topology::limits::{FOUNDERS_MAX, SLOTS};
@@ -38,7 +38,7 @@ pub fn first_topology(cluster: ClusterId, founders: &[Founder], settings: Settin
 /// the roles, but reach the topology only after its format has risen.
 pub(crate) fn form(
     cluster: ClusterId,
-    founders: &[(Founder, OptionalFields)],
+    founders: &[(Founder, HeartbeatFields)],
     mut settings: Settings,
 ) -> Topology {
     if founders.iter().any(|(_, fields)| fields.has_warmed()) {

@@ -11,7 +11,7 @@ use ringcache_cluster::{
 
 use crate::samples;
 
-fn profile() -> OptionalFields {
+fn profile<Owner: Default>() -> OptionalFields<Owner> {
     let profile = NodeProfile {
         survives_crashes: false,
         zone: Some("eu-1a".into()),
@@ -20,7 +20,9 @@ fn profile() -> OptionalFields {
         client_address: Some("cache.example:31211".into()),
         memory_bytes: None,
     };
-    profile.to_fields(Some(VoterId(201)))
+    let add = |all: OptionalFields<Owner>, (tag, value)| all.with(tag, value);
+    let fields = profile.to_fields(Some(VoterId(201)));
+    fields.iter().try_fold(OptionalFields::default(), add).expect("they are short")
 }
 
 pub fn topology() -> Topology {

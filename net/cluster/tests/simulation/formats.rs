@@ -4,7 +4,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use ringcache_cluster::{
-    FormatRange, FormatTooOld, OptionalFields, SettingsRequest, Topology, VOTER_FILE_BYTES,
+    FormatRange, FormatTooOld, SettingFields, SettingsRequest, Topology, VOTER_FILE_BYTES,
     WithoutMajority,
 };
 
@@ -91,8 +91,8 @@ impl World {
     }
 }
 
-fn new_setting() -> OptionalFields {
-    OptionalFields::default().with(7, b"lock:").expect("it is short")
+fn new_setting() -> SettingFields {
+    SettingFields::default().with(7, b"lock:").expect("it is short")
 }
 
 /// A running cluster with replicas for each control plane.
@@ -190,7 +190,7 @@ fn a_new_setting_waits_for_its_format() {
             assert!(refusal.to_string().contains(&text), "{refusal}");
         }
         (0..2).for_each(|at| world.restart_as(at, NEW));
-        assert_eq!(newest(&world).settings.fields, OptionalFields::default());
+        assert_eq!(newest(&world).settings.fields, SettingFields::default());
         assert_eq!(world.request_new_setting(MACHINES - 1), Ok(()));
         world.write_for(500);
         // No node knows the field, and none of those that have seen it first remains.
@@ -231,7 +231,7 @@ fn an_old_program_with_an_old_voter_file_is_not_added() {
 
 #[test]
 fn a_cluster_forms_in_the_format_that_its_nodes_need() {
-    for (version, fields) in [(NEW, new_setting()), (LATER, OptionalFields::default())] {
+    for (version, fields) in [(NEW, new_setting()), (LATER, SettingFields::default())] {
         for mut options in both(options(3, 1, WithoutMajority::Serve)) {
             options.settings.fields = fields.clone();
             let mut world = World::of_versions(7, options, |_| version);

@@ -25,12 +25,10 @@ const ETCD_SCHEME: &str = "etcd://";
 /// Longest name of a cluster in etcd.
 const ETCD_NAME_BYTES_MAX: usize = 255;
 
-/// Flags that only nodes of a cluster have.
-const CLUSTER_FLAGS: [&str; 15] = [
-    "replicas",
-    "balance",
-    "move-rate",
-    "without-majority",
+/// The settings whose flags also work without a cluster.
+const SINGLE_NODE_SETTINGS: [&str; 3] = ["replication-mode", "min-replicas", "warm-from"];
+/// Other flags that only nodes of a cluster have.
+const CLUSTER_FLAGS: [&str; 9] = [
     "cluster-dir",
     "cluster-format",
     "advertise",
@@ -38,8 +36,6 @@ const CLUSTER_FLAGS: [&str; 15] = [
     "cluster-size",
     "zone",
     "machine",
-    "lock-prefix",
-    "lock-ttl-max",
     "witness",
     "copy-memory",
 ];
@@ -64,7 +60,8 @@ impl Config {
         env: &dyn Fn(&str) -> Option<String>,
     ) -> Result<(), ConfigError> {
         let Some(text) = flags.text("cluster") else {
-            return match CLUSTER_FLAGS.iter().chain(&["proxy"]).find(|flag| flags.has(flag)) {
+            let own = cluster_flags().filter(|flag| !SINGLE_NODE_SETTINGS.contains(flag));
+            return match own.chain(["proxy"]).find(|flag| flags.has(flag)) {
                 Some(flag) => Err(usage(format!("--{flag} needs --cluster"))),
                 None => Ok(()),
             };
@@ -151,9 +148,7 @@ impl Config {
         } else if cluster.formats.newest < cluster.settings.format_needed()
             && cluster.settings.fields.warm_from().is_empty()
         {
-            Err(usage(
-                "--lock-prefix and --lock-ttl-max need a newer format: remove --cluster-format",
-            ))
+            Err(usage("the flags of these settings need a newer format: remove --cluster-format"))
         } else {
             let (listed, has_etcd) = (cluster.listed.clone(), cluster.etcd.is_some());
             self.check_forwarding(&listed, has_etcd)
@@ -194,6 +189,10 @@ impl Config {
             Ok(())
         }
     }
+}
+
+fn cluster_flags() -> impl Iterator<Item = &'static str> {
+    settings::ALL.iter().map(|setting| setting.name).chain(CLUSTER_FLAGS)
 }
 
 fn read_list(text: &str) -> Result<Vec<Address>, ConfigError> {
@@ -268,7 +267,7 @@ fn read_formats(limit: Option<&str>, own: FormatRange) -> Result<FormatRange, Co
 
 fn read_settings(flags: &Flags) -> Result<Settings, ConfigError> {
     let mut settings = Settings::default();
-    for &name in settings::FLAG_NAMES {
+    for name in settings::ALL.iter().map(|setting| setting.name) {
         let value = match name {
             "lock-prefix" => flags.texts(name).map(str::to_owned).reduce(|all, it| all + "," + &it),
             _ => flags.text(name).map(str::to_owned),

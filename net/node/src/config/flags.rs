@@ -15,7 +15,7 @@ use ringcache_protocol::MEMCACHED_VERSION;
 
 use super::{ConfigError, EXIT_FAILURE, EXIT_USAGE, options};
 use distribution::{
-    cluster_flags, link_flags, location_flags, lock_flags, read_flags, replication_flags,
+    cluster_flags, link_flags, location_flags, read_flags, replication_flags, setting_flags,
 };
 
 const NUMBERS_HELP: &str = "\
@@ -129,7 +129,8 @@ pub fn command() -> Command {
         .args(cluster_flags())
         .args(location_flags())
         .args(read_flags())
-        .args(lock_flags())
+        .next_help_heading("Settings")
+        .args(setting_flags())
         .arg(Arg::new("rest").num_args(0..).hide(true))
 }
 
@@ -336,6 +337,7 @@ fn operator_flags() -> [Arg; 8] {
             "file",
             "load this backup at the start; repeat the flag for each incremental backup after it",
         )
+        .aliases(["res", "rest"])
         .value_parser(value_parser!(PathBuf))
         .action(ArgAction::Append),
         Arg::new("salvage")
@@ -356,6 +358,7 @@ fn operator_flags() -> [Arg; 8] {
         ),
         Arg::new("log-changes")
             .long("log-changes")
+            .aliases(["log", "log-"])
             .help("keep deletes, touches and flushes in the log, for incremental backups")
             .action(ArgAction::SetTrue),
         long_only(
@@ -395,14 +398,9 @@ fn http_flags() -> [Arg; 3] {
     ]
 }
 
-fn upstream_flags() -> [Arg; 3] {
+fn upstream_flags() -> [Arg; 2] {
     [
-        long_only(
-            "warm-from",
-            "addr",
-            "HOST:PORT,... of memcached or Ringcache servers from which missing keys are fetched",
-        ),
-        long_only("warm-timeout-ms", "num", "how long a miss waits for them (default: 100)"),
+        long_only("warm-timeout-ms", "num", "how long a miss waits for --warm-from (default: 100)"),
         Arg::new("warm-anyway")
             .long("warm-anyway")
             .help("warm even if a restart could forget that, and fetch deleted keys")

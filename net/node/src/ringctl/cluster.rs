@@ -43,9 +43,7 @@ pub enum ClusterCommand {
     },
     /// Change a setting of the whole cluster
     Set {
-        /// replicas, replication-mode, min-replicas, without-majority, balance, move-rate,
-        /// warm-from, restart-wait, crash-wait, verify-moves, read-lag, read-wait, lock-prefix,
-        /// lock-ttl-max, lock-floor or site
+        #[arg(help = ringcache_cluster::settings::names())]
         name: String,
         /// The new value; reference/settings.md in the manual has the ranges and defaults
         value: String,

@@ -4,20 +4,19 @@ use ringcache_cluster::FormatRange;
 use ringcache_worker::limits::{COPY_SHARE, COPY_WORKER_BYTES_MIN, PINNED_SHARE};
 
 use super::shared_name::{self, OwnHosts};
-use super::{CLUSTER_FLAGS, Config, ConfigError, ETCD_SCHEME, Flags, Listen, location, usage};
+use super::{Config, ConfigError, ETCD_SCHEME, Flags, Listen, cluster_flags, location, usage};
 use crate::config::amounts::Unit;
 use crate::proxy::ProxyOptions;
 
-/// The flags of [`CLUSTER_FLAGS`] that a proxy has too.
+/// The flags of [`cluster_flags`] that a proxy has too.
 const OWN_FLAGS: [&str; 3] = ["zone", "advertise-client", "copy-memory"];
 /// Further flags that concern only members.
-const MEMBER_FLAGS: [&str; 5] =
-    ["replication-port", "replication-mode", "min-replicas", "warm-from", "link-via"];
+const MEMBER_FLAGS: [&str; 2] = ["replication-port", "link-via"];
 
 impl Config {
     /// Reads `--proxy`. `text` is the value of `--cluster`.
     pub(super) fn read_proxy(&mut self, text: &str, flags: &Flags) -> Result<(), ConfigError> {
-        let mut refused = CLUSTER_FLAGS.iter().chain(&MEMBER_FLAGS);
+        let mut refused = cluster_flags().chain(MEMBER_FLAGS);
         if let Some(flag) = refused.find(|it| flags.has(it) && !OWN_FLAGS.contains(it)) {
             return Err(usage(format!(
                 "--{flag} cannot be combined with --proxy: a proxy is no member of its cluster"

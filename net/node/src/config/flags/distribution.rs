@@ -1,12 +1,13 @@
 //! Defines the flags of replication and clusters, with their help texts.
 
+use ringcache_cluster::{Settings, settings};
 use std::path::PathBuf;
 
 use clap::{Arg, ArgAction, value_parser};
 
 use super::long_only;
 
-pub(super) fn replication_flags() -> [Arg; 7] {
+pub(super) fn replication_flags() -> [Arg; 5] {
     [
         long_only(
             "replication-port",
@@ -26,18 +27,7 @@ pub(super) fn replication_flags() -> [Arg; 7] {
              can be repeated",
         )
         .action(ArgAction::Append),
-        long_only(
-            "replication-mode",
-            "mode",
-            "when writes are acknowledged: async, semi-sync[:K] (by K replicas) or all; a \
-             cluster has async and semi-sync (default: async)",
-        ),
         long_only("sync-timeout-ms", "num", "how long a write waits for replicas (default: 1000)"),
-        long_only(
-            "min-replicas",
-            "num",
-            "refuse writes with fewer connected replicas; in a cluster, in-sync ones (default: 0)",
-        ),
         long_only(
             "max-lag-ms",
             "num",
@@ -91,29 +81,13 @@ pub(super) fn link_flags() -> [Arg; 11] {
     ]
 }
 
-pub(super) fn cluster_flags() -> [Arg; 9] {
+pub(super) fn cluster_flags() -> [Arg; 5] {
     [
         long_only(
             "cluster",
             "addrs",
             "replication ports of the nodes that form a cluster, HOST:PORT,..., or \
              etcd://HOST:PORT,.../NAME",
-        ),
-        long_only("replicas", "num", "replicas of each primary (default: 0)"),
-        long_only(
-            "without-majority",
-            "mode",
-            "serve or stop while most voters do not answer (default: serve)",
-        ),
-        long_only(
-            "balance",
-            "mode",
-            "move slots by memory and load: on, memory or off (default: on)",
-        ),
-        long_only(
-            "move-rate",
-            "MB/s",
-            "limit for the records that a node takes over (default: none)",
         ),
         Arg::new("witness")
             .long("witness")
@@ -138,17 +112,12 @@ pub(super) fn cluster_flags() -> [Arg; 9] {
     ]
 }
 
-/// The flags that switch locks on in a new cluster.
-pub(super) fn lock_flags() -> [Arg; 2] {
-    [
-        long_only(
-            "lock-prefix",
-            "prefix",
-            "keys with this prefix are locks with fencing tokens; repeatable (default: none)",
-        )
-        .action(ArgAction::Append),
-        long_only("lock-ttl-max", "seconds", "longest time to live of a lock (default: 30)"),
-    ]
+/// A flag for each setting of a cluster.
+pub(super) fn setting_flags() -> impl Iterator<Item = Arg> {
+    settings::ALL.iter().map(|setting| {
+        let help = format!("{} (default: {})", setting.help, setting.text(&Settings::default()));
+        long_only(setting.name, setting.value, "").help(help).action(ArgAction::Append)
+    })
 }
 
 /// The flags that tell a cluster where its nodes are.
