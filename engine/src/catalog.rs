@@ -14,7 +14,6 @@
 
 mod reader;
 
-use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
@@ -23,6 +22,7 @@ use std::sync::atomic::{AtomicU64, compiler_fence};
 
 use crate::checksum::crc32c;
 use crate::limits::{DICTIONARIES_MAX, SHARDS_MAX, SLAB_BYTES_MIN, SLAB_RECORD_BYTES_MAX};
+use crate::memory::BackingFile;
 use crate::memory::FileWords;
 pub(crate) use reader::CatalogReader;
 
@@ -145,7 +145,7 @@ pub(crate) struct Catalog {
 
 impl Catalog {
     /// Appends an empty catalog to the file of an arena. Returns the access of shard 0.
-    pub(crate) fn create(file: File, arena_bytes: u64, shards: u16) -> io::Result<Self> {
+    pub(crate) fn create(file: BackingFile, arena_bytes: u64, shards: u16) -> io::Result<Self> {
         let table = FileWords::append_to(file, arena_bytes, entry_at(arena_bytes) + ENTRY_BYTES)?;
         table.allocate(0..u64::from(shards) * SHARD_FIELDS as u64 * 8)?;
         let catalog = Self { table: Arc::new(table), shard: 0 };
@@ -157,7 +157,7 @@ impl Catalog {
         Self { shard: shard.into(), ..self.clone() }
     }
 
-    pub(crate) fn file(&self) -> &File {
+    pub(crate) fn file(&self) -> &BackingFile {
         self.table.file()
     }
 

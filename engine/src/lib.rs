@@ -20,8 +20,8 @@
 //!
 //! ```text
 //! limits sync stats time expiry hash version turn  limits, counters, and plain values
-//! checksum lock                                    CRC32C; the expiry and the count of locks
-//! memory catalog pool table heap                   raw memory, its limit, and its allocators
+//! memory checksum lock                             raw memory; CRC32C; the expiry of locks
+//! catalog pool table heap                          the limit of the memory, and its allocators
 //! record slab extent home index metadata           record format and record locations
 //! marks horizon                                    the marks of full copies; the age of records
 //! packing                                          zstd, and its dictionaries

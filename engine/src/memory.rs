@@ -15,6 +15,7 @@
 #![allow(unsafe_code)]
 
 mod atomics;
+mod file;
 mod mapping;
 
 use std::io;
@@ -26,6 +27,7 @@ use std::sync::atomic::{AtomicU8, AtomicU32, Ordering};
 use memmap2::{Advice, MmapOptions, MmapRaw};
 
 pub(crate) use atomics::{AtomicU32Array, CacheLine, CacheLines, FileWords, LINE_BYTES};
+pub(crate) use file::BackingFile;
 pub(crate) use mapping::address_space_max;
 use mapping::{Mapping, release_pages};
 

@@ -5,8 +5,8 @@
 //!         | with compression: "PACK", packing/dictionaries.rs
 //! ```
 
-use std::fs::File;
 use std::io::{self, Write};
+use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::thread;
 
@@ -17,6 +17,7 @@ use crate::flash::{
     EngineSize, Fields, FlashLayoutError, FlashLoadError, FlashOptions, FlashSettings, FlashShared,
     FlashStats, SavedShard, SegmentStats,
 };
+use crate::memory::BackingFile;
 use crate::metadata::Metadata;
 use crate::shard::{SavedClock, Shard, ShardFlash, load_dictionaries};
 use crate::time::{Expiry, Now, Seconds};
@@ -111,7 +112,8 @@ impl Engine {
     /// The bytes for [`Engine::load_flash`] that a memory file has for its
     /// [`Engine::crash_metadata`]. Call this before the file is loaded. They lack the records that
     /// were in write buffers, and one per shard that was being changed.
-    pub fn flash_after_crash(file: &File, metadata: &[u8]) -> Option<Vec<u8>> {
+    pub fn flash_after_crash(file: impl AsFd, metadata: &[u8]) -> Option<Vec<u8>> {
+        let file = &BackingFile(file.as_fd().try_clone_to_owned().ok()?);
         let metadata = Metadata::decode(metadata).ok().filter(|it| it.belongs_to(file))?;
         let shards = metadata.shards.len();
         let catalog = CatalogReader::open(file, metadata.arena_bytes, shards).ok()?;

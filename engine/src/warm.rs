@@ -22,6 +22,7 @@ use crate::engine::{Contents, Engine, OpenError, build, check, reserve};
 use crate::hash::HashSeed;
 use crate::limits::{ARENA_BYTES_MAX, SLAB_BYTES_MAX};
 use crate::memory::Arena;
+use crate::memory::BackingFile;
 use crate::metadata::{
     Format, LoadRefusal, LoadSummary, Metadata, ShardMetadata, UnsupportedFormat, check_formats,
     identity_of, label,
@@ -223,6 +224,6 @@ fn map(
     let catalog = memory
         .file
         .try_clone()
-        .and_then(|file| Catalog::create(file.into(), arena.bytes(), options.shards));
+        .and_then(|file| Catalog::create(BackingFile(file), arena.bytes(), options.shards));
     Ok((arena, catalog.map_err(OpenError::File)?))
 }

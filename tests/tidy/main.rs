@@ -21,6 +21,7 @@ const UNSAFE_FILES: [&str; 26] = [
     "engine/src/checksum/x86.rs",
     "engine/src/memory.rs",
     "engine/src/memory/atomics.rs",
+    "engine/src/memory/file.rs",
     "engine/src/memory/mapping.rs",
     "engine/src/index/bucket.rs",
     "engine/src/record.rs",

@@ -1,19 +1,18 @@
 //! Reads a catalog. It does not map the file, because tmpfs would fill the holes.
 
-use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt;
 
 use super::{
     DICTIONARY_BYTES, ENTRIES_AT, ENTRY_BYTES, Field, GRANULE_BYTES, Listing, SHARD_FIELDS,
 };
 use crate::checksum::{crc32c, crc32c_append};
 use crate::limits::DICTIONARIES_MAX;
+use crate::memory::BackingFile;
 
 const ENTRIES_PER_READ: u64 = 16 << 10;
 
 pub(crate) struct CatalogReader<'f> {
-    file: &'f File,
+    file: &'f BackingFile,
     arena_bytes: u64,
     fields: Vec<u8>,
 }
@@ -24,7 +23,7 @@ fn word(bytes: &[u8], number: usize) -> u32 {
 
 impl<'f> CatalogReader<'f> {
     /// Errors: the file was truncated, even if it has its length again.
-    pub(crate) fn open(file: &'f File, arena_bytes: u64, shards: usize) -> io::Result<Self> {
+    pub(crate) fn open(file: &'f BackingFile, arena_bytes: u64, shards: usize) -> io::Result<Self> {
         let mut reader = Self { file, arena_bytes, fields: Vec::new() };
         reader.fields = reader.read(0, (shards * SHARD_FIELDS * 8) as u64)?;
         let is_there = (1..=arena_bytes).contains(&reader.field(0, Field::End));

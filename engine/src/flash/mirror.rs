@@ -7,15 +7,14 @@
 //! A removed entry loses its length before the client gets its reply. The head is updated when a
 //! write has completed, so a crash loses the records in write buffers.
 
-use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt;
 use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
 
 use crate::catalog::{Catalog, CatalogReader, Field, in_order};
 use crate::flash::entry::{Entry, EntryKey};
 use crate::flash::layout::Layout;
+use crate::memory::BackingFile;
 use crate::memory::{FileWords, whole_pages};
 
 pub(super) const ENTRY_BYTES: usize = 12;
@@ -56,7 +55,7 @@ pub(super) struct Mirror {
 impl Mirror {
     pub(super) fn create(catalog: Catalog, layout: &Layout) -> io::Result<Self> {
         let (file, segments) = (catalog.file().try_clone()?, u64::from(layout.segments()));
-        let (offset, region_bytes) = (file.metadata()?.len(), region_bytes(layout.segment_bytes()));
+        let (offset, region_bytes) = (file.bytes()?, region_bytes(layout.segment_bytes()));
         let table = FileWords::append_to(file, offset, segments * region_bytes)?;
         catalog.set(Field::Segments, segments << 32 | u64::from(layout.segment_bytes()));
         catalog.set(Field::Mirror, offset);
@@ -126,7 +125,7 @@ impl Mirror {
 
 /// Appends the mirror of a shard in the format of `saved.rs`. `None`: it is missing or truncated.
 pub(crate) fn read_mirror(
-    file: &File,
+    file: &BackingFile,
     catalog: &CatalogReader<'_>,
     shard: usize,
     out: &mut Vec<u8>,

@@ -1,14 +1,13 @@
 //! Zeroed atomics in mappings of their own: the buckets of an index, and words per slab. The
 //! `SAFETY` comments cite the clauses of the parent module.
 
-use std::fs::File;
 use std::io;
 use std::ops::Range;
-use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use memmap2::{Advice, MmapOptions, MmapRaw};
 
+use super::BackingFile;
 use super::{allocate, inner_pages, page_bytes, release_pages, small_pages, whole_pages};
 
 /// Tables of at least this size have huge pages, because random accesses to small pages would
@@ -98,7 +97,7 @@ impl AtomicU32Array {
 /// Atomics in a sparse part of a file. Use each byte with only one width, and only after
 /// [`FileWords::allocate`]: on a full file system, any other access ends the process.
 pub(crate) struct FileWords {
-    file: File,
+    file: BackingFile,
     offset: u64,
     map: MmapRaw,
     /// Nonzero for each page that has space.
@@ -107,10 +106,10 @@ pub(crate) struct FileWords {
 
 impl FileWords {
     /// Appends `bytes` of zeros to a file whose length is `offset`.
-    pub(crate) fn append_to(file: File, offset: u64, bytes: u64) -> io::Result<Self> {
+    pub(crate) fn append_to(file: BackingFile, offset: u64, bytes: u64) -> io::Result<Self> {
         let bytes = whole_pages(bytes);
         file.set_len(offset + bytes)?;
-        let map = MmapOptions::new().offset(offset).len(bytes as usize).map_raw(&file)?;
+        let map = MmapOptions::new().offset(offset).len(bytes as usize).map_raw(&file.0)?;
         let pages = AtomicU32Array::zeroed((bytes / page_bytes()) as usize)?;
         Ok(Self { file, offset, map, pages })
     }
@@ -135,7 +134,7 @@ impl FileWords {
         if pages.iter().any(|page| page.load(Ordering::Acquire) == 0) {
             let (offset, bytes) =
                 (self.offset + first * page_bytes(), (end - first) * page_bytes());
-            allocate(&self.file, libc::FALLOC_FL_KEEP_SIZE, offset, bytes)?;
+            allocate(&self.file.0, libc::FALLOC_FL_KEEP_SIZE, offset, bytes)?;
             pages.iter().for_each(|page| page.store(1, Ordering::Release));
         }
         Ok(())
@@ -146,11 +145,11 @@ impl FileWords {
         let pages = (range.start / page_bytes()) as usize..(range.end / page_bytes()) as usize;
         self.pages.as_slice()[pages].iter().for_each(|page| page.store(0, Ordering::Relaxed));
         let mode = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
-        allocate(&self.file, mode, self.offset + range.start, range.end - range.start)?;
+        allocate(&self.file.0, mode, self.offset + range.start, range.end - range.start)?;
         self.file.write_all_at(bytes, self.offset + range.start)
     }
 
-    pub(crate) fn file(&self) -> &File {
+    pub(crate) fn file(&self) -> &BackingFile {
         &self.file
     }
 }

@@ -2,13 +2,12 @@
 //! process has interrupted.
 
 use std::cmp::Reverse;
-use std::fs::File;
-use std::os::unix::fs::FileExt;
 
 use super::{HAS_AGES, LoadRefusal, Metadata, ShardMetadata, SlabForm, SlabMetadata};
 use crate::catalog::{CatalogReader, Field, Listing, TORN_SHIFT};
 use crate::expiry::TTL_CLASSES;
 use crate::heap::TAG_BYTES;
+use crate::memory::BackingFile;
 use crate::memory::{Arena, FrozenRange, LABEL_BYTES, Reservation};
 use crate::pool::SlabNumber;
 use crate::record::{DEAD_MARK, Draft, HEADER_BYTES, RECORD_ALIGN, parse_stored, publish};
@@ -34,13 +33,13 @@ pub(crate) struct ListedShard {
 }
 
 impl Metadata {
-    pub(crate) fn belongs_to(&self, file: &File) -> bool {
+    pub(crate) fn belongs_to(&self, file: &BackingFile) -> bool {
         let mut label = [0; LABEL_BYTES];
         file.read_exact_at(&mut label, 0).is_ok() && label == self.format.label(self.identity)
     }
 
-    pub(crate) fn read_catalog(&mut self, file: &File) -> Result<(), LoadRefusal> {
-        let length = file.metadata().map_or(0, |it| it.len());
+    pub(crate) fn read_catalog(&mut self, file: &BackingFile) -> Result<(), LoadRefusal> {
+        let length = file.bytes().unwrap_or(0);
         let truncated = |_| match self.seal {
             Some(_) => LoadRefusal::Slab { slab: (length / self.slab_bytes) as u32 },
             None => LoadRefusal::Inconsistent("the memory file is truncated"),

@@ -2,7 +2,6 @@
 //! their records are installed again.
 
 use std::collections::HashMap;
-use std::fs::File;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::thread;
@@ -10,6 +9,7 @@ use std::thread;
 use crate::catalog::Catalog;
 use crate::engine::{Contents, Engine, build, slabs};
 use crate::hash::HashSeed;
+use crate::memory::BackingFile;
 use crate::memory::{Arena, UnusedRange, page_bytes, whole_pages};
 use crate::metadata::{
     Format, LoadRefusal, LoadSummary, Metadata, RecordWalk, ShardMetadata, SlabMetadata,
@@ -39,7 +39,7 @@ pub(super) fn load(
     (metadata, how): (&mut Metadata, LoadOptions<'_>),
     now: Now,
 ) -> Result<LoadedEngine, LoadRefusal> {
-    let file = File::from(
+    let file = BackingFile(
         memory.file.try_clone().map_err(|_| LoadRefusal::Mapping(metadata.arena_bytes))?,
     );
     if !metadata.belongs_to(&file) {
@@ -167,7 +167,7 @@ fn load_in_place(
     Ok((engine, shards, LoadSummary { lost: loaded.lost + lost, ..loaded }))
 }
 
-/// Allocates the entries of all saved slabs and extents. On a full file system, old ones give way.
+/// Allocates the entries of all saved slabs and extents. On a full file system, old ones are lost.
 /// Returns at least one for each of them.
 fn make_room(arena: &Arena, catalog: &Catalog, metadata: &mut Metadata) -> u64 {
     let mut lost = 0;

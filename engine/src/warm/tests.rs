@@ -5,6 +5,7 @@
 #[path = "../../../tests/support/src/random.rs"]
 mod random;
 
+#[cfg(test)]
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
