@@ -110,6 +110,27 @@ fn a_replica_keeps_its_records_and_then_drops_the_outdated_ones() {
     assert_eq!(replica.connect().get("deleted"), None);
 }
 
+#[test]
+fn a_recovered_replica_does_not_copy_a_primary_that_has_restarted_empty() {
+    let (folder, mut primary) = (Directory::create(), Server::primary(&[]));
+    let mut replica =
+        start(&folder, &["--replica-of", &format!("127.0.0.1:{}", primary.replication_port())]);
+    primary.connect().set("kept", "value");
+    await_records(&[&replica], 1);
+    let port = primary.replication_port().to_string();
+    // The note in the file is renewed once per second.
+    std::thread::sleep(std::time::Duration::from_secs(3));
+    replica.kill();
+    primary.kill();
+    let _empty = Server::primary(&["--replication-port", &port]);
+    replica.restart();
+    ringcache_test_support::wait::await_value(
+        || replica.stderr(),
+        |log| log.contains("restarted empty"),
+    );
+    assert_eq!(replica.connect().get("kept").as_deref(), Some("value"));
+}
+
 /// Changes the JSON of the note (net/node/src/server/memory_file/run_note.rs).
 fn change_note(file: &File, change: impl Fn(&mut Value)) {
     let mut text = vec![0; 4096 - 517];

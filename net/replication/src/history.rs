@@ -99,6 +99,11 @@ impl ReplicationState {
             .any(|offset| offset.highest().unix_millis() > Version::ZERO.unix_millis())
     }
 
+    /// The highest version that the node may have.
+    pub fn reached(&self) -> Version {
+        self.common_offset().reached
+    }
+
     /// The highest position of all shards.
     pub fn highest(&self) -> Version {
         self.offsets.iter().map(|offset| offset.position).max().unwrap_or(Version::ZERO)

@@ -13,7 +13,7 @@ use ringcache_worker::clock::Clock;
 use ringcache_worker::shared::WorkerShared;
 
 use super::error::{ServeError, start_thread};
-use super::memory_file::run_note::{Phase, RunNote, file_id};
+use super::memory_file::run_note::{RunNote, RunPhase, file_id};
 use super::memory_file::saved_stop::SavedStop;
 use super::restart::trace::AddressState;
 use super::saved_state;
@@ -67,7 +67,10 @@ impl Keeper {
             let keeper = Arc::clone(&keeper);
             start_thread("keeper", move || {
                 loop {
-                    thread::sleep(INTERVAL);
+                    // A new replica learns its history in the first moments.
+                    thread::sleep(
+                        (keeper.shared.began.elapsed() / 8).clamp(INTERVAL / 100, INTERVAL),
+                    );
                     warn(keeper.update(|_| ()));
                 }
             })?;
@@ -81,7 +84,7 @@ impl Keeper {
         let at = Clock::saved_at(&self.shared.clock.save()).expect("it was just saved");
         let listed_in = self.addresses.list(at);
         self.update(|KeptFile { note, .. }| {
-            (note.phase, note.at, note.listed_in) = (Phase::Running, at, listed_in)
+            (note.phase, note.at, note.listed_in) = (RunPhase::Running, at, listed_in)
         })
     }
 
@@ -94,12 +97,13 @@ impl Keeper {
     }
 
     fn update(&self, change: impl FnOnce(&mut KeptFile)) -> io::Result<()> {
+        let positions = saved_state::followed(&self.shared).unwrap_or_default();
         let Some(state) = &mut *self.state.lock().unwrap_or_else(PoisonError::into_inner) else {
             return Ok(());
         };
         change(state);
         let (KeptFile { file, note, claim }, shared) = (state, &self.shared);
-        if note.phase != Phase::Running || self.needs_claim && claim.is_none() {
+        if note.phase != RunPhase::Running || self.needs_claim && claim.is_none() {
             return RunNote::default().write(file);
         }
         if shared.began.elapsed() >= PROBATION {
@@ -108,7 +112,10 @@ impl Keeper {
         let engine = &shared.engine.crash_metadata().expect("the memory is in a file");
         note.stop = SavedStop {
             clock: &shared.clock.save(),
-            replication: saved_state::without_positions(shared),
+            replication: saved_state::SavedState {
+                positions,
+                ..saved_state::without_positions(shared)
+            },
             claim: *claim,
             engine,
         }

@@ -182,7 +182,12 @@ impl LockedMemoryFile {
             // The start reports unreadable metadata when it loads the records.
             let bytes = read_metadata(&metadata, file.metadata()?.len()).unwrap_or_default();
             let note = RunNote::read(&file).unwrap_or_default();
-            let warn = |reason: &_| tracing::warn!(file = %path.display(), "its records are not recovered: {reason}");
+            if (1..4096).contains(&file.metadata()?.len()) {
+                tracing::warn!(file = %path.display(), "it is truncated: the cache starts empty");
+            }
+            let name = path.display();
+            let warn =
+                |why: &_| tracing::warn!(file = %name, "its records are not recovered: {why}");
             let recovers = bytes.is_empty() && note.check(&file).inspect_err(warn) == Ok(true);
             let bytes = if recovers { note.stop.clone() } else { bytes };
             let saved = SavedStop::read(&bytes);
@@ -367,7 +372,8 @@ fn open_private(path: &Path) -> Result<File, MemoryFileError> {
     Ok(files::open_private(path)?)
 }
 
-/// Opens and locks the file, and checks that the file system has room for `needed` bytes.
+/// Opens and locks the file, and checks that the file system has room for `needed` bytes. Saved
+/// records are loaded in any case, because a full file system must not keep a node down.
 fn open_locked(path: &Path, needed: u64) -> Result<File, MemoryFileError> {
     let file = open_private(path)?;
     files::lock(&file)?;
@@ -375,7 +381,7 @@ fn open_locked(path: &Path, needed: u64) -> Result<File, MemoryFileError> {
     let left = reserve::blocks_left_at(&with_suffix(path, METADATA_SUFFIX));
     let allocated = (file.metadata()?.blocks() + left) * STAT_BLOCK_BYTES;
     match sys::free_bytes(file.as_fd())? {
-        Some(free) if free + allocated < needed => {
+        Some(free) if free + allocated < needed && !formats::has_saved_records(path, &file) => {
             Err(MemoryFileError::Full { free: free + allocated, needed })
         }
         _ => Ok(file),

@@ -14,6 +14,7 @@
 //!
 //! Little-endian. Before metadata of format 1, the state has no seed.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use ringcache_engine::checksum::crc32c;
@@ -21,6 +22,7 @@ use ringcache_engine::{HashSeed, Shard, Version};
 use ringcache_replication::history::{HistoryId, ReplicationState, ShardOffset};
 use ringcache_replication::role::Role;
 use ringcache_replication::roles::Roles;
+use ringcache_replication::state::LinkInfo;
 use ringcache_uring::sys;
 use ringcache_worker::shared::WorkerShared;
 
@@ -53,6 +55,29 @@ impl SavedState {
 pub(super) fn without_positions(shared: &WorkerShared) -> SavedState {
     let emptied_at = shared.replication.as_ref().map_or(shared.emptied_at, |it| it.emptied_at());
     SavedState { emptied_at, ..SavedState::default() }
+}
+
+/// What a replica knows after a crash: an incomplete copy of its primary's history. With that, it
+/// recognizes a primary that has restarted empty. `None` if it has followed none yet.
+pub(super) fn followed(shared: &WorkerShared) -> Option<ReplicationState> {
+    let replica = shared
+        .replication
+        .as_ref()
+        .filter(|it| it.role() == Role::Replica && shared.routing.is_none());
+    let Some(replication) = replica else { return Some(ReplicationState::default()) };
+    let known = Some(replication.roles.query(Roles::state, Duration::from_secs(1)));
+    let mut state = known
+        .filter(|it| it.history != HistoryId::NONE)
+        .or_else(|| replication.histories().former.clone())?;
+    let applied = replication.links.all().into_iter().filter_map(|link| match link {
+        LinkInfo::Receiver { counters, .. } => {
+            Some(Version(counters.position.load(Ordering::Relaxed)))
+        }
+        _ => None,
+    });
+    let reached = applied.fold(state.reached(), Version::max);
+    state.offsets = vec![ShardOffset { position: Version::ZERO, reached }];
+    Some(state)
 }
 
 /// Returns the replication state after the workers have ended, or the default if it is not known

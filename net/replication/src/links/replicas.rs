@@ -105,7 +105,7 @@ impl Replicas {
         let snapshot = snapshot_for(follow_request, shard);
         let start = histories.start(&follow_request.state, snapshot);
         let is_from_before =
-            follow_request.state.highest().unix_millis() < replication.emptied_at();
+            follow_request.state.reached().unix_millis() < replication.emptied_at();
         if follow_request.refuse_empty
             && (histories.began_empty || is_from_before)
             && start == HistoryStart::Copy(Cause::Foreign)

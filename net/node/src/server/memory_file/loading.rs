@@ -72,7 +72,11 @@ fn log_outcome(path: &Path, outcome: StartOutcome, evictions: u64) {
             );
             let dropped = loaded.lost + evictions;
             if dropped > 0 {
-                tracing::warn!(%file, dropped, "saved records do not fit into the memory of -m, or are corrupted");
+                tracing::warn!(
+                    %file,
+                    dropped,
+                    "saved records do not fit into the memory of -m, or are corrupted"
+                );
             }
         }
     }

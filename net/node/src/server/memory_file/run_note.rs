@@ -31,7 +31,7 @@ pub fn note_panic() {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Phase {
+pub enum RunPhase {
     /// Only `FILE.meta` can keep the records.
     #[default]
     Closed,
@@ -58,7 +58,7 @@ pub enum Unrecoverable {
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct RunNote {
-    pub phase: Phase,
+    pub phase: RunPhase,
     /// The Unix time in milliseconds under which the state folder lists these records.
     pub at: u64,
     /// The file of that list, if it is durable.
@@ -84,7 +84,7 @@ impl RunNote {
         file.read_exact_at(&mut bytes, PANIC_AT).ok()?;
         let text = Some(&bytes[5..]).filter(|text| crc32c(text).to_le_bytes() == bytes[1..5])?;
         let note: Self = serde_json::from_slice(text).ok()?;
-        Some(if bytes[0] == 0 { note } else { Self { phase: Phase::Panicked, ..note } })
+        Some(if bytes[0] == 0 { note } else { Self { phase: RunPhase::Panicked, ..note } })
     }
 
     pub fn write(&self, file: &File) -> io::Result<()> {
@@ -100,7 +100,7 @@ impl RunNote {
 
     /// Replaces the note of the last process, before its records are changed.
     pub fn begin(file: &File) -> io::Result<()> {
-        Self { phase: Phase::Loading, ..Self::default() }.write(file)?;
+        Self { phase: RunPhase::Loading, ..Self::default() }.write(file)?;
         _ = OWN_FILE.set(file.try_clone()?);
         file.write_all_at(&[0], PANIC_AT)
     }
@@ -108,15 +108,15 @@ impl RunNote {
     /// Whether there are records to recover from `file`.
     pub fn check(&self, file: &File) -> Result<bool, Unrecoverable> {
         match self.phase {
-            Phase::Closed => Ok(false),
-            Phase::Loading => Err(Unrecoverable::Loading),
-            Phase::Panicked => Err(Unrecoverable::Panicked),
+            RunPhase::Closed => Ok(false),
+            RunPhase::Loading => Err(Unrecoverable::Loading),
+            RunPhase::Panicked => Err(Unrecoverable::Panicked),
             _ if boot_id() == 0 || Clock::uptime_since(&self.stop).is_none() => {
                 Err(Unrecoverable::Rebooted)
             }
             _ if self.file != file_id(file) => Err(Unrecoverable::Copied),
             _ if self.recoveries >= RELAPSES_MAX => Err(Unrecoverable::Relapsed),
-            Phase::Running => Ok(true),
+            RunPhase::Running => Ok(true),
         }
     }
 }
