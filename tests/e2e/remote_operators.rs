@@ -189,7 +189,7 @@ fn invalid_remote_requests_get_an_error() {
     let directory = Directory::create();
     let key = secret(&directory, "secret", "open sesame");
     let node = Server::primary(&["--replication-secret", &key]);
-    let credentials = Credentials { secret: Some(b"open sesame".to_vec()), tls: None };
+    let credentials = Credentials::read(Some(key.as_ref()), None).expect("the file is valid");
     let address = format!("127.0.0.1:{}", node.replication_port());
     let dial = |number: u8| {
         let hello = Hello {

@@ -36,6 +36,7 @@ mod misconfigured_nodes;
 /// Slots that move between the nodes of a cluster while clients use them.
 mod moves;
 /// The live page and `ringctl top`.
+mod operations;
 mod page;
 /// Manual moves of slots, and automatic balancing by load.
 mod placement;

@@ -72,6 +72,16 @@ use crate::supervisor::RunOptions;
 /// Keeps a Ringcache in sync with databases, queues and files.
 #[derive(Parser)]
 #[command(name = "ringcache-bridge", version)]
+struct Arguments {
+    /// The format of the log; json has one object per line
+    #[arg(long, global = true, value_name = "NAME")]
+    #[arg(value_parser = ["text", "json"], default_value = "text")]
+    log_format: String,
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(clap::Subcommand)]
 enum Command {
     /// Run the pipelines of a configuration, or resume them
     Run {
@@ -104,14 +114,16 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    let command = Command::parse();
+    let Arguments { log_format, command } = Arguments::parse();
     // These libraries log each error that they also return.
     let muted = ["lapin", "object_store", "quinn", "rdkafka", "rustls_platform_verifier"]
         .map(|library| (library, LevelFilter::OFF));
     let filter = Targets::new().with_default(LevelFilter::INFO).with_targets(muted);
     let log = tracing_subscriber::fmt().with_writer(|| QueuedStderr).with_target(false);
-    let log = log.with_ansi(std::io::IsTerminal::is_terminal(&std::io::stderr()));
-    log.finish().with(filter).init();
+    match &log_format[..] {
+        "json" => log.json().flatten_event(true).finish().with(filter).init(),
+        _ => log.finish().with(filter).init(),
+    }
     // Without its thread, the log is written directly.
     _ = queued_stderr::start();
     let result = pipeline::block_on(async {

@@ -7,7 +7,7 @@
 //! | 31 | heartbeats | the sender's [`MoveDifference`]s, five words of 8 bytes each |
 //! | 32 | heartbeats | empty: the sender supports validation as the source of a move |
 
-use crate::format::{HeartbeatFields, OptionalFields};
+use crate::format::HeartbeatFields;
 use crate::ids::{Epoch, NodeId};
 use crate::topology::{Settings, SlotRange};
 
@@ -115,7 +115,7 @@ impl HeartbeatFields {
 
 #[cfg(test)]
 mod tests {
-    use super::{DIFFERENCES, MoveDifference, NodeId, OptionalFields, SlotRange};
+    use super::{DIFFERENCES, MoveDifference, NodeId, SlotRange};
 
     #[test]
     fn differences_keep_their_bytes() {
@@ -130,7 +130,7 @@ mod tests {
             term: 4,
         };
         let beyond = MoveDifference { slots: SlotRange { first: 16_383, count: 2 }, ..one };
-        let mut fields = HeartbeatFields::default();
+        let mut fields = crate::HeartbeatFields::default();
         fields.set_validation(&[one, beyond]);
         let words = [1_u64, 2, 3, 4, 0x0007_0006_0005].map(u64::to_le_bytes);
         assert!(fields.get(DIFFERENCES).expect("it is set").starts_with(words.as_flattened()));

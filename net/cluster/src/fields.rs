@@ -30,8 +30,10 @@
 //! | 54 | introductions | see `fields/warming.rs` |
 //! | 55 to 58 | heartbeats, settings | see `fields/room.rs` |
 //! | 59 | members, heartbeats, introductions | the node's records survive a crash |
+//! | 60 to 64 | all | see `fields/operation.rs` |
 
 mod locks;
+mod operation;
 mod reads;
 mod restarts;
 mod room;
@@ -39,6 +41,7 @@ mod site;
 mod warming;
 
 pub(crate) use locks::{QuietPeriod, SparedLocks};
+pub(crate) use operation::DECLARED_BYTES_MAX;
 pub(crate) use restarts::{RestartReport, StopMark};
 pub use room::{FollowerReport, TierReport};
 pub(crate) use site::SITE_MAX;
@@ -217,7 +220,9 @@ impl MemberFields {
             PROFILE.iter().for_each(|tag| self.set(*tag, heard.get(*tag)));
         }
         let release = heard.release().filter(|_| self.release().is_none());
-        release.inspect(|_| self.set_release(release)).is_some() || adopts
+        let declared = heard.declared().filter(|_| self.declared().is_none());
+        let has_flags = declared.inspect(|_| self.set_declared(declared)).is_some();
+        release.inspect(|_| self.set_release(release)).is_some() || adopts || has_flags
     }
 }
 

@@ -16,7 +16,7 @@ use std::sync::Arc;
 /// The format of the first release with clusters.
 pub(crate) const FIRST: u16 = 2;
 /// The first format with counts of 16 bits and with [`OptionalFields`].
-pub(crate) const WIDE: u16 = 3;
+pub const WIDE: u16 = 3;
 /// The first format whose nodes answer checks and proxies, and know sites.
 pub const READS: u16 = 4;
 /// The first format with more than 64 nodes, and with queries, surveys and changes of a topology.
@@ -141,6 +141,12 @@ impl<Owner> OptionalFields<Owner> {
 
     pub(crate) fn get(&self, tag: u16) -> Option<&[u8]> {
         self.0.as_ref()?.get(&tag).map(Vec::as_slice)
+    }
+
+    /// The same bytes for another structure.
+    #[cfg(test)]
+    pub(crate) fn cast<Other>(&self) -> OptionalFields<Other> {
+        OptionalFields(self.0.clone(), PhantomData)
     }
 
     /// Sets or removes a field that is known to be short.

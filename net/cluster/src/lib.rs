@@ -25,6 +25,7 @@
 //! topology                        the record: nodes, groups, slots, hand-overs, settings
 //! change news flapping            differences between topologies, who gets them, and how often
 //! locks                           fencing tokens, and the slots that may grant a lock
+//! settings declarations           the settings as text, and the flags that declare them
 //! reads                           reads from copies and replicas, and the topology of a proxy
 //! heartbeat difference            the reports that nodes send to the voters
 //! register store                  where the topology is stored: Paxos, or an external store
@@ -40,7 +41,7 @@
 //! encoding                        the bytes of topologies, messages and the voter file
 //! verdict                         which keys fail, what is at risk, and what helps
 //! departure                       what must happen before a node may be stopped
-//! settings status move_plan       texts and results for operators
+//! status move_plan                texts and results for operators
 //! ```
 //!
 //! `docs/internals/cluster.md` explains the protocol. "Section N" in a comment refers to that page.
@@ -49,6 +50,7 @@
 mod change;
 mod command;
 mod contacts;
+mod declarations;
 mod departure;
 mod difference;
 pub mod duties;
@@ -86,6 +88,7 @@ mod warming;
 
 pub use change::TopologyChange;
 pub use command::{PlacementCommand, PlacementError};
+pub use declarations::Declarations;
 pub use departure::Departure;
 pub use difference::MoveDifference;
 pub use encoding::{
@@ -95,7 +98,7 @@ pub use encoding::{
 pub use fields::{FollowerReport, NodeProfile, TierReport, check_zone};
 pub use format::{
     FormatMismatch, FormatRange, HeartbeatFields, MemberFields, OptionalFields,
-    READS as READS_FORMAT, SettingFields, TopologyFields,
+    READS as READS_FORMAT, SettingFields, TopologyFields, WIDE as FIELDS_FORMAT,
 };
 pub use heartbeat::{
     CopyProgress, Heartbeat, HeartbeatAnswer, InSyncRequest, Intent, NodeActivity, NodeLoad,

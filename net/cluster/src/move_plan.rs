@@ -31,7 +31,7 @@ pub struct MovePreview {
     pub megabytes_per_second: u64,
     /// The estimated time.
     pub seconds: f64,
-    /// Which node would have to evict records.
+    /// Which node would have to evict records, or else that replicas would be missing.
     pub warning: Option<String>,
 }
 
@@ -132,6 +132,18 @@ impl<'a> MovePlan<'a> {
         })
     }
 
+    fn lost_replicas(&self) -> Option<String> {
+        let topology = self.topology;
+        let holders = topology.nodes.iter().filter(|it| it.is_up && !it.is_witness);
+        let staying = holders.filter(|it| !topology.is_drained(it.id)).count();
+        let groups = topology.groups.iter().filter(|group| !topology.is_leaving(group)).count();
+        let lacking =
+            (groups * (usize::from(topology.settings.replicas) + 1)).saturating_sub(staying);
+        let text =
+            format!("The groups would lack {lacking} of their replicas: add as many nodes first");
+        (lacking > 0 && !topology.placement.drained.is_empty()).then_some(text)
+    }
+
     /// The result of `--dry-run`.
     pub fn describe(&self) -> MovePreview {
         let limit = self.topology.settings.move_rate;
@@ -157,7 +169,7 @@ impl<'a> MovePlan<'a> {
             bytes: self.moves.iter().map(|planned| planned.bytes).sum(),
             megabytes_per_second: rate,
             seconds: busiest as f64 / 1e6 / rate as f64,
-            warning: self.shortage(),
+            warning: self.shortage().or_else(|| self.lost_replicas()),
         }
     }
 }

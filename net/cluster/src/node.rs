@@ -357,6 +357,7 @@ impl ClusterNode {
             self.expedite_heartbeat(silence != self.silence, now);
             self.silence = silence;
             self.watch_store(&topology, now);
+            self.replace_only_voter(&topology, now);
             self.needs_plan |= is_due || now < self.applied_at + timing::LINK_TIMEOUT;
         } else if now >= self.next_heartbeat {
             self.next_heartbeat = now + timing::HEARTBEAT_INTERVAL;

@@ -45,6 +45,8 @@ pub struct Observations {
     pub(crate) flapping: Flapping,
     /// The wall clock of this node. It may be wrong.
     pub(crate) unix_seconds: u64,
+    /// When an upgraded cluster may leave its format.
+    pub(crate) rises_at: Time,
     last_tick: Time,
 }
 
@@ -108,6 +110,7 @@ impl Observations {
             next_pruning: now,
             flapping: Flapping::default(),
             unix_seconds: 0,
+            rises_at: now,
             last_tick: now,
         }
     }

@@ -6,6 +6,7 @@
 //! That's why two leaders at the same time do no harm.
 
 mod failures;
+mod flags;
 mod formats;
 mod forming;
 mod groups;
@@ -20,8 +21,8 @@ mod view;
 mod voters;
 
 use Applies::{Always, OnlyIfStopped, UnlessStopped};
-pub(crate) use formats::of_nodes as formats_of_nodes;
 pub use formats::{FormatTooOld, NodeFormats};
+pub(crate) use formats::{of_nodes as formats_of_nodes, time_to_rise};
 pub(crate) use forming::form;
 pub use forming::{Founder, first_topology};
 pub(crate) use locks::distrust_all as distrust_locks;
@@ -52,7 +53,7 @@ enum Applies {
 }
 
 /// The most urgent changes come first. Each rule terminates: it makes its own precondition false.
-const RULES: [(Rule, Applies); 26] = [
+const RULES: [(Rule, Applies); 27] = [
     (failures::change_states, Always),
     (failures::promote, Always),
     (groups::change_in_sync, Always),
@@ -76,6 +77,7 @@ const RULES: [(Rule, Applies); 26] = [
     (groups::dissolve, UnlessStopped),
     (spreading::separate, UnlessStopped),
     (members::remove, Always),
+    (flags::apply, UnlessStopped),
     (handovers::begin, UnlessStopped),
     (handovers::begin_for_free_slots, OnlyIfStopped),
     (load::pin_hot_slots, UnlessStopped),
@@ -110,6 +112,8 @@ pub fn plan(
         next.settings_term = next.epoch;
     }
     locks::follow(&view, &mut next);
+    flags::follow(topology, &mut next);
+    failures::note_roles(topology, &mut next);
     Some(next)
 }
 

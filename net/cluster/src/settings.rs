@@ -4,8 +4,6 @@
 mod values;
 
 use std::collections::BTreeMap;
-use std::ops::RangeInclusive;
-use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -16,12 +14,9 @@ use self::values::{
     parse_lock_floor, parse_lock_prefixes, parse_lock_ttl_max, parse_move_rate, parse_replicas,
     parse_servers, parse_site, parse_time, parse_wait, unless_off, word,
 };
-use crate::fields::SITE_MAX;
 use crate::ids::Address;
-use crate::locks::{FLOOR_MAX, floor_at};
-use crate::timing::READ_WAIT_MAX;
-use crate::topology::limits::{ADDRESS_BYTES_MAX, FOUNDERS_MAX};
-use crate::topology::{Balancing, Settings, WithoutMajority};
+use crate::locks::floor_at;
+use crate::topology::Settings;
 
 /// A setting that operators can change. Its default is that of [`Settings`].
 pub struct Setting {
@@ -58,8 +53,8 @@ pub static ALL: [Setting; 16] = [
     Setting {
         name: "replication-mode",
         value: "mode",
-        help: "when writes are acknowledged: async or semi-sync; outside a cluster also semi-sync:K \
-               (by K replicas) or all",
+        help: "when writes are acknowledged: async or semi-sync; outside a cluster also \
+               semi-sync:K (by K replicas) or all",
         write: |it, text| {
             choose(text, MODES, "async or semi-sync in a cluster").map(|new| it.is_semi_sync = new)
         },
@@ -233,12 +228,12 @@ pub fn describe(settings: &Settings) -> SettingValues {
 mod tests {
     use crate::Settings;
 
-    use super::{NAMES, check, describe, set};
+    use super::{ALL, check, describe, set};
 
     #[test]
     fn settings_are_read_as_they_are_shown() {
         let mut settings = Settings::default();
-        for (name, value) in NAMES.into_iter().zip([
+        for (name, value) in ALL.each_ref().map(|setting| setting.name).into_iter().zip([
             "2",
             "semi-sync",
             "1",
@@ -260,7 +255,7 @@ mod tests {
         }
         let shown = describe(&settings);
         let mut copy = Settings::default();
-        for name in NAMES {
+        for name in ALL.each_ref().map(|setting| setting.name) {
             let value = shown.get(name).expect("every setting is shown");
             set(&mut copy, name, &value).expect("a value that was shown");
         }

@@ -76,6 +76,8 @@ pub const LOAD_WINDOW: Duration = Duration::from_secs(3);
 pub const LOAD_SETTLING: Duration = Duration::from_secs(3 * LOAD_WINDOW.as_secs() + 1);
 /// A slot that has moved because of its load stays for at least this time.
 pub const HOT_SLOT_STAY: Duration = Duration::from_secs(300);
+/// An upgraded cluster keeps its format, and so its way back, for this time.
+pub const RISE_DELAY: Duration = Duration::from_secs(24 * 3600);
 /// The default of `lock-ttl-max`.
 pub const LOCK_TTL_MAX_SECONDS: u32 = 30;
 /// The default and the limit of `read-wait`: every forwarded command waits this long.

@@ -8,6 +8,7 @@ mod local;
 mod locks;
 mod moves;
 mod nodes;
+mod pending;
 mod placement;
 mod repair;
 mod restarts;
@@ -138,6 +139,11 @@ impl ClusterProblem {
         Self { kind, health, text: text.into(), advice: advice.into() }
     }
 
+    /// Whether this is a note on something that an operator has to decide.
+    pub fn awaits_operator(&self) -> bool {
+        ["flag_differs", "format_will_rise"].contains(&self.kind)
+    }
+
     /// The text and the advice as two sentences.
     pub fn sentences(&self) -> String {
         let mut sentences = format!("{}. Advice: {}.", self.text, self.advice);
@@ -180,6 +186,7 @@ impl ClusterVerdict {
         problems.extend(moves::problems(&sight));
         problems.extend(locks::problems(&sight));
         problems.extend(placement::problems(&sight, &next_failures));
+        problems.extend(pending::problems(&sight));
         // A partial view is the effect of another problem, if there is one.
         problems.sort_by_key(|it| {
             std::cmp::Reverse((control::stops_changes(it), it.health, it.kind != "partial_view"))
@@ -288,7 +295,7 @@ fn share_of_keys(slots: u16) -> String {
 
 /// A few names, and the number of the others.
 fn list<T: AsRef<str>>(names: impl IntoIterator<Item = T>) -> String {
-    const SHOWN: usize = 4;
+    const SHOWN: usize = crate::limits::VOTERS_MAX;
     let names: Vec<T> = names.into_iter().collect();
     let shown: Vec<&str> = names.iter().take(SHOWN).map(AsRef::as_ref).collect();
     match names.len().saturating_sub(SHOWN) {

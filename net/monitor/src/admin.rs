@@ -3,6 +3,7 @@
 mod backup;
 mod exchange;
 mod part;
+mod records;
 mod replication;
 mod results;
 mod status;
@@ -23,6 +24,7 @@ pub use exchange::{
 pub use part::{
     BackupLayout, DATA_BYTES_MAX, PartOrigin, PartOutcome, PartOwner, PartSummary, Piece,
 };
+pub use records::{Deletion, HeldSlots, StoredValue};
 pub use replication::{ExplainedKeys, KeyDifference, RoleChange, VerifyResult};
 pub use results::{
     ClusterHotEntry, ClusterHotReport, HotEntry, HotRanking, HotReport, KeyState, ListedKey,
@@ -142,6 +144,46 @@ pub enum AdminRequest {
         /// Maximum number of locks.
         limit: u64,
     },
+    /// Returns the [`StoredValue`] of a key, or null.
+    Get {
+        /// The key, [escaped](crate::key_text).
+        key: String,
+    },
+    /// Stores a value.
+    Set {
+        /// The key, [escaped](crate::key_text).
+        key: String,
+        /// The flags of clients.
+        flags: u32,
+        /// The seconds to live; 0 for no limit.
+        ttl: u32,
+        /// The length of the value.
+        bytes: usize,
+        /// The value, which follows the line of the request.
+        #[serde(skip)]
+        value: Vec<u8>,
+    },
+    /// Deletes a key, and returns a [`Deletion`].
+    Delete {
+        /// The key, [escaped](crate::key_text).
+        key: String,
+    },
+    /// Deletes the keys with a prefix in the node or its cluster, and returns a [`Deletion`].
+    DeletePrefix {
+        /// The prefix, [escaped](crate::key_text).
+        prefix: String,
+        /// Only counts the keys.
+        #[serde(default)]
+        dry_run: bool,
+    },
+    /// Sends the keys of this primary or replica as [`AdminReply::Keys`], and returns the
+    /// [`HeldSlots`] whose keys are complete.
+    HeldKeys {
+        /// The prefix, [escaped](crate::key_text).
+        prefix: String,
+    },
+    /// Returns the [`HeldSlots`] of this primary when its replicas have all earlier writes.
+    AwaitReplicas {},
     /// Returns a [`MissExplanation`].
     ExplainMiss {
         /// The key, [escaped](crate::key_text).
@@ -194,6 +236,8 @@ pub enum AdminRequest {
         /// First and last slot of each range.
         slots: Vec<(u16, u16)>,
     },
+    /// Raises the format of an upgraded cluster now.
+    ClusterUpgrade {},
     /// Stops all moves.
     ClusterCancel {},
     /// Returns the busiest slots and keys of the whole cluster.
@@ -227,7 +271,8 @@ impl AdminRequest {
     ///
     /// Errors: a path is not UTF-8.
     pub fn encode(&self) -> serde_json::Result<Vec<u8>> {
-        line(self)
+        let value = if let Self::Set { value, .. } = self { &value[..] } else { &[] };
+        Ok([&line(self)?, value].concat())
     }
 
     /// Parses a received line.
@@ -250,6 +295,8 @@ impl AdminRequest {
                 | Self::Report { .. }
                 | Self::Hot { .. }
                 | Self::Keys { .. }
+                | Self::HeldKeys { .. }
+                | Self::AwaitReplicas {}
                 | Self::Locks { .. }
                 | Self::Memory { .. }
                 | Self::ExplainMiss { .. }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::layout::{ClusterLayout, MemberLayout, ShownRole};
+use crate::layout::{ClusterLayout, LayoutRecord, MemberLayout, ShownRole};
 use crate::units::slots;
 
 /// The urgency of an event or a problem.
@@ -52,102 +52,204 @@ pub(crate) struct Event {
     pub notice: Notice,
 }
 
-type MembersById<'a> = BTreeMap<u64, &'a MemberLayout>;
+/// A kind of change, by its name in the log and in the metrics.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct EventKind(pub &'static str, pub Severity);
 
-/// Describes the differences between two topologies, causes first.
-pub(crate) fn changes(before: &ClusterLayout, after: &ClusterLayout) -> Vec<Notice> {
+const NODE_JOINED: EventKind = EventKind("node_joined", Severity::Normal);
+const NODE_DOWN: EventKind = EventKind("node_down", Severity::Warning);
+const NODE_UP: EventKind = EventKind("node_up", Severity::Normal);
+const NODE_REMOVED: EventKind = EventKind("node_removed", Severity::Normal);
+const FAILOVER: EventKind = EventKind("failover", Severity::Warning);
+const RECORDS_LOST: EventKind = EventKind("records_lost", Severity::Critical);
+const ROLE_CHANGED: EventKind = EventKind("role_changed", Severity::Normal);
+const REPLICA_IN_SYNC: EventKind = EventKind("replica_in_sync", Severity::Normal);
+const REPLICA_OUT_OF_SYNC: EventKind = EventKind("replica_out_of_sync", Severity::Warning);
+const MOVE_BEGAN: EventKind = EventKind("move_began", Severity::Normal);
+const MOVE_CANCELLED: EventKind = EventKind("move_cancelled", Severity::Warning);
+const SLOTS_MOVED: EventKind = EventKind("slots_moved", Severity::Normal);
+const SETTING_CHANGED: EventKind = EventKind("setting_changed", Severity::Normal);
+const VOTERS_CHANGED: EventKind = EventKind("voters_changed", Severity::Normal);
+const FORMAT_RAISED: EventKind = EventKind("format_raised", Severity::Normal);
+
+/// All kinds of changes.
+pub const EVENT_KINDS: [EventKind; 15] = [
+    NODE_JOINED,
+    NODE_DOWN,
+    NODE_UP,
+    NODE_REMOVED,
+    FAILOVER,
+    RECORDS_LOST,
+    ROLE_CHANGED,
+    REPLICA_IN_SYNC,
+    REPLICA_OUT_OF_SYNC,
+    MOVE_BEGAN,
+    MOVE_CANCELLED,
+    SLOTS_MOVED,
+    SETTING_CHANGED,
+    VOTERS_CHANGED,
+    FORMAT_RAISED,
+];
+
+/// A change of a cluster, with its sentence.
+pub type ClusterEvent = (EventKind, String);
+
+type MembersById<'a> = BTreeMap<u64, &'a MemberLayout>;
+type Primaries<'a> = BTreeMap<u16, &'a MemberLayout>;
+
+/// Describes the differences between two topologies, causes first. Others may lie between them.
+pub(crate) fn changes(before: &ClusterLayout, after: &ClusterLayout) -> Vec<ClusterEvent> {
     let [old, new]: [MembersById<'_>; 2] =
         [before, after].map(|layout| layout.members.iter().map(|it| (it.id, it)).collect());
-    let (members, primaries) = (after.members.iter(), before.primaries());
-    let mut notices: Vec<Notice> =
-        members.clone().filter_map(|member| change_of_state(&old, member)).collect();
-    notices.extend(members.clone().filter_map(|it| change_of_role((&old, &primaries), &new, it)));
-    let addresses: BTreeSet<&String> = members.map(|member| &member.address).collect();
-    for gone in &before.members {
-        if !addresses.contains(&gone.address) {
-            notices.push(Severity::Normal.notice(format!("{} was removed.", gone.address)));
-        }
+    let (members, lost) = (after.members.iter(), lost_groups(before, after));
+    let mut events = changes_of_record(&before.record, &after.record);
+    events.extend(members.clone().filter_map(|member| change_of_state(&old, member)));
+    let mut primaries = before.primaries();
+    let sources: Vec<_> = before
+        .owners()
+        .zip(after.owners())
+        .map(|(from, to)| from.filter(|group| to.is_some() && !lost.contains(group)))
+        .collect();
+    let mut losses = BTreeMap::new();
+    for (from, _) in before.owners().zip(&sources).filter(|(_, kept)| kept.is_none()) {
+        from.inspect(|group| *losses.entry(*group).or_insert(0) += 1);
     }
-    notices.extend(changes_of_owners(before, after));
-    notices.extend(changes_of_moves(before, after));
-    notices
+    primaries.retain(|group, _| !lost.contains(group));
+    for (group, slots) in losses.into_iter().map(|(group, count)| (group, slots(count))) {
+        events
+            .push((RECORDS_LOST, format!("Group {group} was lost, with the records of {slots}.")));
+    }
+    events.extend(members.clone().filter_map(|it| change_of_role((&old, &primaries), &new, it)));
+    if after.record.last_takeover > before.record.last_takeover {
+        let failovers = events.iter_mut().filter(|(kind, _)| *kind == FAILOVER);
+        failovers.for_each(|(_, text)| *text += " The last writes may be lost.");
+    }
+    let addresses: BTreeSet<&String> = members.map(|member| &member.address).collect();
+    for gone in before.members.iter().filter(|it| !addresses.contains(&it.address)) {
+        events.push((NODE_REMOVED, format!("{} was removed.", gone.address)));
+    }
+    events.extend(changes_of_owners(sources, after));
+    events.extend(changes_of_moves(before, after));
+    events
 }
 
-fn change_of_state(before: &MembersById<'_>, member: &MemberLayout) -> Option<Notice> {
-    let (severity, what) = match (before.get(&member.id).map(|old| old.is_up), member.is_up) {
-        (None, true) => (Severity::Normal, "joined the cluster"),
-        (Some(true), false) => (Severity::Warning, "went down"),
-        (Some(false), true) => (Severity::Normal, "is up again"),
+/// The groups whose slots have lost their records. They may have a new owner already, even a new
+/// group with the same number.
+fn lost_groups(before: &ClusterLayout, after: &ClusterLayout) -> BTreeSet<u16> {
+    if after.record.last_loss.is_some_and(|epoch| epoch <= before.epoch) {
+        return BTreeSet::new();
+    }
+    let primaries = after.primaries();
+    let heirs = primaries.values().flat_map(|it| [Some(it.id), it.resumed]).flatten();
+    let drained = after.members.iter().filter(|it| it.is_up).map(|it| it.id);
+    let remaining: BTreeSet<u64> = heirs.chain(drained).collect();
+    let holders = before.members.iter().filter(|it| it.role == ShownRole::Primary || it.is_in_sync);
+    let kept: BTreeSet<_> =
+        holders.filter(|it| remaining.contains(&it.id)).map(|it| it.group).collect();
+    before.owners().filter(|group| !kept.contains(group)).flatten().collect()
+}
+
+fn changes_of_record(before: &LayoutRecord, after: &LayoutRecord) -> Vec<ClusterEvent> {
+    let author = after.author.as_ref().filter(|(term, _)| *term >= before.settings_term);
+    let by = author.map_or(String::new(), |(_, author)| format!(" by {author}"));
+    let mut events = vec![];
+    for ((name, old), new) in before.settings.iter().zip(after.settings.values()) {
+        if old != new {
+            events.push((
+                SETTING_CHANGED,
+                format!("The setting {name} was changed from {old} to {new}{by}."),
+            ));
+        }
+    }
+    if before.format != after.format {
+        events.push((
+            FORMAT_RAISED,
+            format!("The format rose from {} to {}.", before.format, after.format),
+        ));
+    }
+    if before.voters != after.voters {
+        let names = Vec::from_iter(after.voters.iter().cloned()).join(", ");
+        events.push((VOTERS_CHANGED, format!("The voters are now {names}.")));
+    }
+    events
+}
+
+fn change_of_state(before: &MembersById<'_>, member: &MemberLayout) -> Option<ClusterEvent> {
+    let (kind, what) = match (before.get(&member.id).map(|old| old.is_up), member.is_up) {
+        (None, true) if member.resumed.is_some() => (NODE_UP, "restarted with its records"),
+        (None, true) => (NODE_JOINED, "joined the cluster"),
+        (Some(true), false) => (NODE_DOWN, "went down"),
+        (Some(false), true) => (NODE_UP, "is up again"),
         _ => return None,
     };
-    Some(severity.notice(format!("{} {what}.", member.address)))
+    Some((kind, format!("{} {what}.", member.address)))
 }
 
 fn change_of_role(
-    (before, primaries): (&MembersById<'_>, &BTreeMap<u16, &MemberLayout>),
+    (before, primaries): (&MembersById<'_>, &Primaries<'_>),
     after: &MembersById<'_>,
     member: &MemberLayout,
-) -> Option<Notice> {
+) -> Option<ClusterEvent> {
     let (name, group) = (&member.address, member.group.filter(|_| member.is_up)?);
     if member.role == ShownRole::Replica {
         let was_in_sync = before.get(&member.id).is_some_and(|old| old.is_in_sync);
         return match (was_in_sync, member.is_in_sync) {
             (false, true) => {
-                Some(Severity::Normal.notice(format!("{name} is in sync with group {group}.")))
+                Some((REPLICA_IN_SYNC, format!("{name} is in sync with group {group}.")))
             }
-            (true, false) => Some(
-                Severity::Warning
-                    .notice(format!("{name} is no longer in sync with group {group}.")),
-            ),
+            (true, false) => Some((
+                REPLICA_OUT_OF_SYNC,
+                format!("{name} is no longer in sync with group {group}."),
+            )),
             _ => None,
         };
     }
     let Some(former) = primaries.get(&group) else {
-        return Some(Severity::Normal.notice(format!("{name} formed group {group}.")));
+        return Some((ROLE_CHANGED, format!("{name} formed group {group}.")));
     };
     let text = format!("{name} took over group {group} from {}", former.address);
     // A primary that hands its role over stays in sync. So does a failed one, for a moment.
     let was_planned = after.get(&former.id).is_some_and(|it| it.is_in_sync && !it.has_failed);
-    (former.id != member.id).then(|| match was_planned {
-        true => Severity::Normal.notice(format!("{text}, as planned.")),
-        false => Severity::Warning.notice(format!("Failover: {text}.")),
+    (former.id != member.id && member.resumed != Some(former.id)).then(|| match was_planned {
+        true => (ROLE_CHANGED, format!("{text}, as planned.")),
+        false => (FAILOVER, format!("Failover: {text}.")),
     })
 }
 
-fn changes_of_owners(before: &ClusterLayout, after: &ClusterLayout) -> Vec<Notice> {
+/// `sources` has the former group of each slot that has kept its records.
+fn changes_of_owners(sources: Vec<Option<u16>>, after: &ClusterLayout) -> Vec<ClusterEvent> {
     let mut counts = BTreeMap::new();
-    for owners in before.owners().zip(after.owners()).filter(|(from, to)| from != to) {
+    for owners in sources.into_iter().zip(after.owners()).filter(|(from, to)| from != to) {
         *counts.entry(owners).or_insert(0) += 1;
     }
-    let describe =
-        |(owners, count)| {
-            let slots = slots(count);
-            Some(match owners {
-                (Some(from), Some(to)) => Severity::Normal
-                    .notice(format!("{slots} moved from group {from} to group {to}.")),
-                (None, Some(to)) => Severity::Normal
-                    .notice(format!("Group {to} took over {slots} without records.")),
-                (Some(from), None) => Severity::Critical
-                    .notice(format!("Group {from} was lost, with the records of {slots}.")),
-                (None, None) => return None,
-            })
-        };
+    let describe = |(owners, count)| {
+        let slots = slots(count);
+        Some(match owners {
+            (Some(from), Some(to)) => {
+                (SLOTS_MOVED, format!("{slots} moved from group {from} to group {to}."))
+            }
+            (None, Some(to)) => {
+                (SLOTS_MOVED, format!("Group {to} took over {slots} without records."))
+            }
+            (_, None) => return None,
+        })
+    };
     counts.into_iter().filter_map(describe).collect()
 }
 
-fn changes_of_moves(before: &ClusterLayout, after: &ClusterLayout) -> Vec<Notice> {
+fn changes_of_moves(before: &ClusterLayout, after: &ClusterLayout) -> Vec<ClusterEvent> {
     let has =
         |layout: &ClusterLayout, number| layout.moves.iter().any(|other| other.number == number);
     let changed = before.moves.iter().chain(&after.moves).filter_map(|moving| {
-        let (severity, what) = match (has(before, moving.number), has(after, moving.number)) {
-            (false, true) => (Severity::Normal, "began"),
+        let (kind, what) = match (has(before, moving.number), has(after, moving.number)) {
+            (false, true) => (MOVE_BEGAN, "began"),
             (true, false) if after.owners().nth(moving.first.into())? != Some(moving.to) => {
-                (Severity::Warning, "was cancelled")
+                (MOVE_CANCELLED, "was cancelled")
             }
             _ => return None,
         };
         let (slots, from, to) = (slots(moving.count), moving.from, moving.to);
-        Some(severity.notice(format!("A move of {slots} from group {from} to group {to} {what}.")))
+        Some((kind, format!("A move of {slots} from group {from} to group {to} {what}.")))
     });
     changed.collect()
 }

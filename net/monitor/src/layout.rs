@@ -1,6 +1,6 @@
 //! The nodes, groups and slots of a cluster, reduced to what the page and `ringctl top` show.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -24,6 +24,28 @@ pub struct ClusterLayout {
     pub moves: Vec<SlotMove>,
     /// Slots that grant no locks at the moment. `None` if locks are off, and from older nodes.
     pub quiet_slots: Option<u16>,
+    /// What only events need.
+    #[serde(skip)]
+    pub record: LayoutRecord,
+}
+
+/// The parts of a topology that the page does not show, but whose changes are events.
+#[derive(Clone, Debug, Default)]
+pub struct LayoutRecord {
+    /// The cluster's format.
+    pub format: u16,
+    /// The values of the settings, by name.
+    pub settings: BTreeMap<String, String>,
+    /// Their term.
+    pub settings_term: u64,
+    /// The term of the former settings, and who has changed them.
+    pub author: Option<(u64, String)>,
+    /// The addresses of the voters.
+    pub voters: BTreeSet<String>,
+    /// The last epoch in which slots lost their records, unless the cluster does not record that.
+    pub last_loss: Option<u64>,
+    /// The last epoch of a failover that may have lost writes.
+    pub last_takeover: u64,
 }
 
 /// A node of a cluster.
@@ -47,6 +69,8 @@ pub struct MemberLayout {
     pub is_in_sync: bool,
     /// Whether it was already down when the roles of its group last changed.
     pub has_failed: bool,
+    /// The process whose records it has taken over at its start.
+    pub resumed: Option<u64>,
     /// The requests per second in its last heartbeat.
     pub requests: u64,
     /// The size of its records in that heartbeat.

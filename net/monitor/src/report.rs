@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 
 use serde::{Deserialize, Serialize};
 
-use crate::events::{self, Event, Notice, Severity};
+use crate::events::{self, ClusterEvent, Event, Notice, Severity};
 use crate::history::{ChartPeriod, Sample, SampleHistory};
 use crate::latency::LatencySums;
 use crate::layout::{ClusterLayout, ShownRole, SlotMove};
@@ -347,11 +347,14 @@ impl NodeRecorder {
     }
 
     /// Records what has changed since the last topology.
-    pub fn record_layout(&mut self, layout: ClusterLayout, millis: u64) {
-        for notice in self.layout.iter().flat_map(|before| events::changes(before, &layout)) {
-            add_event(&mut self.recorded.cluster_events, millis, notice);
+    pub fn record_layout(&mut self, layout: ClusterLayout, millis: u64) -> Vec<ClusterEvent> {
+        let changes =
+            self.layout.as_ref().map_or(vec![], |before| events::changes(before, &layout));
+        for (kind, text) in &changes {
+            add_event(&mut self.recorded.cluster_events, millis, kind.1.notice(text));
         }
         self.layout = Some(layout);
+        changes
     }
 
     /// Records the average number of records in the slots that the node serves.

@@ -299,6 +299,13 @@ impl Config {
         self.process.user = flags.text("user").map(str::to_owned);
         self.process.pins_workers = flags.given("pin-workers");
         self.process.verbosity = flags.count("verbose").min(3);
+        self.process.logs_json = match flags.text("log-format") {
+            None | Some("text") => false,
+            Some("json") => true,
+            Some(other) => {
+                return Err(usage(format!("--log-format takes text or json, not {other}")));
+            }
+        };
         self.memory.file = flags.path("memory-file");
         self.memory.huge_pages = flags.given("enable-largepages");
         self.memory.is_locked = flags.given("lock-memory");

@@ -140,8 +140,6 @@ pub const LINK_GREETING_TIME: Duration = Duration::from_secs(5);
 pub const LINK_GREETINGS_MAX: usize = 64;
 /// Minimum number of file descriptors for the replication port, in addition to those of clients.
 pub const LINK_DESCRIPTORS_MIN: u64 = 32;
-/// Longest secret of `--replication-secret`.
-pub const LINK_SECRET_BYTES_MAX: usize = 4096;
 /// Concurrent comparisons that other nodes may run with this node.
 pub const VERIFY_PEERS_MAX: usize = 4;
 /// Timeout for a silent node during a comparison.

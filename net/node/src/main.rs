@@ -25,14 +25,17 @@ fn main() {
             process::exit(error.exit_code);
         }
     };
-    log::start(config.process.verbosity);
+    let logs_json = config.process.logs_json;
+    log::start(config.process.verbosity, logs_json);
     config.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
     if !config.ignored_options.is_empty() {
         tracing::info!("accepted without effect: {}", config.ignored_options.join(" "));
     }
     let result = server::serve(config);
-    if let Err(error) = &result {
-        _ = QueuedStderr.write_all(format!("{error}\n").as_bytes());
+    match &result {
+        Err(error) if logs_json => tracing::error!("{error}"),
+        Err(error) => _ = QueuedStderr.write_all(format!("{error}\n").as_bytes()),
+        Ok(()) => {}
     }
     queued_stderr::flush();
     process::exit(result.map_or_else(|error| error.exit_code(), |()| 0));

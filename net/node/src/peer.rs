@@ -77,7 +77,7 @@ impl PeerStream {
     ) -> io::Result<(Self, Hello)> {
         let connect = || Self::connect(tunnel, address, hello.purpose, credentials);
         let mut stream = connect()?;
-        match stream.greet(Greeting::dial(hello, credentials.secret.as_deref())) {
+        match stream.greet(Greeting::dial_with(hello, credentials.secrets())) {
             Ok(other) => Ok((stream, other)),
             // Other shards are requested only from nodes that have answered before.
             Err(error) if error.kind() == ErrorKind::UnexpectedEof && hello.shard == 0 => {
@@ -138,7 +138,7 @@ impl PeerStream {
                 Handshake::accept(certificates.accepting()).map_err(io::Error::other)?,
             )?;
         }
-        let other = stream.greet(Greeting::accept(hello, credentials.secret.as_deref()))?;
+        let other = stream.greet(Greeting::accept_with(hello, credentials.secrets()))?;
         stream.set_acknowledge_timeout(other.purpose)?;
         Ok((stream, other))
     }

@@ -5,11 +5,12 @@ use std::sync::atomic::Ordering;
 
 use ringcache_cluster::status::MemberRole;
 use ringcache_cluster::verdict::{ClusterHealth, ClusterProblem, ClusterVerdict};
-use ringcache_cluster::{ClusterNode, Handover, Member, Time, Topology, Transfer};
+use ringcache_cluster::{ClusterNode, Handover, Member, Time, Topology, Transfer, settings};
 use ringcache_monitor::events::Severity;
 use ringcache_monitor::latency::LatencySums;
 use ringcache_monitor::layout::{
-    ClusterLayout, MemberCondition, MemberLayout, MoveProgress, OwnedSlots, ShownRole, SlotMove,
+    ClusterLayout, LayoutRecord, MemberCondition, MemberLayout, MoveProgress, OwnedSlots,
+    ShownRole, SlotMove,
 };
 use ringcache_monitor::memory::FlashUsage;
 use ringcache_monitor::overview::ShownVerdict;
@@ -195,6 +196,18 @@ fn layout(node: &ClusterNode, now: Time) -> Option<ClusterLayout> {
             .filter_map(|handover| slot_move(node, handover, now))
             .collect(),
         quiet_slots: node.lock_view().map(|view| view.quiet.iter().map(|range| range.count).sum()),
+        record: LayoutRecord {
+            format: topology.format,
+            settings: settings::describe(&topology.settings)
+                .iter()
+                .map(|(name, value)| (name.to_owned(), value))
+                .collect(),
+            settings_term: topology.settings_term,
+            author: topology.settings.fields.author().map(|(term, it)| (term, it.to_owned())),
+            voters: topology.voters.iter().map(|voter| voter.address.to_string()).collect(),
+            last_loss: topology.last_loss(),
+            last_takeover: topology.fields.last_takeover(),
+        },
     })
 }
 
@@ -217,6 +230,7 @@ fn member_layout(node: &ClusterNode, topology: &Topology, member: &Member) -> Me
         condition: MemberCondition::default(),
         is_in_sync: group.is_some_and(|group| group.in_sync.contains(&member.id)),
         has_failed: !member.is_up && group.is_some_and(|group| group.term > member.term),
+        resumed: member.fields.resumed().map(|former| former.0),
         requests: load.rate.requests,
         record_bytes: load.record_bytes,
     }

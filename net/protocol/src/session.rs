@@ -100,6 +100,11 @@ impl Session {
         Self { dialect: Dialect::Unknown(binding), ..Self::default() }
     }
 
+    /// Creates the session of an operator, who has logged in elsewhere.
+    pub fn of_operator() -> Self {
+        Self { dialect: Dialect::Binary(Login::Done), ..Self::default() }
+    }
+
     fn of_datagram() -> Self {
         Self { is_datagram: true, ..Self::with_binding(Some(Binding::Auto)) }
     }

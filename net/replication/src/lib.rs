@@ -4,7 +4,7 @@
 //!
 //! ```text
 //! limits                            all limits
-//! credential_text                   files of secrets, users and keys, as editors save them
+//! credential_text secrets           files of secrets, users and keys, as editors save them
 //! role history guarantee            roles, comparable positions, a primary's guarantee
 //! wire                              handshake, frames, messages, heartbeat
 //! counters                          counters of a link
@@ -42,6 +42,7 @@ pub mod log_receiver;
 pub mod log_sender;
 pub mod role;
 pub mod roles;
+pub mod secrets;
 pub mod site;
 pub mod state;
 pub mod subscriber;

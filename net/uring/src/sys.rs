@@ -38,8 +38,8 @@ pub use resources::{
     set_idle_priority, set_nice, set_nice_with_short_slices,
 };
 pub use sockets::{
-    SocketEnd, acknowledge_now, bind_udp, limit_unsent, listen, listen_tcp, receive_now, send_now,
-    socket_address, socket_path,
+    SocketEnd, acknowledge_now, bind_udp, limit_unsent, listen, listen_tcp, peer_user, receive_now,
+    send_now, socket_address, socket_path,
 };
 
 fn checked(result: libc::c_int) -> io::Result<libc::c_int> {

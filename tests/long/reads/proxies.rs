@@ -79,6 +79,7 @@ fn a_proxy_says_why_it_has_no_cluster_and_finds_it_later() {
     refused(&list, &["--replication-secret", &secret.display().to_string()], "secret");
     nodes.flags.clear();
     nodes.start(0);
+    await_that("the format rises", || nodes.command("upgrade").is_ok());
     await_that("it forwards", || proxy.ask("set a 0 0 1\r\nx") == "STORED");
     // Another cluster at the same address.
     nodes.kill(0);

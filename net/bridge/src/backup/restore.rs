@@ -1,5 +1,6 @@
 //! `restore`: checks a backup and the cache, stores the records, and confirms that they stayed.
 
+use ringcache_cluster::locks::floor_at;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
@@ -12,6 +13,7 @@ use super::verify;
 use crate::cache::{
     CacheConfig, CacheInventory, CacheSession, ExistingKeys, RESERVED_FOR_LOCKS, StoreCounts,
 };
+use crate::change::unix_time;
 use crate::error::{Error, Result};
 
 #[derive(clap::Args)]
@@ -78,6 +80,16 @@ pub(crate) async fn restore(options: &RestoreOptions) -> Result<ExitCode> {
         )));
     }
     confirm(options, &backup, &cache, &before).await.map_err(|error| error.context(&counts))?;
+    if let Some(former) = backup.lock_floor() {
+        // Tokens follow the clock or the floor, and each failover adds as much as a second does.
+        let hour = floor_at(unix_time().as_secs() + 3600) - floor_at(unix_time().as_secs());
+        let floor = former.max(floor_at(unix_time().as_secs())) + hour;
+        tracing::warn!(
+            "the saved cluster had locks. If this is another one, its tokens may be lower than \
+             those already granted: run `ringctl cluster set lock-floor {floor}`, or name a higher \
+             token if you know one"
+        );
+    }
     if reserved > 0 {
         return Err(Error::fatal(format!(
             "{counts}: {reserved} were left out: {RESERVED_FOR_LOCKS}"

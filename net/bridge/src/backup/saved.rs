@@ -37,7 +37,7 @@ pub(super) struct SavedBackup<'s> {
     pub parts: Vec<SavedPart>,
     /// The size of all parts, divided by that of this run's share.
     pub scale: f64,
-    flaw: Option<&'static str>,
+    manifest: Option<Manifest>,
     selection: &'s Selection,
     location: Location,
     options: &'s TransferOptions,
@@ -79,7 +79,7 @@ impl<'s> SavedBackup<'s> {
             Share::ALL => names.join(" "),
             share => format!("share {share} of {}", names.join(" ")),
         };
-        let (location, (parts, flaw)) = match names {
+        let (location, (parts, manifest)) = match names {
             [name] if Path::new(name).ends_with(MANIFEST) => {
                 return Err(Error::fatal(format!("name the folder that contains {name}")));
             }
@@ -98,14 +98,19 @@ impl<'s> SavedBackup<'s> {
         let own = parts.into_iter().enumerate().filter(|(index, _)| options.part.has(*index));
         let parts: Vec<_> = own.map(|(_, part)| part).collect();
         let scale = all_bytes / bytes(&parts).max(1.0);
-        Ok(Self { name, scale, parts, flaw, selection, location, options })
+        Ok(Self { name, scale, parts, manifest, selection, location, options })
+    }
+
+    /// The `lock-floor` of the saved cluster, if that had locks.
+    pub fn lock_floor(&self) -> Option<u64> {
+        self.manifest.as_ref()?.plan.settings["lock-floor"].as_u64().filter(|floor| *floor > 0)
     }
 
     /// The reason why the records that were read are incomplete, if there is one.
     pub fn flaw(&self) -> Option<String> {
         let parts = self.parts.iter().filter(|part| part.is_damaged.load(Ordering::Relaxed));
         match parts.count() {
-            0 => self.flaw.map(String::from),
+            0 => self.manifest.as_ref()?.flaw().map(String::from),
             count => Some(format!("{count} of {} parts were left out", self.parts.len())),
         }
     }
@@ -228,11 +233,11 @@ pub(super) fn exit_code(flaw: Option<&str>) -> ExitCode {
     ExitCode::from(EXIT_INCOMPLETE)
 }
 
-/// Returns the parts, and [`Manifest::flaw`].
+/// Returns the parts, and their manifest.
 async fn listed_parts(
     store: &dyn FileStore,
     salvages: bool,
-) -> Result<(Vec<SavedPart>, Option<&'static str>)> {
+) -> Result<(Vec<SavedPart>, Option<Manifest>)> {
     let listing = store.list().await?;
     let Some(text) = store.read(MANIFEST).await? else {
         return Err(Error::fatal(match listing.contains_key(UNFINISHED) {
@@ -245,8 +250,11 @@ async fn listed_parts(
     if !salvages {
         manifest.check_files(|file| listing.get(file).copied())?;
     }
-    let (flaw, parts) = (manifest.flaw(), manifest.parts.into_iter());
-    Ok((parts.map(|it| SavedPart::new(it.file, it.file_bytes, Some(it.contents))).collect(), flaw))
+    let parts = manifest.parts.iter().cloned();
+    Ok((
+        parts.map(|it| SavedPart::new(it.file, it.file_bytes, Some(it.contents))).collect(),
+        Some(manifest),
+    ))
 }
 
 fn single_files(names: &[String]) -> Result<Vec<SavedPart>> {

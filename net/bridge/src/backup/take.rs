@@ -130,7 +130,12 @@ impl BackupRun<'_> {
             nodes.rotate_left(1);
             let layout = match async { self.connect(&asked).await?.layout().await }.await {
                 Err(error) if error.is_transient() => {
-                    failure = error;
+                    failure = match error.to_string().contains("Connection refused") {
+                        true => {
+                            Error::transient(format!("{error}: is that its --replication-port?"))
+                        }
+                        false => error,
+                    };
                     continue;
                 }
                 layout => layout?,

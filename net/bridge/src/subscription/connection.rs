@@ -1,12 +1,13 @@
 //! Authenticated connections to the replication port of a node.
 
 use std::io::{self, ErrorKind};
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use ring::rand::{RandomlyConstructable, SystemRandom};
 use ringcache_monitor::admin::{AdminRequest, REPLY_BYTES_MAX};
-use ringcache_replication::credential_text::secret_warning;
+use ringcache_replication::secrets::Secrets;
 use ringcache_replication::wire::greeting::{
     GREETING_BYTES, Greeting, GreetingError, Hello, Purpose, versions,
 };
@@ -22,7 +23,8 @@ const READ_BYTES: usize = 64 << 10;
 
 /// Connects to nodes with the credentials of one source.
 pub(crate) struct NodeDialler {
-    secret: Option<Vec<u8>>,
+    /// The file, and its last valid contents.
+    secrets: Option<(PathBuf, Mutex<Secrets>)>,
     tls: Option<TlsConfig>,
     /// The ID of this subscriber. A node closes an older link with the same ID.
     id: u128,
@@ -38,12 +40,32 @@ pub(crate) struct NodeConnection {
 impl NodeDialler {
     /// Errors: the file with the secret cannot be read.
     pub fn new(secret_file: Option<&Path>, tls: Option<&TlsConfig>) -> Result<Self> {
-        let secret = secret_file.map(|path| std::fs::read(path).or_stop(path.display()));
-        let secret = secret.transpose()?.map(|secret| secret.trim_ascii().to_vec());
-        if let Some(warning) = secret.as_deref().and_then(secret_warning) {
-            tracing::warn!("`secret_file`: {warning}");
+        let read = |path: &Path| -> Result<_> {
+            let file = std::fs::read(path).or_stop(path.display())?;
+            let secrets =
+                Secrets::parse(&file).map_err(|it| Error::fatal(it).context(path.display()))?;
+            secrets.warning().inspect(|warning| tracing::warn!("`secret_file`: {warning}"));
+            Ok((path.to_owned(), Mutex::new(secrets)))
+        };
+        Ok(Self {
+            secrets: secret_file.map(read).transpose()?,
+            tls: tls.cloned(),
+            id: u128::from_le_bytes(random()?),
+        })
+    }
+
+    /// Reads the file again, because the secret may have been replaced. A pipe is read only once.
+    fn secrets(&self) -> Secrets {
+        let Some((path, secrets)) = &self.secrets else { return Secrets::default() };
+        let mut secrets = secrets.lock().unwrap_or_else(PoisonError::into_inner);
+        if path.is_file()
+            && let Err(error) = std::fs::read(path)
+                .map_err(|it| it.to_string())
+                .and_then(|file| secrets.replace(&file))
+        {
+            tracing::warn!("`secret_file`: {error}; the previous secret stays in use");
         }
-        Ok(Self { secret, tls: tls.cloned(), id: u128::from_le_bytes(random()?) })
+        secrets.clone()
     }
 
     /// Connects to `address`. `shard` matters only for a subscription.
@@ -72,7 +94,7 @@ impl NodeDialler {
     ) -> Result<NodeConnection> {
         let stream = BufReader::with_capacity(READ_BYTES, stream);
         let mut node = NodeConnection { stream, shards: 1 };
-        let mut greeting = Greeting::dial(hello, self.secret.as_deref());
+        let mut greeting = Greeting::dial_with(hello, self.secrets());
         node.send(&greeting.take_unsent()).await?;
         let mut reply = [0; GREETING_BYTES];
         let received = node.stream.read_exact(&mut reply).await;

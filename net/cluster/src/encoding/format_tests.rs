@@ -64,7 +64,7 @@ fn a_proposal_to_rise_is_sent_in_the_new_format() {
 
 #[test]
 fn optional_fields_are_bounded() {
-    let largest = OptionalFields::default().with(1, &[7; <OptionalFields>::BYTES_MAX - 4]);
+    let largest = <OptionalFields>::default().with(1, &[7; <OptionalFields>::BYTES_MAX - 4]);
     let largest = largest.expect("it just fits");
     let mut out = Writer { format: 3, ..Writer::default() };
     out.fields(&largest);
@@ -79,7 +79,7 @@ fn a_larger_voter_file_begins_with_a_small_frame_of_its_version() {
     let mut large = state_with_proposal(3);
     let topology = Arc::make_mut(&mut large.accepted.as_mut().expect("it is set").topology);
     let fields = OptionalFields::default().with(1, &[7; 60_000]).expect("it fits");
-    (topology.fields, topology.settings.fields) = (fields.clone(), fields.clone());
+    (topology.fields, topology.settings.fields) = (fields.cast(), fields.cast());
     topology.nodes[0].fields = fields;
     for writes in 1..4 {
         let disk = file_with(&vec![large.clone(); writes]);

@@ -12,7 +12,7 @@
 
 use std::time::Duration;
 
-use crate::format::{HeartbeatFields, OptionalFields, SettingFields, TopologyFields};
+use crate::format::{HeartbeatFields, SettingFields, TopologyFields};
 use crate::ids::Epoch;
 use crate::timing;
 
@@ -151,8 +151,9 @@ impl HeartbeatFields {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::OptionalFields;
 
-    fn stored(tag: u16, value: &[u8]) -> OptionalFields {
+    fn stored<Owner: Default>(tag: u16, value: &[u8]) -> OptionalFields<Owner> {
         OptionalFields::default().with(tag, value).expect("it is short")
     }
 

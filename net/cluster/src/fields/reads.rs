@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use crate::format::{OptionalFields, SettingFields};
+use crate::format::SettingFields;
 use crate::timing::READ_WAIT_MAX;
 
 const READ_LAG: u16 = 49;

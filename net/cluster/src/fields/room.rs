@@ -7,7 +7,7 @@
 //! | 57 | heartbeats | the sender's [`FollowerReport`]s, four words each |
 //! | 58 | heartbeats | the last two fields of [`TierReport`], a word each |
 
-use crate::format::{HeartbeatFields, OptionalFields, SettingFields};
+use crate::format::{HeartbeatFields, SettingFields};
 use crate::ids::NodeId;
 
 const TIERS: u16 = 55;

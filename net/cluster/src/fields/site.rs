@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | 52 | settings | `site` |
 
-use crate::format::{OptionalFields, SettingFields};
+use crate::format::SettingFields;
 
 const SITE: u16 = 52;
 /// Versions have six bits for the number of a site, and 0 means none.

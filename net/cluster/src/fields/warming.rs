@@ -8,7 +8,7 @@
 //! | 36 | heartbeats | three numbers of 64 bits for each hand-over of slots without writes |
 //! | 54 | introductions | empty: an earlier process of the sender has used `--warm-from` |
 
-use crate::format::{HeartbeatFields, OptionalFields, SettingFields};
+use crate::format::{HeartbeatFields, SettingFields};
 use crate::ids::Address;
 
 const WARM_FROM: u16 = 33;

@@ -21,7 +21,7 @@ impl ClusterNode {
     }
 
     /// The format for heartbeats: the newest one to which the cluster may rise.
-    pub(super) fn accepted_format(&self) -> u16 {
+    pub fn accepted_format(&self) -> u16 {
         self.options.formats.newest.max(self.format())
     }
 
@@ -31,15 +31,29 @@ impl ClusterNode {
         Some(plan::formats_of_nodes(topology, &self.observations, now))
     }
 
+    /// Asks the leader to raise the format without delay, or withdraws that. Heartbeats then have
+    /// format 3, so check first that all nodes accept it.
+    pub fn order_rise(&mut self, is_ordered: bool) {
+        self.profile_fields.set_orders_rise(is_ordered);
+    }
+
+    /// The delay of a rise counts from the last heartbeat that holds the format back.
+    pub(super) fn delay_rise(&mut self, now: Time) {
+        self.observations.rises_at = now + self.options.rise_delay;
+    }
+
     pub(super) fn check_format(&self, settings: &Settings, now: Time) -> Result<(), FormatTooOld> {
         self.require_format(settings.format_needed(), now)
     }
 
     pub(super) fn require_format(&self, needed: u16, now: Time) -> Result<(), FormatTooOld> {
         let current = self.format();
+        let delay = self
+            .topology()
+            .map_or(Time::ZERO, |it| plan::time_to_rise(it, &self.observations, now));
         match needed <= current {
             true => Ok(()),
-            false => Err(FormatTooOld { needed, current, nodes: self.node_formats(now) }),
+            false => Err(FormatTooOld { needed, current, nodes: self.node_formats(now), delay }),
         }
     }
 }

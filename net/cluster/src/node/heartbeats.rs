@@ -23,7 +23,9 @@ impl ClusterNode {
         self.heartbeat_number += 1;
         self.profile_fields.set_restart_report(self.restart.report());
         // A claim proves that the cluster has risen, even if the voter file has an older topology.
-        let has_fields = topology.format >= format::WIDE || self.restart.open_claim().is_some();
+        let has_fields = topology.format >= format::WIDE
+            || self.restart.open_claim().is_some()
+            || self.profile_fields.orders_rise();
         let node = self.options.node;
         // In format 2, this is the only way to be marked as down at once.
         let intent = if self.is_blocked && !has_fields { Intent::Exit } else { self.report.intent };
@@ -100,6 +102,9 @@ impl ClusterNode {
         let mut fields = self.profile_fields.clone();
         let recorded = topology.node(self.id()).and_then(|own| own.fields.release());
         fields.set_release(recorded.is_none().then_some(RELEASE));
+        if topology.node(self.id()).is_none_or(|own| own.fields.declared().is_none()) {
+            fields.set_declared(Some(&self.options.declared.shared()));
+        }
         self.warmable.describe(&mut fields);
         fields.set_condition(self.condition(now));
         // Others rely on the list of a voter to be complete.
@@ -183,6 +188,9 @@ impl ClusterNode {
         }
         if let Some(voter) = heartbeat.voter.and_then(|id| topology.voter(id)) {
             self.contacts.note_voter(voter, &heartbeat.address, now);
+        }
+        if heartbeat.format == topology.format {
+            self.delay_rise(now);
         }
         if *from != heartbeat.address {
             self.needs_plan |= self.observations.record_relayed(heartbeat, now);

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::ClusterNode;
 use super::backend::Backend;
+use crate::declarations::Declarations;
 use crate::difference::MoveDifference;
 use crate::fields::{FollowerReport, TierReport};
 use crate::format;
@@ -203,6 +204,10 @@ impl ClusterNode {
     /// Where other nodes reach this one. Messages are sent with this address.
     pub fn address(&self) -> &Address {
         &self.options.address
+    }
+
+    pub(crate) fn declared(&self) -> &Declarations {
+        &self.options.declared
     }
 
     /// Changes the address of this node. It keeps its id, its role and its vote.

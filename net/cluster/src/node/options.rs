@@ -1,9 +1,10 @@
 //! The parameters with which a node starts.
 
 use super::joining::{Introduction, SharedName};
+use crate::declarations::Declarations;
 use crate::fields::NodeProfile;
 use crate::format::{self, FormatRange, HeartbeatFields};
-use crate::ids::{Address, NodeId, VoterId};
+use crate::ids::{Address, NodeId, Time, VoterId};
 use crate::plan::Founder;
 use crate::topology::Settings;
 
@@ -27,12 +28,16 @@ pub struct NodeOptions {
     pub shared_name: Option<SharedName>,
     /// Settings of the cluster, if this node forms it.
     pub settings: Settings,
+    /// Those of them that its flags name.
+    pub declared: Declarations,
     /// An earlier process has used `--warm-from`, and its clients may have deleted keys. A cluster
     /// that forms with this node then begins without that setting.
     pub has_warmed: bool,
     /// The formats that the node accepts for its cluster: those that it reads, without those above
     /// `--cluster-format`.
     pub formats: FormatRange,
+    /// [`RISE_DELAY`](crate::timing::RISE_DELAY).
+    pub rise_delay: Time,
     /// [`PROBES_PER_ROUND`](crate::PROBES_PER_ROUND). With 1, a small cluster acts as a large one.
     pub probes: usize,
     /// A random number.

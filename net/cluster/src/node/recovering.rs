@@ -5,9 +5,11 @@ use std::sync::Arc;
 
 use super::ClusterNode;
 use super::backend::Backend;
+use crate::heartbeat::Heartbeat;
 use crate::ids::{Address, Time, VoterId};
 use crate::node::Effect;
-use crate::topology::{Topology, VoterEntry};
+use crate::timing;
+use crate::topology::{Topology, VoterEntry, WithoutMajority};
 
 /// Epochs that a recovery skips, so that its topology replaces every one that the lost voters may
 /// have committed.
@@ -53,6 +55,40 @@ impl ClusterNode {
             }
         }
         Ok(())
+    }
+
+    /// Recovers a pair whose only voter has returned without its file. The former voter could still
+    /// run behind a partition, so this needs settings that allow two primaries in that case.
+    pub(super) fn replace_only_voter(&mut self, topology: &Topology, now: Time) {
+        let ([voter], Backend::Register { .. }) = (&topology.voters[..], &self.backend) else {
+            return;
+        };
+        let settings = &topology.settings;
+        let allows_two =
+            settings.without_majority == WithoutMajority::Serve && !settings.fields.has_locks();
+        let is_lost =
+            now >= self.heard_at() + timing::VOTERS_LOST_AFTER && voter.id != self.voter();
+        let is_pair = || {
+            topology.nodes.iter().all(|it| {
+                it.id == self.id()
+                    || it.address == voter.address
+                    || !it.is_up && it.address == self.options.address
+            })
+        };
+        let has_other_file = |heard: &Heartbeat| {
+            heard.address == voter.address
+                && heard.voter.is_some_and(|id| id != voter.id)
+                && heard.epoch == topology.epoch
+        };
+        if allows_two
+            && is_lost
+            && self.unannounced.is_none()
+            && is_pair()
+            && topology.led_by(self.id()).is_some()
+            && self.observations.recent_heartbeats(now).any(has_other_file)
+        {
+            _ = self.recover(now);
+        }
     }
 }
 

@@ -82,6 +82,7 @@ impl ClusterNode {
         }
         if old.is_none() {
             self.joined_at = now;
+            self.delay_rise(now);
         }
         let has_lease = now < self.lease_ends_at();
         if !has_lease && old.as_ref().is_some_and(|old| locks::delays_grants(old, self.id())) {

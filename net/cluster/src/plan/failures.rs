@@ -132,3 +132,12 @@ pub(super) fn remove_group(next: &mut Topology, id: crate::ids::GroupId) {
     next.groups.retain(|group| group.id != id);
     next.slots.replace(id, None);
 }
+
+/// Records which of the nodes that have just gone down were primaries, for the status.
+pub(super) fn note_roles(old: &Topology, next: &mut Topology) {
+    let (epoch, has_fields) = (next.epoch, next.format >= format::WIDE);
+    for node in next.nodes.iter_mut().filter(|node| has_fields && node.term == epoch) {
+        let group = old.led_by(node.id).filter(|_| !node.is_up);
+        node.fields.set_failed_group(group.map(|group| group.id.0.into()));
+    }
+}

@@ -36,10 +36,24 @@ pub(crate) fn of_nodes(topology: &Topology, observations: &Observations, now: Ti
     formats
 }
 
+/// How long the cluster still keeps a format that all nodes could leave. A new cluster begins in
+/// the oldest one, and has no earlier release to return to.
+pub(crate) fn time_to_rise(topology: &Topology, observations: &Observations, now: Time) -> Time {
+    let is_new_founder =
+        |heard: &Heartbeat| heard.node_term == Some(1) && heard.format > topology.format;
+    match observations.live_heartbeats(now).any(|it| is_new_founder(it) || it.fields.orders_rise())
+    {
+        true => Time::ZERO,
+        false => observations.rises_at.saturating_sub(now),
+    }
+}
+
 /// Raises the format to the newest one that every node accepts. It never falls.
 pub(super) fn raise(view: &View<'_>, next: &mut Topology) -> bool {
     // Decides the usual case without a search for each node.
-    if view.observations.live_heartbeats(view.now).any(|heard| heard.format <= next.format) {
+    if view.observations.live_heartbeats(view.now).any(|heard| heard.format <= next.format)
+        || !time_to_rise(view.topology, view.observations, view.now).is_zero()
+    {
         return false;
     }
     let lowest = of_nodes(view.topology, view.observations, view.now).into_values().min().flatten();
@@ -57,12 +71,18 @@ pub struct FormatTooOld {
     pub current: u16,
     /// `None`: this node does not vote, so only a voter can tell.
     pub nodes: Option<NodeFormats>,
+    /// How long the cluster would keep its format if no node held it back.
+    pub delay: Time,
 }
 
 impl FormatTooOld {
-    /// Whether no node is known to hold the format back.
+    /// Whether neither a node nor the delay is known to hold the format back.
     pub fn is_about_to_rise(&self) -> bool {
-        self.nodes.as_ref().is_some_and(|nodes| nodes.values().all(|it| *it >= Some(self.needed)))
+        self.delay.is_zero()
+            && self
+                .nodes
+                .as_ref()
+                .is_some_and(|nodes| nodes.values().all(|it| *it >= Some(self.needed)))
     }
 }
 
@@ -82,7 +102,10 @@ impl fmt::Display for FormatTooOld {
             None => format!("{address} (down)"),
         });
         match holders.collect::<Vec<_>>().join(", ") {
-            holders if holders.is_empty() => write!(out, ": it is about to rise, so try again"),
+            _ if self.is_about_to_rise() => write!(out, ": it is about to rise, so try again"),
+            holders if holders.is_empty() => {
+                write!(out, ": run `ringctl cluster upgrade`, which ends the way back")
+            }
             holders => write!(
                 out,
                 ". It is held back by {holders}: run the newer version there, without \

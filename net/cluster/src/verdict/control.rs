@@ -5,7 +5,7 @@ use super::{ClusterProblem, Sight, list};
 use crate::format;
 use crate::ids::Time;
 use crate::node::ClusterNode;
-use crate::plan::{FormatTooOld, formats_of_nodes};
+use crate::plan::{FormatTooOld, formats_of_nodes, time_to_rise};
 use crate::restart::SavedRecords;
 use crate::survey::SurveyScope;
 use crate::topology::limits::{WITNESSES_ADVISED_FROM, entries_max};
@@ -111,8 +111,9 @@ pub(crate) fn refusal(
     // In these formats, every node hears all others.
     let nodes =
         (current < format::LARGE).then(|| formats_of_nodes(topology, node.observations(), now));
+    let delay = time_to_rise(topology, node.observations(), now);
     let advice = match nodes {
-        Some(_) => FormatTooOld { needed: format::LARGE, current, nodes }.to_string(),
+        Some(_) => FormatTooOld { needed: format::LARGE, current, nodes, delay }.to_string(),
         None => "drain and stop another node to let it join".to_owned(),
     };
     Some((text, advice))

@@ -123,6 +123,15 @@ fn missing_replicas(sight: &Sight<'_>) -> Option<ClusterProblem> {
         }
         None if short.iter().any(is_cut_off) => "repair the link, or start a spare".to_owned(),
         None => "wait until the replicas have caught up: `ringctl cluster wait`".to_owned(),
+        Some(group) if topology.groups.len() > 1 && topology.up_count() == topology.nodes.len() => {
+            let lacked = short.iter().map(|it| wanted.saturating_sub(it.replicas.len()));
+            format!(
+                "the cluster has too few nodes for `replicas` {wanted}: add {}, lower `replicas`, \
+                 or free a node with `ringctl cluster drain {}`",
+                lacked.sum::<usize>().max(1),
+                sight.address(group.primary)
+            )
+        }
         Some(_) if topology.groups.len() == 1 => {
             "start the missing node or another one, or lower `replicas`".to_owned()
         }
@@ -163,7 +172,10 @@ fn absent(sight: &Sight<'_>) -> Option<ClusterProblem> {
             && node.address != *sight.node.address()
     });
     let health = if absent.clone().any(|node| node.is_up) { Degraded } else { Healthy };
-    let names = list(absent.map(|node| &node.address));
+    let names = list(absent.map(|node| match node.fields.failed_group() {
+        Some(group) => format!("{} (it was the primary of group {group})", node.address),
+        None => node.address.to_string(),
+    }));
     let advice = "start them again, unless they were stopped for good";
     let text = format!("these nodes do not answer: {names}");
     (!names.is_empty()).then(|| ClusterProblem::new(health, "node_down", text, advice))

@@ -49,6 +49,8 @@ fn a_node_resumes_the_stored_generation_and_quiet_period() {
         listed: vec![samples::SENDER.into()],
         settings: Settings::default(),
         has_warmed: false,
+        declared: Default::default(),
+        rise_delay: Default::default(),
         formats: FormatRange::RELEASED,
         probes: ringcache_cluster::PROBES_PER_ROUND,
         seed: 1,

@@ -128,6 +128,19 @@ fn the_format_rises_after_the_last_upgrade() {
     }
 }
 
+#[test]
+fn an_upgrade_keeps_its_way_back_until_the_delay_ends_or_an_operator_does() {
+    for (mut world, is_ordered) in clusters(1, |_| OLD).into_iter().zip([true, false]) {
+        world.rise_delay = std::time::Duration::from_secs(20);
+        (0..MACHINES).for_each(|at| world.restart_as(at, NEW));
+        world.write_for(15_000);
+        assert!(world.all_write(2));
+        world.machines[5].process.as_mut().expect("it runs").node.order_rise(is_ordered);
+        world.write_for(if is_ordered { 1_000 } else { 6_000 });
+        assert!(world.all_write(3) && world.refusals() == 0);
+    }
+}
+
 /// The node may return with any program, whatever it ran before.
 #[test]
 fn a_node_that_is_down_holds_the_format_back() {

@@ -45,6 +45,7 @@ mod capacity;
 mod cluster;
 mod departures;
 mod faults;
+mod flags;
 mod formats;
 mod healing;
 mod large;

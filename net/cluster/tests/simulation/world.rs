@@ -62,6 +62,9 @@ pub enum Event {
 }
 
 pub struct World {
+    /// The flags of the nodes that start from now on.
+    pub declared: ringcache_cluster::Declarations,
+    pub rise_delay: ringcache_cluster::Time,
     pub options: WorldOptions,
     pub random: Random,
     pub now: Micros,
@@ -115,6 +118,8 @@ impl World {
             island: BTreeSet::new(),
             homes: BTreeMap::new(),
             accepted_formats: BTreeMap::new(),
+            declared: Default::default(),
+            rise_delay: Default::default(),
             events: BTreeMap::new(),
             last_id: 0,
         }
@@ -188,6 +193,8 @@ impl World {
             listed,
             settings: self.options.settings.clone(),
             has_warmed: false,
+            declared: self.declared.clone(),
+            rise_delay: self.rise_delay,
             formats,
             probes: self.probes,
             seed,

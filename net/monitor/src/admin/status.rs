@@ -13,6 +13,9 @@ use crate::memory::FlashUsage;
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NodeStatus {
+    /// The fingerprints of the secrets that are in use, the older one first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub secrets: Vec<String>,
     /// Ringcache's version.
     pub version: String,
     /// The version that clients are told.

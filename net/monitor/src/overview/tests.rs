@@ -1,7 +1,6 @@
 //! Tests of the whole path from the readings of nodes to the overview.
 
 use super::*;
-use crate::events::changes;
 use crate::history::ChartPeriod;
 use crate::layout::{MoveProgress, OwnedSlots, SlotMove};
 use crate::report::{NodeReading, NodeRecorder};
@@ -34,6 +33,26 @@ fn cluster() -> ClusterLayout {
 fn moving(progress: Option<MoveProgress>) -> ClusterLayout {
     let moves = vec![SlotMove { number: 7, first: 0, count: 100, from: 0, to: 1, progress }];
     ClusterLayout { moves, ..cluster() }
+}
+
+fn changes(before: &ClusterLayout, after: &ClusterLayout) -> Vec<Notice> {
+    crate::events::changes(before, after)
+        .into_iter()
+        .map(|(kind, text)| kind.1.notice(text))
+        .collect()
+}
+
+#[test]
+fn a_loss_is_no_failover_even_if_topologies_are_skipped() {
+    let mut after = cluster();
+    (after.members[0].id, after.members[1].is_up) = (9, false);
+    let all = texts(&changes(&cluster(), &after)).join(" ");
+    assert!(all.contains("Group 0 was lost") && !all.contains("Failover"), "{all}");
+    after.members[0].resumed = Some(0);
+    assert_eq!(
+        texts(&changes(&cluster(), &after)),
+        ["a restarted with its records.", "b went down."]
+    );
 }
 
 fn failed_over() -> ClusterLayout {

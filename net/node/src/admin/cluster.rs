@@ -26,6 +26,7 @@ use ringcache_uring::sys;
 use super::members::MemberDialler;
 use super::{AdminError, ProgressSink};
 use crate::cluster::{Cluster, ClusterStopped};
+pub(super) use formats::upgrade;
 pub(super) use hot::hot;
 pub(super) use leave::leave;
 pub(super) use placement::{cancel, drain, move_slots, unpin};
@@ -51,6 +52,8 @@ pub(super) struct ClusterContext<'n> {
     pub members: &'n MemberDialler,
     /// The zero point of the times in `replication`.
     pub began: Instant,
+    /// The user or the address of the operator.
+    pub who: &'n str,
 }
 
 /// Describes the cluster as this node sees it.
@@ -158,6 +161,12 @@ fn change(
             return Ok(Some(topology));
         }
         if requested.replace(topology.settings_term) != Some(topology.settings_term) {
+            if wanted.format >= ringcache_cluster::FIELDS_FORMAT
+                && wanted.settings != topology.settings
+            {
+                let author = format!("{} at {}", context.who, cluster.address());
+                wanted.settings.fields.set_author(topology.settings_term, &author);
+            }
             let request = SettingsRequest::of(wanted);
             let sent = cluster.call(|node, now| node.request_settings(request, now))?;
             match sent.map_err(|refusal| formats::explain(refusal, &topology, context.members)) {
@@ -195,6 +204,9 @@ pub(super) fn recover(
         }
         Ok((present.1 > before.1).then_some(()))
     })?;
+    // The failovers that have waited for a majority follow at once.
+    let is_served = || cluster.call(|node, now| ClusterVerdict::of(node, now).failing_slots == 0);
+    _ = await_topology(cluster, sink, || Ok(is_served()?.then_some(())));
     show(context)
 }
 

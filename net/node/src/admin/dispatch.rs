@@ -7,6 +7,7 @@ use std::time::Duration;
 use ringcache_monitor::admin::{
     AdminReply, AdminRequest, FailureCode, HotReport, NodeStatus, WatchEnd,
 };
+use ringcache_monitor::key_text::printable;
 use ringcache_replication::role::Role;
 use ringcache_uring::sys;
 use serde::Serialize;
@@ -16,13 +17,15 @@ use super::backup::parts::{self, PartRequest};
 use super::backup::scope::ScopeContext;
 use super::cluster::{self, ClusterContext, leave};
 use super::memory::MemorySurvey;
+use super::records::OperatorSession;
 use super::replication::ReplicationCommands;
 use super::{
     AdminContext, AdminError, KeyContext, Origin, ProgressSink, backup, hot, keys, locks, miss,
-    status,
+    prefix, status,
 };
 use crate::backup::take::BackupSource;
 use crate::limits::ADMIN_PROGRESS_MILLIS;
+use crate::log::EVENTS;
 
 /// Returns the reason for refusing a request from `origin`, or `None` if it is allowed.
 fn refusal(request: &AdminRequest, origin: Origin, context: &AdminContext) -> Option<&'static str> {
@@ -38,6 +41,7 @@ fn refusal(request: &AdminRequest, origin: Origin, context: &AdminContext) -> Op
         | BackupPart { .. }
         | Restore { .. }
         | Keys { .. }
+        | DeletePrefix { .. }
         | ExplainMiss { .. }
         | Memory { .. }
             if context.proxy.is_some() =>
@@ -67,19 +71,55 @@ fn refusal(request: &AdminRequest, origin: Origin, context: &AdminContext) -> Op
 pub(super) fn execute(
     request: AdminRequest,
     origin: Origin,
+    who: &str,
+    context: &AdminContext,
+    sink: &mut ProgressSink<'_>,
+) -> Result<Value, AdminError> {
+    if let Some(reason) = refusal(&request, origin, context) {
+        return Err(AdminError::new(reason));
+    }
+    if !is_recorded(&request) {
+        return run(request, origin, who, context, sink);
+    }
+    let (event, command) = ("command", printable(&json!(request).to_string()));
+    tracing::info!(target: EVENTS, event, who, "An operator has sent {command}.");
+    run(request, origin, who, context, sink).inspect_err(|error| {
+        let error = printable(&error.to_string());
+        tracing::info!(target: EVENTS, event, who, "{command} has failed: {error}.");
+    })
+}
+
+/// Whether the log names the request and its sender. `cluster leave` repeats its request too often.
+fn is_recorded(request: &AdminRequest) -> bool {
+    use AdminRequest::*;
+    match request {
+        ClusterDrain { options, .. } | ClusterMove { options, .. } => !options.dry_run,
+        DeletePrefix { dry_run, .. } => !dry_run,
+        Get { .. }
+        | Watch { .. }
+        | Overview { .. }
+        | Verify { .. }
+        | ClusterExplain { .. }
+        | ClusterHot {}
+        | ClusterLeave { .. } => false,
+        _ => !request.is_read_only() && !request.is_for_backup(),
+    }
+}
+
+fn run(
+    request: AdminRequest,
+    origin: Origin,
+    who: &str,
     context: &AdminContext,
     sink: &mut ProgressSink<'_>,
 ) -> Result<Value, AdminError> {
     use AdminRequest::*;
-    if let Some(reason) = refusal(&request, origin, context) {
-        return Err(AdminError::new(reason));
-    }
     if matches!(request, Restore { .. }) {
         // Restores are long and not urgent. Other commands must respond on an overloaded machine.
         sys::set_idle_priority();
     }
     let (shared, asks_others) = (&context.shared, origin != Origin::Member);
-    let (replication, member) = (|| context.replication_commands(), || context.cluster());
+    let (replication, member) = (|| context.replication_commands(), || context.cluster(who));
     Ok(match request {
         Status {} => encode(context.status()),
         Promote { force, mode } => encode(replication()?.promote(force, mode.as_deref())?),
@@ -115,23 +155,45 @@ pub(super) fn execute(
             encode(miss::explain(context.keys(), shared.started, &key, asks_others)?)
         }
         Memory { query } => encode(context.memory_survey().answer(query, asks_others)?),
-        ClusterStatus {} => encode(cluster::show(member()?)?),
-        ClusterExplain { key } => encode(cluster::explain(member()?, key)?),
-        ClusterSet { name, value } => encode(cluster::set(member()?, sink, &name, &value)?),
+        Get { key } => encode(context.session()?.get(&key)?),
+        Set { key, flags, ttl, value, .. } => context.session()?.set(&key, flags, ttl, &value)?,
+        Delete { key } => encode(context.session()?.delete_one(&key)?),
+        DeletePrefix { prefix, dry_run } => {
+            encode(prefix::delete(context, sink, &prefix, dry_run)?)
+        }
+        HeldKeys { prefix } => encode(prefix::send_held(context.keys(), sink, &prefix)?),
+        AwaitReplicas {} => encode(prefix::await_replicas(context.keys(), shared)?),
+        _ => run_in_cluster(request, member()?, context, sink)?,
+    })
+}
+
+fn run_in_cluster(
+    request: AdminRequest,
+    member: ClusterContext<'_>,
+    context: &AdminContext,
+    sink: &mut ProgressSink<'_>,
+) -> Result<Value, AdminError> {
+    use AdminRequest::*;
+    Ok(match request {
+        ClusterUpgrade {} => encode(cluster::upgrade(member, sink)?),
+        ClusterStatus {} => encode(cluster::show(member)?),
+        ClusterExplain { key } => encode(cluster::explain(member, key)?),
+        ClusterSet { name, value } => encode(cluster::set(member, sink, &name, &value)?),
         ClusterDrain { node, cancel, options } => {
-            encode(cluster::drain(member()?, sink, node.as_deref(), cancel, options)?)
+            encode(cluster::drain(member, sink, node.as_deref(), cancel, options)?)
         }
         ClusterMove { slots, node, options } => {
-            encode(cluster::move_slots(member()?, sink, &slots, &node, options)?)
+            encode(cluster::move_slots(member, sink, &slots, &node, options)?)
         }
-        ClusterUnpin { slots } => encode(cluster::unpin(member()?, sink, &slots)?),
-        ClusterCancel {} => encode(cluster::cancel(member()?, sink)?),
-        ClusterHot {} => encode(cluster::hot(member()?, &|limit| context.hot(limit))?),
-        ClusterRecover {} => encode(cluster::recover(member()?, sink)?),
-        ClusterRepair {} => encode(cluster::repair(member()?, sink)?),
-        ClusterLeave { stateful_set: set, evict } => encode(leave(member()?, sink, set, evict)?),
-        ClusterStop { force } => encode(cluster::stop(member()?, sink, force)?),
-        AwaitSave {} => encode(cluster::await_save(member()?.cluster, sink)?),
+        ClusterUnpin { slots } => encode(cluster::unpin(member, sink, &slots)?),
+        ClusterCancel {} => encode(cluster::cancel(member, sink)?),
+        ClusterHot {} => encode(cluster::hot(member, &|limit| context.hot(limit))?),
+        ClusterRecover {} => encode(cluster::recover(member, sink)?),
+        ClusterRepair {} => encode(cluster::repair(member, sink)?),
+        ClusterLeave { stateful_set: set, evict } => encode(leave(member, sink, set, evict)?),
+        ClusterStop { force } => encode(cluster::stop(member, sink, force)?),
+        AwaitSave {} => encode(cluster::await_save(member.cluster, sink)?),
+        _ => return Err(AdminError::new("this is no command of a cluster")),
     })
 }
 
@@ -146,7 +208,7 @@ impl AdminContext {
         self.replication_commands.as_deref().ok_or_else(|| AdminError::new(reason))
     }
 
-    fn cluster(&self) -> Result<ClusterContext<'_>, AdminError> {
+    fn cluster<'n>(&'n self, who: &'n str) -> Result<ClusterContext<'n>, AdminError> {
         let (Some(cluster), Some(replication)) = (&self.cluster, &self.shared.replication) else {
             let reason = match self.proxy {
                 Some(_) => "a proxy is no member of its cluster: run this command on a node",
@@ -155,6 +217,7 @@ impl AdminContext {
             return Err(AdminError::with_code(FailureCode::NoCluster, reason));
         };
         Ok(ClusterContext {
+            who,
             cluster,
             replication,
             members: &self.members,
@@ -170,6 +233,7 @@ impl AdminContext {
             self.proxy.as_deref(),
             self.logs_changes,
             &self.budget,
+            self.credentials.secrets().fingerprints(),
         )
     }
 
@@ -178,8 +242,12 @@ impl AdminContext {
         Ok(HotReport { reads: self.monitor.read_origins(), ..report })
     }
 
-    fn keys(&self) -> KeyContext<'_> {
-        KeyContext { tasks: &self.tasks, cluster: self.cluster.as_deref(), members: &self.members }
+    pub(super) fn session(&self) -> Result<OperatorSession, AdminError> {
+        OperatorSession::open(&self.shared, &self.requests)
+    }
+
+    pub(super) fn keys(&self) -> KeyContext<'_> {
+        KeyContext { tasks: &self.tasks, cluster: self.cluster.as_ref(), members: &self.members }
     }
 
     pub(super) fn memory_survey(&self) -> MemorySurvey {

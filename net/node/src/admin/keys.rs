@@ -12,7 +12,7 @@ use ringcache_engine::{Slot, SlotCursor};
 use ringcache_monitor::admin::{AdminReply, AdminRequest, ListedKey, ListingEnd};
 use ringcache_monitor::key_text::unescape;
 use ringcache_worker::routes::{Destination, Routes};
-use ringcache_worker::tasks::ShardContext;
+use ringcache_worker::tasks::{ShardContext, TaskSender};
 
 use super::{AdminError, KeyContext, ProgressSink};
 use crate::limits::{ADMIN_PROGRESS_MILLIS, KEYS_STEP_RECORDS, MEMBER_SILENCE_MAX};
@@ -44,7 +44,9 @@ pub(super) fn list_available(
     let filter = Arc::new(Filter { prefix, routes: routes.clone() });
     let mut listing = Listing { context, sink, limit, end: ListingEnd::default() };
     if routes.as_ref().is_none_or(|routes| !routes.served.is_empty()) {
-        (0..context.tasks.workers()).try_for_each(|shard| listing.scan(shard, &filter))?;
+        let mut send = |keys| listing.send(keys).map(|()| !listing.end.has_more);
+        (0..context.tasks.workers())
+            .try_for_each(|shard| scan(context.tasks, shard, &filter, &mut send))?;
     }
     let mut gaps = Vec::new();
     let Some(routes) = routes else { return Ok((listing.end, gaps)) };
@@ -121,6 +123,45 @@ impl Filter {
     }
 }
 
+/// Passes the matches in a shard to `take`, until that returns false.
+fn scan(
+    tasks: &TaskSender,
+    shard: u16,
+    filter: &Arc<Filter>,
+    mut take: impl FnMut(Vec<ListedKey>) -> Result<bool, AdminError>,
+) -> Result<(), AdminError> {
+    let (mut cursor, mut sent_at) = (SlotCursor::all(), Instant::now());
+    if filter.prefix.is_none() {
+        cursor = cursor.in_memory();
+    }
+    while !cursor.is_done() {
+        let filter = Arc::clone(filter);
+        let step = move |worker: &mut ShardContext<'_>| (filter.step(&mut cursor, worker), cursor);
+        let keys;
+        (keys, cursor) = tasks.run_on(shard, step)?;
+        let Some(keys) = keys else { break };
+        if sent_at.elapsed() >= Duration::from_millis(ADMIN_PROGRESS_MILLIS) || !keys.is_empty() {
+            if !take(keys)? {
+                break;
+            }
+            sent_at = Instant::now();
+        }
+    }
+    Ok(())
+}
+
+/// Passes all keys of this node with an escaped prefix to `take`, also those that it does not
+/// serve.
+pub(super) fn scan_own(
+    tasks: &TaskSender,
+    prefix: &str,
+    mut take: impl FnMut(Vec<ListedKey>) -> Result<(), AdminError>,
+) -> Result<(), AdminError> {
+    let filter = Arc::new(Filter { prefix: Some(unescape(prefix)), routes: None });
+    (0..tasks.workers())
+        .try_for_each(|shard| scan(tasks, shard, &filter, |keys| take(keys).map(|()| true)))
+}
+
 struct Listing<'a, 's> {
     context: KeyContext<'a>,
     sink: &'a mut ProgressSink<'s>,
@@ -129,27 +170,6 @@ struct Listing<'a, 's> {
 }
 
 impl Listing<'_, '_> {
-    fn scan(&mut self, shard: u16, filter: &Arc<Filter>) -> Result<(), AdminError> {
-        let (mut cursor, mut sent_at) = (SlotCursor::all(), Instant::now());
-        if filter.prefix.is_none() {
-            cursor = cursor.in_memory();
-        }
-        while !cursor.is_done() && !self.end.has_more {
-            let filter = Arc::clone(filter);
-            let step =
-                move |worker: &mut ShardContext<'_>| (filter.step(&mut cursor, worker), cursor);
-            let keys;
-            (keys, cursor) = self.context.tasks.run_on(shard, step)?;
-            let Some(keys) = keys else { break };
-            let is_due = sent_at.elapsed() >= Duration::from_millis(ADMIN_PROGRESS_MILLIS);
-            if is_due || !keys.is_empty() {
-                self.send(keys)?;
-                sent_at = Instant::now();
-            }
-        }
-        Ok(())
-    }
-
     fn relay(&mut self, address: &str, selection: Selection<'_>) -> Result<(), AdminError> {
         if self.end.has_more {
             return Ok(());

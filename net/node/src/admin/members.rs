@@ -69,7 +69,7 @@ pub fn answer(mut stream: PeerStream, context: &AdminContext, connections: &Atom
         refuse(&mut stream, AdminError::with_code(FailureCode::NoCluster, reason));
     } else if stream.set_timeout(Some(Duration::from_secs(ADMIN_IDLE_SECONDS))).is_ok() {
         // The other node has disconnected, so nobody needs the error.
-        let _ = serve(&mut stream, Origin::Member, context);
+        let _ = serve(&mut stream, Origin::Member, "a node", context);
     }
     connections.fetch_sub(1, Ordering::Relaxed);
 }

@@ -17,6 +17,7 @@
 //! - `monitor`: the history of this node, and the overview of its cluster.
 //! - `status`: the result of `status`.
 //! - `keys`, `miss`: the commands `keys` and `explain-miss`.
+//! - `records`, `prefix`: the commands `get`, `set` and `delete`.
 //! - `memory`: the command `memory`.
 //! - `node_names`: which node an operator means by a name.
 //! - `cluster`: the commands of `ringctl cluster`.
@@ -38,12 +39,15 @@ pub mod memory;
 mod miss;
 pub mod monitor;
 mod node_names;
+mod prefix;
+mod records;
 pub mod remote;
 pub mod replication;
 pub mod socket_path;
 pub mod status;
 
 use std::io::{self, BufRead, BufReader, Read, Write};
+use std::os::fd::AsFd;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -57,6 +61,7 @@ use ringcache_uring::driver::IoInterface;
 use ringcache_uring::sys;
 use ringcache_worker::shared::WorkerShared;
 use ringcache_worker::tasks::{Stopped, TaskSender};
+use ringcache_worker::worker::message::RequestSender;
 
 use crate::budget::MemoryBudget;
 use crate::cluster::{Cluster, SaveWatch};
@@ -64,6 +69,7 @@ use crate::config::AdminSocket;
 use crate::limits::{
     ADMIN_CLIENTS_MAX, ADMIN_IDLE_SECONDS, ADMIN_LINE_BYTES_MAX, ADMIN_PROGRESS_MILLIS,
 };
+use crate::peer::credentials::Credentials;
 use crate::proxy::ClusterProxy;
 use crate::threads;
 pub use backup::parts::RunningParts;
@@ -133,6 +139,10 @@ pub struct AdminContext {
     pub io: IoInterface,
     /// Sends tasks to the workers.
     pub tasks: TaskSender,
+    /// Sends connections to them.
+    pub requests: RequestSender,
+    /// The credentials between nodes.
+    pub credentials: Arc<Credentials>,
     /// The replication commands, if the node replicates.
     pub replication_commands: Option<Arc<ReplicationCommands>>,
     /// The data of the live page and of `ringctl top`.
@@ -147,7 +157,7 @@ pub struct AdminContext {
 #[derive(Clone, Copy)]
 struct KeyContext<'n> {
     tasks: &'n TaskSender,
-    cluster: Option<&'n Cluster>,
+    cluster: Option<&'n Arc<Cluster>>,
     members: &'n MemberDialler,
 }
 
@@ -194,8 +204,10 @@ fn admit(stream: UnixStream, context: &AdminContext, clients: &Arc<AtomicUsize>)
         let idle = Some(Duration::from_secs(ADMIN_IDLE_SECONDS));
         let timeouts_set =
             stream.set_read_timeout(idle).and_then(|()| stream.set_write_timeout(idle));
+        let who =
+            sys::peer_user(stream.as_fd()).map_or("an operator".into(), |id| format!("user {id}"));
         // The operator has disconnected, so nobody needs the error.
-        let _ = timeouts_set.and_then(|()| serve(&stream, Origin::Local, &context));
+        let _ = timeouts_set.and_then(|()| serve(&stream, Origin::Local, &who, &context));
         count.fetch_sub(1, Ordering::Relaxed);
     };
     if let Err(error) = threads::spawn("operator", run) {
@@ -217,6 +229,7 @@ fn refuse(stream: &mut dyn Write, error: AdminError) {
 fn serve(
     stream: impl Read + Write + Send,
     origin: Origin,
+    who: &str,
     context: &AdminContext,
 ) -> io::Result<()> {
     let mut input = BufReader::new(stream);
@@ -232,14 +245,27 @@ fn serve(
             refuse(input.get_mut(), AdminError::new(reason));
             return Ok(());
         }
+        let mut request = AdminRequest::decode(&line);
+        if let Ok(AdminRequest::Set { bytes, value, .. }) = &mut request {
+            // Of a longer value, enough is kept for the worker to refuse it.
+            let (mut data, most) = (
+                input.by_ref().take(*bytes as u64),
+                context.shared.sessions.options.item_bytes_max,
+            );
+            data.by_ref().take(u64::from(most) + 1).read_to_end(value)?;
+            io::copy(&mut data, &mut io::sink())?;
+            if data.limit() > 0 {
+                return Ok(());
+            }
+        }
         let mut sink = ProgressSink::of(input.get_mut());
-        let reply = match AdminRequest::decode(&line) {
+        let reply = match request {
             Ok(request) if origin == Origin::Anonymous && !request.is_for_backup() => {
                 let error = AdminError::with_code(FailureCode::NeedsSecret, NEEDS_CREDENTIALS);
                 refuse(input.get_mut(), error);
                 return Err(io::Error::new(io::ErrorKind::PermissionDenied, NEEDS_CREDENTIALS));
             }
-            Ok(request) => dispatch::execute(request, origin, context, &mut sink),
+            Ok(request) => dispatch::execute(request, origin, who, context, &mut sink),
             Err(error) => {
                 let reason = format!("not a request: {error}");
                 Err(AdminError::with_code(FailureCode::UnknownRequest, reason))

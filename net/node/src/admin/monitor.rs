@@ -220,7 +220,10 @@ impl Monitor {
             (state.others, state.chosen_at) = (HashSet::new(), None);
         }
         state.is_large = layout.is_large();
-        state.recorder.record_layout(layout, self.millis());
+        let epoch = layout.epoch;
+        for event in state.recorder.record_layout(layout, self.millis()) {
+            self.cluster.iter().for_each(|cluster| cluster.event_log.add(epoch, &event));
+        }
     }
 
     fn start_collectors(self: &Arc<Self>) {

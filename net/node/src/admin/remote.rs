@@ -46,13 +46,14 @@ pub fn admit(
 /// Errors: the reason why the operator was refused. It has already been sent.
 pub fn answer(
     mut stream: PeerStream,
+    address: &str,
     is_authenticated: bool,
     context: &AdminContext,
     operators: &AtomicUsize,
 ) -> io::Result<()> {
     let origin = if is_authenticated { Origin::Remote } else { Origin::Anonymous };
     let timeout_set = stream.set_timeout(Some(Duration::from_secs(ADMIN_IDLE_SECONDS)));
-    let served = timeout_set.and_then(|()| serve(&mut stream, origin, context));
+    let served = timeout_set.and_then(|()| serve(&mut stream, origin, address, context));
     stream.hang_up();
     operators.fetch_sub(1, Ordering::Relaxed);
     match served {

@@ -20,6 +20,7 @@ pub fn report(
     proxy: Option<&ClusterProxy>,
     logs_changes: bool,
     budget: &MemoryBudget,
+    secrets: Vec<String>,
 ) -> NodeStatus {
     let workers = shared.workers.len() as u16;
     let stats = shared.engine.node_stats();
@@ -38,6 +39,7 @@ pub fn report(
         (None, None) => "standalone",
     };
     NodeStatus {
+        secrets,
         version: env!("CARGO_PKG_VERSION").to_owned(),
         memcached_version: MEMCACHED_VERSION.to_owned(),
         pid: std::process::id(),

@@ -1,4 +1,5 @@
-//! Logs when the cluster becomes degraded or failing, and when it recovers.
+//! Logs when the cluster becomes degraded or failing, when it recovers, and what awaits an
+//! operator.
 
 use std::time::Duration;
 
@@ -22,6 +23,8 @@ pub(super) struct HealthLog {
     /// Since when the verdict has differed from the logged one.
     differs_since: Option<Time>,
     next_line: Time,
+    /// The notes for operators that still hold.
+    notes: Vec<String>,
 }
 
 impl HealthLog {
@@ -31,6 +34,11 @@ impl HealthLog {
             return;
         }
         let verdict = ClusterVerdict::of(node, now);
+        let notes = verdict.problems.iter().filter(|it| it.awaits_operator());
+        for note in notes.clone().filter(|note| !self.notes.contains(&note.advice)) {
+            tracing::warn!(event = note.kind, "{}. Advice: {}.", note.text, note.advice);
+        }
+        self.notes = notes.map(|note| note.advice.clone()).collect();
         let problem = verdict.main_problem();
         // The cost of a verdict grows with the cluster, and every node pays it.
         self.next_check = now + CHECK_INTERVAL * (verdict.nodes.len() as u32 / 100 + 1);

@@ -1,12 +1,12 @@
 //! The task of the cluster thread that runs a [`ClusterNode`] with the real clock, and executes its
 //! effects.
 
+use crate::log::EVENTS;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use ringcache_cluster::limits::FOUNDERS_MAX;
-use ringcache_cluster::locks::LockRules;
 use ringcache_cluster::{
     Address, Claim, ClusterId, ClusterNode, Effect, Envelope, Intent, LinkTrouble, StoreRequest,
     Time, Topology, VoterWrite, status,
@@ -58,8 +58,6 @@ pub(super) struct Member {
     has_warned_of_format: bool,
     expects_stop: bool,
     stored_claim: Option<Claim>,
-    /// The rules in the flags, until they are compared with those of the cluster.
-    wanted_locks: Option<LockRules>,
     health_log: HealthLog,
 }
 
@@ -70,7 +68,6 @@ impl Member {
         replication: Arc<Replication>,
         peers: Peers,
         outboxes: Outboxes,
-        wanted_locks: Option<LockRules>,
         nodes_max: usize,
     ) -> Self {
         let now = sys::boot_time();
@@ -89,7 +86,6 @@ impl Member {
             has_warned_of_format: false,
             expects_stop: false,
             stored_claim: None,
-            wanted_locks,
             health_log: HealthLog::default(),
         }
     }
@@ -232,14 +228,6 @@ impl Member {
                 self.node.format()
             );
         }
-        if let Some(wanted) = self.wanted_locks.take()
-            && LockRules::of(&topology.settings).as_ref() != Some(&wanted)
-        {
-            tracing::warn!(
-                "--lock-prefix and --lock-ttl-max have no effect, because the cluster has other \
-                 settings: change them with `ringctl cluster set`"
-            );
-        }
         self.outboxes.host_names.put(node_list::hosts(topology));
     }
 
@@ -287,7 +275,7 @@ impl Member {
                     self.outboxes.roles.put(RoleTask::DropRecords);
                 }
                 Effect::Stop => {
-                    tracing::info!("an operator has stopped the cluster");
+                    tracing::info!(target: EVENTS, "an operator has stopped the cluster");
                     sys::request_by_signal(Signal::StopAndKeep);
                 }
                 Effect::ForeignCluster { ours, theirs } => {

@@ -35,6 +35,7 @@
 mod addressing;
 mod claim;
 mod etcd;
+mod event_log;
 mod events;
 mod former_lag;
 mod group;
@@ -110,6 +111,8 @@ pub struct ClusterOptions {
     /// `--replicas`, `--replication-mode`, `--min-replicas` and `--without-majority`: used only if
     /// this node forms the cluster.
     pub settings: Settings,
+    /// Those of them that have flags.
+    pub declared: ringcache_cluster::Declarations,
     /// Whether the start has found that an earlier process has used `--warm-from`.
     pub has_warmed: bool,
     /// The formats of this program, without those above `--cluster-format`.
@@ -207,6 +210,8 @@ pub struct Cluster {
     pub routing: Arc<Routing>,
     /// The slots that backups are reading.
     pub holdings: Holdings,
+    /// The changes that this node has seen.
+    pub event_log: event_log::EventLog,
     /// A `read-lag` that was lowered.
     pub former_lag: FormerLag,
     /// What has become of the records at the stop.
@@ -237,6 +242,7 @@ impl Cluster {
             peers,
             routing: Arc::default(),
             holdings: Holdings::default(),
+            event_log: event_log::EventLog::default(),
             former_lag: FormerLag::default(),
             saves: Arc::default(),
             on_claim: OnceLock::new(),

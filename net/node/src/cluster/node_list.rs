@@ -226,7 +226,13 @@ mod tests {
     fn other_machines_get_no_loopback_address_unless_it_is_advertised() {
         let mut topology = topology(["own:1", "127.0.0.1:2", "10.0.0.3:3"]);
         let profile = NodeProfile { client_address: Some("[::1]:7".into()), ..Default::default() };
-        topology.nodes[2].fields = profile.to_fields(None);
+        topology.nodes[2].fields = profile
+            .to_fields(None)
+            .iter()
+            .try_fold(ringcache_cluster::MemberFields::default(), |all, (tag, value)| {
+                all.with(tag, value)
+            })
+            .expect("they are short");
         assert_eq!(
             list(&topology, "own", Some([10, 0, 0, 1])),
             ["10.0.0.1|10.0.0.1|11212", "::1|::1|7", "own|10.0.0.1|11211"]

@@ -6,7 +6,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use ringcache_cluster::locks::LockRules;
 use ringcache_cluster::{
     Claim, ClusterNode, FormatRange, NodeId, NodeOptions, PROBES_PER_ROUND, StoreRequest,
     VoterState, VoterWrite, settings,
@@ -91,6 +90,8 @@ impl OpenedCluster {
             listed: cluster.listed.clone(),
             shared_name: cluster.shared_name.filter(|_| rules.kind == ListKind::SharedName),
             settings,
+            declared: cluster.declared.clone(),
+            rise_delay: ringcache_cluster::timing::RISE_DELAY,
             has_warmed: cluster.has_warmed,
             formats: cluster.formats,
             probes: PROBES_PER_ROUND,
@@ -130,7 +131,6 @@ impl OpenedCluster {
         addressing.resolve()?;
         options.address = addressing.address.clone();
         cluster.set_address(addressing.address.clone());
-        let wanted_locks = LockRules::of(&options.settings);
         let mut node = match saved_claim {
             Some(claim) => ClusterNode::resuming(options, saved, claim, sys::boot_time()),
             None => ClusterNode::new(options, saved, sys::boot_time()),
@@ -157,7 +157,6 @@ impl OpenedCluster {
             replication,
             Peers::new(runtime.handle().clone(), dial),
             outboxes,
-            wanted_locks,
             nodes_max,
         );
         let running = runtime.spawn(member.run(received_events));

@@ -7,7 +7,7 @@ mod shared_name;
 use std::path::PathBuf;
 
 use ringcache_cluster::limits::{ADDRESS_BYTES_MAX, FOUNDERS_MAX};
-use ringcache_cluster::{Address, FormatRange, Settings, host, settings};
+use ringcache_cluster::{Address, Declarations, FormatRange, Settings, host, settings};
 use ringcache_replication::history::OnNewHistory;
 
 use super::flags::Flags;
@@ -94,11 +94,13 @@ impl Config {
         let bound = self.sockets.listen.iter().filter_map(|listen| listen.host.as_deref());
         let of_flags = bound.chain(flags.text("advertise").map(host)).collect();
         let own = OwnHosts { host_name: &crate::machine::host_name(), of_flags };
+        let settings = read_settings(flags)?;
         self.cluster = Some(ClusterOptions {
             shared_name: shared_name::read(&listed, flags.text("cluster-size"), &own)?,
             listed,
             etcd,
-            settings: read_settings(flags)?,
+            declared: Declarations::of(&settings, |name| flags.has(name)),
+            settings,
             has_warmed: false,
             formats,
             location: location::read(flags, formats, self.memory.bytes)?,

@@ -5,15 +5,15 @@
 //! the first line.
 
 mod distribution;
+mod errors;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
 
-use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 use ringcache_protocol::MEMCACHED_VERSION;
 
-use super::{ConfigError, EXIT_FAILURE, EXIT_USAGE, options};
+use super::{ConfigError, options};
 use distribution::{
     cluster_flags, link_flags, location_flags, read_flags, replication_flags, setting_flags,
 };
@@ -34,7 +34,7 @@ impl Flags {
         // getopt accepts a value for --verbose, and memcached ignores it.
         let has_value = |arg: &OsString| arg.as_encoded_bytes().starts_with(b"--verbose=");
         let args = args.map(|arg| if has_value(&arg) { "--verbose".into() } else { arg });
-        command().try_get_matches_from(args).map(Flags).map_err(|error| reword(&error))
+        command().try_get_matches_from(args).map(Flags).map_err(|error| errors::reword(&error))
     }
 
     /// Whether a flag without a value was given.
@@ -179,7 +179,7 @@ fn address_flags() -> [Arg; 7] {
     ]
 }
 
-fn process_flags() -> [Arg; 14] {
+fn process_flags() -> [Arg; 15] {
     [
         switch("enable-shutdown", 'A', "allow the shutdown command"),
         switch("daemon", 'd', "run as a daemon; returns when the node serves or has failed"),
@@ -192,8 +192,9 @@ fn process_flags() -> [Arg; 14] {
         counted(
             "verbose",
             'v',
-            "log events, not only warnings; -vv adds connections, -vvv internal states",
+            "log more than warnings and events; -vv adds connections, -vvv internal states",
         ),
+        long_only("log-format", "name", "text, or json for one object per line (default: text)"),
         switch("help", 'h', "print this help and exit"),
         switch("license", 'i', "print the license and exit"),
         switch("version", 'V', "print the version of memcached that is emulated, and exit"),
@@ -458,29 +459,4 @@ fn repeated(name: &'static str, letter: char, value: &'static str, help: &'stati
 
 fn path(name: &'static str, letter: char, help: &'static str) -> Arg {
     with_value(name, letter, "file", help).value_parser(value_parser!(PathBuf))
-}
-
-/// Rewords an error of clap to match getopt.
-fn reword(error: &clap::Error) -> ConfigError {
-    let argument = match error.get(ContextKind::InvalidArg) {
-        Some(ContextValue::String(text)) => text.as_str(),
-        _ => "",
-    };
-    // clap includes the value's name for a known flag: "--port <num>".
-    let flag = argument.split([' ', '=']).next().unwrap_or(argument);
-    let first = match error.kind() {
-        ErrorKind::UnknownArgument => match flag.strip_prefix("--") {
-            Some(_) => format!("unrecognized option '{flag}'"),
-            None => format!("invalid option -- '{}'", flag.trim_start_matches('-')),
-        },
-        ErrorKind::InvalidValue | ErrorKind::NoEquals | ErrorKind::WrongNumberOfValues => {
-            format!("option requires an argument -- '{flag}'")
-        }
-        ErrorKind::TooManyValues => format!("option '{flag}' doesn't allow an argument"),
-        ErrorKind::InvalidUtf8 => {
-            return ConfigError::new(EXIT_USAGE, "an argument is not valid UTF-8");
-        }
-        _ => error.render().to_string().trim_end().to_owned(),
-    };
-    ConfigError::new(EXIT_FAILURE, format!("ringcached: {first}\nIllegal argument \"?\""))
 }

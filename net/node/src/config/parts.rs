@@ -100,6 +100,8 @@ pub struct ProcessOptions {
     pub user: Option<String>,
     /// How often `-v` was given, 0 to 3.
     pub verbosity: u8,
+    /// `--log-format json`.
+    pub logs_json: bool,
     /// `-r`.
     pub core_dumps: bool,
     /// `--pin-workers`: each worker is bound to its own core.

@@ -4,24 +4,22 @@
 //! other nodes, so it also requires the credentials between nodes, unless it has a separate
 //! password.
 
-use std::io;
-use std::path::Path;
 use std::sync::Arc;
 
 use ring::digest::{SHA256, digest};
 use ringcache_engine::OncePerSecond;
 use ringcache_http::{HttpRequest, HttpResponse, StatusCode, header};
-use ringcache_replication::credential_text::{plain_text, visible_password};
+use ringcache_replication::credential_text::visible_password;
 use ringcache_worker::clock::Clock;
 use ringcache_worker::options::Encryption;
 use subtle::ConstantTimeEq;
 
+use super::password::PasswordFile;
 use crate::auth::Auth;
 use crate::certificates::Tls;
 use crate::config::HttpOptions;
-use crate::limits::LINK_SECRET_BYTES_MAX;
-use crate::peer::credentials::{Certificates, Credentials, CredentialsError};
-use crate::{files, machine};
+use crate::machine;
+use crate::peer::credentials::{Certificates, Credentials, CredentialsError, SecretFile};
 
 /// The kind of content that a request asks for.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -32,12 +30,11 @@ pub(super) enum Content {
 
 /// The rules for the port of `--http`.
 pub struct HttpAccess {
-    /// The password of `--http-password`, or else the secret between nodes: as the file has it, and
-    /// as a person would type it.
-    passwords: Vec<Vec<u8>>,
-    /// The certificates between nodes, unless there is a password of `--http-password`.
+    /// `--http-password`.
+    pub password: Option<Arc<PasswordFile>>,
+    /// The secrets and the certificates between nodes, unless there is such a password.
+    secret: Option<Arc<SecretFile>>,
     node_tls: Option<Arc<Certificates>>,
-    has_own_password: bool,
     /// The users of the cache.
     auth: Arc<Auth>,
     /// The certificates for clients of the cache.
@@ -57,21 +54,11 @@ impl HttpAccess {
         auth: Arc<Auth>,
         client_tls: Arc<Tls>,
     ) -> Result<Self, CredentialsError> {
-        let (passwords, node_tls) = match &options.password_file {
-            Some(path) => {
-                let unusable = |source| CredentialsError::Secret { path: path.clone(), source };
-                (read_passwords(path).map_err(unusable)?, None)
-            }
-            None => {
-                let secret = node_credentials.secret.clone();
-                let visible = secret.as_deref().and_then(visible_password);
-                (secret.into_iter().chain(visible).collect(), node_credentials.tls.clone())
-            }
-        };
+        let password = options.password_file.as_deref().map(PasswordFile::read).transpose()?;
         Ok(Self {
-            passwords,
-            node_tls,
-            has_own_password: options.password_file.is_some(),
+            secret: node_credentials.secret.clone().filter(|_| password.is_none()),
+            node_tls: node_credentials.tls.clone().filter(|_| password.is_none()),
+            password: password.map(Arc::new),
             auth,
             client_tls,
             names: options
@@ -108,7 +95,7 @@ impl HttpAccess {
     ) -> Result<(), HttpResponse> {
         let is_page = content == Content::Page;
         let needs_login =
-            self.auth.has_file() || self.has_own_password || is_page && !self.passwords.is_empty();
+            self.auth.has_file() || self.password.is_some() || is_page && self.secret.is_some();
         let needs_tls = match is_page {
             true => self.tls().is_some(),
             false => {
@@ -131,14 +118,23 @@ impl HttpAccess {
         }
     }
 
+    /// Each password as its file has it, and as a person would type it.
+    fn passwords(&self) -> Vec<Vec<u8>> {
+        let secrets = self.secret.iter().flat_map(|file| file.current().keys().to_vec());
+        let secrets =
+            secrets.flat_map(|secret| visible_password(&secret).into_iter().chain([secret]));
+        secrets.chain(self.password.iter().flat_map(|file| file.current())).collect()
+    }
+
     fn check_login(&self, clock: &Clock, request: &HttpRequest) -> Result<(), HttpResponse> {
         if let Some((user, password)) = request.login() {
+            let passwords = self.passwords();
             // Digests have equal lengths, so timing does not reveal the length of the secret.
             let is_secret = |secret| {
                 digest(&SHA256, secret).as_ref().ct_eq(digest(&SHA256, &password).as_ref()).into()
             };
-            let is_user = !self.has_own_password && self.auth.authenticates(&user, &password);
-            if is_user || self.passwords.iter().map(Vec::as_slice).any(is_secret) {
+            let is_user = self.password.is_none() && self.auth.authenticates(&user, &password);
+            if is_user || passwords.iter().map(Vec::as_slice).any(is_secret) {
                 return Ok(());
             }
             if let Some(unlogged) = self.failed_logins.admit(clock.now().seconds) {
@@ -149,7 +145,7 @@ impl HttpAccess {
                 );
             }
         }
-        let hint = match (self.has_own_password, self.auth.has_file()) {
+        let hint = match (self.password.is_some(), self.auth.has_file()) {
             (true, _) => "log in with any user name and the password of --http-password",
             (false, true) => "log in as a user of the cache",
             (false, false) => "log in with any user name, and --replication-secret as the password",
@@ -173,21 +169,4 @@ impl HttpAccess {
             "unknown host name: use the node's IP address, or allow the name with --http-name";
         Err(HttpResponse::text(StatusCode::FORBIDDEN, advice))
     }
-}
-
-/// Reads the file of `--http-password`. Returns both forms of the password.
-fn read_passwords(path: &Path) -> io::Result<Vec<Vec<u8>>> {
-    let file = files::read(path, LINK_SECRET_BYTES_MAX as u64)?;
-    if plain_text(&file).trim_ascii().is_empty() {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "there is no password in it"));
-    }
-    let visible = visible_password(&file);
-    if visible.is_none() {
-        tracing::warn!(
-            "--http-password: {} is not one line of text and comments, so all of its bytes are \
-             the password",
-            path.display()
-        );
-    }
-    Ok(visible.into_iter().chain([file.trim_ascii().to_vec()]).collect())
 }

@@ -52,6 +52,9 @@ impl Exporter {
         let mut sources = MetricSources::of_stats(&replies);
         self.add_derived(&mut sources);
         add_process(&mut sources);
+        for (event, count) in self.cluster.iter().flat_map(|cluster| cluster.event_log.counts()) {
+            sources.set(event, count as f64);
+        }
         let (verdict, layout) = self.cluster.as_deref().and_then(readings::read_cluster).unzip();
         let layout = layout.flatten();
         let id = shared.replication.as_ref().map(|replication| replication.node as u64);
@@ -146,6 +149,10 @@ fn add_verdict(verdict: &ClusterVerdict, sources: &mut MetricSources<'_>) {
         ("=failing", is(ClusterHealth::Failing)),
         ("=failing_anywhere", verdict.failing_slots),
         ("=failing_here", verdict.failing_slots_here),
+        (
+            "=differing_flags",
+            verdict.problems.iter().filter(|it| it.kind == "flag_differs").count() as u16,
+        ),
     ] {
         sources.set(name, value.into());
     }

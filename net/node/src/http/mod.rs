@@ -6,6 +6,7 @@
 
 mod access;
 mod metrics;
+mod password;
 
 use std::hash::{DefaultHasher, Hasher};
 use std::sync::Arc;

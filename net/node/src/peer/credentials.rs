@@ -1,11 +1,15 @@
 //! The credentials for connections between nodes: a shared secret, certificates, both or neither.
 
+mod secret_file;
 mod shared_name;
+
+pub use secret_file::{FOR_PROXIES, SecretFile};
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 
+use ringcache_replication::secrets::Secrets;
 use ringcache_uring::watched_files::WatchedFiles;
 use ringcache_worker::tls::explain;
 use rustls::client::{Resumption, WebPkiServerVerifier};
@@ -17,8 +21,7 @@ use rustls::{ClientConfig, ServerConfig, version};
 use crate::certificates::files::{TlsFileError, read_authorities, read_chain, read_key};
 use crate::certificates::options::KeyFormat;
 use crate::certificates::validity::{self, CertificateUse, Validity};
-use crate::files::{self, ReloadCause};
-use crate::limits::LINK_SECRET_BYTES_MAX;
+use crate::files::ReloadCause;
 use shared_name::SharedNameVerifier;
 
 /// The PEM files with the certificates for connections between nodes.
@@ -64,7 +67,7 @@ pub enum CredentialsError {
 #[derive(Default)]
 pub struct Credentials {
     /// The shared secret, if there is one.
-    pub secret: Option<Vec<u8>>,
+    pub secret: Option<Arc<SecretFile>>,
     /// The certificates. Without them, connections are not encrypted.
     pub tls: Option<Arc<Certificates>>,
 }
@@ -75,26 +78,18 @@ impl Credentials {
     /// Errors: a file can't be read, or its content is invalid.
     pub fn read(secret: Option<&Path>, tls: Option<&TlsFiles>) -> Result<Self, CredentialsError> {
         let tls = tls.map(Certificates::read).transpose()?.map(Arc::new);
-        Ok(Self { secret: secret.map(read_secret).transpose()?, tls })
+        Ok(Self { secret: secret.map(SecretFile::read).transpose()?.map(Arc::new), tls })
+    }
+
+    /// The secrets for a new connection.
+    pub fn secrets(&self) -> Secrets {
+        self.secret.as_ref().map(|file| file.current()).unwrap_or_default()
     }
 
     /// Whether other nodes must authenticate themselves.
     pub fn requires_authentication(&self) -> bool {
         self.secret.is_some() || self.tls.is_some()
     }
-}
-
-fn read_secret(path: &Path) -> Result<Vec<u8>, CredentialsError> {
-    let read = || {
-        let secret = files::read(path, LINK_SECRET_BYTES_MAX as u64)?;
-        let text = secret.trim_ascii();
-        if text.is_empty() || text.len() > LINK_SECRET_BYTES_MAX {
-            let message = format!("a secret has 1 to {LINK_SECRET_BYTES_MAX} bytes");
-            return Err(io::Error::new(io::ErrorKind::InvalidData, message));
-        }
-        Ok(text.to_vec())
-    };
-    read().map_err(|source| CredentialsError::Secret { path: path.to_owned(), source })
 }
 
 /// The current certificates. New connections use those that were read last.

@@ -144,7 +144,7 @@ impl Following {
         if topology.format < READS_FORMAT {
             return Err(io::Error::other(format!(
                 "its cluster has format {}, and a proxy needs format {READS_FORMAT}: upgrade all \
-                 nodes, and start them without --cluster-format",
+                 nodes, and run `ringctl cluster upgrade`",
                 topology.format
             )));
         }

@@ -83,6 +83,8 @@ pub enum ClusterCommand {
     Cancel,
     /// Show the busiest keys of all nodes, and name those that no move can help
     Hot,
+    /// Raise the format of an upgraded cluster now, which ends the way back
+    Upgrade,
     /// Make the node the only voter, after most voters were lost for good
     Recover,
 }
@@ -114,6 +116,7 @@ impl ClusterCommand {
             ClusterCommand::Stop { force } => AdminRequest::ClusterStop { force: *force },
             ClusterCommand::Cancel => AdminRequest::ClusterCancel {},
             ClusterCommand::Repair => AdminRequest::ClusterRepair {},
+            ClusterCommand::Upgrade => AdminRequest::ClusterUpgrade {},
             ClusterCommand::Hot => AdminRequest::ClusterHot {},
             ClusterCommand::Recover => AdminRequest::ClusterRecover {},
         }

@@ -68,6 +68,9 @@ pub enum RequestError {
     /// The node refused the request or could not complete it.
     #[error(transparent)]
     Node(AdminFailure),
+    /// The key of `get` has no value.
+    #[error("{0} is not in the cache")]
+    Missing(String),
     /// The command cannot be completed.
     #[error("{0}")]
     Failed(String),

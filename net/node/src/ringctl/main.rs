@@ -13,9 +13,11 @@ mod locks;
 mod manual_tests;
 mod memory;
 mod printer;
+mod records;
 mod remote;
 mod result;
 mod search;
+mod secret;
 mod top;
 
 use std::fmt;
@@ -52,7 +54,8 @@ A NODE is any host name or address of a node, with its client or replication por
 left out if the host has one node.
 
 Exit codes: 0 success, 1 failure, 2 invalid usage, 3 two nodes differ (verify), 4 the cluster is
-degraded, 5 keys fail or the cluster is not formed (both from cluster status).
+degraded, 5 keys fail or the cluster is not formed (both from cluster status),
+6 the key is missing (get).
 
 `lock` returns its command's exit code (128 + N after signal N), or: 75 not acquired within --wait,
 76 lock lost, 125 other failure before the start, 126 command not executable, 127 not found.";
@@ -95,6 +98,8 @@ enum Command {
     Top(top::Top),
     #[command(flatten)]
     Inspect(InspectCommand),
+    #[command(flatten)]
+    Record(records::RecordCommand),
     /// Run a command with a lock, whose token is in RINGCACHE_LOCK_TOKEN. The command and its
     /// descendants get SIGTERM, then SIGKILL, before the lock can end
     Lock(lock::LockArgs),
@@ -160,6 +165,9 @@ enum Command {
     /// Show and change the cluster that the node belongs to
     #[command(subcommand)]
     Cluster(ClusterCommand),
+    /// Write the files with which a secret is replaced, and those for proxies
+    #[command(subcommand)]
+    Secret(secret::SecretCommand),
     /// Print the shell completions of ringctl and ringcached
     Completions {
         /// The shell that will run the script
@@ -173,7 +181,11 @@ impl Command {
             Command::Status => AdminRequest::Status {},
             Command::Top(top) => top.request(),
             Command::Inspect(command) => command.request(),
-            Command::Completions { .. } | Command::Lock(_) | Command::Locks(_) => {
+            Command::Completions { .. }
+            | Command::Lock(_)
+            | Command::Locks(_)
+            | Command::Record(_)
+            | Command::Secret(_) => {
                 unreachable!("these commands have modules of their own")
             }
             Command::Promote { force, mode } => {
@@ -256,6 +268,7 @@ const EXIT_USAGE: u8 = 2;
 const EXIT_DIFFERS: u8 = 3;
 const EXIT_DEGRADED: u8 = 4;
 const EXIT_FAILING: u8 = 5;
+const EXIT_MISSING: u8 = 6;
 
 fn main() -> ExitCode {
     let cli = match Cli::try_parse() {
@@ -275,6 +288,15 @@ fn main() -> ExitCode {
 
 /// Prints the help, the version or an error of clap, which may quote an argument.
 fn refuse_arguments(error: &clap::Error) -> ExitCode {
+    // Other tools take a host after -h, and a script must not mistake the help for a success.
+    let after = std::env::args_os().skip_while(|it| it != "-h").nth(1);
+    let is_host = |word: &std::ffi::OsString| {
+        !word.as_encoded_bytes().starts_with(b"-") && Cli::command().find_subcommand(word).is_none()
+    };
+    if !error.use_stderr() && after.as_ref().is_some_and(is_host) {
+        eprintln!("ringctl: -h is the help; name another machine with --host HOST:PORT");
+        return ExitCode::from(EXIT_USAGE);
+    }
     if !error.use_stderr() {
         error.exit();
     }
@@ -288,6 +310,8 @@ fn run(cli: Cli, printer: &Printer) -> Result<ExitCode, RequestError> {
         Command::Completions { shell } => completions::print(shell, Cli::command()),
         Command::Lock(ref args) => return Ok(lock::run(args, &cli, printer)),
         Command::Locks(args) => return args.run(&mut connect(&cli)?, cli.json, printer),
+        Command::Record(ref command) => command.run(|| connect(&cli), printer, cli.json)?,
+        Command::Secret(command) => command.run(printer)?,
         Command::Top(top) => top.run(cli.json, move || connect(&cli))?,
         Command::Cluster(ClusterCommand::Wait { timeout }) => {
             let (timeout, connect) = (Duration::from_secs(timeout.into()), move || connect(&cli));
@@ -376,7 +400,11 @@ fn exit_code(command: &Command, result: &TypedResult) -> u8 {
 
 fn fail(error: &RequestError, printer: &Printer) -> ExitCode {
     printer.error(error);
-    ExitCode::from(if matches!(error, RequestError::Usage(_)) { EXIT_USAGE } else { EXIT_FAILED })
+    ExitCode::from(match error {
+        RequestError::Usage(_) => EXIT_USAGE,
+        RequestError::Missing(_) => EXIT_MISSING,
+        _ => EXIT_FAILED,
+    })
 }
 
 fn execute(cli: &Cli, request: &AdminRequest, printer: &Printer) -> Result<Executed, RequestError> {

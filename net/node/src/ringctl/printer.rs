@@ -42,6 +42,19 @@ impl Printer {
         !self.json && io::stdout().is_terminal()
     }
 
+    /// Whether a person reads the output, and can answer.
+    pub fn can_ask(&self) -> bool {
+        self.is_for_people() && io::stdin().is_terminal()
+    }
+
+    /// Asks a question, and returns whether the answer is yes.
+    pub fn confirm(&self, question: &str) -> Result<bool, RequestError> {
+        let asked = self.answer(&format!("{question} [y/N] ")).and_then(|()| io::stdout().flush());
+        asked.map_err(RequestError::Output)?;
+        let answer = io::stdin().lines().next().and_then(Result::ok).unwrap_or_default();
+        Ok(matches!(&answer.trim().to_lowercase()[..], "y" | "yes"))
+    }
+
     /// Prints a text of the module `answer`.
     pub fn answer(&self, text: &str) -> io::Result<()> {
         self.clear();
@@ -72,6 +85,11 @@ impl Printer {
         let bar = self.bar.get_or_init(|| {
             ProgressBar::with_draw_target(None, ProgressDrawTarget::stderr_with_hz(REDRAWS_HZ))
         });
+        bar.set_message(printable(&progress.phase));
+        if progress.total_bytes + progress.done_bytes == 0 && progress.records > 0 {
+            bar.set_style(style("{msg:>8} {spinner} {human_pos} keys  {elapsed}"));
+            return bar.set_position(progress.records);
+        }
         if progress.total_bytes > 0 && bar.length().is_none() {
             bar.set_style(style(
                 "{msg:>8} [{bar:30}] {bytes}/{total_bytes}  {bytes_per_sec}  {eta} left",
@@ -82,7 +100,6 @@ impl Printer {
         if progress.total_bytes > 0 {
             bar.set_length(progress.total_bytes.max(progress.done_bytes));
         }
-        bar.set_message(printable(&progress.phase));
         bar.set_position(progress.done_bytes);
     }
 

@@ -12,8 +12,7 @@ use ring::rand::{SecureRandom, SystemRandom};
 use ringcache_node::certificates::files::{read_authorities, read_chain, read_key};
 use ringcache_node::certificates::options::KeyFormat;
 use ringcache_node::peer::PeerStream;
-use ringcache_node::peer::credentials::{Credentials, TlsFiles};
-use ringcache_replication::credential_text::secret_warning;
+use ringcache_node::peer::credentials::{Credentials, FOR_PROXIES, TlsFiles};
 use ringcache_replication::wire::greeting::{GreetingError, Hello, Purpose};
 use rustls::ClientConfig;
 
@@ -113,7 +112,10 @@ impl Remote {
         };
         let credentials = Credentials::read(self.secret.as_deref(), tls.as_ref())
             .map_err(|error| RequestError::Usage(error.to_string()))?;
-        if let Some(warning) = credentials.secret.as_deref().and_then(secret_warning) {
+        if credentials.secrets().is_for_proxies() {
+            return usage(&format!("--secret: {FOR_PROXIES}"));
+        }
+        if let Some(warning) = credentials.secrets().warning() {
             // Some commands connect repeatedly.
             static WARNED: Once = Once::new();
             WARNED.call_once(|| eprintln!("ringctl: warning: --secret: {warning}"));
@@ -133,6 +135,9 @@ impl Remote {
         match inner {
             Some(GreetingError::Secret) if self.secret.is_none() => {
                 "the node requires a secret: pass its file with --secret".to_owned()
+            }
+            Some(GreetingError::Foreign) => {
+                format!("{error}: --host needs its --replication-port, in a cluster -p plus 1000")
             }
             _ if self.host.as_ref().is_some_and(|host| !host.contains(':')) => {
                 "--host needs the node's --replication-port too, as HOST:PORT".to_owned()

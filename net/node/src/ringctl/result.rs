@@ -61,6 +61,7 @@ impl TypedResult {
             | ClusterMove { .. }
             | ClusterUnpin { .. }
             | ClusterCancel {}
+            | ClusterUpgrade {}
             | ClusterRecover {}
             | ClusterRepair {} => Self::Cluster(Deserialize::deserialize(result)?),
             ClusterExplain { .. } => Self::Place(Deserialize::deserialize(result)?),
@@ -73,7 +74,13 @@ impl TypedResult {
             | BackupLayout {}
             | BackupPart { .. }
             | ClusterLeave { .. }
-            | AwaitSave {} => Self::Other,
+            | AwaitSave {}
+            | Get { .. }
+            | Set { .. }
+            | Delete { .. }
+            | DeletePrefix { .. }
+            | HeldKeys { .. }
+            | AwaitReplicas {} => Self::Other,
         })
     }
 }

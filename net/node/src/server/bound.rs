@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use ringcache_engine::HashSeed;
-use ringcache_replication::credential_text::secret_warning;
 use ringcache_uring::queued_stderr;
 use ringcache_uring::sys::{self, Daemon};
 use ringcache_worker::clock::Clock;
@@ -27,7 +26,7 @@ use crate::files::ReloadCause;
 use crate::http::HttpAccess;
 use crate::machine::Capacity;
 use crate::node::{Node, NodeParts};
-use crate::peer::credentials::Credentials;
+use crate::peer::credentials::{Credentials, CredentialsError, FOR_PROXIES};
 
 use super::serving::{Loaded, Membership};
 use super::worker_parts::WorkerParts;
@@ -174,7 +173,7 @@ fn prepare_process(config: &mut Config) -> Result<DescriptorShares, ServeError> 
 
 fn choose_seed(config: &Config, credentials: &Credentials) -> Option<HashSeed> {
     config.replication.hash_seed.or_else(|| match config.forwards() {
-        true => Some(hash_seed::of_cluster(credentials)),
+        true => Some(HashSeed(credentials.secrets().seed())),
         false => hash_seed::of_sources(&config.replication.links, config.workers, credentials),
     })
 }
@@ -182,7 +181,15 @@ fn choose_seed(config: &Config, credentials: &Credentials) -> Option<HashSeed> {
 fn read_link_credentials(config: &Config) -> Result<Arc<Credentials>, ServeError> {
     let links = &config.replication;
     let credentials = Credentials::read(links.secret_file.as_deref(), links.tls.as_ref())?;
-    if let Some(warning) = credentials.secret.as_deref().and_then(secret_warning) {
+    if let Some(path) = links.secret_file.clone()
+        && credentials.secrets().is_for_proxies()
+        && config.proxy.is_none()
+    {
+        return Err(
+            CredentialsError::Secret { path, source: std::io::Error::other(FOR_PROXIES) }.into()
+        );
+    }
+    if let Some(warning) = credentials.secrets().warning() {
         tracing::warn!("--replication-secret: {warning}");
     }
     Ok(Arc::new(credentials))

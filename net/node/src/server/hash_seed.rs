@@ -3,7 +3,6 @@
 
 use std::time::Instant;
 
-use ring::hmac;
 use ring::rand::{SecureRandom, SystemRandom};
 use ringcache_engine::HashSeed;
 use ringcache_replication::state::ReplicationOptions;
@@ -42,16 +41,6 @@ pub(super) fn of_sources(
             None
         }
     })
-}
-
-/// Returns the seed that all nodes of a cluster derive from their secret. The slot of a key depends
-/// on it, so a node needs it before it can ask any other one. Without a secret, only
-/// this machine can connect to the nodes, and the seed is no secret either.
-pub(super) fn of_cluster(credentials: &Credentials) -> HashSeed {
-    let key = hmac::Key::new(hmac::HMAC_SHA256, credentials.secret.as_deref().unwrap_or_default());
-    let tag = hmac::sign(&key, b"ringcache: the hash seed of a cluster");
-    let (seed, _) = tag.as_ref().split_first_chunk().expect("SHA-256 has 32 bytes");
-    HashSeed(u128::from_le_bytes(*seed))
 }
 
 fn request_seed(

@@ -262,7 +262,7 @@ impl OpenedReplication {
             members: Arc::default(),
             dialled: Arc::default(),
         };
-        watch_certificates(&context.dialler, reload)?;
+        watch_credentials(&context.dialler, reload, false)?;
         let (events, received) = mpsc::channel();
         context.replication.roles.connect(events);
         self.acceptor.services.get_or_init(|| context.clone());
@@ -278,7 +278,10 @@ impl OpenedReplication {
     }
 }
 
-fn watch_certificates(dialler: &Dialler, reload: &Reload) -> Result<(), ServeError> {
+fn watch_credentials(dialler: &Dialler, reload: &Reload, is_proxy: bool) -> Result<(), ServeError> {
+    if let Some(file) = dialler.credentials.secret.clone() {
+        super::reload::watch(reload, Arc::clone(&file.watched), move |_| file.reload(is_proxy))?;
+    }
     let Some(certificates) = dialler.credentials.tls.clone() else { return Ok(()) };
     let files = Arc::clone(&certificates.watched);
     super::reload::watch(reload, files, move |cause| certificates.reload(cause))

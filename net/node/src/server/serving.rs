@@ -6,6 +6,7 @@ use std::sync::Arc;
 use ringcache_engine::Shard;
 use ringcache_monitor::admin::SaveOutcome;
 use ringcache_worker::tasks::TaskSender;
+use ringcache_worker::worker::message::RequestSender;
 
 use super::ServeError;
 use super::admin_socket::AdminListener;
@@ -101,7 +102,7 @@ impl Loaded {
         let shared = &node.shared;
         let opened = if let Membership::Linked(it) = &membership { Some(&**it) } else { None };
         reload::serve_refreshes(&node.reload, Arc::clone(&node.tls), requests.clone())?;
-        let admin = admin_context(node, &tasks, opened);
+        let admin = admin_context(node, &tasks, &requests, &membership);
         let dial_sources = opened.map(|opened| opened.dialler().for_comparisons());
         let memory_file = files.memory.as_ref().map(|file| file.path.as_path());
         match membership {
@@ -118,6 +119,9 @@ impl Loaded {
             .start(admin.tasks.clone())
             .map_err(|source| ServeError::System { what: "cannot start a thread", source })?;
         if let Some((sockets, access)) = http {
+            if let Some(file) = access.password.clone() {
+                reload::watch(&node.reload, Arc::clone(&file.watched), move |_| file.reload())?;
+            }
             http::start(sockets, http_site(node, access, &admin))?;
         }
         let admin_socket_file = admin_listener.map(|listener| listener.start(admin)).transpose()?;
@@ -194,11 +198,12 @@ fn watch_files(node: &Node) -> Result<(), ServeError> {
 fn admin_context(
     node: &Node,
     tasks: &TaskSender,
-    opened: Option<&replication::OpenedReplication>,
+    requests: &RequestSender,
+    membership: &Membership,
 ) -> AdminContext {
     let config = &node.config;
     let (mut replication_commands, mut members) = (None, MemberDialler::default());
-    if let Some(opened) = opened {
+    if let Membership::Linked(opened) = membership {
         let replication = Arc::clone(&opened.replication);
         let here = LocalNode::new(Arc::clone(&node.shared), replication, tasks.clone());
         let (dialler, has_tls) = (opened.dialler(), config.replication.tls.is_some());
@@ -221,6 +226,12 @@ fn admin_context(
         logs_changes: config.logs_changes(),
         budget: config.budget(),
         io: config.process.io_interface(),
+        requests: requests.clone(),
+        credentials: match membership {
+            Membership::Alone => Arc::default(),
+            Membership::Linked(it) => it.dialler().credentials,
+            Membership::Proxy(it) => Arc::clone(&it.dialler.credentials),
+        },
         tasks: tasks.clone(),
         replication_commands: replication_commands.map(Arc::new),
         monitor: Arc::new(monitor),

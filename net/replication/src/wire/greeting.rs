@@ -13,6 +13,7 @@
 //! is zeros, which a node with a secret refuses. The proof authenticates the nodes, but only TLS
 //! protects the data that follows.
 
+mod hints;
 pub mod versions;
 mod worker_tag;
 
@@ -21,6 +22,7 @@ use subtle::ConstantTimeEq;
 
 use ringcache_engine::checksum::crc32c;
 
+use crate::secrets::Secrets;
 use crate::wire::message::Fields;
 
 /// Version of the protocol between nodes.
@@ -94,7 +96,7 @@ pub struct Hello {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum GreetingError {
     /// The other end is not a Ringcache node.
-    #[error("the other end is not a Ringcache node")]
+    #[error("the other end is not a Ringcache node, or this is its port for clients")]
     Foreign,
     /// The other node uses TLS, this one does not.
     #[error(
@@ -175,6 +177,8 @@ impl Hello {
 pub struct Greeting {
     own: Hello,
     secret: Option<Vec<u8>>,
+    /// The secrets from which the two ends may choose another one.
+    choices: Secrets,
     is_dialer: bool,
     received: Vec<u8>,
     unsent: Vec<u8>,
@@ -193,12 +197,27 @@ impl Greeting {
         Self::new(hello, secret, false)
     }
 
+    /// Like [`Greeting::dial`], with any of `secrets`.
+    pub fn dial_with(hello: Hello, secrets: Secrets) -> Self {
+        let first =
+            Self::dial(hello.with_hints(secrets.keys()), secrets.keys().first().map(Vec::as_slice));
+        Self { choices: secrets, ..first }
+    }
+
+    /// Like [`Greeting::accept`], with any of `secrets`. Those of proxies only open connections for
+    /// forwarded commands.
+    pub fn accept_with(hello: Hello, secrets: Secrets) -> Self {
+        let first = Self::accept(hello, secrets.keys().first().map(Vec::as_slice));
+        Self { choices: secrets, ..first }
+    }
+
     fn new(own: Hello, secret: Option<&[u8]>, is_dialer: bool) -> Self {
         let secret = secret.map(<[u8]>::to_vec);
         Self {
             own,
             secret,
             is_dialer,
+            choices: Secrets::default(),
             received: Vec::new(),
             unsent: Vec::new(),
             other: None,
@@ -231,11 +250,22 @@ impl Greeting {
             self.received.drain(..HELLO_BYTES);
             self.other = Some(hello);
             if !self.is_dialer {
+                let proxies =
+                    (hello.purpose == Purpose::Forwarding).then(|| self.choices.for_proxies());
+                let mut allowed =
+                    self.choices.keys().iter().chain(proxies.iter().flat_map(Secrets::keys));
+                self.secret = allowed.find(|it| hello.hints_at(it)).cloned().or(self.secret.take());
                 self.unsent.extend_from_slice(&self.own.to_bytes());
                 self.unsent.extend_from_slice(&self.proof(false));
             }
         }
         let Some(proof) = self.received.first_chunk::<PROOF_BYTES>() else { return Ok(None) };
+        if self.is_dialer
+            && !bool::from(self.proof(false).ct_eq(proof))
+            && let [_, newer] = self.choices.keys()
+        {
+            self.secret = Some(newer.clone());
+        }
         let is_known: bool = self.proof(!self.is_dialer).ct_eq(proof).into();
         if !is_known {
             return Err(GreetingError::Secret);

@@ -188,6 +188,7 @@ impl Worker {
                     let _ = found.send(());
                 }
             }
+            WorkerRequest::OpenOperator(socket) => self.clients.open_operator(socket, host!(self)),
             WorkerRequest::Resume(id) => {
                 self.clients.resume(id, host!(self), Session::handle_resume)
             }

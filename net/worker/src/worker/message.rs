@@ -73,6 +73,8 @@ pub enum WorkerRequest {
     FinishWrites(Sender<()>),
     /// Send a message if a pending reply still needs a record in these slots.
     FindReads(SlotSpan, Sender<()>),
+    /// Serve an operator in the binary protocol. The connection is already counted for this worker.
+    OpenOperator(OwnedFd),
     /// Resume a session whose reply another thread has completed.
     Resume(ConnectionId),
 }

@@ -67,6 +67,13 @@ impl ClientServer {
         }
     }
 
+    /// Opens a connection that needs no login.
+    pub fn open_operator(&mut self, socket: OwnedFd, host: &mut Host<'_>) {
+        if let Some(id) = self.register(socket, ListenerSettings::default(), host) {
+            self.serve(id, host, |_, connection, _| connection.session = Session::of_operator());
+        }
+    }
+
     /// Opens a connection whose handshake is complete.
     pub fn open_encrypted(&mut self, new: TlsConnection, host: &mut Host<'_>) {
         let TlsConnection { socket, settings, channel, early } = new;

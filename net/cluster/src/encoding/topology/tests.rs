@@ -94,8 +94,8 @@ fn small() -> Topology {
 fn small_with_fields() -> Topology {
     let fields = OptionalFields::default().with(1, b"eu-1a").and_then(|one| one.with(3, b""));
     let (mut topology, fields) = (small(), fields.expect("they are short"));
-    (topology.nodes[1].fields, topology.voters[1].fields) = (fields.clone(), fields.clone());
-    topology.settings.fields = fields.clone();
+    (topology.nodes[1].fields, topology.voters[1].fields) = (fields.cast(), fields.cast());
+    topology.settings.fields = fields.cast();
     Topology { format: 3, fields, ..topology }
 }
 

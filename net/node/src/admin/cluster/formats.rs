@@ -1,14 +1,38 @@
-//! Names the nodes that hold the format of a cluster back, also on a node that does not vote.
+//! Raises the format of a cluster, or names the nodes that hold it back.
 
 use std::time::Duration;
 
 use ringcache_cluster::status::ClusterStatus;
-use ringcache_cluster::{FormatTooOld, NodeFormats, Topology};
+use ringcache_cluster::{FormatRange, FormatTooOld, NodeFormats, Topology};
 
+use super::{ClusterContext, await_topology, show, snapshot};
 use crate::admin::client::ClusterQuery;
 use crate::admin::members::MemberDialler;
+use crate::admin::{AdminError, ProgressSink};
 
 const REPLY_TIME_MAX: Duration = Duration::from_secs(1);
+
+/// Raises the format now, and waits for that.
+pub fn upgrade(
+    context: ClusterContext<'_>,
+    sink: &mut ProgressSink<'_>,
+) -> Result<ClusterStatus, AdminError> {
+    let (cluster, (topology, _)) = (context.cluster, snapshot(context.cluster)?);
+    let (current, nodes) = (topology.format, cluster.call(|node, now| node.node_formats(now))?);
+    if current < FormatRange::RELEASED.newest {
+        let wanted = FormatTooOld { needed: current + 1, current, nodes, delay: Duration::ZERO };
+        let wanted = explain(wanted, &topology, context.members);
+        if !wanted.is_about_to_rise() {
+            return Err(AdminError::new(wanted));
+        }
+        cluster.call(|node, _| node.order_rise(true))?;
+        let has_risen = || Ok((cluster.call(|node, _| node.format())? > current).then_some(()));
+        let outcome = await_topology(cluster, sink, has_risen);
+        cluster.call(|node, _| node.order_rise(false))?;
+        outcome?;
+    }
+    show(context)
+}
 
 /// Adds the formats of the nodes. Only voters receive heartbeats, so other nodes ask them.
 pub(super) fn explain(

@@ -13,6 +13,23 @@ const OWN_FLAGS: [&str; 3] = ["zone", "advertise-client", "copy-memory"];
 /// Further flags that concern only members.
 const MEMBER_FLAGS: [&str; 2] = ["replication-port", "link-via"];
 
+/// Flags that a proxy accepts, although it has neither records nor replicas.
+const IDLE_FLAGS: [&str; 13] = [
+    "compress",
+    "compress-except",
+    "disable-evictions",
+    "downtime-max",
+    "keep",
+    "log-changes",
+    "replication-compress",
+    "replication-timeout-ms",
+    "replication-window",
+    "scrub-seconds",
+    "sync-timeout-ms",
+    "warm-anyway",
+    "warm-timeout-ms",
+];
+
 impl Config {
     /// Reads `--proxy`. `text` is the value of `--cluster`.
     pub(super) fn read_proxy(&mut self, text: &str, flags: &Flags) -> Result<(), ConfigError> {
@@ -24,6 +41,9 @@ impl Config {
         }
         if text.starts_with(ETCD_SCHEME) {
             return Err(usage("--proxy does not use etcd: list some of the nodes in --cluster"));
+        }
+        for flag in IDLE_FLAGS.iter().filter(|flag| flags.has(flag)) {
+            self.warnings.push(format!("--{flag} has no effect on a proxy: give it to the nodes"));
         }
         let listed = super::read_list(text)?;
         let own = OwnHosts { host_name: &crate::machine::host_name(), of_flags: vec![] };

@@ -55,6 +55,10 @@ fn change(
             format!("{status} shows where the slots are"),
         ),
         ClusterCommand::Repair => (cluster.repair.clone()?, format!("{status} shows the groups")),
+        ClusterCommand::Upgrade => (
+            format!("The cluster has format {}.", cluster.format?),
+            format!("{status} shows the releases"),
+        ),
         ClusterCommand::Recover => (
             "Recovered: the cluster can agree on changes again.".to_owned(),
             format!("start new nodes in place of the lost ones, and check {status}"),

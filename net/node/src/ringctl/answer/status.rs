@@ -94,6 +94,9 @@ fn add_figures(status: &NodeStatus, answer: &mut Answer) {
         units::seconds(status.uptime_seconds)
     );
     answer.row("process", process);
+    if !status.secrets.is_empty() {
+        answer.row("secrets", status.secrets.join(" and "));
+    }
     if let Some(certificate) = status.certificate.filter(|it| it.seconds_left > 0) {
         answer
             .row("certificate", format!("valid for {}", units::seconds(certificate.seconds_left)));

@@ -1,7 +1,5 @@
 //! Asks an operator at a terminal before a setting ends the running locks.
 
-use std::io::{self, IsTerminal, Write};
-
 use ringcache_cluster::locks::LockPause;
 use ringcache_cluster::settings::{self, SettingValues};
 use ringcache_cluster::status::ClusterStatus;
@@ -20,7 +18,7 @@ pub fn ask(
     connect: impl FnOnce() -> Result<NodeConnection, RequestError>,
     printer: &Printer,
 ) -> Result<(), RequestError> {
-    if !printer.is_for_people() || !io::stdin().is_terminal() {
+    if !printer.can_ask() {
         return Ok(());
     }
     let status = connect()?.execute(&AdminRequest::ClusterStatus {}, printer)?;
@@ -28,13 +26,12 @@ pub fn ask(
     let Some(seconds) = present.and_then(|it| pause_of_all(&it, name, value)) else {
         return Ok(());
     };
-    let question =
-        format!("This ends all locks, and grants none for {seconds} s. Continue? [y/N] ");
-    let mut answer = String::new();
-    printer.answer(&question).and_then(|()| io::stdout().flush()).map_err(RequestError::Output)?;
-    match io::stdin().read_line(&mut answer).map(|_| answer.trim().to_lowercase()).as_deref() {
-        Ok("y" | "yes") => Ok(()),
-        _ => Err(RequestError::Failed(format!("{name} is unchanged; --yes skips the question"))),
+    let question = format!("This ends all locks, and grants none for {seconds} s. Continue?");
+    match printer.confirm(&question)? {
+        true => Ok(()),
+        false => {
+            Err(RequestError::Failed(format!("{name} is unchanged; --yes skips the question")))
+        }
     }
 }
 

@@ -19,6 +19,10 @@ const REQUEST_TIME_MAX: Duration = Duration::from_secs(5);
 /// The time between two requests.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 
+/// An API server that has just started refuses requests until it has loaded its roles. After
+/// `helm uninstall`, the refusals last.
+const REFUSAL_TIME: Duration = Duration::from_secs(30);
+
 /// A StatefulSet in the namespace of this pod.
 pub struct StatefulSet {
     agent: Agent,
@@ -26,6 +30,7 @@ pub struct StatefulSet {
     /// The last known size, or why there is none.
     size: Result<u16, String>,
     asked_at: Option<Instant>,
+    refused_since: Option<Instant>,
 }
 
 impl StatefulSet {
@@ -48,20 +53,26 @@ impl StatefulSet {
             url: format!("https://{host}:{port}/{path}"),
             size: Err(String::new()),
             asked_at: None,
+            refused_since: None,
         })
     }
 
     /// The wanted number of pods, which is 0 if the set was deleted. While Kubernetes does not
     /// answer, it is the last known one, or else the reason.
     ///
-    /// Errors: the pod may not read the size.
+    /// Errors: the pod has never been allowed to read the size.
     pub fn size(&mut self) -> Result<Result<u16, String>, RequestError> {
         if self.asked_at.is_none_or(|at| at.elapsed() >= REFRESH_INTERVAL) {
             // Kubernetes replaces the token from time to time.
-            match self.request(&read("token")?) {
+            let reply = self.request(&read("token")?);
+            let is_refused = matches!(reply, Err(ureq::Error::StatusCode(401 | 403)));
+            self.refused_since =
+                is_refused.then(|| self.refused_since.unwrap_or_else(Instant::now));
+            let is_final = self.refused_since.is_some_and(|since| since.elapsed() >= REFUSAL_TIME);
+            match reply {
                 Ok(size) => self.size = Ok(size),
                 Err(ureq::Error::StatusCode(404)) => self.size = Ok(0),
-                Err(ureq::Error::StatusCode(code @ (401 | 403))) => {
+                Err(ureq::Error::StatusCode(code)) if is_final && self.size.is_err() => {
                     return Err(RequestError::Failed(format!(
                         "Kubernetes refuses to show the size of the StatefulSet ({code}): allow \
                          the pod's service account to get statefulsets/scale"

@@ -9,7 +9,7 @@ use ringcache_cluster::move_plan::MovePreview;
 use ringcache_cluster::status::{
     ClusterStatus, FormedCluster, HandoverStatus, MemberStatus, SlotsHandover, WarmingStatus,
 };
-use ringcache_cluster::verdict::{ClusterHealth, VerdictStatus};
+use ringcache_cluster::verdict::{ClusterHealth, ProblemStatus, VerdictStatus};
 use ringcache_monitor::admin::{ClusterHotEntry, ClusterHotReport};
 use ringcache_monitor::key_text::printable;
 use ringcache_monitor::layout::MoveProgress;
@@ -98,7 +98,24 @@ fn verdict(verdict: Option<&VerdictStatus>) -> Vec<String> {
     let Some(VerdictStatus { health, summary, risk, problems, .. }) = verdict else {
         return vec!["This node's version does not judge the health: ask an upgraded one.".into()];
     };
-    let problems = problems.iter().map(|problem| {
+    // One dead node is one problem: the missing voter and replica are its effects.
+    let down = problems.iter().find(|problem| problem.kind == "node_down");
+    let is_effect = |it: &&ProblemStatus| {
+        down.is_some() && ["voter_missing", "replica_missing"].contains(&&it.kind[..])
+    };
+    let effects: Vec<_> = problems.iter().filter(is_effect).collect();
+    let problems = problems.iter().filter(|it| !is_effect(it)).map(|problem| {
+        if Some(problem) == down
+            && let Some(last) = effects.last()
+        {
+            let lines = effects.iter().map(|it| format!("  Also: {}.\n", text(&it.text)));
+            return format!(
+                "Problem: {}.\n{}  Advice: {}.",
+                text(&problem.text),
+                String::from_iter(lines),
+                text(&last.advice)
+            );
+        }
         let label = if problem.health == ClusterHealth::Healthy { "Note" } else { "Problem" };
         format!("{label}: {}.\n  Advice: {}.", text(&problem.text), text(&problem.advice))
     });

@@ -87,6 +87,7 @@ fn is_temporary(error: &RequestError) -> bool {
         RequestError::Node(failure) => failure.code == FailureCode::Stopping,
         RequestError::Failed(_)
         | RequestError::Usage(_)
+        | RequestError::Missing(_)
         | RequestError::InvalidReply(_)
         | RequestError::Output(_) => false,
     }

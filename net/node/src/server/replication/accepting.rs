@@ -172,7 +172,8 @@ impl PortServices for ThreadContext {
         sys::set_nice(NICE);
         tracing::info!(operator = address, "an operator has connected");
         let is_authenticated = self.dialler.credentials.requires_authentication();
-        if let Err(refusal) = remote::answer(stream, is_authenticated, &self.admin, &self.operators)
+        if let Err(refusal) =
+            remote::answer(stream, &address, is_authenticated, &self.admin, &self.operators)
         {
             self.refusal_log.refusal(&address, &refusal);
         }

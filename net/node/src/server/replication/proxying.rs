@@ -9,7 +9,7 @@ use ringcache_replication::state::{Replication, ReplicationOptions};
 use ringcache_replication::wire::greeting::Purpose;
 use ringcache_worker::worker::message::{ForwardPeer, RequestSender};
 
-use super::{Dialler, ForwardConnector, ServeError, random_u128, watch_certificates};
+use super::{Dialler, ForwardConnector, ServeError, random_u128, watch_credentials};
 use crate::admin::AdminContext;
 use crate::node::reload::Reload;
 use crate::peer::PeerStream;
@@ -19,7 +19,7 @@ use crate::proxy::{ClusterProxy, Following, ProxyOptions};
 /// A proxy before its threads run.
 pub(in crate::server) struct OpenedProxy {
     pub proxy: Arc<ClusterProxy>,
-    dialler: Dialler,
+    pub dialler: Dialler,
 }
 
 impl OpenedProxy {
@@ -50,7 +50,7 @@ impl OpenedProxy {
         requests: RequestSender,
     ) -> Result<(), ServeError> {
         let Self { proxy, dialler } = self;
-        watch_certificates(&dialler, reload)?;
+        watch_credentials(&dialler, reload, true)?;
         proxy.routing.set_dial(ForwardConnector { dialler: dialler.clone(), requests }.into_dial());
         let dial = Box::new(move |address: &str| {
             let hello = dialler.hello(0, Purpose::Forwarding).with_worker(ForwardPeer::FOLLOWER);

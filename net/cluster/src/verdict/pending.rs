@@ -1,0 +1,65 @@
+//! Notes on what waits for an operator: flags that are not the setting, and a format that will
+//! rise.
+
+use super::ClusterHealth::Healthy;
+use super::{ClusterProblem, Sight, list};
+use crate::declarations::{DeclaredFlag, FlagObstacle, all_flags, declares};
+use crate::plan::time_to_rise;
+
+const FLAGS_SHOWN_MAX: usize = 16;
+
+pub(super) fn problems(sight: &Sight<'_>) -> Vec<ClusterProblem> {
+    let mut flags = all_flags(sight.topology);
+    flags.extend(sight.node.declared().flags());
+    let differing = flags.into_iter().filter(|flag| flag.differs_from(&sight.topology.settings));
+    differing
+        .filter_map(|flag| difference(sight, flag))
+        .take(FLAGS_SHOWN_MAX)
+        .chain(rise(sight))
+        .collect()
+}
+
+fn difference(sight: &Sight<'_>, flag: DeclaredFlag<'_>) -> Option<ClusterProblem> {
+    let (topology, (setting, value)) = (sight.topology, flag.setting()?);
+    let (name, present) = (setting.name, setting.text(&topology.settings));
+    let is_own = sight.node.declared().flags().any(|own| own == flag);
+    let up = topology.nodes.iter().filter(|it| it.is_up);
+    let holders: Vec<_> =
+        up.filter(|it| declares(it, flag) || is_own && it.id == sight.node.id()).collect();
+    let nodes = match holders.len() {
+        0 => return None,
+        count if count == topology.up_count() => "all nodes".to_owned(),
+        _ => list(holders.iter().map(|it| &it.address)),
+    };
+    let command = format!("`ringctl cluster set {name} {value}`");
+    let advice = match flag.applied_to(topology).err()? {
+        FlagObstacle::Overruled => {
+            format!("a command has overruled the flag: correct the flag, or run {command}")
+        }
+        FlagObstacle::NotOnAllNodes => {
+            format!("the flag counts when all members have it; {command} acts at once")
+        }
+        FlagObstacle::NeedsCommand(reason) => {
+            format!("a change by the flag {reason}: correct the flag, or run {command}")
+        }
+    };
+    let text = format!("{name} is {present}, but the flag is --{name} {value} on {nodes}");
+    Some(ClusterProblem::new(Healthy, "flag_differs", text, advice))
+}
+
+fn rise(sight: &Sight<'_>) -> Option<ClusterProblem> {
+    let (current, observations) = (sight.topology.format, sight.node.observations());
+    let formats = sight.heard.values().map(|heard| heard.format);
+    let next =
+        formats.chain([sight.node.accepted_format()]).min().filter(|next| *next > current)?;
+    let hours = time_to_rise(sight.topology, observations, sight.now).as_secs().div_ceil(3600);
+    let text = format!(
+        "the format rises from {current} to {next} in about {hours} h, and then no node can return \
+         to the former release"
+    );
+    let advice = format!(
+        "`ringctl cluster upgrade` raises it now. To prevent it, restart a node with \
+         --cluster-format {current}"
+    );
+    (hours > 0).then(|| ClusterProblem::new(Healthy, "format_will_rise", text, advice))
+}
