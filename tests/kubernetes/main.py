@@ -51,8 +51,8 @@ def refusals():
         error = release.try_helm(f"--set {values}")
         assert error and expected in error.replace(values, ""), error
     monitoring = "metrics.serviceMonitor.enabled=true,metrics.prometheusRule.enabled=true"
-    rendered = run(f"helm template a {CHART} --set {monitoring} -f -", text=json.dumps(SMALL))
-    assert "kind: ServiceMonitor" in rendered and "alert: RingcacheDown" in rendered
+    text = run(f"helm template a {CHART} --set {monitoring} -f -", text=json.dumps(SMALL))
+    assert "kind: ServiceMonitor" in text and "alert: RingcacheDown" in text
     for commit in ("52dbbb8b", "b6559c46", "b9031d4c"):
         for text in (released_manifest(commit), MANIFEST.read_text()):
             release.kubectl("apply -f -", text=text.replace("replicas: 4", "replicas: 0"))
@@ -75,7 +75,7 @@ def life_cycle():
     assert "Release 0.4.0: all nodes." in release.ringctl("cluster status")
     with client.writing("a flag and a setting change, and a pod is removed"):
         release.helm(connectionLimit=200, replicaCount=3, cluster={"settings": {"crash-wait": 9}})
-    assert release.status()["settings"]["crash-wait"] == 9
+    await_that("it is the setting", lambda: release.status()["settings"]["crash-wait"] == 9)
     with client.writing("3 pods become 6"):
         release.helm(replicaCount=6)
         slots = lambda: [group["slots"] for group in release.status()["groups"]]
@@ -90,6 +90,38 @@ def life_cycle():
     run("helm uninstall ringcache -n life")
     await_that("the pods are gone", lambda: not release.pods(), 100)
     print(f"uninstall, {time.monotonic() - began:.0f} s")
+    await_that("the volumes are gone", lambda: not release.get("pvc")["items"])
+    release.helm(replicaCount=2, cluster={"replicationMode": "semi-sync"})
+    assert release.status()["settings"]["replication-mode"] == "semi-sync"
+
+
+def rendered():
+    """As GitOps tools operate the chart, from the manifest of 0.4.0 on."""
+    release = Release("rendered", existingSecret="ringcache", replicaCount=2)
+    release.kubectl("create secret generic ringcache --from-literal=secret=only-for-this-test")
+
+    def render(**changes):
+        release.values.update(changes)
+        return run(f"helm template ringcache {CHART} -f -", text=json.dumps(release.values))
+
+    former = released_manifest("b9031d4c").replace("replicas: 4", "replicas: 0")
+    for text in (former, render()):
+        release.kubectl("apply -f -", text=text)
+    release.await_pods()
+    client = Client(release.address())
+    client.fill(5_000)
+    with client.writing("another mode and a third pod"):
+        text = render(replicaCount=3, cluster={"replicationMode": "semi-sync"})
+        release.kubectl("apply -f -", text=text)
+        release.await_pods()
+        mode = lambda: release.status()["settings"]["replication-mode"]
+        await_that("it is the setting", lambda: mode() == "semi-sync")
+    trial = "kubectl -n rendered apply --dry-run=server -f -"
+    assert not fails(trial, text=render(image={"repository": "another"}))
+    assert "immutable" in fails(trial, text=render(architecture="standalone", replicaCount=1))
+    render(fullnameOverride="memcached")
+    text = render( podSecurityContext={"fsGroup": None}, resources=None)
+    assert "app.kubernetes.io/instance" in text and "fsGroup:" not in text
 
 
 def first_start():
@@ -251,7 +283,7 @@ def show_state():
 
 
 def main():
-    tests = [life_cycle, all_features, first_start, single_node, refusals]
+    tests = [life_cycle, all_features, first_start, single_node, rendered, refusals]
     tests = [test for test in tests if test.__name__ in sys.argv or len(sys.argv) == 1]
     try:
         machine.start()

@@ -44,7 +44,7 @@ cluster:
   # serve or stop while most voters do not answer.
   withoutMajority: serve
   # Further settings of docs/reference/settings.md, such as read-lag: 100ms, except warm-from. A
-  # setting that you remove here keeps its value, also in a new installation on the old volumes.
+  # setting that you remove here keeps its value.
   settings: {}
   # Spread the pods over at least this number of zones, and keep each replica in another zone than
   # its primary. 0 ignores zones.
@@ -63,6 +63,8 @@ auth:
   usersSecret: ""
   # Log in with SASL in the binary protocol, instead of the text protocol.
   sasl: false
+  # A secret whose key "password" opens the live page and /metrics, in place of the nodes' secret.
+  pageSecret: ""
 
 # Secrets with tls.crt, tls.key and ca.crt, as cert-manager writes them. Renewals need no restart.
 tls:
@@ -78,6 +80,8 @@ persistence:
   enabled: true
   size: 1Gi
   storageClass: ""
+  # Whether global.storageClass or global.defaultStorageClass is the default of that.
+  useGlobalClass: true
 
 # Keeps the records of a pod over restarts and crashes. The volume should be a local disk.
 warmRestart:
@@ -93,6 +97,8 @@ proxy:
   enabled: false
   allocatedMemory: 256
   threads: 1
+  # A secret whose key "secret" is from `ringctl secret proxy`. By default that of the nodes.
+  existingSecret: ""
   resources: {}
   nodeSelector: {}
   tolerations: []
@@ -153,8 +159,15 @@ affinity: {}
 nodeSelector: {}
 tolerations: []
 priorityClassName: ""
+# For all pods. The sections proxy, bridge and backup may have these two values as well.
 podAnnotations: {}
 podLabels: {}
+# Any fields of a pod's securityContext. On OpenShift, the user and the groups are left out.
+podSecurityContext:
+  enabled: true
+  fsGroup: 11211
+# text or json.
+logFormat: text
 extraEnvVars: []
 extraVolumes: []
 extraVolumeMounts: []
@@ -170,3 +183,6 @@ minReadySeconds: 35
 clusterDomain: cluster.local
 # The name of the pods and of the Service. It cannot be changed later.
 fullnameOverride: ""
+# Whether selectors also name the release. By default they do if another chart may use that name. It
+# cannot be changed later either.
+selectInstance: null

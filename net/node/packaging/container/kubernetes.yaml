@@ -10,8 +10,7 @@ spec:
   # A pod that is not ready may have records, but its stop hook protects them.
   unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
-    matchLabels:
-      app.kubernetes.io/name: ringcache
+    matchLabels: {"app.kubernetes.io/name":"ringcache"}
 ---
 # A stopping pod reads the size of the StatefulSet, to tell whether it is restarted or removed.
 apiVersion: v1
@@ -49,33 +48,29 @@ metadata:
   name: ringcache
 spec:
   type: ClusterIP
-  selector:
-    app.kubernetes.io/name: ringcache
+  selector: {"app.kubernetes.io/name":"ringcache"}
   ports:
-    - { name: memcached, port: 11211, targetPort: 11211 }
+    - { name: memcached, port: 11211, targetPort: 11211, appProtocol: tcp }
 ---
 # One name for all pods, and a stable name for each. Pods must find each other before they are ready.
 apiVersion: v1
 kind: Service
 metadata:
   name: ringcache-nodes
-  labels:
-    app.kubernetes.io/name: ringcache
+  labels: {"app.kubernetes.io/name":"ringcache"}
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
-  selector:
-    app.kubernetes.io/name: ringcache
+  selector: {"app.kubernetes.io/name":"ringcache"}
   ports:
-    - { name: replication, port: 12211 }
+    - { name: replication, port: 12211, appProtocol: tcp }
     - { name: http, port: 9150 }
 ---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: ringcache
-  labels:
-    app.kubernetes.io/name: ringcache
+  labels: {"app.kubernetes.io/name":"ringcache"}
 spec:
   serviceName: ringcache-nodes
   replicas: 4
@@ -84,8 +79,7 @@ spec:
   updateStrategy: { type: RollingUpdate }
   minReadySeconds: 35
   selector:
-    matchLabels:
-      app.kubernetes.io/name: ringcache
+    matchLabels: {"app.kubernetes.io/name":"ringcache"}
   template:
     metadata:
       labels:
@@ -93,10 +87,9 @@ spec:
     spec:
       enableServiceLinks: false
       securityContext:
-        runAsNonRoot: true
         fsGroup: 11211
-        # Otherwise each start opens all files to the group, and a node discards a memory file that others can read.
         fsGroupChangePolicy: OnRootMismatch
+        runAsNonRoot: true
       automountServiceAccountToken: true
       serviceAccountName: ringcache
       terminationGracePeriodSeconds: 720
@@ -104,13 +97,13 @@ spec:
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
             - topologyKey: kubernetes.io/hostname
-              labelSelector: { matchLabels: { app.kubernetes.io/name: ringcache } }
+              labelSelector: { matchLabels: {"app.kubernetes.io/name":"ringcache"} }
       # A replica can only be in another zone than its primary if no zone has more than half of the pods.
       topologySpreadConstraints:
         - topologyKey: topology.kubernetes.io/zone
           maxSkew: 1
           whenUnsatisfiable: ScheduleAnyway
-          labelSelector: { matchLabels: { app.kubernetes.io/name: ringcache } }
+          labelSelector: { matchLabels: {"app.kubernetes.io/name":"ringcache"} }
       containers:
         - name: ringcached
           image: registry.example/ringcache:0.4.0
@@ -193,6 +186,10 @@ spec:
         # A pod starts without its secret, so that its log names the missing file.
         - name: secret-0
           secret: { secretName: "ringcache", optional: true, defaultMode: 0440 }
+  # Without records, old volumes would only make a new installation wait for the former voters.
+  persistentVolumeClaimRetentionPolicy:
+    whenDeleted: Delete
+    whenScaled: Retain
   volumeClaimTemplates:
     - metadata:
         name: state

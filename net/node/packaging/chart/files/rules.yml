@@ -180,3 +180,22 @@ groups:
         annotations:
           summary: "{{ $value }} slots of {{ $labels.job }} have granted no locks for 10 minutes."
           description: Each quiet period lasts about lock-ttl-max. Look for repeated failovers or restarts, and use semi-sync.
+      - alert: RingcacheRecordsLost
+        expr: max by (job) (increase(ringcache_cluster_events_total{event="records_lost"}[15m])) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "A group of {{ $labels.job }} was lost with its records."
+          description: The log of each node names the group. Expect more misses until the cache has filled again.
+      - alert: RingcacheFailover
+        expr: max by (job) (increase(ringcache_cluster_events_total{event="failover"}[15m])) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "A replica of {{ $labels.job }} has replaced a failed primary."
+          description: The log of each node names both. Find out why the primary has failed.
+      - alert: RingcacheFlagsDiffer
+        expr: max by (job) (ringcache_cluster_differing_flags) > 0
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.job }} runs with other settings than its flags declare."
+          description: "`ringctl cluster status` names the flag, and says what helps."

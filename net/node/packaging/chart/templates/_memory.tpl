@@ -39,7 +39,7 @@ pod is a proxy. With allocatedMemory auto, it is the least with which the pod st
 
 {{/* The most MiB of records that a node can have. */}}
 {{- define "ringcache.recordMebibytes" -}}
-{{- int .Values.allocatedMemory | default (include "ringcache.mebibytes" (dig "limits" "memory" "1Gi" .Values.resources)) -}}
+{{- int .Values.allocatedMemory | default (include "ringcache.mebibytes" (((.Values.resources).limits).memory | default "1Gi")) -}}
 {{- end -}}
 
 {{/* The resources of a node or proxy, with the arguments of ringcache.memoryNeeded. */}}
@@ -47,8 +47,8 @@ pod is a proxy. With allocatedMemory auto, it is the least with which the pod st
 {{- $path := index . 1 | ternary "proxy." "" -}}
 {{- $values := index . 1 | ternary (index . 0).Values.proxy (index . 0).Values -}}
 {{- $records := int $values.allocatedMemory -}}
-{{- $requests := $values.resources.requests | default dict | deepCopy -}}
-{{- $limits := $values.resources.limits | default dict | deepCopy -}}
+{{- $requests := ($values.resources).requests | default dict | deepCopy -}}
+{{- $limits := ($values.resources).limits | default dict | deepCopy -}}
 {{- if $records -}}
   {{- $needed := include "ringcache.memoryNeeded" . | int64 -}}
   {{- $usual := max $needed (include "ringcache.mebibytes" ($requests.memory | default "0")) -}}

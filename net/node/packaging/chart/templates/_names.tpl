@@ -5,11 +5,26 @@
 {{- end -}}
 
 {{/*
-The only label that selects pods, for the part with the suffix in the second argument. A selector
-cannot be changed, and this one is that of the manifests of all releases.
+The labels that select pods, in JSON, for the part with the suffix in the second argument. A selector
+cannot be changed, and earlier releases have only the name. So the instance is added only where
+another chart may use the name, and no such release is known to run.
 */}}
-{{- define "ringcache.label" -}}
-app.kubernetes.io/name: {{ include "ringcache.name" (index . 0) }}{{ index . 1 }}
+{{- define "ringcache.labels" -}}
+{{- $chart := index . 0 -}}
+{{- $name := include "ringcache.name" $chart -}}
+{{- $key := "app.kubernetes.io/instance" -}}
+{{- $hasInstance := $chart.Values.selectInstance -}}
+{{- if and (kindIs "invalid" $hasInstance) (not (contains "ringcache" $name)) -}}
+  {{- with lookup "v1" "Service" $chart.Release.Namespace (print $name "-nodes") -}}
+    {{- $hasInstance = hasKey .spec.selector $key -}}
+  {{- else -}}
+    {{- /* The account shows that the lookup has reached a cluster. */ -}}
+    {{- $hasInstance = or (eq $name "memcached") (lookup "v1" "ServiceAccount" $chart.Release.Namespace "default") -}}
+  {{- end -}}
+{{- end -}}
+{{- $labels := dict "app.kubernetes.io/name" (print $name (index . 1)) -}}
+{{- if $hasInstance }}{{ $labels = set $labels $key $chart.Release.Name }}{{ end -}}
+{{- toJson $labels -}}
 {{- end -}}
 
 {{/* The end of the full name of a Service. Kubernetes replaces the variable in flags. */}}
@@ -26,12 +41,33 @@ $(POD_NAMESPACE).svc{{ with .Values.clusterDomain }}.{{ . }}{{ end }}
 {{ .Values.existingSecret | default (include "ringcache.name" .) }}
 {{- end -}}
 
+{{/* The arguments are the chart and the values of an image. A repository may name its own registry. */}}
+{{- define "ringcache.imageOf" -}}
+{{- $chart := index . 0 -}}
+{{- $image := index . 1 -}}
+{{- $hasHost := regexMatch "^([^/]*[.:][^/]*|localhost)/" $image.repository -}}
+{{- with and (not $hasHost) ($chart.Values.global).imageRegistry }}{{ . }}/{{ end -}}
+{{ $image.repository }}:{{ $image.tag | default $chart.Chart.AppVersion }}
+{{- end -}}
+
+{{/* The class of the volumes. A global one counts only for a new StatefulSet, because no other can change. */}}
+{{- define "ringcache.storageClass" -}}
+{{- $class := "" -}}
+{{- if .Values.persistence.useGlobalClass }}{{ $class = or (.Values.global).storageClass (.Values.global).defaultStorageClass "" }}{{ end -}}
+{{- if $class -}}
+  {{- range ((lookup "apps/v1" "StatefulSet" .Release.Namespace (include "ringcache.name" .)).spec).volumeClaimTemplates -}}
+    {{- $class = .spec.storageClassName | default "" -}}
+  {{- end -}}
+{{- end -}}
+{{- .Values.persistence.storageClass | default $class -}}
+{{- end -}}
+
 {{- define "ringcache.image" -}}
-{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
+{{ include "ringcache.imageOf" (list . .Values.image) }}
 {{- end -}}
 
 {{- define "ringcache.bridgeImage" -}}
-{{ .Values.bridge.image.repository }}:{{ .Values.bridge.image.tag | default .Chart.AppVersion }}
+{{ include "ringcache.imageOf" (list . .Values.bridge.image) }}
 {{- end -}}
 
 {{- define "ringcache.isCluster" -}}

@@ -1,20 +1,42 @@
 {{/* The fields that the specs of all pods have. */}}
 {{- define "ringcache.podSpec" -}}
 enableServiceLinks: false
-{{- with .Values.image.pullSecrets }}
+{{- with concat (.Values.image.pullSecrets | default list) ((.Values.global).imagePullSecrets | default list) }}
 imagePullSecrets:
   {{- range . }}
-  - name: {{ quote . }}
+  - name: {{ if kindIs "map" . }}{{ quote .name }}{{ else }}{{ quote . }}{{ end }}
   {{- end }}
 {{- end }}
 {{- with .Values.priorityClassName }}
 priorityClassName: {{ quote . }}
 {{- end }}
+{{- /* With --reuse-values, a release of 0.4.0 lacks the defaults of newer values. */}}
+{{- $context := .Values.podSecurityContext | default (dict "fsGroup" 11211) | deepCopy }}
+{{- $adapts := (((.Values.global).compatibility).openshift).adaptSecurityContext | default "auto" }}
+{{- if or (eq $adapts "force") (and (eq $adapts "auto") (.Capabilities.APIVersions.Has "security.openshift.io/v1")) }}
+{{- $context = omit $context "fsGroup" "runAsUser" "runAsGroup" }}
+{{- end }}
+{{- if dig "enabled" true $context }}
 securityContext:
-  runAsNonRoot: true
-  fsGroup: 11211
-  # Otherwise each start opens all files to the group, and a node discards a memory file that others can read.
-  fsGroupChangePolicy: OnRootMismatch
+  {{- mergeOverwrite (dict "runAsNonRoot" true "fsGroupChangePolicy" "OnRootMismatch") (omit $context "enabled") | toYaml | nindent 2 }}
+{{- end }}
+{{- end -}}
+
+{{/* The labels and annotations of a pod. The arguments are the chart and the suffix of its part. */}}
+{{- define "ringcache.podMetadata" -}}
+{{- $v := (index . 0).Values -}}
+{{- $own := get $v (trimPrefix "-" (index . 1)) | default dict -}}
+{{- $notes := merge dict ($own.podAnnotations | default dict) ($v.podAnnotations | default dict) -}}
+{{- if and $v.metrics.enabled (ne (index . 1) "-backup") -}}
+{{- $notes = merge (dict "prometheus.io/scrape" "true" "prometheus.io/port" "9150") $notes -}}
+{{- end -}}
+{{- with $own.config }}{{ $notes = set $notes "checksum/config" (sha256sum .) }}{{ end -}}
+labels:
+  {{- merge (include "ringcache.labels" . | fromJson) ($own.podLabels | default dict) ($v.podLabels | default dict) | toYaml | nindent 2 }}
+{{- with $notes }}
+annotations:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
 {{- end -}}
 
 {{/* The fields that all containers have. The arguments are the chart and the seccomp profile. */}}
@@ -44,7 +66,7 @@ securityContext:
 {{/* The names of the secrets with files, as a list in JSON. */}}
 {{- define "ringcache.secrets" -}}
 {{- $shared := include "ringcache.replicates" . | empty | ternary "" (include "ringcache.secret" .) -}}
-{{- list $shared .Values.auth.usersSecret .Values.tls.secretName .Values.tls.nodesSecretName | compact | uniq | toJson -}}
+{{- list $shared .Values.auth.usersSecret .Values.auth.pageSecret .Values.tls.secretName .Values.tls.nodesSecretName | compact | uniq | toJson -}}
 {{- end -}}
 
 {{- define "ringcache.secretVolumes" -}}
@@ -73,6 +95,12 @@ securityContext:
 - --max-item-size={{ $values.maxItemMemory | int }}m
 - --verbose
 - --http=[::]:9150
+{{- if eq (toString $values.logFormat) "json" }}
+- --log-format=json
+{{- end }}
+{{- with $values.auth.pageSecret }}
+- --http-password=/etc/secrets/{{ . }}/password
+{{- end }}
 {{- if include "ringcache.replicates" $chart }}
 - --replication-secret=/etc/secrets/{{ include "ringcache.secret" $chart }}/secret
 {{- end }}
@@ -125,12 +153,4 @@ livenessProbe:
   timeoutSeconds: 5
   failureThreshold: 6
   terminationGracePeriodSeconds: 30
-{{- end -}}
-
-{{/* The annotations for Prometheus. The arguments are the chart and the port. */}}
-{{- define "ringcache.scrapeAnnotations" -}}
-{{- if (index . 0).Values.metrics.enabled -}}
-prometheus.io/scrape: "true"
-prometheus.io/port: {{ index . 1 | quote }}
-{{- end -}}
 {{- end -}}

@@ -21,8 +21,7 @@ spec:
       backoffLimit: 3
       template:
         metadata:
-          labels:
-            {{ include "ringcache.label" (list . "-backup") }}
+          {{- include "ringcache.podMetadata" (list . "-backup") | nindent 10 }}
         spec:
           {{- include "ringcache.podSpec" . | nindent 10 }}
           {{- pick .Values "nodeSelector" "tolerations" | toYaml | nindent 10 }}

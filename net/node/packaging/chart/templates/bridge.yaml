@@ -1,6 +1,6 @@
 {{- if .Values.bridge.enabled -}}
 {{- $name := print (include "ringcache.name" .) "-bridge" -}}
-{{- $label := include "ringcache.label" (list . "-bridge") -}}
+{{- $label := include "ringcache.labels" (list . "-bridge") -}}
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -15,12 +15,10 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ $name }}
-  labels:
-    {{ $label }}
+  labels: {{ $label }}
 spec:
   clusterIP: None
-  selector:
-    {{ $label }}
+  selector: {{ $label }}
   ports:
     - { name: http, port: 9150 }
 ---
@@ -34,15 +32,10 @@ spec:
   # Otherwise a pod with a wrong configuration would never be replaced.
   podManagementPolicy: Parallel
   selector:
-    matchLabels:
-      {{ $label }}
+    matchLabels: {{ $label }}
   template:
     metadata:
-      labels:
-        {{ $label }}
-      annotations:
-        checksum/config: {{ sha256sum .Values.bridge.config }}
-        {{- include "ringcache.scrapeAnnotations" (list . 9150) | nindent 8 }}
+      {{- include "ringcache.podMetadata" (list . "-bridge") | nindent 6 }}
     spec:
       {{- include "ringcache.podSpec" . | nindent 6 }}
       {{- pick .Values "nodeSelector" "tolerations" | toYaml | nindent 6 }}
@@ -51,7 +44,7 @@ spec:
         - name: bridge
           image: {{ include "ringcache.bridgeImage" . }}
           {{- include "ringcache.container" (list . nil) | nindent 10 }}
-          args: [run, /etc/bridge/bridge.toml]
+          args: [run, /etc/bridge/bridge.toml{{ if eq (toString .Values.logFormat) "json" }}, --log-format=json{{ end }}]
           env:
             {{- include "ringcache.namespaceVariable" . | nindent 12 }}
             - name: POD_IP
@@ -87,7 +80,7 @@ spec:
         name: state
       spec:
         accessModes: [ReadWriteOnce]
-        {{- with .Values.persistence.storageClass }}
+        {{- with include "ringcache.storageClass" . }}
         storageClassName: {{ quote . }}
         {{- end }}
         resources:

@@ -5,6 +5,12 @@
 {{- $isCluster := include "ringcache.isCluster" . -}}
 {{- $replicas := int $v.cluster.replicas -}}
 
+{{- /* All subcharts of a release share this dictionary. */ -}}
+{{- with get .Release (print "ringcache/" $name) }}
+  {{- fail (printf "the subcharts %s and %s would both be the cache %s: give one a fullnameOverride" . $.Chart.Name $name) }}
+{{- end }}
+{{- $_ := set .Release (print "ringcache/" $name) .Chart.Name }}
+
 {{- if not $v.image.repository }}
   {{- fail "image.repository is required: build the image, and name it there (docs/kubernetes.md)" }}
 {{- end }}
@@ -95,7 +101,7 @@
   {{- range .volumeClaimTemplates }}
     {{- $present = print (include "ringcache.mebibytes" .spec.resources.requests.storage) " " (.spec.storageClassName | default "") }}
   {{- end }}
-  {{- if ne $present ($v.persistence.enabled | ternary (print $size " " $v.persistence.storageClass) "") }}
+  {{- if ne $present ($v.persistence.enabled | ternary (print $size " " (include "ringcache.storageClass" $)) "") }}
     {{- fail (printf "Kubernetes cannot change the persistence of a StatefulSet. Enlarge the claims, and run `kubectl delete statefulset %s --cascade=orphan`, which keeps the pods running. Then repeat this command (docs/kubernetes.md)" $name) }}
   {{- end }}
 {{- end }}
@@ -106,8 +112,8 @@
 {{- if and $v.tls.requireClientCertificates (not $v.tls.secretName) }}
   {{- fail "tls.requireClientCertificates needs tls.secretName" }}
 {{- end }}
-{{- if and $v.metrics.serviceMonitor.enabled $v.auth.usersSecret (not $v.metrics.serviceMonitor.endpoint.basicAuth) }}
-  {{- fail "with auth.usersSecret, /metrics needs a login: set metrics.serviceMonitor.endpoint.basicAuth" }}
+{{- if and $v.metrics.serviceMonitor.enabled (or $v.auth.usersSecret $v.auth.pageSecret) (not $v.metrics.serviceMonitor.endpoint.basicAuth) }}
+  {{- fail "with auth.usersSecret or auth.pageSecret, /metrics needs a login: set metrics.serviceMonitor.endpoint.basicAuth" }}
 {{- end }}
 {{- $needsHttps := or $v.tls.requireClientCertificates (and $v.tls.secretName $v.auth.usersSecret) }}
 {{- if and $v.metrics.serviceMonitor.enabled $needsHttps (not $v.metrics.serviceMonitor.endpoint.tlsConfig) }}

@@ -39,7 +39,6 @@ spec:
   # A pod that is not ready may have records, but its stop hook protects them.
   unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
-    matchLabels:
-      {{ include "ringcache.label" (list . "") }}
+    matchLabels: {{ include "ringcache.labels" (list . "") }}
 {{- end }}
 {{- end }}

@@ -6,7 +6,7 @@ kind: ServiceMonitor
 metadata:
   name: {{ $name }}
   labels:
-    {{- merge (include "ringcache.label" (list $ "") | fromYaml) .labels | toYaml | nindent 4 }}
+    {{- merge (include "ringcache.labels" (list $ "") | fromYaml) .labels | toYaml | nindent 4 }}
 spec:
   # The rules expect one job for each cluster.
   jobLabel: app.kubernetes.io/name
@@ -23,11 +23,10 @@ kind: ServiceMonitor
 metadata:
   name: {{ $name }}-bridge
   labels:
-    {{- merge (include "ringcache.label" (list $ "-bridge") | fromYaml) .labels | toYaml | nindent 4 }}
+    {{- merge (include "ringcache.labels" (list $ "-bridge") | fromYaml) .labels | toYaml | nindent 4 }}
 spec:
   selector:
-    matchLabels:
-      {{ include "ringcache.label" (list $ "-bridge") }}
+    matchLabels: {{ include "ringcache.labels" (list $ "-bridge") }}
   endpoints:
     {{- merge (dict "port" "http") (pick .endpoint "interval") | list | toYaml | nindent 4 }}
 {{- end }}
@@ -45,7 +44,7 @@ kind: PrometheusRule
 metadata:
   name: {{ $name }}
   labels:
-    {{- merge (include "ringcache.label" (list $ "") | fromYaml) .labels | toYaml | nindent 4 }}
+    {{- merge (include "ringcache.labels" (list $ "") | fromYaml) .labels | toYaml | nindent 4 }}
 spec:
   groups:
     {{- toYaml $groups | nindent 4 }}

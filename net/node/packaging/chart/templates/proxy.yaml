@@ -1,19 +1,20 @@
 {{- if .Values.proxy.enabled -}}
 {{- $name := print (include "ringcache.name" .) "-proxy" -}}
-{{- $label := include "ringcache.label" (list . "-proxy") -}}
+{{- $label := include "ringcache.labels" (list . "-proxy") -}}
+{{- /* The chart as the proxies see it: their own secret replaces that of the nodes. */ -}}
+{{- $values := set (deepCopy .Values) "existingSecret" (.Values.proxy.existingSecret | default .Values.existingSecret) -}}
+{{- $own := dict "Values" $values "Release" .Release -}}
 # Leads each client to the proxy on its own machine.
 apiVersion: v1
 kind: Service
 metadata:
   name: {{ $name }}
-  labels:
-    {{ $label }}
+  labels: {{ $label }}
 spec:
   internalTrafficPolicy: Local
-  selector:
-    {{ $label }}
+  selector: {{ $label }}
   ports:
-    - { name: memcached, port: {{ .Values.service.ports.memcached }}, targetPort: 11211 }
+    - { name: memcached, port: {{ .Values.service.ports.memcached }}, targetPort: 11211, appProtocol: tcp }
     - { name: http, port: 9150 }
 ---
 apiVersion: apps/v1
@@ -25,14 +26,10 @@ spec:
   updateStrategy:
     rollingUpdate: { maxSurge: 25%, maxUnavailable: 0 }
   selector:
-    matchLabels:
-      {{ $label }}
+    matchLabels: {{ $label }}
   template:
     metadata:
-      labels:
-        {{ $label }}
-      annotations:
-        {{- include "ringcache.scrapeAnnotations" (list . 9150) | nindent 8 }}
+      {{- include "ringcache.podMetadata" (list . "-proxy") | nindent 6 }}
     spec:
       {{- include "ringcache.podSpec" . | nindent 6 }}
       {{- pick .Values.proxy "nodeSelector" "tolerations" | toYaml | nindent 6 }}
@@ -42,7 +39,7 @@ spec:
           image: {{ include "ringcache.image" . }}
           {{- include "ringcache.container" (list . .Values.seccompProfile) | nindent 10 }}
           args:
-            {{- include "ringcache.serverFlags" (list . .Values.proxy) | nindent 12 }}
+            {{- include "ringcache.serverFlags" (list $own .Values.proxy) | nindent 12 }}
             - --proxy
             - --listen=*
             - --cluster={{ include "ringcache.nodes" . }}
@@ -59,9 +56,9 @@ spec:
               sleep: { seconds: 5 }
           volumeMounts:
             - { name: run, mountPath: /run/ringcached }
-            {{- include "ringcache.secretMounts" . | nindent 12 }}
+            {{- include "ringcache.secretMounts" $own | nindent 12 }}
       volumes:
         - name: run
           emptyDir: { medium: Memory, sizeLimit: 1Mi }
-        {{- include "ringcache.secretVolumes" . | nindent 8 }}
+        {{- include "ringcache.secretVolumes" $own | nindent 8 }}
 {{- end }}

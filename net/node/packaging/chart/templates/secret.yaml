@@ -1,7 +1,7 @@
 {{- if and (include "ringcache.replicates" .) (not .Values.existingSecret) -}}
 {{- $name := include "ringcache.name" . -}}
 {{- $present := (lookup "v1" "Secret" .Release.Namespace $name).data | default dict -}}
-# The secret decides the slots of keys, so it never changes, and it stays as long as the volumes do.
+# The secret decides the slots of keys, so no rendering may change it, and it outlasts the volumes.
 apiVersion: v1
 kind: Secret
 metadata:

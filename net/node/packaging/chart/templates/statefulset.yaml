@@ -1,13 +1,12 @@
 {{- $name := include "ringcache.name" . -}}
-{{- $label := include "ringcache.label" (list . "") -}}
+{{- $label := include "ringcache.labels" (list . "") -}}
 {{- $isCluster := include "ringcache.isCluster" . -}}
 {{- $v := .Values -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: {{ $name }}
-  labels:
-    {{ $label }}
+  labels: {{ $label }}
 spec:
   serviceName: {{ $name }}-nodes
   replicas: {{ include "ringcache.pods" . }}
@@ -16,16 +15,10 @@ spec:
   updateStrategy: { type: RollingUpdate }
   minReadySeconds: {{ $v.minReadySeconds }}
   selector:
-    matchLabels:
-      {{ $label }}
+    matchLabels: {{ $label }}
   template:
     metadata:
-      labels:
-        {{- merge (fromYaml $label) $v.podLabels | toYaml | nindent 8 }}
-      {{- with merge (include "ringcache.scrapeAnnotations" (list . 9150) | fromYaml) $v.podAnnotations }}
-      annotations:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
+      {{- include "ringcache.podMetadata" (list . "") | nindent 6 }}
     spec:
       {{- include "ringcache.podSpec" . | nindent 6 }}
       automountServiceAccountToken: {{ not (empty $isCluster) }}
@@ -49,7 +42,7 @@ spec:
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
             - topologyKey: kubernetes.io/hostname
-              labelSelector: { matchLabels: { {{ $label }} } }
+              labelSelector: { matchLabels: {{ $label }} }
       {{- else if $v.podAntiAffinityPreset }}
       affinity:
         podAntiAffinity:
@@ -57,7 +50,7 @@ spec:
             - weight: 100
               podAffinityTerm:
                 topologyKey: kubernetes.io/hostname
-                labelSelector: { matchLabels: { {{ $label }} } }
+                labelSelector: { matchLabels: {{ $label }} }
       {{- end }}
       # A replica can only be in another zone than its primary if no zone has more than half of the pods.
       topologySpreadConstraints:
@@ -69,7 +62,7 @@ spec:
           {{- else }}
           whenUnsatisfiable: ScheduleAnyway
           {{- end }}
-          labelSelector: { matchLabels: { {{ $label }} } }
+          labelSelector: { matchLabels: {{ $label }} }
       containers:
         - name: ringcached
           image: {{ include "ringcache.image" . }}
@@ -85,6 +78,9 @@ spec:
             - --replication-mode={{ $v.cluster.replicationMode }}
             - --min-replicas={{ $v.cluster.minReplicas }}
             - --without-majority={{ $v.cluster.withoutMajority }}
+            {{- range $setting, $value := $v.cluster.settings }}
+            - {{ printf "--%s=%v" $setting (kindIs "string" $value | ternary $value (int64 $value)) | replace "$" "$$" | quote }}
+            {{- end }}
             {{- else if include "ringcache.replicates" . }}
             - --replication-port=12211
             {{- end }}
@@ -159,12 +155,16 @@ spec:
         {{- end }}
         {{- include "ringcache.secretVolumes" . | nindent 8 }}
   {{- if $v.persistence.enabled }}
+  # Without records, old volumes would only make a new installation wait for the former voters.
+  persistentVolumeClaimRetentionPolicy:
+    whenDeleted: {{ or $v.warmRestart.enabled (not $isCluster) | ternary "Retain" "Delete" }}
+    whenScaled: Retain
   volumeClaimTemplates:
     - metadata:
         name: state
       spec:
         accessModes: [ReadWriteOnce]
-        {{- with $v.persistence.storageClass }}
+        {{- with include "ringcache.storageClass" . }}
         storageClassName: {{ quote . }}
         {{- end }}
         resources:
