@@ -38,6 +38,7 @@ fn the_log_tells_of_commands_failovers_and_losses() {
     assert!(nodes.topology().unwrap().to_string().contains("it was the primary of group"));
     nodes.start(kept[0]);
     nodes.await_healthy().unwrap();
+    lost.iter().for_each(|at| nodes.node(*at).signal("STOP"));
     lost.iter().for_each(|at| nodes.kill(*at));
     await_log(nodes.node(kept[1]), r#""event":"records_lost""#);
     let log = nodes.node(kept[1]).stderr();
@@ -153,4 +154,29 @@ fn a_prefix_is_deleted_while_slots_move_and_a_primary_fails() {
     assert_eq!(delete(nodes.node(asked), "--yes"), "Deleted 3000 keys.\n");
     let left = nodes.node(asked).control(&["keys", "--limit", "0"]);
     assert_eq!((left.matches("a:").count(), left.matches("b:").count()), (0, 1000));
+}
+
+#[test]
+fn a_primary_reports_no_success_while_its_replica_is_missing() {
+    let primary = Server::primary(&[]);
+    let mut replica = Server::replica_of(primary.replication_port(), &[]);
+    fill(&primary, "a:", 10);
+    await_value(|| replica.stat_number("curr_items"), |count| *count == 10);
+    primary.control(&["delete", "--prefix", "a:1"]);
+    assert_eq!(replica.ask("mg a:1"), "EN");
+    replica.kill();
+    assert!(refusal(&primary, &["delete", "--prefix", "a:"]).contains("replica"));
+}
+
+#[test]
+fn a_restart_is_logged_as_what_it_was() {
+    let mut single = Cluster::formed(1, &[]);
+    single.start(0);
+    await_log(single.node(0), "records_lost");
+    let nodes = Cluster::formed(3, &["--replicas", "1"]);
+    nodes.await_that("it has its format", |status| status["format"] == 4);
+    let other = nodes.node((nodes.primary() + 1) % 3);
+    nodes.node(nodes.primary()).signal("TERM");
+    await_log(other, "node_stopped");
+    assert!(!other.stderr().contains("failover"));
 }

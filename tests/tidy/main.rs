@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 /// The files that may contain `unsafe`: the engine's memory and its views, the instructions for
 /// checksums, the drivers, the system calls, the queue and the loans of the mesh, and the model of
 /// memory reclamation.
-const UNSAFE_FILES: [&str; 26] = [
+const UNSAFE_FILES: [&str; 27] = [
     "engine/src/packing/sample.rs",
     "engine/src/checksum/x86.rs",
     "engine/src/memory.rs",

@@ -1,7 +1,6 @@
 //! Ends a node between two stores to its memory file, and compares what the next one serves with
 //! what readers saw at that moment. `MODEL_SEEDS` sets the number of crashes in each test.
 
-#[allow(dead_code)]
 #[path = "../../../tests/support/src/random.rs"]
 mod random;
 

@@ -30,7 +30,7 @@
 //! | 54 | introductions | see `fields/warming.rs` |
 //! | 55 to 58 | heartbeats, settings | see `fields/room.rs` |
 //! | 59 | members, heartbeats, introductions | the node's records survive a crash |
-//! | 60 to 64 | all | see `fields/operation.rs` |
+//! | 60 to 65 | all | see `fields/operation.rs` |
 
 mod locks;
 mod operation;

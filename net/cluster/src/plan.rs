@@ -113,7 +113,7 @@ pub fn plan(
     }
     locks::follow(&view, &mut next);
     flags::follow(topology, &mut next);
-    failures::note_roles(topology, &mut next);
+    failures::note_roles(&view, &mut next);
     Some(next)
 }
 

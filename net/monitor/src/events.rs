@@ -58,6 +58,7 @@ pub struct EventKind(pub &'static str, pub Severity);
 
 const NODE_JOINED: EventKind = EventKind("node_joined", Severity::Normal);
 const NODE_DOWN: EventKind = EventKind("node_down", Severity::Warning);
+const NODE_STOPPED: EventKind = EventKind("node_stopped", Severity::Normal);
 const NODE_UP: EventKind = EventKind("node_up", Severity::Normal);
 const NODE_REMOVED: EventKind = EventKind("node_removed", Severity::Normal);
 const FAILOVER: EventKind = EventKind("failover", Severity::Warning);
@@ -73,8 +74,9 @@ const VOTERS_CHANGED: EventKind = EventKind("voters_changed", Severity::Normal);
 const FORMAT_RAISED: EventKind = EventKind("format_raised", Severity::Normal);
 
 /// All kinds of changes.
-pub const EVENT_KINDS: [EventKind; 15] = [
+pub const EVENT_KINDS: [EventKind; 16] = [
     NODE_JOINED,
+    NODE_STOPPED,
     NODE_DOWN,
     NODE_UP,
     NODE_REMOVED,
@@ -119,8 +121,16 @@ pub(crate) fn changes(before: &ClusterLayout, after: &ClusterLayout) -> Vec<Clus
         events
             .push((RECORDS_LOST, format!("Group {group} was lost, with the records of {slots}.")));
     }
-    events.extend(members.clone().filter_map(|it| change_of_role((&old, &primaries), &new, it)));
-    if after.record.last_takeover > before.record.last_takeover {
+    let is_lossy = after.record.last_takeover > before.record.last_takeover;
+    let has_failed = |former: u64| match (new.get(&former), after.epoch > before.epoch + 1) {
+        // A primary that hands its role over stays in sync. So does a failed one, for a moment.
+        (former, false) => former.is_none_or(|it| !it.is_in_sync || it.has_failed),
+        (former, true) => is_lossy || former.is_some_and(|it| it.was_primary),
+    };
+    events.extend(
+        members.clone().filter_map(|it| change_of_role((&old, &primaries), has_failed, it)),
+    );
+    if is_lossy {
         let failovers = events.iter_mut().filter(|(kind, _)| *kind == FAILOVER);
         failovers.for_each(|(_, text)| *text += " The last writes may be lost.");
     }
@@ -178,6 +188,7 @@ fn change_of_state(before: &MembersById<'_>, member: &MemberLayout) -> Option<Cl
     let (kind, what) = match (before.get(&member.id).map(|old| old.is_up), member.is_up) {
         (None, true) if member.resumed.is_some() => (NODE_UP, "restarted with its records"),
         (None, true) => (NODE_JOINED, "joined the cluster"),
+        (Some(true), false) if member.has_exited => (NODE_STOPPED, "was stopped"),
         (Some(true), false) => (NODE_DOWN, "went down"),
         (Some(false), true) => (NODE_UP, "is up again"),
         _ => return None,
@@ -187,7 +198,7 @@ fn change_of_state(before: &MembersById<'_>, member: &MemberLayout) -> Option<Cl
 
 fn change_of_role(
     (before, primaries): (&MembersById<'_>, &Primaries<'_>),
-    after: &MembersById<'_>,
+    has_failed: impl Fn(u64) -> bool,
     member: &MemberLayout,
 ) -> Option<ClusterEvent> {
     let (name, group) = (&member.address, member.group.filter(|_| member.is_up)?);
@@ -208,8 +219,7 @@ fn change_of_role(
         return Some((ROLE_CHANGED, format!("{name} formed group {group}.")));
     };
     let text = format!("{name} took over group {group} from {}", former.address);
-    // A primary that hands its role over stays in sync. So does a failed one, for a moment.
-    let was_planned = after.get(&former.id).is_some_and(|it| it.is_in_sync && !it.has_failed);
+    let was_planned = !has_failed(former.id);
     (former.id != member.id && member.resumed != Some(former.id)).then(|| match was_planned {
         true => (ROLE_CHANGED, format!("{text}, as planned.")),
         false => (FAILOVER, format!("Failover: {text}.")),

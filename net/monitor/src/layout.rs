@@ -69,6 +69,10 @@ pub struct MemberLayout {
     pub is_in_sync: bool,
     /// Whether it was already down when the roles of its group last changed.
     pub has_failed: bool,
+    /// Whether it is down because it was stopped.
+    pub has_exited: bool,
+    /// Whether it was a primary when it went down.
+    pub was_primary: bool,
     /// The process whose records it has taken over at its start.
     pub resumed: Option<u64>,
     /// The requests per second in its last heartbeat.

@@ -5,7 +5,9 @@ use std::sync::atomic::Ordering;
 
 use ringcache_cluster::status::MemberRole;
 use ringcache_cluster::verdict::{ClusterHealth, ClusterProblem, ClusterVerdict};
-use ringcache_cluster::{ClusterNode, Handover, Member, Time, Topology, Transfer, settings};
+use ringcache_cluster::{
+    ClusterNode, Handover, Member, Observations, Time, Topology, Transfer, settings,
+};
 use ringcache_monitor::events::Severity;
 use ringcache_monitor::latency::LatencySums;
 use ringcache_monitor::layout::{
@@ -173,13 +175,18 @@ fn with_command(problem: &ClusterProblem) -> String {
 }
 
 fn layout(node: &ClusterNode, now: Time) -> Option<ClusterLayout> {
-    let topology = node.topology()?;
+    let quiet_slots = node.lock_view().map(|it| it.quiet.iter().map(|range| range.count).sum());
+    Some(ClusterLayout { quiet_slots, ..layout_of(node.topology()?, node.observations(), now) })
+}
+
+/// The layout of any topology, with the loads and the progress that were `seen`.
+pub fn layout_of(topology: &Topology, seen: &Observations, now: Time) -> ClusterLayout {
     let ranges = topology.slots.ranges().map(|(range, group)| OwnedSlots {
         first: range.first,
         count: range.count,
         group: group.map(|group| group.0),
     });
-    Some(ClusterLayout {
+    ClusterLayout {
         id: format!("{:016x}", topology.cluster.0),
         epoch: topology.epoch,
         has_majority: false,
@@ -187,15 +194,15 @@ fn layout(node: &ClusterNode, now: Time) -> Option<ClusterLayout> {
         members: topology
             .nodes
             .iter()
-            .map(|member| member_layout(node, topology, member))
+            .map(|member| member_layout(seen, topology, member))
             .collect(),
         ranges: ranges.collect(),
         moves: topology
             .handovers
             .iter()
-            .filter_map(|handover| slot_move(node, handover, now))
+            .filter_map(|handover| slot_move(topology, seen, handover, now))
             .collect(),
-        quiet_slots: node.lock_view().map(|view| view.quiet.iter().map(|range| range.count).sum()),
+        quiet_slots: None,
         record: LayoutRecord {
             format: topology.format,
             settings: settings::describe(&topology.settings)
@@ -208,11 +215,11 @@ fn layout(node: &ClusterNode, now: Time) -> Option<ClusterLayout> {
             last_loss: topology.last_loss(),
             last_takeover: topology.fields.last_takeover(),
         },
-    })
+    }
 }
 
-fn member_layout(node: &ClusterNode, topology: &Topology, member: &Member) -> MemberLayout {
-    let load = node.observations().activity(member.id).load;
+fn member_layout(seen: &Observations, topology: &Topology, member: &Member) -> MemberLayout {
+    let load = seen.activity(member.id).load;
     let group = topology.group_of(member.id);
     MemberLayout {
         id: member.id.0,
@@ -230,6 +237,8 @@ fn member_layout(node: &ClusterNode, topology: &Topology, member: &Member) -> Me
         condition: MemberCondition::default(),
         is_in_sync: group.is_some_and(|group| group.in_sync.contains(&member.id)),
         has_failed: !member.is_up && group.is_some_and(|group| group.term > member.term),
+        has_exited: member.fields.has_exited(),
+        was_primary: member.fields.failed_group().is_some(),
         resumed: member.fields.resumed().map(|former| former.0),
         requests: load.rate.requests,
         record_bytes: load.record_bytes,
@@ -237,10 +246,14 @@ fn member_layout(node: &ClusterNode, topology: &Topology, member: &Member) -> Me
 }
 
 /// Describes a hand-over of slots. Returns `None` for hand-overs that copy no records.
-fn slot_move(node: &ClusterNode, handover: &Handover, now: Time) -> Option<SlotMove> {
+fn slot_move(
+    topology: &Topology,
+    seen: &Observations,
+    handover: &Handover,
+    now: Time,
+) -> Option<SlotMove> {
     let Transfer::Slots { range, source, target, .. } = &handover.transfer else { return None };
-    let seen = node.observations();
-    let copy = seen.copy(node.topology()?.group(*target)?.primary, handover.number);
+    let copy = seen.copy(topology.group(*target)?.primary, handover.number);
     let seconds = seen.time_in_handover(handover.number, now).as_secs_f64();
     Some(SlotMove {
         number: handover.number,

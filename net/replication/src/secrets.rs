@@ -14,7 +14,7 @@ use crate::credential_text::{is_comment, lines, plain_text, secret_warning};
 pub const SECRET_BYTES_MAX: usize = 4096;
 /// Length of the longest file.
 pub const FILE_BYTES_MAX: u64 = 4 * SECRET_BYTES_MAX as u64;
-const HEADER: &str = "ringcache-secrets 1";
+const HEADER: &str = "[[ ringcache secrets 1 ]]";
 
 /// The contents of the file. The default means no file.
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -36,7 +36,9 @@ impl Secrets {
     pub fn parse(file: &[u8]) -> Result<Self, String> {
         let text = plain_text(file);
         let rows: Vec<_> = lines(&text).filter(|it| !it.is_empty() && !is_comment(it)).collect();
-        if rows.first() == Some(&HEADER.as_bytes()) {
+        if rows.first() == Some(&HEADER.as_bytes())
+            || !file.is_empty() && HEADER.as_bytes().starts_with(file)
+        {
             let error = "the list of secrets is incomplete or was edited: copy it again";
             return Self::parse_list(&rows).ok_or(error.to_owned());
         }
@@ -145,10 +147,11 @@ mod tests {
         let both = first.with_keys(vec![first.keys[0].clone(), b"new".into()]);
         let text = both.to_text();
         for length in 0..text.len() - 1 {
-            assert!(first.clone().replace(&text.as_bytes()[..length]).is_err(), "{length}");
+            assert!(Secrets::parse(&text.as_bytes()[..length]).is_err(), "{length}");
         }
         let saved = format!("\u{feff}# cache\r\n{}\r\n", text.replace('\n', " \r\n"));
         let mut read = first.clone();
+        assert!(read.replace(b"another").is_err());
         assert_eq!(read.replace(saved.as_bytes()), Ok(()));
         assert!(read == both && read.for_proxies().seed() == first.seed());
     }

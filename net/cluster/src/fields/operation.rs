@@ -7,6 +7,7 @@
 //! | 62 | settings | the term of the former settings, and who has changed them, as text |
 //! | 63 | heartbeats | empty: an operator has ordered the format to rise |
 //! | 64 | members | the group whose primary the member was when it went down |
+//! | 65 | members | empty: the member is down because it has announced its exit |
 
 use std::collections::BTreeSet;
 
@@ -20,6 +21,7 @@ const OVERRULED: u16 = 61;
 const AUTHOR: u16 = 62;
 const ORDERS_RISE: u16 = 63;
 const FAILED_GROUP: u16 = 64;
+const HAS_EXITED: u16 = 65;
 /// Bounds the flags of a member, so that those of all members fit in a topology.
 pub(crate) const DECLARED_BYTES_MAX: usize = 200;
 const OVERRULED_MAX: usize = 4096;
@@ -36,7 +38,17 @@ impl<Owner: DescribesNode> OptionalFields<Owner> {
 }
 
 impl MemberFields {
-    pub(crate) fn failed_group(&self) -> Option<u64> {
+    /// Whether the member was stopped, and has not failed.
+    pub fn has_exited(&self) -> bool {
+        self.get(HAS_EXITED).is_some()
+    }
+
+    pub(crate) fn set_exited(&mut self, has_exited: bool) {
+        self.set(HAS_EXITED, has_exited.then_some(&[]));
+    }
+
+    /// The group whose primary the member was when it went down.
+    pub fn failed_group(&self) -> Option<u64> {
         self.number(FAILED_GROUP)
     }
 

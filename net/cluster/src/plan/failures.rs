@@ -133,11 +133,14 @@ pub(super) fn remove_group(next: &mut Topology, id: crate::ids::GroupId) {
     next.slots.replace(id, None);
 }
 
-/// Records which of the nodes that have just gone down were primaries, for the status.
-pub(super) fn note_roles(old: &Topology, next: &mut Topology) {
+/// Records for operators how nodes have just gone down, and which of them were primaries.
+pub(super) fn note_roles(view: &View<'_>, next: &mut Topology) {
     let (epoch, has_fields) = (next.epoch, next.format >= format::WIDE);
     for node in next.nodes.iter_mut().filter(|node| has_fields && node.term == epoch) {
-        let group = old.led_by(node.id).filter(|_| !node.is_up);
+        // The last heartbeat, which announces the exit itself, may be lost.
+        let is_planned = view.intent(node.id) != Intent::Stay || node.fields.is_stopped();
+        node.fields.set_exited(!node.is_up && is_planned);
+        let group = view.topology.led_by(node.id).filter(|_| !node.is_up);
         node.fields.set_failed_group(group.map(|group| group.id.0.into()));
     }
 }

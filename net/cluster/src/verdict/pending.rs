@@ -34,7 +34,7 @@ fn difference(sight: &Sight<'_>, flag: DeclaredFlag<'_>) -> Option<ClusterProble
     let command = format!("`ringctl cluster set {name} {value}`");
     let advice = match flag.applied_to(topology).err()? {
         FlagObstacle::Overruled => {
-            format!("a command has overruled the flag: correct the flag, or run {command}")
+            format!("earlier commands have overruled it: correct the flag, or run {command}")
         }
         FlagObstacle::NotOnAllNodes => {
             format!("the flag counts when all members have it; {command} acts at once")

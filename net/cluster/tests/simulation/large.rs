@@ -56,7 +56,13 @@ fn settled_topology(world: &World, members: usize) -> Topology {
         id: node_id(at),
         address: address(at),
         number: at as u16,
-        fields: fields(at).with(RELEASE_TAG, env!("CARGO_PKG_VERSION").as_bytes()).expect("short"),
+        fields: fields(at)
+            .iter()
+            .chain([(RELEASE_TAG, env!("CARGO_PKG_VERSION").as_bytes())])
+            .try_fold(ringcache_cluster::MemberFields::default(), |all, (tag, it)| {
+                all.with(tag, it)
+            })
+            .expect("short"),
         ..topology.nodes[0].clone()
     };
     topology.nodes = (0..members).map(member).collect();

@@ -83,10 +83,12 @@ pub(super) fn execute(
     }
     let (event, command) = ("command", printable(&json!(request).to_string()));
     tracing::info!(target: EVENTS, event, who, "An operator has sent {command}.");
-    run(request, origin, who, context, sink).inspect_err(|error| {
-        let error = printable(&error.to_string());
-        tracing::info!(target: EVENTS, event, who, "{command} has failed: {error}.");
-    })
+    let result = run(request, origin, who, context, sink);
+    let end = result
+        .as_ref()
+        .map_or_else(|it| printable(&format!("has failed: {it}")), |_| "is done.".into());
+    tracing::info!(target: EVENTS, event, who, "{command} {end}");
+    result
 }
 
 /// Whether the log names the request and its sender. `cluster leave` repeats its request too often.

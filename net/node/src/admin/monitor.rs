@@ -19,6 +19,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, Thread};
 use std::time::{Duration, Instant, SystemTime};
 
+use ringcache_cluster::Observations;
 use ringcache_monitor::admin::{HotRanking, ReportQuery};
 use ringcache_monitor::layout::ClusterLayout;
 use ringcache_monitor::overview::{
@@ -173,21 +174,19 @@ impl Monitor {
 
     fn record(self: &Arc<Self>, tasks: &TaskSender) {
         sys::set_nice(NICE);
-        let (mut second, mut routes_version) = (self.millis() / 1000, 0);
+        let mut second = self.millis() / 1000;
         let (mut density, mut has_moves, mut unready) = (RecordDensity::default(), false, None);
         while !self.shared.stopping.load(Ordering::Relaxed) {
             let every = self.cluster.as_ref().map(|cluster| cluster.pace(TOPOLOGY_INTERVAL));
             thread::sleep(self.until_multiple_of(every.map_or(1000, |it| it.as_millis() as u64)));
-            if let Some((version, _)) = self
-                .cluster
-                .as_ref()
-                .and_then(|cluster| cluster.routing.newer_routes(routes_version))
-            {
-                routes_version = version;
-                if let Some(layout) = self.layout() {
-                    has_moves = !layout.moves.is_empty();
-                    self.record_topology(layout);
-                }
+            for topology in self.cluster.iter().flat_map(|it| it.event_log.take_topologies()) {
+                let layout = readings::layout_of(
+                    &topology,
+                    &Observations::new(Duration::ZERO),
+                    Duration::ZERO,
+                );
+                has_moves = !layout.moves.is_empty();
+                self.record_topology(layout);
             }
             if let Some(routes) = self.shared.routing.as_ref().map(|routing| routing.routes()) {
                 let per_slot = density.update(&self.shared.engine, tasks, routes, has_moves);

@@ -48,7 +48,16 @@ pub(super) fn delete(
     let mut sweep = Sweep { context, sink, prefix, is_dry, session: None, batch: vec![], keys: 0 };
     match &context.cluster {
         Some(cluster) => sweep.all_groups(cluster)?,
-        None => _ = sweep.holders(&[None])?,
+        None => {
+            sweep.holders(&[None])?;
+            if let Some(doubt) = doubt_about_replicas(context).filter(|_| !is_dry) {
+                return Err(AdminError::new(format!(
+                    "{} keys are deleted, but {doubt}. Run `ringctl keys --prefix` on each \
+                     replica, and delete what it lists here",
+                    sweep.keys
+                )));
+            }
+        }
     }
     if let Some(rules) = topology.as_deref().and_then(ReadRules::of).filter(|_| !is_dry) {
         // Copies are read without a check for this long.
@@ -79,6 +88,16 @@ fn refusal(context: &AdminContext, topology: Option<&Topology>, prefix: &[u8]) -
         }
         _ => return None,
     })
+}
+
+/// Outside a cluster, a node cannot list the keys of its replicas or peers.
+fn doubt_about_replicas(context: &AdminContext) -> Option<&'static str> {
+    match context.shared.replication.as_ref()?.links.followers() {
+        (_, 0) => None,
+        (now, most) if now < most => Some("a replica is not connected"),
+        _ => (context.shared.engine.node_stats().lost() > 0)
+            .then_some("a larger replica may have others, which this node has evicted"),
+    }
 }
 
 struct Sweep<'a, 's> {

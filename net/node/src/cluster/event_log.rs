@@ -1,17 +1,39 @@
 //! Logs and counts the changes of the cluster.
 
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 
+use ringcache_cluster::Topology;
+use ringcache_cluster::limits::FOUNDERS_MAX;
 use ringcache_monitor::events::{ClusterEvent, EVENT_KINDS, EventKind, Severity};
 use ringcache_monitor::key_text::printable;
 
 use crate::log::EVENTS;
 
-/// The number of events of each kind since the start.
+/// Topologies that wait to be compared. A node that loads its records compares none.
+const WAITING_MAX: usize = 256;
+
+/// The changes that a node has seen.
 #[derive(Default)]
-pub struct EventLog([AtomicU64; EVENT_KINDS.len()]);
+pub struct EventLog {
+    /// The number of events of each kind since the start.
+    counts: [AtomicU64; EVENT_KINDS.len()],
+    waiting: Mutex<Vec<Arc<Topology>>>,
+}
 
 impl EventLog {
+    /// Must see every topology that the node applies. A large cluster skips some, to save work.
+    pub(super) fn review(&self, topology: &Arc<Topology>) {
+        let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        waiting.truncate(if topology.nodes.len() > FOUNDERS_MAX { 1 } else { WAITING_MAX });
+        waiting.push(Arc::clone(topology));
+    }
+
+    /// The topologies since the last call, in order.
+    pub fn take_topologies(&self) -> Vec<Arc<Topology>> {
+        std::mem::take(&mut self.waiting.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
     /// Logs a change that has led to the topology of `epoch`.
     pub fn add(&self, epoch: u64, (kind, text): &ClusterEvent) {
         let (EventKind(event, severity), text) = (*kind, printable(text));
@@ -21,11 +43,11 @@ impl EventLog {
             Severity::Critical => tracing::error!(target: EVENTS, event, epoch, "{text}"),
         }
         let position = EVENT_KINDS.iter().position(|other| other == kind);
-        self.0[position.expect("all kinds are listed")].fetch_add(1, Ordering::Relaxed);
+        self.counts[position.expect("all kinds are listed")].fetch_add(1, Ordering::Relaxed);
     }
 
     /// The name and the count of each kind.
     pub fn counts(&self) -> impl Iterator<Item = (&'static str, u64)> {
-        EVENT_KINDS.iter().zip(&self.0).map(|(kind, it)| (kind.0, it.load(Ordering::Relaxed)))
+        EVENT_KINDS.iter().zip(&self.counts).map(|(kind, it)| (kind.0, it.load(Ordering::Relaxed)))
     }
 }

@@ -205,7 +205,8 @@ impl Member {
         self.tasks.iter().for_each(|tasks| tasks.wake_all());
     }
 
-    fn apply(&mut self, topology: &Topology) {
+    fn apply(&mut self, topology: &Arc<Topology>) {
+        self.cluster.event_log.review(topology);
         log_topology(topology);
         self.cluster.size.store(topology.nodes.len(), Ordering::Relaxed);
         self.check_open_files(topology.up_count());

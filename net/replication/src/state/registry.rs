@@ -1,6 +1,7 @@
 //! The list of open links with their counters. Workers add and remove links, any thread may read
 //! it.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 
@@ -60,6 +61,8 @@ impl LinkInfo {
 /// The open links of a node, and the totals of its closed ones.
 #[derive(Default)]
 pub struct LinkRegistry {
+    /// The most followers that were connected when a link ended.
+    followers_max: Mutex<usize>,
     /// Each link with its number. Readers clone the `Arc` and copy the list after they have
     /// released the lock. Otherwise a thread with a low priority could block workers.
     open: Mutex<Arc<Vec<(u64, LinkInfo)>>>,
@@ -67,6 +70,14 @@ pub struct LinkRegistry {
     /// Closed links whose workers still count their lag.
     failed: Mutex<Vec<Weak<SenderCounters>>>,
     last_number: AtomicU64,
+}
+
+fn count_followers(open: &[(u64, LinkInfo)]) -> usize {
+    let nodes = open.iter().filter_map(|(_, link)| match link {
+        LinkInfo::Sender { node, .. } => Some(node),
+        _ => None,
+    });
+    nodes.collect::<BTreeSet<_>>().len()
 }
 
 impl LinkRegistry {
@@ -81,6 +92,8 @@ impl LinkRegistry {
     pub fn remove(&self, number: u64) {
         let mut open = self.lock();
         if let Some(index) = open.iter().position(|(other, _)| *other == number) {
+            let mut most = lock(&self.followers_max);
+            *most = count_followers(&open).max(*most);
             let (_, link) = Arc::make_mut(&mut open).remove(index);
             link.add_to(&mut lock(&self.closed));
         }
@@ -123,6 +136,12 @@ impl LinkRegistry {
             _ => None,
         });
         of_source.collect()
+    }
+
+    /// The number of replicas and peers that follow this node, and the most that have ever done so.
+    pub fn followers(&self) -> (usize, usize) {
+        let now = count_followers(&self.lock());
+        (now, now.max(*lock(&self.followers_max)))
     }
 
     /// Returns a copy of the list of open links.

@@ -14,9 +14,10 @@ const OWN_FLAGS: [&str; 3] = ["zone", "advertise-client", "copy-memory"];
 const MEMBER_FLAGS: [&str; 2] = ["replication-port", "link-via"];
 
 /// Flags that a proxy accepts, although it has neither records nor replicas.
-const IDLE_FLAGS: [&str; 13] = [
+const IDLE_FLAGS: [&str; 15] = [
     "compress",
     "compress-except",
+    "disable-cas",
     "disable-evictions",
     "downtime-max",
     "keep",
@@ -25,6 +26,7 @@ const IDLE_FLAGS: [&str; 13] = [
     "replication-timeout-ms",
     "replication-window",
     "scrub-seconds",
+    "small-cas",
     "sync-timeout-ms",
     "warm-anyway",
     "warm-timeout-ms",

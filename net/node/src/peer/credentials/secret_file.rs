@@ -49,6 +49,9 @@ impl SecretFile {
         if secrets.is_for_proxies() && !is_proxy {
             return Err(refuse(FOR_PROXIES.to_owned()));
         }
+        if !self.current().fingerprints().iter().any(|it| secrets.fingerprints().contains(it)) {
+            tracing::warn!("the file has none of the former secrets: nodes with those are refused");
+        }
         if secrets != self.current() {
             let names = secrets.fingerprints().join(" and ");
             *self.current.write().unwrap_or_else(PoisonError::into_inner) = secrets;
