@@ -136,11 +136,13 @@ pub(super) fn remove_group(next: &mut Topology, id: crate::ids::GroupId) {
 /// Records for operators how nodes have just gone down, and which of them were primaries.
 pub(super) fn note_roles(view: &View<'_>, next: &mut Topology) {
     let (epoch, has_fields) = (next.epoch, next.format >= format::WIDE);
+    // A member with other fields is sent whole, which would delay the failover of a large cluster.
+    let is_small = next.nodes.len() <= FOUNDERS_MAX;
     for node in next.nodes.iter_mut().filter(|node| has_fields && node.term == epoch) {
         // The last heartbeat, which announces the exit itself, may be lost.
         let is_planned = view.intent(node.id) != Intent::Stay || node.fields.is_stopped();
-        node.fields.set_exited(!node.is_up && is_planned);
-        let group = view.topology.led_by(node.id).filter(|_| !node.is_up);
+        node.fields.set_exited(is_small && !node.is_up && is_planned);
+        let group = view.topology.led_by(node.id).filter(|_| is_small && !node.is_up);
         node.fields.set_failed_group(group.map(|group| group.id.0.into()));
     }
 }

@@ -20,6 +20,7 @@ use crate::world::{World, WorldOptions};
 
 const FOREVER: Micros = 1_000_000 * MS;
 const RELEASE_TAG: u16 = 53;
+const DECLARED_TAG: u16 = 60;
 
 fn node_id(at: usize) -> NodeId {
     NodeId(1 << 40 | at as u64)
@@ -58,7 +59,7 @@ fn settled_topology(world: &World, members: usize) -> Topology {
         number: at as u16,
         fields: fields(at)
             .iter()
-            .chain([(RELEASE_TAG, env!("CARGO_PKG_VERSION").as_bytes())])
+            .chain([(RELEASE_TAG, env!("CARGO_PKG_VERSION").as_bytes()), (DECLARED_TAG, b"")])
             .try_fold(ringcache_cluster::MemberFields::default(), |all, (tag, it)| {
                 all.with(tag, it)
             })
