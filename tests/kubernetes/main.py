@@ -91,6 +91,8 @@ def life_cycle():
     await_that("the pods are gone", lambda: not release.pods(), 100)
     print(f"uninstall, {time.monotonic() - began:.0f} s")
     await_that("the volumes are gone", lambda: not release.get("pvc")["items"])
+    # The hooks fail in an uninstallation, which takes their rights away.
+    release.kubectl("delete events --field-selector reason=FailedPreStopHook")
     release.helm(replicaCount=2, cluster={"replicationMode": "semi-sync"})
     assert release.status()["settings"]["replication-mode"] == "semi-sync"
 
