@@ -1,6 +1,7 @@
 //! Reads from copies and from replicas, on real nodes. `proxies` has the tests of `--proxy` itself.
 
 mod proxies;
+mod spellings;
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -255,7 +256,7 @@ fn a_multi_get_skips_a_silent_node_after_the_read_wait() {
     let nodes = with_lag(Cluster::new(3, &["-t", "1"]), "0");
     nodes.set("read-wait", "20ms");
     let (proxy, keys) = (nodes.start_proxy(&["-t", "1"]), [0, 2].map(|at| nodes.key_of(at)));
-    let (mut client, mut single) = (proxy.connect(), proxy.connect());
+    let (mut client, mut single) = (proxy.connect(), nodes.node(0).connect());
     keys.iter().for_each(|key| client.set(key, "x"));
     let mut get = || {
         client.send(format!("get {} {}\r\n", keys[0], keys[1]));

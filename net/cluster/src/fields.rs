@@ -31,6 +31,7 @@
 //! | 55 to 58 | heartbeats, settings | see `fields/room.rs` |
 //! | 59 | members, heartbeats, introductions | the node's records survive a crash |
 //! | 60 to 65 | all | see `fields/operation.rs` |
+//! | 66 | heartbeats | the ids of the nodes to which the commands of proxies fail |
 
 mod locks;
 mod operation;
@@ -61,6 +62,7 @@ const UNREACHABLE: u16 = 21;
 const REPAIR: u16 = 22;
 const FAILED_COMMANDS: u16 = 44;
 const FAILED_CONNECTIONS: u16 = 45;
+const FAILED_AT_PROXIES: u16 = 66;
 const MEMORY: u16 = 46;
 const LAST_LOSS: u16 = 48;
 const LAST_TAKEOVER: u16 = 51;
@@ -122,6 +124,7 @@ fn tag_of(trouble: LinkTrouble) -> u16 {
     match trouble {
         LinkTrouble::Commands => FAILED_COMMANDS,
         LinkTrouble::Connections => FAILED_CONNECTIONS,
+        LinkTrouble::Proxies => FAILED_AT_PROXIES,
     }
 }
 
@@ -211,7 +214,7 @@ impl<Owner> OptionalFields<Owner> {
 impl MemberFields {
     /// Takes the profile from the fields of a heartbeat, if they have one. Returns whether it has
     /// changed.
-    pub(crate) fn adopt_profile(&mut self, heard: &HeartbeatFields) -> bool {
+    pub fn adopt_profile(&mut self, heard: &HeartbeatFields) -> bool {
         let differs = PROFILE.iter().any(|tag| self.get(*tag) != heard.get(*tag));
         // Longer values are not valid, and could make the topology too large.
         let is_short = |tag: &u16| heard.get(*tag).is_none_or(|value| value.len() <= 512);

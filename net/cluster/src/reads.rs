@@ -1,5 +1,4 @@
-//! Decides when a node may answer a read of a key that it does not serve (section 17 of
-//! docs/internals/cluster.md).
+//! Decides when a node may answer a read of a key that it does not serve (docs/internals/reads.md).
 //!
 //! The node sends a *check* to the key's primary at its own time T. If the answer confirms its
 //! data, that data may answer the reads that have arrived before T + `read-lag`. The primary keeps
@@ -90,17 +89,29 @@ impl ReadRules {
         topology.is_up(node) && (node == group.primary || may_lag && group.in_sync.contains(&node))
     }
 
-    /// The members of a group in `zone` that may answer reads. Nodes without a zone share one.
+    /// The members of a group in `zone` that may answer reads.
     pub fn readable_in<'t>(
         &self,
         topology: &'t Topology,
         group: &Group,
         zone: Option<&str>,
     ) -> Vec<&'t Member> {
-        let readable = group.members().filter(|node| self.is_readable(topology, group, *node));
-        let members = readable.filter_map(|node| topology.node(node));
-        members.filter(|member| member.fields.zone() == zone).collect()
+        let mut holders = holders_in(topology, group, zone);
+        holders.retain(|member| self.is_readable(topology, group, member.id));
+        holders
     }
+}
+
+/// The members of a group in `zone` that are up and have its records. Nodes without a zone share
+/// one.
+pub fn holders_in<'t>(
+    topology: &'t Topology,
+    group: &Group,
+    zone: Option<&str>,
+) -> Vec<&'t Member> {
+    let holders = group.members().filter(|it| *it == group.primary || group.in_sync.contains(it));
+    let members = holders.filter_map(|node| topology.node(node));
+    members.filter(|member| member.is_up && member.fields.zone() == zone).collect()
 }
 
 impl TimedRead {

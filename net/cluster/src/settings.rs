@@ -151,7 +151,7 @@ pub static ALL: [Setting; 16] = [
     Setting {
         name: "read-wait",
         value: "time",
-        help: "the silence of a node after which its keys in multi-gets are misses",
+        help: "how long multi-gets, and all commands at a proxy, wait for a node",
         write: |it, text| parse_time(text, READ_WAITS).map(|new| it.fields.set_read_wait(new)),
         read: |it| millis(it.fields.read_wait()),
     },

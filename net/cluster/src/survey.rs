@@ -176,11 +176,10 @@ impl Surveyor {
 
 fn remark(heartbeat: &Heartbeat) -> Option<Remark> {
     let Heartbeat { fields, report, .. } = heartbeat;
-    let troubles = [LinkTrouble::Commands, LinkTrouble::Connections];
     if heartbeat.is_deaf || fields.condition() != Condition::default() {
         Some(Remark::Node)
     } else if fields.unreachable().next().is_some()
-        || troubles.iter().any(|trouble| fields.troubled(*trouble).next().is_some())
+        || LinkTrouble::ALL.iter().any(|trouble| fields.troubled(*trouble).next().is_some())
         || fields.differences().next().is_some()
         || report.stalled.is_some()
     {

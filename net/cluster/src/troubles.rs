@@ -13,6 +13,8 @@ pub enum LinkTrouble {
     Commands,
     /// Trials of a new connection.
     Connections,
+    /// The commands of a `--proxy` that has reported to this node.
+    Proxies,
 }
 
 /// The recent failures of this node.
@@ -37,10 +39,12 @@ struct Series {
 const COMMANDS_PAUSE: Duration = Duration::from_secs(6);
 
 impl LinkTrouble {
+    pub(crate) const ALL: [Self; 3] = [Self::Commands, Self::Connections, Self::Proxies];
+
     /// Shorter series are ignored, such as the commands on one connection that was reset.
     fn time_min(self) -> Duration {
         match self {
-            Self::Commands => Duration::from_millis(200),
+            Self::Commands | Self::Proxies => Duration::from_millis(200),
             Self::Connections => Duration::from_secs(2),
         }
     }
@@ -63,7 +67,7 @@ impl Troubles {
             series.outages += u32::from(is_out && !series.is_out);
             (series.is_out, series.first) = (is_out, series.first.filter(|_| !is_out));
             match trouble {
-                LinkTrouble::Commands => now < series.last + COMMANDS_PAUSE,
+                LinkTrouble::Commands | LinkTrouble::Proxies => now < series.last + COMMANDS_PAUSE,
                 LinkTrouble::Connections => !is_out,
             }
         });

@@ -42,6 +42,8 @@ pub struct ClusterProxy {
     zone: Option<String>,
     /// The reply to `config get cluster`.
     node_list: Vec<u8>,
+    /// Where it listens for the clients of its machine.
+    client_address: Option<String>,
     contact: Mutex<Contact>,
 }
 
@@ -58,7 +60,8 @@ struct Contact {
 impl ClusterProxy {
     /// Creates a proxy whose clients connect to `listening`.
     pub fn new(options: &ProxyOptions, id: NodeId, listening: &[SocketAddr]) -> Self {
-        let node_list = node_list(options.client_address.as_deref(), listening);
+        let client_address = local_address(listening);
+        let node_list = node_list(options.client_address.as_deref().or(client_address.as_deref()));
         let (routing, mut routes) = (Arc::<Routing>::default(), Routes::default());
         routes.node_list.clone_from(&node_list);
         routing.set_routes(routes);
@@ -66,7 +69,7 @@ impl ClusterProxy {
         let follower = RouteFollower::new(options.listed.clone());
         let (failures, foreign, errors) = Default::default();
         let contact = Mutex::new(Contact { follower, failures, foreign, errors });
-        Self { routing, id, zone: options.zone.clone(), node_list, contact }
+        Self { routing, id, zone: options.zone.clone(), node_list, client_address, contact }
     }
 
     fn contact(&self) -> MutexGuard<'_, Contact> {
@@ -90,6 +93,7 @@ impl ClusterProxy {
         }
         tracing::info!(epoch = topology.epoch, cluster, "the topology has changed");
         let mut routes = Routes::in_zone(&topology, (self.id, self.zone.as_deref()), |_| false);
+        routes.is_proxy = true;
         (routes.node_list, routes.topology) = (self.node_list.clone(), Some(topology));
         self.routing.set_routes(routes)
     }
@@ -112,6 +116,7 @@ impl ClusterProxy {
             epoch: routes.epoch,
             zone: self.zone.clone(),
             read_lag_ms: routes.reads.map_or(0, |rules| rules.lag.as_millis() as u64),
+            client_address: self.client_address.clone(),
             lost_slots: routes.lost_slots(),
             trouble: contact.trouble(sys::boot_time()),
             copy_bytes,
@@ -138,19 +143,25 @@ impl Contact {
                 "this proxy has no contact with its cluster".into()
             }
             _ if self.has_failed_commands(now) => "commands fail at this proxy".into(),
+            _ if self.follower.lacks_quorum(|node| self.failures.contains_key(node)) => {
+                "this proxy reaches no majority of the voters, so its routes may be outdated".into()
+            }
             _ => return None,
         };
         Some(reasons.into_iter().fold(problem, |problem, reasons| format!("{problem} ({reasons})")))
     }
 }
 
-/// A list of nodes with only this proxy.
-fn node_list(advertised: Option<&str>, listening: &[SocketAddr]) -> Vec<u8> {
-    let own = listening.iter().min_by_key(|address| address.is_ipv6()).map(|address| {
+fn local_address(listening: &[SocketAddr]) -> Option<String> {
+    listening.iter().min_by_key(|address| address.is_ipv6()).map(|address| {
         let ip = Some(address.ip()).filter(|ip| !ip.is_unspecified());
         SocketAddr::new(ip.unwrap_or(Ipv4Addr::LOCALHOST.into()), address.port()).to_string()
-    });
-    let node = advertised.or(own.as_deref()).map(|address| {
+    })
+}
+
+/// A list of nodes with only this proxy.
+fn node_list(address: Option<&str>) -> Vec<u8> {
+    let node = address.map(|address| {
         let (name, port) = (host(address).trim_matches(['[', ']']), address.rsplit(':').next());
         format!("{name}|{name}|{}", port.unwrap_or_default())
     });

@@ -34,14 +34,17 @@ pub trait Forwarder {
     /// if no reply arrives in time.
     fn forward(&mut self, command: &ForwardedCommand<'_>);
 
-    /// The data of this node that is recent enough for a read that may lag.
-    fn nearby(&mut self, _: KeyHash, _key: &[u8]) -> Option<Nearby<'_>> {
+    /// The data of this node that is recent enough for a read of this session that may lag.
+    fn nearby(&mut self, _: SessionId, _: KeyHash, _key: &[u8]) -> Option<Nearby<'_>> {
         None
     }
 
-    /// Whether a read of this key may be forwarded although an earlier command of its session is
-    /// pending. The forwarder then keeps the two in order.
-    fn may_follow(&mut self, _: KeyHash, _key: &[u8], _earlier: (SessionId, u32)) -> bool {
+    /// Whether a command may be forwarded while an earlier one of its session for the same key is
+    /// pending. The forwarder keeps the two in order.
+    fn may_follow(&self) -> bool;
+
+    /// Whether a key is a lock. A proxy knows that too, although it executes no lock commands.
+    fn is_lock(&self, _key: &[u8]) -> bool {
         false
     }
 }
@@ -69,15 +72,17 @@ pub struct RecordCopy {
     pub value: Arc<[u8]>,
 }
 
-/// A read whose reply needs only what a [`RecordCopy`] has.
-#[derive(Clone, Copy)]
-pub struct SharedRead<'c> {
-    /// Its key.
-    pub key: &'c [u8],
-    /// False if the client asks for the CAS unique, and so for the newest value.
-    pub may_lag: bool,
-    /// The number of a pending command that [`Forwarder::may_follow`] has accepted.
-    pub follows: Option<u32>,
+/// What a command needs from the primary of its key.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum PrimaryNeed {
+    /// The primary must execute it.
+    #[default]
+    Execution,
+    /// A [`RecordCopy`] can answer it, if the primary confirms that copy after the read has
+    /// arrived.
+    Confirmation,
+    /// A copy or a replica can answer it within `read-lag`.
+    Nothing,
 }
 
 /// A command on its way to another node.
@@ -94,8 +99,12 @@ pub struct ForwardedCommand<'c> {
     pub is_read: bool,
     /// Whether it is a read whose client takes a failure for a miss.
     pub may_miss: bool,
-    /// Set if a copy or a replica may answer it.
-    pub shared: Option<SharedRead<'c>>,
+    /// Its key, or nothing for a flush.
+    pub key: &'c [u8],
+    /// Whether that key is a lock.
+    pub is_lock: bool,
+    /// Who may answer it.
+    pub need: PrimaryNeed,
     /// If its reply can contain a value: how many such replies the session awaits before it.
     pub earlier_values: Option<u16>,
     /// The parts whose concatenation is the command.

@@ -8,6 +8,7 @@ pub mod frame;
 pub mod line;
 pub mod number;
 pub mod peek;
+pub mod replies;
 pub mod scan;
 pub mod tls;
 pub mod udp;

@@ -149,6 +149,8 @@ packing_micros: Total,
         copy_checks: Total, Cluster => "ringcache_copy_checks_total";
         /// Memory for copies of other nodes' hot keys, which is limited by --copy-memory.
         copy_bytes: Bytes, Cluster => "ringcache_copy_bytes";
+        /// Replies of other nodes that left out their value, because this node had the same bytes.
+        reused_values: Total, Cluster => "ringcache_reused_values_total";
         /// Reads and checks that a node of another zone has answered.
         other_zone_reads: Total, Cluster => "ringcache_other_zone_reads_total";
         /// The length of these answers.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use ringcache_cluster::limits::FOUNDERS_MAX;
 use ringcache_cluster::locks::LockView;
-use ringcache_cluster::reads::ReadRules;
+use ringcache_cluster::reads::{ReadRules, holders_in};
 use ringcache_cluster::{
     Address, ClusterId, Group, Member, NodeId, Topology, Transfer, WithoutMajority,
 };
@@ -34,6 +34,8 @@ pub struct Routes {
     pub warm_from: Arc<[Address]>,
     /// The rules and the state of locks. `None`: locks are off.
     pub locks: Option<LockView>,
+    /// The setting `lock-prefix`.
+    pub lock_prefixes: Vec<String>,
     /// Whether this node serves all slots of its group, that is, no hand-over has fenced any.
     pub is_whole: bool,
     /// Whether reads of [`Destination::Lost`] are misses, as they are when one memcached of a fleet
@@ -41,6 +43,8 @@ pub struct Routes {
     pub hides_losses: bool,
     /// The rules for reads. `None`: other nodes may know no checks.
     pub reads: Option<ReadRules>,
+    /// Whether this node is a `--proxy`.
+    pub is_proxy: bool,
     /// The slots of which this node may answer reads as a replica.
     pub readable: SlotSet,
     /// The primary of these slots.
@@ -60,7 +64,7 @@ pub struct Routes {
     pub group_slots: Vec<Slot>,
     /// By slot: index of its owner, or one of the marks.
     destinations: Box<[u16]>,
-    /// By slot: index of the owner that answers reads that may lag. Empty without a lag.
+    /// By slot: the member of its group in this zone, or else its primary. May be empty.
     near: Box<[u16]>,
     /// The reply to `config get cluster`.
     pub node_list: Vec<u8>,
@@ -114,9 +118,11 @@ impl Default for Routes {
             warmed: SlotSet::default(),
             warm_from: Arc::default(),
             locks: None,
+            lock_prefixes: Vec::new(),
             is_whole: true,
             hides_losses: false,
             reads: None,
+            is_proxy: false,
             readable: SlotSet::default(),
             followed: None,
             topology: None,
@@ -180,8 +186,9 @@ impl Routes {
                 }
             }
         }
+        routes.lock_prefixes = topology.settings.fields.lock_prefixes();
         routes.reads = ReadRules::of(topology);
-        if let Some(rules) = routes.reads.filter(|rules| !rules.lag.is_zero()) {
+        if let Some(rules) = routes.reads.filter(|rules| !rules.lag.is_zero() || zone.is_some()) {
             routes.choose_replicas(topology, &rules, (me, zone));
         }
         if topology.nodes.len() > FOUNDERS_MAX {
@@ -224,10 +231,16 @@ impl Routes {
         for (range, group) in topology.slots.ranges() {
             let Destination::Node(primary) = self.destination(Slot(range.first)) else { continue };
             let Some(group) = group.and_then(|group| topology.group(group)) else { continue };
-            let members = rules.readable_in(topology, group, zone);
+            if rules.lag.is_zero() && !primary.is_far {
+                continue;
+            }
+            let members = holders_in(topology, group, zone);
             if members.iter().any(|member| member.id == me) {
-                self.followed = Some(primary.clone());
-                range.slots().for_each(|slot| self.readable.insert(Slot(slot)));
+                if rules.is_readable(topology, group, me) {
+                    self.followed = Some(primary.clone());
+                    range.slots().for_each(|slot| self.readable.insert(Slot(slot)));
+                }
+                self.near[range.first.into()..range.end().into()].fill(HERE);
                 continue;
             }
             let owners = members.iter().map(|member| SlotOwner::of(member, group, zone));
@@ -238,11 +251,18 @@ impl Routes {
         }
     }
 
-    /// The index in `owners` of the replica that answers the reads of a slot that may lag.
+    /// The index in `owners` of another node in this zone that is a replica of a slot.
     #[inline]
     pub fn replica_index(&self, slot: Slot) -> Option<usize> {
         let near = self.near.get(usize::from(slot.0)).map(|near| usize::from(*near));
-        near.filter(|near| *near != self.owner_index(slot))
+        near.filter(|near| *near != self.owner_index(slot) && *near != usize::from(HERE))
+    }
+
+    /// Whether the primary of a slot is in another zone, while a replica is in this one. Without a
+    /// [`Routes::replica_index`], that replica is this node.
+    pub fn has_nearer_holder(&self, slot: Slot) -> bool {
+        let (near, primary) = (self.near.get(usize::from(slot.0)), self.owner_index(slot));
+        near.is_some_and(|near| usize::from(*near) != primary) && self.owners[primary].is_far
     }
 
     /// The number of slots whose commands fail at once.

@@ -1,5 +1,6 @@
 //! The interface between the cluster thread and the workers: routes, the lease, and connections.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
@@ -36,6 +37,8 @@ pub struct Routing {
     pub upstream: Arc<UpstreamState>,
     /// What they report about forwarded commands.
     pub failures: FailedOwners,
+    /// The same as proxies report it.
+    proxy_failures: Mutex<BTreeSet<NodeId>>,
     /// The owners for which commands wait, and from which nothing has arrived for a while.
     pub suspects: FailedOwners,
     /// Number of open connections on which other nodes forward commands to this one.
@@ -162,6 +165,16 @@ impl Routing {
         let heard = self.heard_epoch.lock().unwrap_or_else(PoisonError::into_inner);
         let waited = self.epoch_heard.wait_timeout_while(heard, timeout, |heard| *heard == known);
         *waited.unwrap_or_else(PoisonError::into_inner).0
+    }
+
+    /// Reports a member at which the commands of a proxy fail. Takes a lock.
+    pub fn report_proxy_failure(&self, node: NodeId) {
+        self.proxy_failures.lock().unwrap_or_else(PoisonError::into_inner).insert(node);
+    }
+
+    /// Removes and returns these members.
+    pub fn take_proxy_failures(&self) -> BTreeSet<NodeId> {
+        std::mem::take(&mut self.proxy_failures.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// The times of this node's writes. The first call allocates them.

@@ -142,3 +142,48 @@ fn flags_that_contradict_a_proxy_are_refused() {
         assert!(!output.status.success() && text(&output.stderr).contains(reason), "{output:?}");
     }
 }
+
+/// Goal: all of these fail although the node answers again before they would time out on a member.
+#[test]
+fn read_wait_is_the_deadline_of_every_command_and_never_shows_a_lock_as_free() {
+    let nodes = with_lag(Cluster::new(1, &["--lock-prefix", "lock:"]), "0");
+    nodes.set("read-wait", "50ms");
+    let proxy = nodes.start_proxy(&["-t", "1"]);
+    let mut client = proxy.connect();
+    await_that("it is granted", || {
+        client.ask("mg lock:a") == "HD" || client.ask("add lock:a 0 20 1\r\nx") == "STORED"
+    });
+    nodes.node(0).signal("STOP");
+    let replies = ["incr a 1", "incr a 1", "get a", "mg lock:a v q"].map(|it| client.ask(it));
+    nodes.node(0).signal("CONT");
+    for (reply, reason) in
+        replies.iter().zip(["write in doubt", "no node", "does not reply", "does not reply"])
+    {
+        assert!(reply.starts_with("SERVER_ERROR") && reply.contains(reason), "{replies:?}");
+    }
+    await_that("the node is used again", || client.ask("get a") == "END");
+}
+
+#[test]
+fn a_proxy_shortens_uniques_but_no_tokens_and_runs_commands_under_a_lock() {
+    let nodes = with_lag(Cluster::new(1, &["--lock-prefix", "lock:"]), "1s");
+    let proxy = nodes.start_proxy(&["-t", "1", "--small-cas"]);
+    let mut client = proxy.connect();
+    let unique = |reply: String| reply[4..].parse::<u64>().expect(&reply);
+    let first = unique(client.ask("ms a 1 c\r\nx"));
+    assert!(first < 1 << 31 && unique(client.ask("mg a c")) == first);
+    let swap = format!("ms a 1 C{first}\r\ny");
+    assert_eq!([client.ask(&swap), client.ask(&swap)], ["HD", "EX"]);
+    await_that("it is granted", || client.ask("add lock:a 0 20 1\r\nx") == "STORED");
+    assert_eq!(client.ask("mg lock:a c"), nodes.node(0).ask("mg lock:a c"));
+    let output = proxy.ringctl(&["lock", "lock:b", "--", "echo", "done"]);
+    assert_eq!(text(&output.stdout), "done\n", "{output:?}");
+}
+
+#[test]
+fn an_idle_proxy_says_that_it_reaches_no_majority() {
+    let mut nodes = with_lag(Cluster::new(3, &[]), "0");
+    let proxy = nodes.start_proxy(&[]);
+    (1..3).for_each(|at| nodes.kill(at));
+    await_value(|| proxy.status()["proxy"]["trouble"].to_string(), |it| it.contains("no majority"));
+}

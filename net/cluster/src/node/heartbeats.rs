@@ -111,7 +111,7 @@ impl ClusterNode {
         let most = if self.votes_since.is_some() { usize::MAX } else { NAMED_NODES_MAX };
         fields.set_unreachable(self.contacts.unreachable().iter().copied().take(most));
         fields.set_validation(&self.differences);
-        for trouble in [LinkTrouble::Commands, LinkTrouble::Connections] {
+        for trouble in LinkTrouble::ALL {
             fields.set_troubled(trouble, self.contacts.troubles.lasting(trouble).take(most));
         }
         fields

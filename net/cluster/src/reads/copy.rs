@@ -87,11 +87,6 @@ impl<V> KeyCopy<V> {
         self.waiting.push_back((number, read));
     }
 
-    /// The waiting reads, oldest first.
-    pub fn waiting(&self) -> impl DoubleEndedIterator<Item = u64> {
-        self.waiting.iter().map(|(number, _)| *number)
-    }
-
     /// Frees the memory of a queue that was longer.
     pub fn shrink(&mut self) {
         self.waiting.shrink_to(WAITING_KEPT.max(2 * self.waiting.len()));

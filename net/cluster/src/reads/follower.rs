@@ -35,6 +35,16 @@ impl RouteFollower {
         self.topology.is_some() && now < self.heard_at + PROXY_SILENCE_MAX
     }
 
+    /// Whether half of the voters are out of reach, so that a failover could go unnoticed. With etcd, the
+    /// members that are asked count instead.
+    pub fn lacks_quorum(&self, is_unreachable: impl Fn(&Address) -> bool) -> bool {
+        let Some(known) = &self.topology else { return true };
+        let members = known.nodes.iter().filter(|node| node.is_up && known.voters.is_empty());
+        let members = members.map(|node| &node.address).take(VOTERS_MAX);
+        let asked = known.voters.iter().map(|voter| &voter.address).chain(members);
+        2 * asked.clone().filter(|node| is_unreachable(node)).count() >= asked.count()
+    }
+
     /// The nodes to ask in turn. One of them may be a deposed primary that does not know it yet,
     /// but most voters know every change. The listed nodes help when all addresses have changed.
     pub fn sources(&self) -> Vec<Address> {

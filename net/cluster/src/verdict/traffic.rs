@@ -26,7 +26,17 @@ pub(super) fn problems(sight: &Sight<'_>) -> Vec<ClusterProblem> {
                       expired certificate or a firewall";
         ClusterProblem::new(Degraded, "connections_fail", text, advice)
     });
-    commands.into_iter().chain(connections).collect()
+    let alive = sight.topology.nodes.iter().filter(|node| sight.is_alive(node.id));
+    let reported = alive.flat_map(|from| sight.troubled(LinkTrouble::Proxies, from.id));
+    let failed: BTreeSet<_> =
+        reported.filter(|it| has_slots(*it)).filter_map(|it| sight.topology.position(it)).collect();
+    let proxies = (!failed.is_empty()).then(|| {
+        let names = list(failed.iter().map(|at| sight.topology.nodes[*at].address.to_string()));
+        let text = format!("the commands of a proxy fail or are late at {names}");
+        let advice = "`ringctl status` and the log of each proxy show which one it is, and why";
+        ClusterProblem::new(Degraded, "proxy_commands_fail", text, advice)
+    });
+    commands.into_iter().chain(connections).chain(proxies).collect()
 }
 
 /// The pairs of nodes with this trouble, if there are any.

@@ -80,7 +80,10 @@ pub struct ProxyStatus {
     pub read_lag_ms: u64,
     /// Slots whose primary has failed and has no replica in sync.
     pub lost_slots: u16,
-    /// Set while it has no contact with its cluster, finds two clusters, or commands fail.
+    /// Its TCP port for the clients of its machine, as HOST:PORT.
+    pub client_address: Option<String>,
+    /// Set while it has no contact with its cluster or with most voters, finds two clusters, or
+    /// commands fail.
     pub trouble: Option<String>,
     /// The memory of the copies.
     pub copy_bytes: u64,

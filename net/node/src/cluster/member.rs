@@ -111,6 +111,9 @@ impl Member {
                 for owner in self.cluster.routing.failures.take() {
                     self.node.report_trouble(LinkTrouble::Commands, owner, now);
                 }
+                for owner in self.cluster.routing.take_proxy_failures() {
+                    self.node.report_trouble(LinkTrouble::Proxies, owner, now);
+                }
                 self.cluster.routing.suspects.take().for_each(|it| self.node.report_suspect(it));
                 self.announce_expected_stop(now);
                 self.node.tick(now);

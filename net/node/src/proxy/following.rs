@@ -171,6 +171,7 @@ impl Following {
             cluster: known.map_or(ClusterId(0), |known| known.cluster),
             copy_reads: totals[0] - before[0],
             other_zone_reads: totals[1] - before[1],
+            failed_at: self.proxy.routing.failures.take().max().unwrap_or_default(),
         };
         let (mut frame, epoch) = (SendBuffer::default(), known.map_or(0, |known| known.epoch));
         ForwardHeader::new(ForwardKind::Routes, 0, epoch).push(&[&query.to_bytes()], &mut frame);

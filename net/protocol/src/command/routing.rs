@@ -104,7 +104,15 @@ pub fn forward_line(
         silent: !is_meta && is_noreply(command.args),
     };
     let data_bytes = data_bytes.map(|bytes| (bytes, 2));
-    Some(forward(context, hash, command.input, command.line_bytes, data_bytes, template, &[]))
+    Some(forward(
+        context,
+        (hash, key),
+        command.input,
+        command.line_bytes,
+        data_bytes,
+        template,
+        &[],
+    ))
 }
 
 /// Forwards a command of the binary protocol. Returns `None` if this node executes it.
@@ -130,7 +138,15 @@ pub fn forward_request(
     let verb = Verb::Forwarded { is_read: false, has_value, place: KeyPlace::Alone };
     let template = ReplyTemplate { verb, silent: has_value && request.tag.quiet };
     let (data_bytes, stored) = (value_bytes.map(|bytes| (bytes, 0)), request.tag.to_bytes());
-    Some(forward(context, hash, request.input, request.head_bytes, data_bytes, template, &stored))
+    Some(forward(
+        context,
+        (hash, request.key),
+        request.input,
+        request.head_bytes,
+        data_bytes,
+        template,
+        &stored,
+    ))
 }
 
 /// Forwards the command at the start of `input`, once it is complete. `head_bytes` is its length up
@@ -138,7 +154,7 @@ pub fn forward_request(
 /// value.
 fn forward(
     context: &mut CommandContext<'_, '_, '_>,
-    hash: KeyHash,
+    key: (KeyHash, &[u8]),
     input: &[u8],
     head_bytes: usize,
     data_bytes: Option<(usize, usize)>,
@@ -153,7 +169,7 @@ fn forward(
     let Some(command) = input.get(..bytes) else { return Flow::NeedInput(bytes) };
     let (head, rest) = command.split_at(head_bytes);
     let value = uploaded.map_or(&[][..], |record| record.value());
-    if context.forward(hash, &[head, value, rest], template, stored) {
+    if context.forward(key, &[head, value, rest], template, stored) {
         Flow::Consumed(bytes)
     } else {
         Flow::Wait

@@ -7,7 +7,7 @@ use super::command::CommandContext;
 use super::nearby;
 use super::read_batch::ReadReply;
 use crate::context::Flow;
-use crate::forward::{DISCARD, ForwardedCommand, NODE_LIST_KEY, Nearby, SharedRead, Target};
+use crate::forward::{DISCARD, ForwardedCommand, NODE_LIST_KEY, Nearby, PrimaryNeed, Target};
 use crate::limits::PINNED_VALUE_BYTES_MIN;
 use crate::reply::{KeyPlace, ReplyTemplate, Verb};
 use crate::wire::exptime::RELATIVE_SECONDS_MAX;
@@ -38,20 +38,20 @@ impl CommandContext<'_, '_, '_> {
     /// command has to wait; nothing has been sent then.
     pub fn forward(
         &mut self,
-        hash: KeyHash,
+        (hash, key): (KeyHash, &[u8]),
         parts: &[&[u8]],
         template: ReplyTemplate,
         stored: &[u8],
     ) -> bool {
         self.finish_reads()
-            && self.pending_replies.last_in_slot(self.shard_of(hash), hash).is_none()
-            && self.forward_in_order((hash, None), parts, template, stored)
+            && !self.is_blocked(hash)
+            && self.forward_in_order((hash, key, PrimaryNeed::Execution), parts, template, stored)
     }
 
     /// Like [`CommandContext::forward`], when earlier commands need not finish first.
     fn forward_in_order(
         &mut self,
-        key: (KeyHash, Option<SharedRead<'_>>),
+        key: (KeyHash, &[u8], PrimaryNeed),
         parts: &[&[u8]],
         template: ReplyTemplate,
         stored: &[u8],
@@ -70,7 +70,7 @@ impl CommandContext<'_, '_, '_> {
     ) -> Flow {
         if !self.send_to_forwarder(
             Target::AllNodes,
-            (KeyHash(0), None),
+            (KeyHash(0), &[], PrimaryNeed::Execution),
             &[command],
             template,
             stored,
@@ -84,11 +84,19 @@ impl CommandContext<'_, '_, '_> {
     fn send_to_forwarder(
         &mut self,
         target: Target,
-        (hash, shared): (KeyHash, Option<SharedRead<'_>>),
+        (hash, key, need): (KeyHash, &[u8], PrimaryNeed),
         parts: &[&[u8]],
-        template: ReplyTemplate,
+        mut template: ReplyTemplate,
         stored: &[u8],
     ) -> bool {
+        let is_lock = self.session.cluster.as_ref().is_some_and(|it| it.forwarder.is_lock(key));
+        if let Verb::Forwarded { has_value: true, place, .. } = &mut template.verb
+            && is_lock
+        {
+            // A miss would show the lock as free.
+            template.silent = false;
+            *place = if *place == KeyPlace::Inner { KeyPlace::Inner } else { KeyPlace::Alone };
+        }
         let cluster =
             self.session.cluster.as_mut().expect("only a node of a cluster forwards commands");
         if !cluster.forwarder.has_room(target) {
@@ -109,8 +117,10 @@ impl CommandContext<'_, '_, '_> {
             target,
             hash,
             is_read,
-            may_miss: is_read && (template.silent || !is_alone),
-            shared,
+            may_miss: is_read && !is_lock && (template.silent || !is_alone),
+            key,
+            is_lock,
+            need,
             earlier_values,
             parts,
         });
@@ -127,24 +137,20 @@ impl CommandContext<'_, '_, '_> {
             ReadReply::Binary(tag) if key == NODE_LIST_KEY => {
                 return self.push_binary_node_list(tag, key);
             }
-            _ if !self.finish_reads() => return false,
+            _ if !self.finish_reads() || self.is_blocked(hash) => return false,
             _ => {}
         }
-        let may_lag = nearby::may_lag(&reply).filter(|_| !self.session.is_lock(key));
-        let follows = match self.pending_replies.last_in_slot(self.shard_of(hash), hash) {
-            None => None,
-            Some(Some(earlier)) if may_lag.is_some() && self.may_follow(hash, key, earlier) => {
-                Some(earlier)
-            }
-            Some(_) => return false,
+        let need = if self.session.is_lock(key) {
+            PrimaryNeed::Execution
+        } else {
+            nearby::need_of(&reply)
         };
-        if may_lag == Some(true)
-            && follows.is_none()
+        if need == PrimaryNeed::Nothing
             && let Some(is_answered) = self.answer_nearby(hash, key, reply)
         {
             return is_answered;
         }
-        let read = (hash, may_lag.map(|may_lag| SharedRead { key, may_lag, follows }));
+        let read = (hash, key, need);
         let template = |place, silent| ReplyTemplate {
             verb: Verb::Forwarded { is_read: true, has_value: true, place },
             silent,
@@ -173,16 +179,17 @@ impl CommandContext<'_, '_, '_> {
         }
     }
 
-    fn may_follow(&mut self, hash: KeyHash, key: &[u8], earlier: u32) -> bool {
-        let earlier = (self.session.session_id, earlier);
-        self.session.cluster.as_mut().is_some_and(|it| it.forwarder.may_follow(hash, key, earlier))
+    fn is_blocked(&self, hash: KeyHash) -> bool {
+        let may_follow = self.session.cluster.as_ref().is_some_and(|it| it.forwarder.may_follow());
+        self.pending_replies.blocks_forwarding(self.shard_of(hash), hash, may_follow)
     }
 
     /// Answers a read from a copy or from this node's records. Returns false if it has to wait, and
     /// `None` if it must be forwarded.
     #[inline]
     fn answer_nearby(&mut self, hash: KeyHash, key: &[u8], reply: ReadReply<'_>) -> Option<bool> {
-        let found = self.session.cluster.as_mut()?.forwarder.nearby(hash, key)?;
+        let found =
+            self.session.cluster.as_mut()?.forwarder.nearby(self.session.session_id, hash, key)?;
         let output = self.pending_replies.sink(self.output);
         if output.is_full() {
             return Some(false);
@@ -258,7 +265,7 @@ impl CommandContext<'_, '_, '_> {
             verb: Verb::Forwarded { is_read: false, has_value: true, place: self.place(last) },
             silent: false,
         };
-        self.forward(KeyHash::of(key), &[head.as_bytes(), key, b"\r\n"], template, &[])
+        self.forward((KeyHash::of(key), key), &[head.as_bytes(), key, b"\r\n"], template, &[])
     }
 
     /// Removes the key of a refused store at the node that serves it, without a reply.
@@ -270,6 +277,6 @@ impl CommandContext<'_, '_, '_> {
             verb: Verb::Forwarded { is_read: false, has_value: false, place: KeyPlace::Inner },
             silent: true,
         };
-        self.forward(hash, &[DISCARD, key], template, &[])
+        self.forward((hash, key), &[DISCARD, key], template, &[])
     }
 }

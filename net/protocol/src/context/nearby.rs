@@ -5,10 +5,12 @@
 
 use ringcache_engine::limits::KEY_BYTES_MAX;
 use ringcache_engine::send_buffer::SendBuffer;
+use ringcache_engine::small_cas;
 use ringcache_engine::{KeyHash, Lookup, PinnedValue, RecordRef, Token};
 
 use super::SessionContext;
 use super::read_batch::{BatchedRead, ReadReply, encode_read};
+use crate::forward::PrimaryNeed;
 use crate::forward::RecordCopy;
 use crate::limits::PINNED_VALUE_BYTES_MIN;
 use crate::observe::events::FetchResult;
@@ -20,24 +22,23 @@ use crate::wire::frame::{BinaryHeader, HEADER_BYTES, Opcode, REQUEST, Response};
 use crate::wire::line::Tokens;
 use crate::wire::number::push_u64;
 
-/// Whether a read may lag. `None`: only the primary can answer it.
-#[inline]
-pub fn may_lag(reply: &ReadReply<'_>) -> Option<bool> {
+/// Who may answer a read. A client that asks for the CAS unique needs the newest value.
+pub fn need_of(reply: &ReadReply<'_>) -> PrimaryNeed {
     match reply {
-        ReadReply::Value { cas, .. } => Some(!cas),
-        ReadReply::Binary(_) => Some(true),
-        ReadReply::Meta(plain) if !plain.has_value() => None,
+        ReadReply::Value { cas: true, .. } => PrimaryNeed::Confirmation,
+        ReadReply::Value { .. } | ReadReply::Binary(_) => PrimaryNeed::Nothing,
+        ReadReply::Meta(plain) if !plain.has_value() => PrimaryNeed::Execution,
         ReadReply::Meta(plain) => {
-            Tokens::of(plain.text()).try_fold(true, |may_lag, flag| match flag[0] {
-                b'v' | b'k' | b'f' | b's' | b't' | b'O' | b'q' => Some(may_lag),
-                b'c' => Some(false),
-                _ => None,
+            Tokens::of(plain.text()).fold(PrimaryNeed::Nothing, |need, flag| match flag[0] {
+                b'v' | b'k' | b'f' | b's' | b't' | b'O' | b'q' => need,
+                b'c' if need == PrimaryNeed::Nothing => PrimaryNeed::Confirmation,
+                _ => PrimaryNeed::Execution,
             })
         }
     }
 }
 
-/// The key and the form of the reply of a forwarded read that [`may_lag`] accepts.
+/// The key and the form of the reply of a forwarded read that a copy can answer.
 #[inline]
 pub fn parse_read<'c>(
     command: &'c [u8],
@@ -61,7 +62,7 @@ pub fn parse_read<'c>(
         }
         _ => return None,
     };
-    may_lag(&reply).map(|_| (key, reply))
+    (need_of(&reply) != PrimaryNeed::Execution).then_some((key, reply))
 }
 
 impl<'a> SessionContext<'a> {
@@ -116,7 +117,7 @@ pub fn count_copy_read(copy: &RecordCopy, key: &[u8], read_context: &ReadContext
     }
 }
 
-/// Encodes a hit on a copy, for a read that [`may_lag`] accepts. `pinned` replaces the value.
+/// Encodes a hit on a copy, for a read that a copy can answer. `pinned` replaces the value.
 #[inline]
 pub fn encode_copy(
     (copy, pinned): (&RecordCopy, Option<PinnedValue>),
@@ -124,7 +125,7 @@ pub fn encode_copy(
     read_context: &ReadContext<'_>,
     output: &mut SendBuffer,
 ) {
-    let value_bytes = copy.value.len();
+    let (value_bytes, unique) = (copy.value.len(), unique_of(copy, read_context));
     let push_value = |output: &mut SendBuffer| match pinned {
         Some(pinned) => output.push_pinned(pinned),
         None => output.push(&copy.value),
@@ -133,7 +134,7 @@ pub fn encode_copy(
         ReadReply::Value { cas, .. } => {
             output.push(b"VALUE ");
             push_short(&mut output.bytes, key);
-            let numbers = [copy.flags.into(), value_bytes as u64, copy.cas];
+            let numbers = [copy.flags.into(), value_bytes as u64, unique];
             for number in &numbers[..2 + usize::from(cas)] {
                 output.bytes.push(b' ');
                 push_u64(&mut output.bytes, *number);
@@ -143,7 +144,7 @@ pub fn encode_copy(
         ReadReply::Binary(tag) => {
             let key = if tag.opcode == Opcode::GetKey { key } else { &[] };
             let extras = &copy.flags.to_be_bytes();
-            Response { cas: copy.cas, extras, key, value_bytes, ..Response::SUCCESS }
+            Response { cas: unique, extras, key, value_bytes, ..Response::SUCCESS }
                 .push(tag, output);
             return push_value(output);
         }
@@ -154,6 +155,10 @@ pub fn encode_copy(
     if let ReadReply::Value { last: true, .. } = reply {
         output.push(END);
     }
+}
+
+fn unique_of(copy: &RecordCopy, read_context: &ReadContext<'_>) -> u64 {
+    if read_context.small_cas { small_cas(copy.cas) } else { copy.cas }
 }
 
 fn push_meta_line(
@@ -170,7 +175,7 @@ fn push_meta_line(
         match token[0] {
             b's' => push_number(b's', copy.value.len() as u64, output),
             b't' => push_ttl(copy.ttl.map(|ttl| ttl.saturating_sub(age).max(1)), output),
-            b'c' => push_number(b'c', copy.cas, output),
+            b'c' => push_number(b'c', unique_of(copy, read_context), output),
             b'f' => push_number(b'f', copy.flags.into(), output),
             b'O' => push_token(token, output),
             b'k' => push_key(&Key { bytes: key, is_binary: false }, output),

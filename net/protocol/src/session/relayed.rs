@@ -98,6 +98,12 @@ impl RelayedCommand {
         self.session.has_pending_reads(slots)
     }
 
+    /// Whether a later write to the same key may begin before this command is done.
+    pub fn admits_writes(&self) -> bool {
+        let Session { pending_replies, input, consumed, .. } = &self.session;
+        !pending_replies.is_empty() && pending_replies.has_only_writes() && input.len() == *consumed
+    }
+
     fn stage(&self, progress: SessionProgress) -> RelayStage {
         match progress {
             _ if self.session.pending_replies.flash_wait == Some(FlashWait::Write) => {

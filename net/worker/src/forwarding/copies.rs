@@ -4,6 +4,7 @@
 //! hand evicts those that were not read since its last round.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use ringcache_cluster::Time;
 use ringcache_cluster::reads::{KeyCopy, ReadRules, TimedRead};
@@ -11,14 +12,15 @@ use ringcache_engine::KeyHash;
 use ringcache_protocol::forward::RecordCopy;
 use rustc_hash::FxHashMap;
 
-use crate::limits::{COPY_IDLE_TIME, COPY_LARGE_BYTES};
+use crate::forwarding::values::{KnownValue, ValueDigest};
+use crate::limits::COPY_LARGE_BYTES;
 
 /// An entry's share of the table and of its queues, and the overhead of its allocations.
 const ENTRY_BYTES: usize = 512;
 /// Entries that the hand passes to make room for one.
 const EVICTION_STEPS_MAX: usize = 4096;
 
-pub(super) struct Copies {
+pub struct Copies {
     /// Clients cannot choose keys whose hashes collide.
     entries: FxHashMap<u64, Box<CopyEntry>>,
     /// All entries, in the order in which the hand reaches them.
@@ -29,13 +31,17 @@ pub(super) struct Copies {
     bytes_max: usize,
 }
 
-pub(super) struct CopyEntry {
+pub struct CopyEntry {
     pub key: Box<[u8]>,
     pub copy: KeyCopy<RecordCopy>,
-    /// `None` after the primary has had nothing to copy.
+    /// The latest large value that any node has sent.
+    pub known: Option<KnownValue>,
+    /// Whether the primary has refused a check since that value arrived.
+    pub is_refused: bool,
+    /// When a read last used `copy`.
     pub read_at: Option<Time>,
     pub is_unsettled: bool,
-    is_read: bool,
+    pub is_read: bool,
     /// Its part of [`Copies::bytes`].
     bytes: usize,
 }
@@ -45,11 +51,14 @@ impl CopyEntry {
         self.copy.value().is_some_and(|copy| copy.value.len() >= COPY_LARGE_BYTES)
     }
 
-    /// Whether reads should use this copy. If they `have_replica`, its length is no reason for it.
-    #[inline]
-    pub fn is_in_use(&self, now: Time, have_replica: bool) -> bool {
-        self.read_at
-            .is_some_and(|at| now <= at + COPY_IDLE_TIME || self.is_large() && !have_replica)
+    /// Keeps a value if it is large. Call [`Copies::fit`] afterwards.
+    pub fn note_value(&mut self, hash: KeyHash, value: impl AsRef<[u8]> + Into<Arc<[u8]>>) {
+        let is_large = value.as_ref().len() >= COPY_LARGE_BYTES;
+        let digest = is_large.then(|| ValueDigest::of(hash.0, value.as_ref()));
+        if digest != self.known.as_ref().map(|known| known.digest) {
+            self.known = digest.map(|digest| KnownValue { digest, bytes: value.into() });
+            self.is_refused &= !is_large;
+        }
     }
 
     #[inline]
@@ -73,6 +82,18 @@ impl Copies {
     #[inline]
     pub fn find(&mut self, hash: KeyHash, key: &[u8]) -> Option<&mut CopyEntry> {
         self.of_hash(hash).filter(|entry| *entry.key == *key)
+    }
+
+    pub fn known(&self, hash: u64) -> Option<&KnownValue> {
+        self.entries.get(&hash)?.known.as_ref()
+    }
+
+    /// Keeps the value of a key that has an entry.
+    pub fn note_value(&mut self, hash: KeyHash, value: &[u8]) {
+        if let Some(entry) = self.of_hash(hash) {
+            entry.note_value(hash, value);
+            self.fit(hash);
+        }
     }
 
     /// The copy of a key, if it may answer a read at once.
@@ -105,8 +126,16 @@ impl Copies {
             return false;
         }
         let (key, copy) = (key.into(), KeyCopy::default());
-        let entry =
-            CopyEntry { key, copy, read_at: None, is_unsettled: false, is_read: false, bytes };
+        let entry = CopyEntry {
+            key,
+            copy,
+            known: None,
+            is_refused: false,
+            read_at: None,
+            is_unsettled: false,
+            is_read: false,
+            bytes,
+        };
         self.entries.insert(hash.0, Box::new(entry));
         self.round.push_back(hash.0);
         self.bytes += bytes;
@@ -126,7 +155,10 @@ impl Copies {
         let Some(entry) = self.entries.get_mut(&hash.0) else { return };
         entry.copy.shrink();
         let empty = ENTRY_BYTES + entry.key.len();
-        let bytes = empty + entry.copy.value().map_or(0, |copy| copy.value.len());
+        let copied = entry.copy.value().map(|copy| &copy.value);
+        let known = entry.known.as_ref().map(|known| &known.bytes);
+        let other = known.filter(|known| !copied.is_some_and(|copied| Arc::ptr_eq(copied, known)));
+        let bytes = empty + copied.into_iter().chain(other).map(|it| it.len()).sum::<usize>();
         let before = std::mem::replace(&mut entry.bytes, bytes);
         self.bytes = self.bytes - before + bytes;
         if bytes > before
@@ -134,7 +166,7 @@ impl Copies {
             && let Some(entry) = self.entries.get_mut(&hash.0)
         {
             entry.copy.drop_value();
-            entry.bytes = empty;
+            (entry.known, entry.bytes) = (None, empty);
             self.bytes -= bytes - empty;
         }
     }

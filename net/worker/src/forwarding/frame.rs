@@ -18,6 +18,8 @@ use ringcache_engine::{Slot, Version};
 pub const HEADER_BYTES: usize = 28;
 /// No command of a client has this number, so a reply with it only shows that the link works.
 pub const PROBE_NUMBER: u64 = u64::MAX;
+/// A node that knows [`ForwardKind::Request`] greets with this number in the place of a worker.
+pub const TERMS_REVISION: u16 = 1;
 /// The bytes of a payload in addition to its value.
 const LINE_BYTES_MAX: u32 = 64 * 1024;
 const PAYLOAD_BYTES_MAX: u32 = ITEM_BYTES_MAX + LINE_BYTES_MAX;
@@ -45,6 +47,11 @@ pub enum ForwardKind {
     Positions,
     /// A proxy asks for the topology, or gets it.
     Routes,
+    /// A request for a key in this slot that begins with its terms: see `terms.rs`. This kind and
+    /// the next one are only for nodes that greet with [`TERMS_REVISION`].
+    Request(Slot),
+    /// The value that a replica has, however old. Empty if the sender has no use for it.
+    Value,
 }
 
 /// Returns the version up to which all nodes delete their records, and the client's command.
@@ -89,6 +96,8 @@ impl ForwardHeader {
             ForwardKind::ReplicaRead(slot) => (5, slot.0),
             ForwardKind::Positions => (6, 0),
             ForwardKind::Routes => (7, 0),
+            ForwardKind::Request(slot) => (8, slot.0),
+            ForwardKind::Value => (9, 0),
         };
         let mut bytes = [0; HEADER_BYTES];
         bytes[..4].copy_from_slice(&self.payload_bytes.to_le_bytes());
@@ -122,6 +131,8 @@ impl ForwardHeader {
             5 if usize::from(slot) < SLOTS => ForwardKind::ReplicaRead(Slot(slot)),
             6 => ForwardKind::Positions,
             7 => ForwardKind::Routes,
+            8 if usize::from(slot) < SLOTS => ForwardKind::Request(Slot(slot)),
+            9 => ForwardKind::Value,
             _ => return Err(InvalidFrame),
         };
         let payload_bytes = u32::from_le_bytes([b0, b1, b2, b3]);
@@ -173,7 +184,9 @@ impl ForwardReader {
         };
         let header = ForwardHeader::read(header)?;
         let bytes = header.payload_bytes.min(self.payload_bytes_max);
-        if bytes < header.payload_bytes && !matches!(header.kind, ForwardKind::Command(_)) {
+        if bytes < header.payload_bytes
+            && !matches!(header.kind, ForwardKind::Command(_) | ForwardKind::Request(_))
+        {
             return Err(InvalidFrame);
         }
         Ok((rest.len() >= bytes as usize).then_some((header, bytes as usize)))

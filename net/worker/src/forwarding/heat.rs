@@ -24,10 +24,15 @@ struct Place {
     /// The reads since `counted_from`, a time in milliseconds that wraps around.
     reads: u16,
     counted_from: u32,
-    /// The primary has had nothing to copy, so the length of the value is no reason to ask again.
-    is_refused: bool,
     /// [`Heat::volume`] at the last read.
     volume: u32,
+}
+
+/// What a copy would save.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum CopyReason {
+    Bytes,
+    Requests,
 }
 
 impl Heat {
@@ -42,10 +47,10 @@ impl Heat {
         &mut self.places[(hash.0 >> 32) as usize & mask]
     }
 
-    /// Counts a read, and returns whether its key should get a copy. `bytes` is the expected length
-    /// of the value, or zero if that is no reason for one.
+    /// Counts a read, and returns the reason for a copy of its key. `bytes` is the expected length
+    /// of the value.
     #[inline]
-    pub fn count(&mut self, hash: KeyHash, bytes: usize, now: Time) -> bool {
+    pub fn count(&mut self, hash: KeyHash, bytes: usize, now: Time) -> Option<CopyReason> {
         self.volume = self.volume.wrapping_add((bytes >> 10) as u32);
         let (tag, volume, room) = (hash.0 as u32, self.volume, self.room);
         let (millis, place) = (now.as_millis() as u32, self.place(hash));
@@ -55,21 +60,22 @@ impl Heat {
         if place.tag != tag {
             place.reads = place.reads.saturating_sub(1);
             if place.reads == 0 {
-                *place = Place { tag, reads: 1, counted_from: millis, is_refused: false, volume };
+                *place = Place { tag, reads: 1, counted_from: millis, volume };
             }
-            return false;
+            return None;
         }
         // Otherwise the copy would be evicted before its next read.
         let would_stay = volume.wrapping_sub(std::mem::replace(&mut place.volume, volume)) <= room;
         place.reads = place.reads.saturating_add(1);
-        place.reads >= COPY_HOT_READS
-            || bytes >= COPY_LARGE_BYTES && would_stay && !place.is_refused
+        let is_large = bytes >= COPY_LARGE_BYTES && would_stay;
+        (place.reads >= COPY_HOT_READS)
+            .then_some(CopyReason::Requests)
+            .or(is_large.then_some(CopyReason::Bytes))
     }
 
-    /// Records that a check of this key has found nothing to copy.
-    pub fn refuse(&mut self, hash: KeyHash) {
-        let place = self.place(hash);
-        *place = Place { tag: hash.0 as u32, reads: 0, is_refused: true, ..*place };
+    /// Counts the reads of a key from zero.
+    pub fn reset(&mut self, hash: KeyHash) {
+        self.place(hash).reads = 0;
     }
 }
 
@@ -87,9 +93,9 @@ mod tests {
             for _ in 0..others {
                 other += 1;
                 let hash = KeyHash(other.wrapping_mul(0x9e37_79b9_7f4a_7c15));
-                assert!(!heat.count(hash, bytes, now), "one read is no reason for a copy");
+                assert!(heat.count(hash, bytes, now).is_none(), "one read is no reason for a copy");
             }
-            heat.count(KeyHash(1), bytes, now)
+            heat.count(KeyHash(1), bytes, now).is_some()
         })
     }
 

@@ -6,6 +6,7 @@
 //! its answer  [version, 8][checksum, 4][flags, 4][CAS, 8][ttl, 4][lasts, 4][CRC, 4][value]
 //! positions   [flushed version, 8][position of each shard, 8]...
 //! routes      [newest format, 2][cluster, 8][reads from copies, 8][reads from other zones, 8]
+//!             [a node at which commands fail, 8]
 //! ```
 //!
 //! The answer to a check has no CRC and no value if the check has named the record, and it is empty
@@ -13,8 +14,8 @@
 //! to the requested one, or empty if the header has its epoch. Longer requests for routes are
 //! valid, so that later versions can add to them.
 
-use ringcache_cluster::ClusterId;
 use ringcache_cluster::reads::RecordId;
+use ringcache_cluster::{ClusterId, NodeId};
 use ringcache_engine::checksum::crc32c;
 
 use super::frame::InvalidFrame;
@@ -23,7 +24,7 @@ const ID_BYTES: usize = 12;
 /// The answer to a check, up to the CRC of its value.
 const HEAD_BYTES: usize = 32;
 
-fn take<const BYTES: usize>(bytes: &mut &[u8]) -> Result<[u8; BYTES], InvalidFrame> {
+pub(super) fn take<const BYTES: usize>(bytes: &mut &[u8]) -> Result<[u8; BYTES], InvalidFrame> {
     let (first, rest) = bytes.split_first_chunk().ok_or(InvalidFrame)?;
     *bytes = rest;
     Ok(*first)
@@ -111,12 +112,14 @@ pub struct RoutesQuery {
     pub copy_reads: u64,
     /// The same for its reads from other zones.
     pub other_zone_reads: u64,
+    /// A node at which its commands have failed in that time, or zero. Release 0.4.0 omits this.
+    pub failed_at: NodeId,
 }
 
 impl RoutesQuery {
     /// Encodes the payload.
     pub fn to_bytes(self) -> Vec<u8> {
-        let numbers = [self.cluster.0, self.copy_reads, self.other_zone_reads];
+        let numbers = [self.cluster.0, self.copy_reads, self.other_zone_reads, self.failed_at.0];
         [&self.format.to_le_bytes(), numbers.map(u64::to_le_bytes).as_flattened()].concat()
     }
 
@@ -125,7 +128,13 @@ impl RoutesQuery {
         let format = u16::from_le_bytes(take(&mut payload)?);
         let mut number = || take(&mut payload).map(u64::from_le_bytes);
         let (cluster, copy_reads, other_zone_reads) = (ClusterId(number()?), number()?, number()?);
-        Ok(Self { format, cluster, copy_reads, other_zone_reads })
+        Ok(Self {
+            format,
+            cluster,
+            copy_reads,
+            other_zone_reads,
+            failed_at: NodeId(number().unwrap_or(0)),
+        })
     }
 }
 
@@ -148,8 +157,16 @@ mod tests {
             assert_eq!(CheckedRecord::parse(&payload), Ok(Some(record)));
         }
         let cluster = ClusterId(7);
-        let query = RoutesQuery { format: 4, cluster, copy_reads: 8, other_zone_reads: 9 };
-        assert_eq!(query.to_bytes(), [vec![4, 0], words(&[7, 0, 8, 0, 9, 0])].concat());
+        let query = RoutesQuery {
+            format: 4,
+            cluster,
+            copy_reads: 8,
+            other_zone_reads: 9,
+            failed_at: NodeId(5),
+        };
+        let released = RoutesQuery { failed_at: NodeId(0), ..query };
+        assert_eq!(RoutesQuery::parse(&query.to_bytes()[..26]), Ok(released));
+        assert_eq!(query.to_bytes(), [vec![4, 0], words(&[7, 0, 8, 0, 9, 0, 5, 0])].concat());
         assert_eq!(RoutesQuery::parse(&[query.to_bytes(), vec![1]].concat()), Ok(query));
         assert_eq!(parse_positions(&words(&[1, 0, 2, 0])), Ok(vec![1, 2]));
     }

@@ -8,33 +8,36 @@
 mod broadcast;
 mod commands;
 mod deadlines;
+mod dispatch;
 mod lanes;
 mod outages;
 mod patience;
 mod requests;
 mod starved;
 
+use std::collections::BTreeSet;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
 use ringcache_cluster::NodeId;
 use ringcache_engine::{Slot, Version};
+use ringcache_protocol::forward::PrimaryNeed;
 use ringcache_protocol::forward::{ForwardError, ForwardedCommand, Forwarder, Target};
-use ringcache_protocol::lock;
 use ringcache_protocol::session::relayed::miss_of;
 
 use super::room::{AwaitedReply, ReplyRoom};
-use crate::limits::{
-    FORWARD_PROBE_PAUSE, FORWARD_REPLY_BYTES_SMALL, FORWARD_RETRY_PAUSE, FORWARD_TIME_MAX,
-};
+use crate::limits::FORWARD_REQUESTS_MAX;
+use crate::limits::{FORWARD_PROBE_PAUSE, FORWARD_RETRY_PAUSE};
 use crate::routes::{Destination, Routes};
 use broadcast::Broadcast;
 pub(super) use commands::FailedCommand;
 pub use commands::{CompleteCommand, Errand, SendableCommand};
 use deadlines::Deadlines;
+pub(super) use dispatch::Dispatch;
+use lanes::BEHIND;
 use lanes::{Lanes, NO_NODE};
-use outages::{Outages, Passage};
+use outages::Outages;
 use patience::Patience;
 pub(super) use requests::RequestState;
 use requests::{Request, Requests};
@@ -45,7 +48,7 @@ const SEND_NOW: RequestState = RequestState::Unsent { not_before: Duration::ZERO
 /// The forwarded commands of a worker.
 ///
 /// Begin each turn with [`Proxy::begin_turn`], pass every reply to [`Proxy::complete`], and end the
-/// turn with [`Proxy::expire`], [`Proxy::wake`], [`Proxy::dispatch`] and [`Proxy::dispatch_large`].
+/// turn with [`Proxy::expire`], [`Proxy::wake`] and a [`Dispatch`].
 pub struct Proxy {
     routes: Arc<Routes>,
     pub(super) requests: Requests,
@@ -67,6 +70,8 @@ pub struct Proxy {
     /// The nodes for which a command has become overdue. Clients may have given up by then.
     pub late: Vec<NodeId>,
     outages: Outages,
+    /// The connected nodes that know no terms. They get one command of a sequence at a time.
+    pub old_nodes: BTreeSet<NodeId>,
     /// The replies to reads that have come from other zones, and their length.
     pub far_replies: (u64, u64),
 }
@@ -80,9 +85,20 @@ impl Forwarder for Proxy {
         self.requests.has_room(lane, &self.lanes, self.bytes_max)
     }
 
+    fn may_follow(&self) -> bool {
+        let behind = &self.lanes[BEHIND];
+        behind.commands < FORWARD_REQUESTS_MAX && behind.command_bytes < self.bytes_max
+    }
+
     fn forward(&mut self, command: &ForwardedCommand<'_>) {
         match command.target {
-            Target::Slot(slot) => _ = self.add(command, slot, Errand::Command),
+            Target::Slot(slot)
+                if command.earlier_values.is_some() && self.routes.reads.is_some() =>
+            {
+                let number = self.add(command, slot, Errand::Command);
+                self.requests.woken.extend(number);
+            }
+            Target::Slot(slot) => self.add_unsent(command, slot, Errand::Command),
             Target::AllNodes => {
                 self.broadcasts.push(Broadcast::new(command, self.at));
                 self.add_parts(command);
@@ -110,6 +126,7 @@ impl Proxy {
             late: Vec::new(),
             outages: Outages::default(),
             far_replies: (0, 0),
+            old_nodes: BTreeSet::new(),
         }
     }
 
@@ -132,42 +149,100 @@ impl Proxy {
         }
     }
 
-    /// Adds a request, and returns its number unless it is a miss at once. An [`Errand::Held`] is
-    /// sent only after [`Proxy::send_now`].
-    #[inline]
-    pub(super) fn add(
+    /// Adds a request, and returns its number unless it waits for an earlier one.
+    fn add(&mut self, command: &ForwardedCommand<'_>, slot: Slot, errand: Errand) -> Option<u64> {
+        let Self { routes, requests, lanes, at, .. } = self;
+        let (number, request) = requests.add(command, (slot, errand), (routes, lanes), *at);
+        self.deadlines.add(number, *at);
+        self.patience.watch((number, request), routes, *at);
+        request.earlier.is_none().then_some(number)
+    }
+
+    pub(super) fn add_unsent(
         &mut self,
         command: &ForwardedCommand<'_>,
         slot: Slot,
         errand: Errand,
-    ) -> Option<u64> {
-        let Self { routes, requests, lanes, outages, at, .. } = self;
-        let (number, request) = requests.add(command, (slot, errand), (routes, lanes), *at);
-        self.deadlines.add(number, *at);
-        if !self.patience.admit((number, request), (routes, lanes), outages, *at) {
-            self.failed.push(FailedCommand {
-                number,
-                error: ForwardError::NoReply,
-                is_early: true,
-            });
-            return None;
+    ) {
+        if let Some(number) = self.add(command, slot, errand) {
+            self.start(number, errand);
         }
-        match errand {
-            Errand::Held { .. } => request.state = RequestState::Held,
-            _ => self.unsent.push_back(number),
-        }
-        Some(number)
     }
 
-    /// Sends a request that has waited for something else, or that its replica has not answered.
+    /// Sends a request that waits for nothing else, unless it fails at once.
+    pub(super) fn start(&mut self, number: u64, errand: Errand) {
+        if self.admit(number, errand) {
+            self.queue(number);
+        }
+    }
+
+    /// Lets a read wait for the check of a copy. Returns false if it fails at once.
+    pub(super) fn hold(&mut self, number: u64) -> bool {
+        let is_admitted = self.admit(number, Errand::Command);
+        let Some(request) = self.requests.find(number).filter(|_| is_admitted) else {
+            return false;
+        };
+        request.move_to(request.next_lane(&self.routes, &self.lanes), &mut self.lanes);
+        (request.state, request.added_at) = (RequestState::Held, self.at);
+        true
+    }
+
+    /// Gives a request its errand. If it would wait little for a node that is late, it goes to the
+    /// primary instead of a replica, or fails.
+    fn admit(&mut self, number: u64, errand: Errand) -> bool {
+        let Self { routes, requests, lanes, outages, at, .. } = self;
+        let Some(request) = requests.find(number) else { return false };
+        request.errand = errand;
+        while patience::limit(request, routes).is_some()
+            && outages.is_late(lanes[request.next_lane(routes, lanes)].node, *at)
+        {
+            if !request.leave_replica() {
+                self.fail_early(number);
+                return false;
+            }
+        }
+        if request.is_for_replica() {
+            self.patience.watch((number, request), routes, *at);
+        }
+        true
+    }
+
+    /// Fails a request after `read-wait`, and the later ones of its sequence that wait no longer.
+    fn fail_early(&mut self, first: u64) {
+        let mut next = Some(first);
+        while let Some(number) = next
+            && let Some(request) = self.requests.find(number)
+            && request.state != RequestState::Failed
+            && patience::limit(request, &self.routes).is_some()
+        {
+            let is_sent = matches!(request.state, RequestState::Sent { .. });
+            let error = if is_sent || request.is_read {
+                request.lost_error()
+            } else {
+                ForwardError::NotServed
+            };
+            request.set_state(RequestState::Failed, &mut self.lanes);
+            self.failed.push(FailedCommand { number, error, is_early: true });
+            next = request.later;
+        }
+    }
+
+    /// Sends a request to its primary once the earlier ones of its sequence have their replies.
     pub(super) fn send_now(&mut self, number: u64) {
         let Some(request) = self.requests.find(number) else { return };
         request.leave_replica();
-        if !matches!(request.state, RequestState::Unsent { .. } | RequestState::Queued) {
-            request.set_state(SEND_NOW, &mut self.lanes);
-            (request.added_at, request.served_at) = (self.at, self.at);
-            self.unsent.push_back(number);
+        match request.state {
+            RequestState::Unsent { .. } | RequestState::Queued | RequestState::Failed => {}
+            _ if request.earlier.is_some() => self.requests.requeue(number, &mut self.lanes),
+            _ => self.queue(number),
         }
+    }
+
+    fn queue(&mut self, number: u64) {
+        let Some(request) = self.requests.find(number) else { return };
+        request.set_state(SEND_NOW, &mut self.lanes);
+        (request.added_at, request.served_at) = (self.at, self.at);
+        self.unsent.push_back(number);
     }
 
     /// Lets a read wait until there is memory for its reply.
@@ -175,127 +250,6 @@ impl Proxy {
         let Some(request) = self.requests.find(number) else { return };
         request.starve(&mut self.lanes);
         self.starved.queue.push_back((request.arrived_at, number));
-    }
-
-    /// Passes each command that may be sent now to `send`, which returns false if there is no
-    /// connection to that node, or if its output is full; the command is then retried later.
-    /// Commands whose replies may be large are left for [`Proxy::dispatch_large`].
-    ///
-    /// `serves` is true if this node may execute commands for its own slots. A new flush deletes
-    /// the records up to the version `newest`.
-    pub fn dispatch(
-        &mut self,
-        serves: bool,
-        newest: Version,
-        mut send: impl FnMut(Destination<'_>, SendableCommand<'_>) -> bool,
-    ) {
-        self.outages.probe(&self.routes, self.at, &mut send);
-        let mut left = self.unsent.len();
-        while left > 0
-            && let Some(number) = self.unsent.pop_front()
-        {
-            left -= 1;
-            // It may have expired.
-            let Some(request) = self.requests.find(number) else { continue };
-            let RequestState::Unsent { not_before } = request.state else { continue };
-            let destination = request.destination(&self.routes);
-            let node = match destination {
-                Destination::Here if serves => Some(NodeId::default()),
-                Destination::Node(owner) => Some(owner.node),
-                Destination::Here | Destination::Unknown | Destination::Lost => None,
-            };
-            let passage = match destination {
-                Destination::Lost => Passage::Fail,
-                _ => self.outages.admit(node, request.refused_by == node, self.at),
-            };
-            if passage == Passage::Fail {
-                self.failed.push(FailedCommand::of(number, ForwardError::NotServed));
-                continue;
-            }
-            let is_given_up = request.refused_by == node
-                && request.refused_by.is_some()
-                && self.at >= request.served_at + FORWARD_TIME_MAX;
-            let is_due = not_before <= self.at && passage == Passage::Send && !is_given_up;
-            let slot = request.slot();
-            request.move_to(request.next_lane(&self.routes, &self.lanes), &mut self.lanes);
-            if let Some(earlier) =
-                request.earlier_values.filter(|_| is_due && request.lane != NO_NODE)
-                && self.lanes.expected_bytes(slot) > FORWARD_REPLY_BYTES_SMALL
-                && !lock::is_wait(&request.command)
-            {
-                (request.state, self.has_queued) = (RequestState::Queued, true);
-                self.lanes[request.lane].push(number, earlier);
-                continue;
-            }
-            let flush = (request.errand == Errand::Part)
-                .then(|| Broadcast::agree_on(&mut self.broadcasts, request, newest));
-            match node.filter(|_| is_due && send(destination, request.sendable(number, flush))) {
-                Some(node) => request.state = RequestState::Sent { node, at: self.at },
-                None if request.leave_replica() => {
-                    self.unsent.push_front(number);
-                    left += 1;
-                }
-                None => self.unsent.push_back(number),
-            }
-        }
-    }
-
-    /// Like [`Proxy::dispatch`], for the commands that wait for a window, and for `room`.
-    pub fn dispatch_large(
-        &mut self,
-        mut room: impl FnMut(AwaitedReply) -> ReplyRoom,
-        mut send: impl FnMut(Destination<'_>, SendableCommand<'_>) -> bool,
-    ) {
-        if !std::mem::take(&mut self.has_queued) {
-            return;
-        }
-        for lane in self.lanes.ids() {
-            while let Some(number) = self.lanes[lane].peek() {
-                if !self.send_large(number, &mut room, &mut send) {
-                    self.has_queued = true;
-                    break;
-                }
-                self.lanes[lane].pop();
-            }
-        }
-    }
-
-    /// Returns false if the request stays in its queue.
-    fn send_large(
-        &mut self,
-        number: u64,
-        room: &mut impl FnMut(AwaitedReply) -> ReplyRoom,
-        send: &mut impl FnMut(Destination<'_>, SendableCommand<'_>) -> bool,
-    ) -> bool {
-        let Some(request) = self.requests.find(number) else { return true };
-        let (slot, lane) = (request.slot(), &self.lanes[request.lane]);
-        let (node, bytes) = (lane.node, self.lanes.expected_bytes(slot));
-        if self.outages.is_late(node, self.at) {
-            request.leave_replica();
-        }
-        if request.next_lane(&self.routes, &self.lanes) != request.lane
-            || self.outages.admit(Some(node), false, self.at) != Passage::Send
-        {
-            request.state = SEND_NOW;
-            self.unsent.push_back(number);
-            return true;
-        }
-        if !lane.has_window_for(bytes) {
-            return false;
-        }
-        let reply = AwaitedReply::of(request.id(), bytes, lane.requested_bytes);
-        match if request.check_time().is_some() { ReplyRoom::Free } else { room(reply) } {
-            ReplyRoom::Gone if request.is_read => self.requests.release(number, &mut self.lanes),
-            ReplyRoom::Later => self.starve(number),
-            ReplyRoom::Free | ReplyRoom::Gone => {
-                if !send(request.destination(&self.routes), request.sendable(number, None)) {
-                    return request.leave_replica() && self.send_large(number, room, send);
-                }
-                request.state = RequestState::Sent { node, at: self.at };
-                request.request_bytes(bytes, &mut self.lanes);
-            }
-        }
-        true
     }
 
     /// Checks some of the commands that wait for memory. Returns how many there are.
@@ -314,9 +268,9 @@ impl Proxy {
                 ReplyRoom::Free => woken_bytes += bytes,
                 ReplyRoom::Gone => {}
             }
-            match request.errand {
-                Errand::Held { .. } => self.requests.woken.push_back(number),
-                _ => self.send_now(number),
+            match request.need {
+                PrimaryNeed::Execution => self.send_now(number),
+                _ => self.requests.requeue(number, &mut self.lanes),
             }
             true
         });
@@ -337,7 +291,7 @@ impl Proxy {
         };
         let reply = AwaitedReply { has_arrived: true, ..AwaitedReply::of(request.id(), bytes, 0) };
         let is_sent = matches!(request.state, RequestState::Sent { .. });
-        if !is_sent || room(reply) != ReplyRoom::Later {
+        if !is_sent || bytes <= request.kept_bytes as usize || room(reply) != ReplyRoom::Later {
             return false;
         }
         self.lanes.note_reply(request.slot(), bytes);
@@ -358,11 +312,16 @@ impl Proxy {
             let lane = &mut self.lanes[request.lane];
             lane.answered_up_to = lane.answered_up_to.max(at);
             if lane.is_far && request.is_read {
-                self.far_replies =
-                    (self.far_replies.0 + 1, self.far_replies.1 + reply.len() as u64);
+                self.far_replies = (
+                    self.far_replies.0 + 1,
+                    self.far_replies.1 + (reply.len() - request.saved_bytes) as u64,
+                );
             }
             if request.earlier_values.is_some() {
                 self.lanes.note_reply(request.slot(), reply.len());
+            }
+            if let Some(later) = request.later.and_then(|later| self.requests.find(later)) {
+                later.first_at = self.at;
             }
         }
         self.requests.release(number, &mut self.lanes);
@@ -378,11 +337,17 @@ impl Proxy {
         let not_before = self.at + FORWARD_RETRY_PAUSE;
         let Some(request) = self.requests.find(number) else { return };
         let RequestState::Sent { node, .. } = request.state else { return };
+        if request.has_followed {
+            return self.requests.requeue(number, &mut self.lanes);
+        }
         // Newer records are no sign of an outage.
         request.refused_by = Some(node).filter(|_| latest == Version::ZERO);
         request.set_state(RequestState::Unsent { not_before }, &mut self.lanes);
         self.unsent.push_back(number);
-        if request.errand == Errand::Part {
+        let deadline = patience::limit(request, &self.routes).filter(|_| self.routes.is_proxy);
+        if deadline.is_some_and(|limit| self.at >= request.added_at + limit) {
+            self.fail_early(number);
+        } else if request.errand == Errand::Part {
             let command = request.id();
             self.restart_broadcast(command, latest);
         }
@@ -409,16 +374,21 @@ impl Proxy {
     /// commands in flight.
     pub fn handle_lost(&mut self, node: NodeId) {
         self.outages.note_lost(node);
+        self.old_nodes.remove(&node);
+        let mut followers = Vec::new();
         for (number, request) in self.requests.iter_mut().filter(|it| it.1.is_sent_to(node)) {
-            if request.leave_replica()
-                || request.is_read && !std::mem::replace(&mut request.is_repeated, true)
-            {
+            let is_repeated = request.leave_replica()
+                || request.is_read && !std::mem::replace(&mut request.is_repeated, true);
+            if !is_repeated {
+                self.failed.push(FailedCommand::of(number, request.lost_error()));
+            } else if request.earlier.is_some() {
+                followers.push(number);
+            } else {
                 request.set_state(SEND_NOW, &mut self.lanes);
                 self.unsent.push_back(number);
-                continue;
             }
-            self.failed.push(FailedCommand::of(number, request.lost_error()));
         }
+        followers.into_iter().for_each(|number| self.requests.requeue(number, &mut self.lanes));
     }
 
     /// Sets the time of the turn.
@@ -454,15 +424,16 @@ impl Proxy {
             &mut self.outages,
             self.at,
         ) {
-            let failed = FailedCommand { number, error: ForwardError::NoReply, is_early: true };
-            if may_fall_back { self.send_now(number) } else { self.failed.push(failed) }
+            if may_fall_back { self.send_now(number) } else { self.fail_early(number) }
         }
     }
 
     /// The present owner of the key of the command that [`Proxy::take_failed`] returns next, unless
     /// the command was sent to a former one.
     pub fn owner_of_failed(&mut self) -> Option<NodeId> {
-        let request = self.requests.find(self.failed.last().filter(|it| !it.is_early)?.number)?;
+        let request = self
+            .requests
+            .find(self.failed.last().filter(|it| !it.is_early || self.routes.is_proxy)?.number)?;
         let Destination::Node(owner) = self.routes.destination(request.slot()) else { return None };
         match request.state {
             RequestState::Sent { node, .. } if node != owner.node => None,
@@ -475,7 +446,7 @@ impl Proxy {
     pub fn take_failed(&mut self) -> Option<(ForwardError, Option<CompleteCommand>)> {
         let FailedCommand { number, error, .. } = self.failed.pop()?;
         let is_lost = |it: &&mut Request| {
-            it.is_read && self.routes.destination(it.slot()) == Destination::Lost
+            it.is_read && !it.is_lock && self.routes.destination(it.slot()) == Destination::Lost
         };
         let lost = self.requests.find(number).filter(is_lost);
         let miss = lost.filter(|_| self.routes.hides_losses).map(|it| miss_of(&it.command));
@@ -484,7 +455,7 @@ impl Proxy {
         Some((error, command))
     }
 
-    /// The time until [`Proxy::expire`] and [`Proxy::dispatch`] must be called again.
+    /// The time until [`Proxy::expire`] and a [`Dispatch`] are due again.
     pub fn next_timeout(&self, at: Duration) -> Option<Duration> {
         if !self.unsent.is_empty() || !self.failed.is_empty() || !self.starved.queue.is_empty() {
             return Some(FORWARD_RETRY_PAUSE);

@@ -1,5 +1,7 @@
 //! Decides who answers a read of another node's key: this node as a replica, a copy, a replica in
-//! this zone, or the primary, in this order. [`ringcache_cluster::reads`] has the rule.
+//! this zone, or the primary, in this order. [`ringcache_cluster::reads`] has the rule. Where the
+//! primary must answer from another zone, the value is first taken from a replica in this one: see
+//! `values.rs`.
 //!
 //! A read that waits for the check of a copy is a request of the [`Proxy`] that is held there, so
 //! it has the limits of other reads, and can be sent at any time.
@@ -9,27 +11,29 @@ use std::time::Duration;
 
 use ringcache_cluster::reads::{CheckAnswer, ReadRules, ReplicaChecks, TimedRead};
 use ringcache_cluster::{NodeId, Time};
+use ringcache_engine::Version;
 use ringcache_engine::{KeyHash, Seconds, Slot};
 use ringcache_protocol::forward::{
-    ForwardedCommand, Forwarder, Nearby, RecordCopy, SharedRead, Target,
+    ForwardedCommand, Forwarder, Nearby, PrimaryNeed, RecordCopy, Target,
 };
 use ringcache_protocol::node_control::SessionId;
+use ringcache_protocol::wire::replies::value_range;
 
 use super::copies::Copies;
 use super::frame::InvalidFrame;
+use super::heat::CopyReason;
 use super::heat::Heat;
+use super::payloads::parse_id;
 use super::payloads::{CheckedRecord, encode_id};
 use super::proxy::{CompleteCommand, Errand, FailedCommand, Proxy, RequestState};
+use super::proxy::{Dispatch, SendableCommand};
 use super::room::{AwaitedReply, ReplyRoom};
 use crate::limits::{COPY_CHECKS_MAX, REPLY_BYTES_KEPT};
+use crate::limits::{COPY_IDLE_TIME, COPY_LARGE_BYTES};
 use crate::routes::{Destination, Routes};
 use crate::write_times::WriteTimes;
 
-/// A read can follow one of this number of reads that have waited last.
-const FOLLOWED_READS_MAX: usize = 64;
-const LAGGING: Errand = Errand::Held { may_lag: true };
-
-/// Call [`Router::begin_turn`] first. Before the proxy sends, call [`Router::rejoin`], and then
+/// Call [`Router::begin_turn`] first. Before the proxy sends, call [`Router::route`], and then
 /// [`Router::next_answer`] and [`Router::settle`] for each key of [`Router::next_unsettled`].
 pub struct Router {
     pub proxy: Proxy,
@@ -63,29 +67,15 @@ impl Forwarder for Router {
     }
 
     fn forward(&mut self, command: &ForwardedCommand<'_>) {
-        let (Some(read), Some(rules)) = (command.shared, self.routes.reads) else {
-            return self.proxy.forward(command);
-        };
-        let SharedRead { key, may_lag, follows } = read;
-        let hash = command.hash;
-        let has_replica = may_lag && self.routes.replica_index(hash.slot()).is_some();
-        let after = follows.and_then(|it| self.find_waiting(hash, key, (command.session_id, it)));
-        let is_replica = may_lag && self.routes.readable.has(hash.slot());
-        if after.is_some() || self.wants_copy(hash, key, has_replica || is_replica) {
-            if let Some(number) = self.proxy.add(command, hash.slot(), Errand::Held { may_lag }) {
-                self.proxy.requests.link(after, Some(number));
-                self.wait(hash, number, may_lag, &rules);
-            }
-        } else if has_replica && rules.is_on_replicas(self.written_at(hash), self.now) {
-            self.proxy.add(command, hash.slot(), Errand::ReplicaRead);
-        } else {
-            self.proxy.forward(command);
-        }
+        self.proxy.forward(command);
     }
 
     #[inline]
-    fn nearby(&mut self, hash: KeyHash, key: &[u8]) -> Option<Nearby<'_>> {
+    fn nearby(&mut self, session_id: SessionId, hash: KeyHash, key: &[u8]) -> Option<Nearby<'_>> {
         let rules = self.routes.reads.filter(|_| self.writes.is_some())?;
+        if self.proxy.requests.has_pending((session_id.0, hash.0)) {
+            return None;
+        }
         let read = rules.lagging_read(self.now, self.written_at(hash));
         if self.routes.readable.has(hash.slot()) && self.replica.admit(read) {
             return Some(Nearby::Replica);
@@ -93,8 +83,12 @@ impl Forwarder for Router {
         self.copies.hit(hash, key, (read, &rules), self.now).map(Nearby::Copy)
     }
 
-    fn may_follow(&mut self, hash: KeyHash, key: &[u8], earlier: (SessionId, u32)) -> bool {
-        self.routes.reads.is_some() && self.find_waiting(hash, key, earlier).is_some()
+    fn may_follow(&self) -> bool {
+        self.proxy.may_follow()
+    }
+
+    fn is_lock(&self, key: &[u8]) -> bool {
+        self.routes.lock_prefixes.iter().any(|prefix| key.starts_with(prefix.as_bytes()))
     }
 }
 
@@ -150,30 +144,111 @@ impl Router {
         self.writes.as_ref().map_or(self.now, |writes| writes.last(hash.0).max(self.void_until))
     }
 
-    /// Counts a read, and returns whether it should wait for a copy.
-    #[inline]
-    fn wants_copy(&mut self, hash: KeyHash, key: &[u8], has_replica: bool) -> bool {
-        let bytes = if has_replica { 0 } else { self.proxy.lanes.known_bytes(hash.slot()) };
-        matches!(self.routes.destination(hash.slot()), Destination::Node(_))
-            && (self.copies.find(hash, key).is_some_and(|it| it.is_in_use(self.now, has_replica))
-                || self.heat.count(hash, bytes, self.now) && self.copies.insert(hash, key))
+    /// Counts a read, and returns whether it should wait for the check of a copy. A check fetches a
+    /// new value from the primary, so with a nearer holder it must save requests too.
+    fn wants_check(&mut self, number: u64, may_lag: bool) -> bool {
+        let Some(request) = self.proxy.requests.find(number) else { return false };
+        let (hash, slot) = (KeyHash(request.hash), request.slot());
+        let reason = self.heat.count(hash, self.proxy.lanes.known_bytes(slot), self.now);
+        if reason.is_some() {
+            self.copies.insert(hash, &request.key);
+        }
+        let Some(entry) = self.copies.find(hash, &request.key) else { return false };
+        entry.is_read = true;
+        let is_hot = reason == Some(CopyReason::Requests)
+            || entry.read_at.is_some_and(|at| self.now <= at + COPY_IDLE_TIME);
+        let is_large = reason == Some(CopyReason::Bytes) || entry.known.is_some();
+        request.need != PrimaryNeed::Execution
+            && match is_large && self.routes.has_nearer_holder(slot) {
+                true => is_hot && may_lag,
+                false => is_hot || is_large && !entry.is_refused,
+            }
     }
 
-    /// The request of a command, if it waits for the copy of this key.
-    fn find_waiting(&mut self, hash: KeyHash, key: &[u8], id: (SessionId, u32)) -> Option<u64> {
-        let mut last = self.copies.find(hash, key)?.copy.waiting().rev().take(FOLLOWED_READS_MAX);
-        last.find(|number| self.proxy.requests.find(*number).is_some_and(|it| it.id() == id))
-    }
-
-    fn wait(&mut self, hash: KeyHash, number: u64, may_lag: bool, rules: &ReadRules) {
-        let read = match may_lag {
-            true => rules.lagging_read(self.now, self.written_at(hash)),
-            false => TimedRead::newest(self.now),
-        };
+    /// Lets a read wait for its copy, with the reads that directly follow it.
+    fn wait(&mut self, hash: KeyHash, first: u64, rules: &ReadRules) {
+        let lagging = rules.lagging_read(self.now, self.written_at(hash));
         let entry = self.copies.of_hash(hash).expect("the caller has found it");
         entry.note_read(self.now);
-        entry.copy.wait(number, read);
+        let mut next = Some(first);
+        while let Some(number) = next
+            && let Some(request) = self.proxy.requests.find(number)
+            && request.state == RequestState::Behind
+            && *request.key == *entry.key
+        {
+            let read = match request.need {
+                PrimaryNeed::Nothing => lagging,
+                PrimaryNeed::Confirmation => TimedRead::newest(self.now),
+                PrimaryNeed::Execution => break,
+            };
+            next = request.later;
+            if self.proxy.hold(number) {
+                entry.copy.wait(number, read);
+            }
+        }
         self.copies.unsettle(hash);
+    }
+
+    /// Learns the value of a reply, or puts it back if the node has left it out. Returns whether
+    /// `whole` then has the reply.
+    pub fn restore(
+        &mut self,
+        number: u64,
+        reply: &[u8],
+        whole: &mut Vec<u8>,
+    ) -> Result<bool, InvalidFrame> {
+        let Some(request) = self.proxy.requests.find(number).filter(|it| !it.key.is_empty()) else {
+            return Ok(false);
+        };
+        // `HD` is a hit whose value the client has not asked for.
+        if request.held.is_none() && reply.len() < COPY_LARGE_BYTES || reply.starts_with(b"HD") {
+            return Ok(false);
+        }
+        let range = value_range(reply).unwrap_or_default();
+        if let Some(value) = reply.get(range.clone()) {
+            self.copies.note_value(KeyHash(request.hash), value);
+            return Ok(false);
+        }
+        let value =
+            request.held.as_ref().filter(|it| it.len() == range.len()).ok_or(InvalidFrame)?;
+        let (head, tail) = reply.split_at_checked(range.start).ok_or(InvalidFrame)?;
+        whole.clear();
+        [head, value, tail].iter().for_each(|part| whole.extend_from_slice(part));
+        request.saved_bytes = value.len();
+        Ok(true)
+    }
+
+    /// Accepts the answer to an [`Errand::Value`].
+    pub fn handle_value(&mut self, number: u64, value: &[u8]) {
+        if self.proxy.requests.find(number).is_some_and(|it| it.errand == Errand::Value) {
+            self.keep_value(number, value);
+            self.proxy.send_now(number);
+        }
+    }
+
+    fn keep_value(&mut self, number: u64, value: &[u8]) {
+        if let Some(request) = self.proxy.requests.find(number)
+            && value.len() >= COPY_LARGE_BYTES
+            && self.copies.insert(KeyHash(request.hash), &request.key)
+        {
+            self.proxy.lanes.note_reply(request.slot(), value.len());
+            self.copies.note_value(KeyHash(request.hash), value);
+        }
+    }
+
+    /// Whether a pending command concerns a lock.
+    pub fn is_for_lock(&mut self, number: u64) -> bool {
+        self.proxy.requests.find(number).is_some_and(|request| request.is_lock)
+    }
+
+    /// See [`Dispatch`].
+    pub fn dispatch(
+        &mut self,
+        (serves, newest): (bool, Version),
+        room: impl FnMut(AwaitedReply) -> ReplyRoom,
+        send: impl FnMut(Destination<'_>, SendableCommand<'_>) -> bool,
+    ) {
+        Dispatch { copies: &self.copies, room, send }.run(&mut self.proxy, serves, newest);
     }
 
     /// Like [`Proxy::complete`]. It also notes the end of a write.
@@ -212,13 +287,18 @@ impl Router {
         seconds: Seconds,
     ) -> Result<(), InvalidFrame> {
         let record = CheckedRecord::parse(payload)?;
-        let check = self.proxy.requests.find(number).and_then(|request| request.check_time());
-        let Some((hash, sent_at)) = check else { return Ok(()) };
+        let Some(request) = self.proxy.requests.find(number) else { return Ok(()) };
+        let Some((hash, sent_at)) = request.check_time() else { return Ok(()) };
+        let (named, known) = (parse_id(&request.command)?.0, request.held.take());
         self.proxy.complete(number, Ok(payload));
         let entry = self.copies.of_hash(hash).expect("an entry stays during its checks");
         if let Some(CheckedRecord { id, flags, cas, ttl, lasts, value }) = record {
-            let held = || entry.copy.value_of(id).map(|copy| Arc::clone(&copy.value));
-            let value = value.map(Arc::from).or_else(held);
+            let value = value.map(Arc::<[u8]>::from);
+            value.iter().for_each(|value| entry.note_value(hash, Arc::clone(value)));
+            let value = match id == named {
+                true => entry.copy.value_of(id).map(|copy| Arc::clone(&copy.value)),
+                false => value.or(known),
+            };
             let value =
                 value.map(|value| RecordCopy { flags, cas, ttl, checked_at: seconds, value });
             // In a newer epoch, the lag may be shorter.
@@ -226,9 +306,9 @@ impl Router {
             let lasts = Duration::from_secs(lasts.into());
             entry.copy.confirm(sent_at, CheckAnswer { id, lasts, value });
         } else {
-            entry.read_at = None;
-            entry.copy.refuse(sent_at).for_each(|number| send_held(&mut self.proxy, number));
-            self.heat.refuse(hash);
+            (entry.read_at, entry.is_refused) = (None, true);
+            entry.copy.refuse(sent_at).for_each(|number| self.proxy.send_now(number));
+            self.heat.reset(hash);
         }
         self.copies.unsettle(hash);
         Ok(())
@@ -249,20 +329,51 @@ impl Router {
         }
     }
 
-    /// Lets the held reads that have waited for something else wait for their copy again.
-    pub fn rejoin(&mut self) {
+    /// Chooses who answers each command that is new or has waited. `own` returns the value that
+    /// this node has as a replica.
+    pub fn route<'v>(&mut self, own: impl Fn(KeyHash, &[u8]) -> Option<&'v [u8]>) {
         while let Some(number) = self.proxy.requests.woken.pop_front() {
-            let Some(request) = self.proxy.requests.find(number) else { continue };
-            let (hash, may_lag) = (KeyHash(request.hash), request.errand == LAGGING);
-            let has_copy = self.copies.of_hash(hash).is_some_and(|entry| entry.read_at.is_some());
-            let Some(rules) = self.routes.reads.filter(|_| has_copy) else {
-                send_held(&mut self.proxy, number);
+            let Some(request) = self
+                .proxy
+                .requests
+                .find(number)
+                .filter(|it| it.state == RequestState::Behind && it.earlier.is_none())
+            else {
                 continue;
             };
-            let lanes = &mut self.proxy.lanes;
-            request.move_to(request.next_lane(&self.routes, lanes), lanes);
-            (request.state, request.added_at) = (RequestState::Held, self.proxy.at);
-            self.wait(hash, number, may_lag, &rules);
+            let (hash, slot, is_alone) =
+                (KeyHash(request.hash), request.slot(), request.later.is_none());
+            let has_choice = !request.key.is_empty()
+                && !request.is_lock
+                && matches!(self.routes.destination(slot), Destination::Node(_));
+            let Some(rules) = self.routes.reads.filter(|_| has_choice) else {
+                self.proxy.start(number, Errand::Command);
+                continue;
+            };
+            let may_lag = request.need == PrimaryNeed::Nothing && !rules.lag.is_zero();
+            let has_replica = self.routes.replica_index(slot).is_some();
+            let is_costly = self.routes.has_nearer_holder(slot)
+                && self.proxy.lanes.likely_bytes(slot) >= COPY_LARGE_BYTES;
+            if is_costly
+                && !has_replica
+                && let Some(value) = own(hash, &request.key)
+            {
+                self.keep_value(number, value);
+            }
+            if self.wants_check(number, may_lag) {
+                self.wait(hash, number, &rules);
+            } else if has_replica
+                && may_lag
+                && is_alone
+                && rules.is_on_replicas(self.written_at(hash), self.now)
+            {
+                self.proxy.start(number, Errand::ReplicaRead);
+            } else {
+                self.proxy.start(
+                    number,
+                    if has_replica && is_costly { Errand::Value } else { Errand::Command },
+                );
+            }
         }
     }
 
@@ -296,7 +407,7 @@ impl Router {
             let Some(request) = self.proxy.requests.find(number) else { continue };
             let reply = AwaitedReply::of(request.id(), bytes, 0);
             if request.earlier.is_some() {
-                request.state = RequestState::Behind;
+                self.proxy.requests.requeue(number, &mut self.proxy.lanes);
             } else if bytes > REPLY_BYTES_KEPT
                 && room(AwaitedReply { has_arrived: true, ..reply }) == ReplyRoom::Later
             {
@@ -329,22 +440,16 @@ impl Router {
                 hash,
                 is_read: true,
                 may_miss: false,
-                shared: None,
+                key: &[],
+                is_lock: false,
+                need: PrimaryNeed::Execution,
                 earlier_values: (!has_value).then_some(0),
                 parts: &[&encode_id(id), &entry.key],
             };
-            self.proxy.add(&check, hash.slot(), Errand::Check(self.now));
+            self.proxy.add_unsent(&check, hash.slot(), Errand::Check(self.now));
         }
     }
 }
 
-/// Sends a held read to its primary, but not before an earlier one of its session has its reply.
-fn send_held(proxy: &mut Proxy, number: u64) {
-    match proxy.requests.find(number) {
-        Some(request) if request.earlier.is_some() => request.state = RequestState::Behind,
-        _ => proxy.send_now(number),
-    }
-}
-
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

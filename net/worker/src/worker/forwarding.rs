@@ -1,6 +1,7 @@
 //! Forwards the commands of a worker's clients to the nodes that serve their keys, and executes the
 //! commands that other nodes forward. All commands of a turn leave in one send per node.
 
+mod intake;
 mod links;
 mod local_cluster;
 mod positions;
@@ -8,6 +9,7 @@ mod queries;
 mod relays;
 mod replies;
 
+use intake::{Intake, IntakeBuffers};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,7 +17,6 @@ use ringcache_cluster::NodeId;
 use ringcache_engine::{KeyHash, Reader, SlotSpan, Version};
 use ringcache_protocol::context::SessionContext;
 use ringcache_protocol::session::relayed::{RelayStage, RelayedCommand};
-use ringcache_protocol::wire::peek;
 use ringcache_uring::connection::ConnectionId;
 use ringcache_uring::driver::{Driver, Outgoing, Received};
 
@@ -24,6 +25,7 @@ use super::{Host, Local};
 use crate::endpoint::Endpoint;
 use crate::forwarding::frame::{ForwardHeader, ForwardKind, InvalidFrame, parse_flush};
 use crate::forwarding::proxy::{Errand, SendableCommand};
+use crate::forwarding::{frame::TERMS_REVISION, terms::RequestTerms};
 use crate::limits::{FLUSH_AHEAD_MILLIS, FORWARD_REDIAL_PAUSE};
 use crate::options::WorkerOptions;
 use crate::routes::Destination;
@@ -32,7 +34,6 @@ use crate::worker::message::{ForwardEnd, NewForwardLink};
 use links::{ForwardLink, ForwardLinks};
 pub use local_cluster::LocalCluster;
 use positions::Positions;
-use queries::Query;
 use relays::{Origin, Relays};
 use replies::Replies;
 
@@ -45,6 +46,7 @@ pub(super) struct Forwarding {
     pub cluster: LocalCluster,
     links: ForwardLinks,
     relays: Relays,
+    buffers: IntakeBuffers,
     replies: Replies,
     positions: Positions,
     /// The newest epoch in the frames of owners.
@@ -68,6 +70,7 @@ impl Forwarding {
             cluster,
             links: ForwardLinks::default(),
             relays: Relays::default(),
+            buffers: IntakeBuffers::default(),
             replies: Replies::default(),
             positions: Positions::default(),
             heard_epoch: 0,
@@ -98,6 +101,8 @@ impl Forwarding {
         if local.is_stopping && new.end == ForwardEnd::Proxy {
             return driver.close(new.socket);
         }
+        let old_node = new.end.owner().filter(|_| new.peer.worker < Some(TERMS_REVISION));
+        self.cluster.router.proxy.old_nodes.extend(old_node);
         self.links.open(new, local, &self.cluster.routing, driver);
     }
 
@@ -208,8 +213,7 @@ impl Forwarding {
                 Err(error) => link.connection.start_closing(error.to_string()),
             }
         }
-        self.has_more |=
-            !link.connection.is_closing() && !link.is_blocked() && link.reader.has_frame();
+        self.has_more |= link.has_work();
         link.report_progress(host.local.at, self.cluster.routes.epoch);
         *self.links.table.value(index) = Some(link);
         self.replies.resume_answered(&mut self.cluster, host);
@@ -225,49 +229,13 @@ impl Forwarding {
         if link.is_blocked() {
             return Ok(false);
         }
+        if link.end == ForwardEnd::Proxy {
+            let Self { cluster, relays, buffers, .. } = self;
+            return Intake { from: connection_id, cluster, relays, local: host.local }
+                .take(link, buffers);
+        }
         let Some((header, payload)) = link.reader.next_frame()? else { return Ok(false) };
-        if link.end != ForwardEnd::Proxy {
-            return self.take_answer(header, payload, host).map(|()| true);
-        }
-        let mut query =
-            Query { header, payload, from: connection_id, output: &mut link.output.output };
-        let (slot, admitted, command) = match header.kind {
-            ForwardKind::Command(slot) | ForwardKind::Check(slot) => {
-                let is_served = self.cluster.lend().served.has(slot)
-                    && !self.relays.would_overtake(connection_id, Some(slot));
-                if is_served && header.kind == ForwardKind::Check(slot) {
-                    return query.check(&self.cluster, host.local).map(|()| true);
-                }
-                if is_served && query.try_plain_read(&self.cluster, host.local) {
-                    return Ok(true);
-                }
-                (slot, if is_served { Ok(()) } else { Err(Version::ZERO) }, payload)
-            }
-            ForwardKind::Flush(slot) => {
-                let (version, command) = parse_flush(payload)?;
-                let admitted = if self.relays.would_overtake(connection_id, None) {
-                    Err(Version::ZERO)
-                } else {
-                    self.cluster.admit_flush(version, Some(header.epoch), host.local)
-                };
-                (slot, admitted, command)
-            }
-            _ => return query.answer(&mut self.cluster, host.local).map(|()| true),
-        };
-        let (number, epoch, output) =
-            (header.number, self.cluster.routes.epoch, &mut link.output.output);
-        if let Err(latest) = admitted {
-            relays::push_not_served(number, epoch, latest, output);
-            return Ok(true);
-        }
-        let origin = Origin { connection_id: Some(connection_id), number, slot };
-        if let Some(mut reply) = self.relays.begin(origin, command, host.local) {
-            relays::push_reply(number, epoch, &mut reply, output);
-            self.relays.recycle(reply);
-        } else {
-            link.relayed += 1;
-        }
-        Ok(true)
+        self.take_answer(header, payload, host).map(|()| true)
     }
 
     /// Handles a frame from a node to which this one forwards.
@@ -286,8 +254,9 @@ impl Forwarding {
             ForwardKind::ReplicaRead(_) if !cluster.router.admit_replica_reply(number, payload) => {
             }
             ForwardKind::Reply | ForwardKind::ReplicaRead(_) => {
-                self.replies.complete((number, payload), cluster, host);
+                self.replies.receive((header, payload), cluster, host)?;
             }
+            ForwardKind::Value => cluster.router.handle_value(number, payload),
             ForwardKind::NotServed => {
                 let latest = parse_flush(payload).map_or(Version::ZERO, |(latest, _)| latest);
                 cluster.router.proxy.retry(number, latest);
@@ -311,11 +280,11 @@ impl Forwarding {
         let soon = Version::last_of(host.local.now.unix_millis + FLUSH_AHEAD_MILLIS);
         let newest = soon.max(host.local.shard.latest());
         let LocalCluster { routing, routes, router, has_lease, .. } = &mut self.cluster;
-        let (proxy, mut local_commands) = (&mut router.proxy, Vec::new());
-        let mut send = |destination: Destination<'_>, sendable: SendableCommand<'_>| {
+        let mut local_commands = Vec::new();
+        let send = |destination: Destination<'_>, sendable: SendableCommand<'_>| {
             let Destination::Node(owner) = destination else {
-                let SendableCommand { number, slot, errand, flush, command } = sendable;
-                let origin = Origin { connection_id: None, number, slot };
+                let SendableCommand { number, slot, errand, flush, command, .. } = sendable;
+                let origin = Origin { connection_id: None, number, slot, terms: None };
                 local_commands.push((origin, errand, flush, command.to_vec()));
                 return true;
             };
@@ -324,8 +293,11 @@ impl Forwarding {
             counters.forwarded.add(u64::from(is_sent && !sendable.command.is_empty()));
             is_sent
         };
-        proxy.dispatch(*has_lease, newest, &mut send);
-        proxy.dispatch_large(|reply| host.clients.room_for(reply, host.local), send);
+        router.dispatch(
+            (*has_lease, newest),
+            |reply| host.clients.room_for(reply, host.local),
+            send,
+        );
         for (origin, errand, flush, command) in local_commands {
             // The command may be a write that the replication links must send.
             self.has_more = true;
@@ -337,7 +309,7 @@ impl Forwarding {
                 flush.map(|version| self.cluster.admit_flush(version, None, host.local))
             {
                 self.cluster.router.proxy.retry(origin.number, latest);
-            } else if let Some(reply) = self.relays.begin(origin, &command, host.local) {
+            } else if let Ok(reply) = self.relays.begin(origin, &command, host.local) {
                 self.finish_relay(origin, reply, host);
             }
         }
@@ -373,7 +345,8 @@ impl Forwarding {
             Some(Some(link)) => {
                 link.relayed -= 1;
                 let (epoch, output) = (self.cluster.routes.epoch, &mut link.output.output);
-                relays::push_not_served(origin.number, epoch, Version::ZERO, output);
+                origin.answer(epoch, None, &mut link.sequences, output);
+                self.has_more |= link.has_work();
             }
         }
         true
@@ -397,7 +370,8 @@ impl Forwarding {
             Some(Some(link)) => {
                 link.relayed -= 1;
                 let (epoch, output) = (self.cluster.routes.epoch, &mut link.output.output);
-                relays::push_reply(origin.number, epoch, &mut relayed, output);
+                origin.answer(epoch, Some(&mut relayed.reply), &mut link.sequences, output);
+                self.has_more |= link.has_work();
             }
         }
         self.relays.recycle(relayed);
@@ -414,7 +388,8 @@ impl Forwarding {
 /// Prefetches the buckets and whole records of the next commands. They are executed one by one, so
 /// their cache misses would not overlap otherwise.
 fn prefetch_commands<'c>(commands: impl Iterator<Item = &'c [u8]>, reader: &Reader) {
-    let hashes = commands.take(PREFETCH_FRAMES).filter_map(peek::first_key).map(KeyHash::of);
+    let terms = commands.take(PREFETCH_FRAMES).filter_map(|it| RequestTerms::parse(it).ok());
+    let hashes = terms.map(|(terms, _)| KeyHash(terms.sequence.1));
     let mut buckets = [None; PREFETCH_FRAMES];
     for (bucket, hash) in buckets.iter_mut().zip(hashes) {
         *bucket = Some((reader.prefetch_bucket(hash), hash));

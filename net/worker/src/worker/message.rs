@@ -118,8 +118,8 @@ pub struct NewForwardLink {
 pub struct ForwardPeer {
     /// The node's ID.
     pub node: NodeId,
-    /// The worker that forwards the commands; zero for a node that executes them. `None`: the
-    /// node's version neither names its workers nor orders commands across connections.
+    /// The worker that forwards the commands, or the revision of a node that executes them. `None`:
+    /// the node's version neither names its workers nor orders commands across connections.
     pub worker: Option<u16>,
 }
 

@@ -14,7 +14,7 @@ const OWN_FLAGS: [&str; 3] = ["zone", "advertise-client", "copy-memory"];
 const MEMBER_FLAGS: [&str; 2] = ["replication-port", "link-via"];
 
 /// Flags that a proxy accepts, although it has neither records nor replicas.
-const IDLE_FLAGS: [&str; 15] = [
+const IDLE_FLAGS: [&str; 14] = [
     "compress",
     "compress-except",
     "disable-cas",
@@ -26,7 +26,6 @@ const IDLE_FLAGS: [&str; 15] = [
     "replication-timeout-ms",
     "replication-window",
     "scrub-seconds",
-    "small-cas",
     "sync-timeout-ms",
     "warm-anyway",
     "warm-timeout-ms",

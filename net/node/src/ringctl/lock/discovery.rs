@@ -3,8 +3,8 @@
 use std::net::{IpAddr, Ipv6Addr};
 use std::time::Duration;
 
-use ringcache_cluster::status::{ClusterStatus, FormedCluster, MemberStatus};
-use ringcache_monitor::admin::FailureCode;
+use ringcache_cluster::status::{FormedCluster, MemberStatus};
+use ringcache_monitor::admin::{AdminQuery, AdminRequest, FailureCode, NodeStatus};
 use ringcache_node::admin::client::ClusterQuery;
 use ringcache_node::threads;
 
@@ -13,6 +13,16 @@ use crate::{Cli, DEFAULT_PORT};
 
 const STATUS_TIME_MAX: Duration = Duration::from_secs(10);
 const LOOPBACK: &str = "127.0.0.1";
+
+struct StatusQuery;
+
+impl AdminQuery for StatusQuery {
+    type Result = NodeStatus;
+
+    fn request(&self) -> AdminRequest {
+        AdminRequest::Status {}
+    }
+}
 
 /// Returns at least one HOST:PORT: those of `--server`, or else those of the node that the other
 /// flags select, and of its cluster.
@@ -25,11 +35,15 @@ pub fn addresses(servers: &[String], cli: &Cli) -> Result<Vec<String>, RequestEr
     if !servers.is_empty() {
         return servers.iter().map(|server| with_port(server.trim())).collect();
     }
-    let status = match cluster_status(cli) {
+    let status = match ask(cli, |node| node.ask(&ClusterQuery)) {
         // An application's user may not open the socket, and the port may be a tunnel.
         Err(RequestError::NotFound { port, .. }) => return Ok(vec![format!("{LOOPBACK}:{port}")]),
         Err(reason) if reason.code() == Some(FailureCode::NoCluster) => {
-            return Err(RequestError::Failed(format!("{reason}, which locks need")));
+            let Some(proxy) = ask(cli, |node| node.ask(&StatusQuery))?.proxy else {
+                return Err(RequestError::Failed(format!("{reason}, which locks need")));
+            };
+            let reason = "this proxy has no TCP port: name nodes with --server";
+            return Ok(vec![proxy.client_address.ok_or(RequestError::Failed(reason.to_owned()))?]);
         }
         status => status?.into_formed().unwrap_or_default(),
     };
@@ -53,7 +67,10 @@ fn with_port(server: &str) -> Result<String, RequestError> {
 }
 
 /// Asks on another thread, because a node that hangs still accepts connections to its socket.
-fn cluster_status(cli: &Cli) -> Result<ClusterStatus, RequestError> {
+fn ask<T: Send + 'static>(
+    cli: &Cli,
+    question: fn(&mut NodeConnection) -> Result<T, RequestError>,
+) -> Result<T, RequestError> {
     let (remote, socket, port) = (cli.remote.clone(), cli.socket.clone(), cli.port);
     let ask = move || {
         // Without --host, the certificates are for the client ports.
@@ -62,7 +79,7 @@ fn cluster_status(cli: &Cli) -> Result<ClusterStatus, RequestError> {
             Some(stream) => NodeConnection::over(stream),
             None => NodeConnection::open(socket.as_deref(), port.unwrap_or(DEFAULT_PORT))?,
         };
-        connection.ask(&ClusterQuery)
+        question(&mut connection)
     };
     let silent = "the node does not answer: name other nodes with --server";
     threads::within(STATUS_TIME_MAX, ask).ok_or_else(|| RequestError::Failed(silent.to_owned()))?

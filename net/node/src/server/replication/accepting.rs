@@ -12,6 +12,7 @@ use ringcache_replication::links::LinkEnd;
 use ringcache_replication::verify::remote::{RemoteNode, serve};
 use ringcache_replication::wire::greeting::{Hello, Purpose};
 use ringcache_uring::sys;
+use ringcache_worker::forwarding::frame::TERMS_REVISION;
 
 use super::dialling::Dialler;
 use super::refusal_log::RefusalLog;
@@ -100,7 +101,7 @@ impl PortAcceptor {
         if self.services.get().is_some_and(|it| it.shared.stopping.load(Ordering::Relaxed)) {
             return Err(io::Error::other("the node is stopping"));
         }
-        let hello = self.dialler.hello(0, Purpose::Link).with_worker(0);
+        let hello = self.dialler.hello(0, Purpose::Link).with_worker(TERMS_REVISION);
         PeerStream::accept(stream, hello, &self.dialler.credentials)
     }
 }

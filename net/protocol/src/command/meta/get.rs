@@ -45,7 +45,12 @@ pub fn get<'i>(context: &mut CommandContext<'_, 'i, '_>, command: CommandLine<'i
         let verb = Verb::Forwarded { is_read, has_value: true, place: KeyPlace::Alone };
         // With `q` a failure is a miss, unless the client would then not learn who has won.
         let template = ReplyTemplate { verb, silent: flags.has(b'q') && flags.vivify.is_none() };
-        let is_sent = context.forward(hash, &[&command.input[..command.line_bytes]], template, &[]);
+        let is_sent = context.forward(
+            (hash, key.bytes),
+            &[&command.input[..command.line_bytes]],
+            template,
+            &[],
+        );
         return if is_sent { Flow::Consumed(command.line_bytes) } else { Flow::Wait };
     }
     if !context.finish_reads() {

@@ -36,17 +36,19 @@ impl ForwardedValues {
 }
 
 impl PendingReplies {
-    /// The newest pending command that may concern this key, with its number if it has one.
-    #[inline]
-    pub fn last_in_slot(&self, shard: ShardId, hash: KeyHash) -> Option<Option<u32>> {
-        let backlog = self.backlog.as_ref()?;
+    /// Whether a command for this key must wait for an earlier one before it is forwarded. If it
+    /// `may_follow` those that were forwarded, only the commands of this node count.
+    pub fn blocks_forwarding(&self, shard: ShardId, hash: KeyHash, may_follow: bool) -> bool {
+        let Some(backlog) = &self.backlog else { return false };
         let (state, keys) = (&backlog.shards[usize::from(shard.0)], Keys::One(hash));
         if !state.written.may_contain(keys) && !state.read.may_contain(keys) {
-            return None;
+            return false;
         }
         // With a hundred keys, the filters alone would often be wrong.
-        let last = backlog.queue.iter().rfind(|it| it.slot.is_none_or(|slot| slot == hash.slot()));
-        last.map(|pending| pending.request_number)
+        backlog.queue.iter().any(|it| {
+            !(may_follow && matches!(it.template.verb, Verb::Forwarded { .. }))
+                && it.slot.is_none_or(|slot| slot == hash.slot())
+        })
     }
 
     /// Whether the replies would fit if one more command were forwarded. They are not counted as
@@ -72,6 +74,13 @@ impl PendingReplies {
     /// The number of pending replies from other nodes that can contain a value.
     pub fn values(&self) -> u16 {
         self.backlog.as_ref().map_or(0, |backlog| backlog.forwarded.count as u16)
+    }
+
+    /// Whether all pending replies are those of writes that their shards execute in order.
+    pub fn has_only_writes(&self) -> bool {
+        let mut queue = self.backlog.iter().flat_map(|backlog| &backlog.queue);
+        self.flash_wait.is_none()
+            && queue.all(|it| !it.template.verb.reads() && it.request_number.is_none())
     }
 
     /// The length of the large replies from other nodes that wait for earlier ones.
@@ -100,9 +109,10 @@ impl PendingReplies {
     }
 
     /// Queues the reply to a command that another node executes, and returns the number of the
-    /// command. Until the reply arrives, later commands of the session for the key wait. `shard` is
-    /// the local shard that the key hashes to. `stored` is the encoded [`RequestTag`] of a binary
-    /// command, followed by the key of a get. It is empty for a text command.
+    /// command. Until the reply arrives, this node executes no later command of the session for the
+    /// key. `shard` is the local shard that the key hashes to. `stored` is the encoded
+    /// [`RequestTag`] of a binary command, followed by the key of a get. It is empty for a text
+    /// command.
     pub fn forward(
         &mut self,
         shard: ShardId,

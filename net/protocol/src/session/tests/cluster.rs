@@ -21,7 +21,7 @@ pub struct TestCluster {
 #[derive(Default)]
 pub struct TestConnection {
     /// Commands in flight, with their numbers.
-    commands: Vec<(u32, Vec<u8>)>,
+    commands: Vec<(u32, KeyHash, Vec<u8>)>,
     is_full: bool,
 }
 
@@ -30,8 +30,12 @@ impl Forwarder for TestConnection {
         !self.is_full
     }
 
+    fn may_follow(&self) -> bool {
+        self.commands.len() < 8
+    }
+
     fn forward(&mut self, command: &ForwardedCommand<'_>) {
-        self.commands.push((command.number, command.parts.concat()));
+        self.commands.push((command.number, command.hash, command.parts.concat()));
     }
 }
 
@@ -52,7 +56,9 @@ impl World {
     pub fn deliver_forwarded(&mut self) {
         let at = self.random.index(self.forwards());
         let cluster = self.cluster.as_mut().expect("there is a command");
-        let (number, command) = cluster.connection.commands.swap_remove(at);
+        let commands = &mut cluster.connection.commands;
+        let oldest_of_key = commands.iter().position(|it| it.1 == commands[at].1).unwrap();
+        let (number, _, command) = commands.remove(oldest_of_key);
         let reply = self.relay(&command);
         self.call(|session, context, output| {
             session.store_forwarded(number, Ok(&reply), context.reader);
@@ -97,7 +103,7 @@ fn proxy(shards: u16) -> World {
 fn failed(commands: &[u8], error: ForwardError) -> Vec<u8> {
     let mut world = proxy(1);
     world.send_at_once(commands);
-    while let Some((number, _)) =
+    while let Some((number, ..)) =
         world.cluster.as_mut().and_then(|cluster| cluster.connection.commands.pop())
     {
         world.call(|session, context, output| {

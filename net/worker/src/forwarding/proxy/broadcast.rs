@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use ringcache_engine::{KeyHash, Slot, Version};
+use ringcache_protocol::forward::PrimaryNeed;
 use ringcache_protocol::forward::{ForwardError, ForwardedCommand, Target};
 use ringcache_protocol::node_control::SessionId;
 use ringcache_protocol::reply::is_success;
@@ -61,7 +62,7 @@ impl Proxy {
         let id = (command.session_id, command.number);
         let broadcast = self.broadcasts.iter_mut().find(|one| one.command == id);
         broadcast.expect("it was added before").missing = slots.len();
-        slots.into_iter().for_each(|slot| _ = self.add(command, slot, Errand::Part));
+        slots.into_iter().for_each(|slot| self.add_unsent(command, slot, Errand::Part));
     }
 
     /// Accepts the reply of one group. Returns the command if it was the last one.
@@ -124,7 +125,9 @@ impl Proxy {
             hash: KeyHash(0),
             is_read: false,
             may_miss: false,
-            shared: None,
+            key: &[],
+            is_lock: false,
+            need: PrimaryNeed::Execution,
             earlier_values: None,
             parts: &[&command],
         });

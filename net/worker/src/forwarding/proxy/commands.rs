@@ -1,7 +1,10 @@
 //! The commands that the proxy hands to its links and to its sessions.
 
+use crate::forwarding::frame::{ForwardHeader, ForwardKind};
+use crate::forwarding::terms::RequestTerms;
 use std::time::Duration;
 
+use ringcache_engine::send_buffer::SendBuffer;
 use ringcache_engine::{Slot, Version};
 use ringcache_protocol::forward::ForwardError;
 use ringcache_protocol::node_control::SessionId;
@@ -14,8 +17,9 @@ pub enum Errand {
     Command,
     /// One primary's part of a command to all nodes.
     Part,
-    /// A read that has waited for a copy. If it is sent, it is an [`Errand::Command`].
-    Held { may_lag: bool },
+    /// The value at a replica, so that the primary need not send it. An [`Errand::Command`]
+    /// follows.
+    Value,
     /// A read for a replica. It becomes an [`Errand::Command`] at any trouble.
     ReplicaRead,
     /// The check of a copy, with its time. It has no session.
@@ -32,8 +36,27 @@ pub struct SendableCommand<'c> {
     pub errand: Errand,
     /// For a flush, the version up to which all nodes delete their records.
     pub flush: Option<Version>,
+    /// `None` for a flush, and for a node that knows no terms.
+    pub terms: Option<RequestTerms>,
     /// The command of the client.
     pub command: &'c [u8],
+}
+
+impl SendableCommand<'_> {
+    /// Appends its frame.
+    pub fn push(&self, epoch: u64, output: &mut SendBuffer) {
+        let (slot, header) = (self.slot, |kind| ForwardHeader::new(kind, self.number, epoch));
+        if let Some(terms) = self.terms {
+            return terms.push(header(ForwardKind::Request(slot)), self.command, output);
+        }
+        let (kind, version) = match (self.flush, self.errand) {
+            (Some(version), _) => (ForwardKind::Flush(slot), &version.0.to_le_bytes()[..]),
+            (None, Errand::Check(_)) => (ForwardKind::Check(slot), &[][..]),
+            (None, Errand::ReplicaRead) => (ForwardKind::ReplicaRead(slot), &[][..]),
+            (None, _) => (ForwardKind::Command(slot), &[][..]),
+        };
+        header(kind).push(&[version, self.command], output);
+    }
 }
 
 /// A command whose reply must be passed to its session.

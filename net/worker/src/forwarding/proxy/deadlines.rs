@@ -4,7 +4,6 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use ringcache_cluster::NodeId;
-use ringcache_protocol::lock;
 
 use super::lanes::Lanes;
 use super::requests::{RequestState, Requests};
@@ -36,7 +35,10 @@ impl Deadlines {
             let (number, is_first) = self.pop_due(requests, at)?;
             let request = requests.find(number).expect("only pending requests are due");
             let lane = match request.state {
-                RequestState::Starved | RequestState::Held | RequestState::Behind => {
+                RequestState::Starved
+                | RequestState::Held
+                | RequestState::Behind
+                | RequestState::Failed => {
                     self.add(number, at);
                     continue;
                 }
@@ -52,10 +54,7 @@ impl Deadlines {
             if is_advancing && request.refused_by != Some(lane.node) {
                 request.served_at = at;
             }
-            if is_first
-                && at >= request.added_at + FORWARD_TIME_MAX
-                && !lock::is_wait(&request.command)
-            {
+            if is_first && at >= request.added_at + FORWARD_TIME_MAX && !request.waits_for_lock() {
                 late.push(lane.node);
             }
             self.extended.push_back((at + FORWARD_OVERDUE_PAUSE, number));

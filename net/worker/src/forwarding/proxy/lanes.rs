@@ -22,6 +22,11 @@ pub(super) type LaneId = u16;
 pub(super) const NO_NODE: LaneId = 0;
 /// For commands that wait for memory. A client that does not read can keep them here indefinitely.
 pub(super) const STARVED: LaneId = 1;
+/// For commands that wait for an earlier one, which may be starved.
+pub(super) const BEHIND: LaneId = 2;
+
+/// The number of replies over which their length is averaged.
+const MEAN_REPLIES: usize = 64;
 
 /// The commands for one node.
 #[derive(Default)]
@@ -75,14 +80,23 @@ pub struct Lanes {
     /// By slot, the length of its last reply in KiB, or zero. Unlike an estimate for each session,
     /// this knows a hot key on a new connection.
     reply_kib: Box<[u16]>,
+    /// The moving average of the replies from all slots.
+    mean_bytes: usize,
 }
 
 impl Lanes {
     pub fn new(routes: &Routes) -> Self {
         let reply_kib = vec![0; SLOTS].into();
-        let all = vec![Lane::default(), Lane::default()];
+        let all = vec![Lane::default(), Lane::default(), Lane::default()];
         let (of_owners, of_nodes, next_review) = Default::default();
-        let mut lanes = Self { all, of_owners, of_nodes, next_review, reply_kib };
+        let mut lanes = Self {
+            all,
+            of_owners,
+            of_nodes,
+            next_review,
+            reply_kib,
+            mean_bytes: FORWARD_REPLY_BYTES_UNKNOWN,
+        };
         lanes.set_routes(routes);
         lanes
     }
@@ -90,7 +104,7 @@ impl Lanes {
     /// Gives each owner a lane. That of a former owner is reused when it has no commands.
     pub fn set_routes(&mut self, routes: &Routes) {
         let is_unused = |lane: &Lane| lane.commands == 0 && routes.index_of(lane.node).is_none();
-        let mut unused = usize::from(STARVED) + 1..self.all.len();
+        let mut unused = usize::from(BEHIND) + 1..self.all.len();
         self.of_owners.clear();
         for owner in &routes.owners {
             let own = self.of_nodes.get(&owner.node).map(|lane| usize::from(*lane));
@@ -153,7 +167,13 @@ impl Lanes {
     }
 
     #[inline]
+    /// The length that the value of any key in this slot is likely to have.
+    pub fn likely_bytes(&self, slot: Slot) -> usize {
+        self.known_bytes(slot).max(self.mean_bytes)
+    }
+
     pub fn note_reply(&mut self, slot: Slot, bytes: usize) {
+        self.mean_bytes = (self.mean_bytes * (MEAN_REPLIES - 1) + bytes) / MEAN_REPLIES;
         self.reply_kib[usize::from(slot.0)] = u16::try_from((bytes >> 10) + 1).unwrap_or(u16::MAX);
     }
 }

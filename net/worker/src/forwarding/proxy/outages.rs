@@ -1,6 +1,6 @@
 //! Remembers where commands have timed out, so that later ones fail at once: a circuit breaker.
 //!
-//! A client has few commands in flight, and only one for each key. Without this, a pipeline would
+//! A client has a limited number of commands in flight. Without this, a pipeline would
 //! wait for one timeout after the other.
 
 use std::time::Duration;
@@ -20,6 +20,7 @@ const PROBE: SendableCommand<'static> = SendableCommand {
     slot: Slot(0),
     errand: Errand::Command,
     flush: None,
+    terms: None,
     command: &[],
 };
 

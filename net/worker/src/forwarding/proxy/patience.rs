@@ -1,53 +1,38 @@
-//! The reads that wait less for a silent node than other commands do.
+//! The requests that wait less for a node than others do.
 //!
-//! A key of a multi-get is a miss after `read-wait`, and a read at a replica goes to the primary.
-//! The node is then late: such reads do not wait for it at all, until it answers a probe.
+//! After `read-wait`, a key of a multi-get is a miss, any command at a `--proxy` fails, and a read
+//! at a replica goes to the primary. A node that was silent for that time is then late: such
+//! requests do not wait for it at all, until it answers a probe.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::time::Duration;
 
-use super::Errand;
 use super::lanes::Lanes;
 use super::outages::Outages;
 use super::requests::{Request, RequestState, Requests};
 use crate::limits::{FORWARD_TIME_MAX, REPLICA_WAIT_MAX};
 use crate::routes::Routes;
 
-/// When each such read is checked next. Completed ones are removed lazily.
+/// When each such request is checked next. Completed ones are removed lazily.
 #[derive(Default)]
 pub(super) struct Patience(BinaryHeap<Reverse<(Duration, u64)>>);
 
 /// The silence that a request accepts, if that is less than usual.
 #[inline]
-fn limit(request: &Request, routes: &Routes) -> Option<Duration> {
+pub(super) fn limit(request: &Request, routes: &Routes) -> Option<Duration> {
     let wait = routes.reads?.wait;
-    match request.errand {
-        Errand::ReplicaRead => Some(wait.min(REPLICA_WAIT_MAX)),
-        _ => (request.may_miss && wait < FORWARD_TIME_MAX).then_some(wait),
+    if request.is_for_replica() {
+        return Some(wait.min(REPLICA_WAIT_MAX));
     }
+    let applies = wait < FORWARD_TIME_MAX && (request.may_miss || routes.is_proxy);
+    (applies && !request.waits_for_lock()).then_some(wait)
 }
 
 impl Patience {
-    /// Watches a new request. Returns false if it is a miss at once.
-    #[inline]
-    pub fn admit(
-        &mut self,
-        (number, request): (u64, &mut Request),
-        (routes, lanes): (&Routes, &Lanes),
-        outages: &mut Outages,
-        at: Duration,
-    ) -> bool {
-        while let Some(limit) = limit(request, routes) {
-            if !outages.is_late(lanes[request.next_lane(routes, lanes)].node, at) {
-                self.0.push(Reverse((at + limit, number)));
-                break;
-            }
-            if !request.leave_replica() {
-                return false;
-            }
-        }
-        true
+    /// Watches a request that is new, or that now goes to a replica.
+    pub fn watch(&mut self, (number, request): (u64, &Request), routes: &Routes, at: Duration) {
+        self.0.extend(limit(request, routes).map(|limit| Reverse((at + limit, number))));
     }
 
     /// Removes a request that has waited enough. Returns it, and whether it was for a replica.
@@ -68,17 +53,23 @@ impl Patience {
             let Some(request) = request else { continue };
             let Some(limit) = limit(request, routes) else { continue };
             let lane = &lanes[request.lane];
-            let since = match request.state {
-                RequestState::Starved | RequestState::Behind => at,
-                RequestState::Sent { at, .. } => at.max(lane.heard_at),
-                _ => request.added_at.max(lane.heard_at),
+            let (silent_from, passed) = match request.state {
+                RequestState::Failed => continue,
+                RequestState::Starved | RequestState::Behind => (at, Duration::ZERO),
+                RequestState::Sent { at, .. } => (
+                    at.max(lane.heard_at),
+                    request.passed_by(lane, at) * u32::from(routes.is_proxy),
+                ),
+                _ => (request.added_at.max(lane.heard_at), Duration::ZERO),
             };
-            if since + limit > at {
-                self.0.push(Reverse((since + limit, number)));
+            if silent_from + limit > at + passed {
+                self.0.push(Reverse((silent_from + limit - passed, number)));
                 continue;
             }
-            outages.note_late(lane.node, at);
-            let is_for_replica = request.errand == Errand::ReplicaRead;
+            if silent_from + limit <= at {
+                outages.note_late(lane.node, at);
+            }
+            let is_for_replica = request.is_for_replica();
             self.0.extend(is_for_replica.then_some(Reverse((at + limit, number))));
             return Some((number, is_for_replica));
         }

@@ -1,15 +1,20 @@
 //! The forwarded commands of a worker that have no reply yet. Each one is counted in a lane.
 
+use rustc_hash::FxHashMap;
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Duration;
 
 use ringcache_cluster::NodeId;
-use ringcache_engine::{KeyHash, Slot, Version};
+use ringcache_engine::{KeyHash, Slot};
 use ringcache_protocol::forward::{ForwardError, ForwardedCommand};
 use ringcache_protocol::node_control::SessionId;
+use ringcache_protocol::{forward::PrimaryNeed, lock};
 
+use super::Errand;
+use super::lanes::BEHIND;
 use super::lanes::{Lane, LaneId, Lanes, STARVED};
-use super::{Errand, SendableCommand};
+use crate::forwarding::terms::SequenceId;
 use crate::limits::{FORWARD_REQUESTS_MAX, FORWARD_TIME_MAX};
 use crate::routes::{Destination, Routes};
 
@@ -28,13 +33,24 @@ pub struct Request {
     pub hash: u64,
     pub is_read: bool,
     pub may_miss: bool,
+    pub is_lock: bool,
+    pub need: PrimaryNeed,
     /// See [`ForwardedCommand::earlier_values`].
     pub earlier_values: Option<u16>,
     pub is_repeated: bool,
     pub errand: Errand,
-    /// The pending reads of its key and session directly before and after it.
+    /// The pending commands of its key and session directly before and after it.
     pub earlier: Option<u64>,
-    later: Option<u64>,
+    pub later: Option<u64>,
+    /// Whether it was sent before the earlier one had its reply.
+    pub has_followed: bool,
+    /// When that reply arrived.
+    pub first_at: Duration,
+    /// A reply up to this length cannot be dropped, because the later command is executed after it.
+    pub kept_bytes: u32,
+    /// The value whose digest was sent, and its length once the reply has left it out.
+    pub held: Option<Arc<[u8]>>,
+    pub saved_bytes: usize,
     /// The node that has last answered that it does not serve the slot.
     pub refused_by: Option<NodeId>,
     /// When it was added.
@@ -47,6 +63,8 @@ pub struct Request {
     pub lane: LaneId,
     requested_bytes: usize,
     pub command: Vec<u8>,
+    /// Empty unless its reply can contain a value.
+    pub key: Vec<u8>,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -62,8 +80,10 @@ pub enum RequestState {
     Starved,
     /// It waits for the check of a copy.
     Held,
-    /// It waits for [`Request::earlier`].
+    /// It waits for [`Request::earlier`], or else in [`Requests::woken`].
     Behind,
+    /// Its session is about to get an error.
+    Failed,
     Sent {
         node: NodeId,
         at: Duration,
@@ -87,7 +107,7 @@ impl Request {
 
     #[inline]
     fn replica_index(&self, routes: &Routes) -> Option<usize> {
-        (self.errand == Errand::ReplicaRead).then(|| routes.replica_index(self.slot()))?
+        self.is_for_replica().then(|| routes.replica_index(self.slot()))?
     }
 
     /// Where it would be sent now.
@@ -105,17 +125,24 @@ impl Request {
 
     /// Makes a read for a replica one for the primary. Returns false for other requests.
     pub fn leave_replica(&mut self) -> bool {
-        let is_for_replica = self.errand == Errand::ReplicaRead;
+        let is_for_replica = self.is_for_replica();
         if is_for_replica {
             self.errand = Errand::Command;
         }
         is_for_replica
     }
 
-    #[inline]
-    pub fn sendable(&self, number: u64, flush: Option<Version>) -> SendableCommand<'_> {
-        let (slot, errand) = (self.slot(), self.errand);
-        SendableCommand { number, slot, errand, flush, command: &self.command }
+    pub fn sequence(&self) -> SequenceId {
+        (self.session_id, self.hash)
+    }
+
+    pub fn is_for_replica(&self) -> bool {
+        matches!(self.errand, Errand::ReplicaRead | Errand::Value)
+    }
+
+    /// Whether its node delays the reply until a lock is free.
+    pub fn waits_for_lock(&self) -> bool {
+        lock::is_wait(&self.command)
     }
 
     pub fn is_sent_to(&self, node: NodeId) -> bool {
@@ -133,8 +160,7 @@ impl Request {
         let silence = |since: Duration| now.saturating_sub(lane.heard_at.max(since));
         match self.state {
             RequestState::Sent { at, .. } => {
-                // If later commands were answered, the node is delaying this write, not the link.
-                let passed = lane.answered_up_to.saturating_sub(at) * u32::from(!self.is_read);
+                let passed = self.passed_by(lane, at) * u32::from(!self.is_read);
                 silence(at) + passed < FORWARD_TIME_MAX
             }
             _ => {
@@ -143,6 +169,13 @@ impl Request {
                 is_served && silence(Duration::ZERO) < FORWARD_TIME_MAX
             }
         }
+    }
+
+    /// For how long the node has answered commands that were sent after this one, at `sent_at`. It
+    /// is then the node that delays the command, and not the link.
+    pub fn passed_by(&self, lane: &Lane, sent_at: Duration) -> Duration {
+        lane.answered_up_to.saturating_sub(sent_at.max(self.first_at))
+            * u32::from(self.earlier.is_none())
     }
 
     /// Counts the command in another lane.
@@ -182,7 +215,7 @@ impl Request {
     /// Use this to leave [`RequestState::Sent`].
     #[inline]
     pub fn set_state(&mut self, state: RequestState, lanes: &mut Lanes) {
-        self.state = state;
+        (self.state, self.held) = (state, None);
         lanes[self.lane].requested_bytes -= std::mem::take(&mut self.requested_bytes);
     }
 }
@@ -195,7 +228,9 @@ pub struct Requests {
     free: Vec<u32>,
     /// Total length of the commands.
     bytes: usize,
-    /// The held reads that have waited for memory or for an earlier one, and can go on.
+    /// The newest command of each sequence.
+    last: FxHashMap<SequenceId, u64>,
+    /// The commands that wait for nothing but the choice of who answers them.
     pub woken: VecDeque<u64>,
 }
 
@@ -204,17 +239,17 @@ impl Requests {
     /// Commands that wait for memory are limited for each session instead.
     #[inline]
     pub fn has_room(&self, lane: LaneId, lanes: &Lanes, bytes_max: usize) -> bool {
-        let (lane, starved) = (&lanes[lane], &lanes[STARVED]);
-        self.len() - starved.commands + lane.commands < FORWARD_REQUESTS_MAX
-            && (lane.commands == 0
-                || self.bytes - starved.command_bytes + lane.command_bytes < bytes_max)
+        let [lane, starved, behind] = [lane, STARVED, BEHIND].map(|lane| &lanes[lane]);
+        let bytes = self.bytes - starved.command_bytes - behind.command_bytes;
+        self.len() - starved.commands - behind.commands + lane.commands < FORWARD_REQUESTS_MAX
+            && (lane.commands == 0 || bytes + lane.command_bytes < bytes_max)
     }
 
     pub fn len(&self) -> usize {
         self.all.len() - self.free.len()
     }
 
-    /// Adds an unsent request, and returns it with its number.
+    /// Adds a request at the end of its sequence, and returns it with its number.
     #[inline]
     pub fn add(
         &mut self,
@@ -229,7 +264,11 @@ impl Requests {
         });
         let request = &mut self.all[index as usize];
         request.generation = request.generation.wrapping_add(1);
-        request.state = RequestState::Unsent { not_before: Duration::ZERO };
+        let number = number(index, request.generation);
+        (request.state, request.is_lock, request.need) =
+            (RequestState::Behind, command.is_lock, command.need);
+        request.key.clear();
+        request.key.extend_from_slice(command.earlier_values.map_or(&[], |_| command.key));
         (request.session_id, request.session_number) = (command.session_id.0, command.number);
         (request.slot, request.hash, request.errand) = (slot.0, command.hash.0, errand);
         (request.is_read, request.may_miss) = (command.is_read, command.may_miss);
@@ -237,13 +276,38 @@ impl Requests {
         (request.earlier_values, request.added_at, request.served_at) =
             (command.earlier_values, at, at);
         command.parts.iter().for_each(|part| request.command.extend_from_slice(part));
-        request.enter_lane(request.next_lane(routes, lanes), lanes);
+        let earlier = (errand == Errand::Command)
+            .then(|| self.last.insert(request.sequence(), number))
+            .flatten();
+        request.enter_lane(
+            if earlier.is_some() { BEHIND } else { request.next_lane(routes, lanes) },
+            lanes,
+        );
+        request.earlier = earlier;
         self.bytes += request.command.len();
-        (number(index, request.generation), request)
+        if let Some(earlier) = earlier.and_then(|earlier| self.find(earlier)) {
+            earlier.later = Some(number);
+        }
+        (number, &mut self.all[index as usize])
     }
 
-    /// Makes `later` the read that follows `earlier`.
-    pub fn link(&mut self, earlier: Option<u64>, later: Option<u64>) {
+    /// Whether a command of this sequence has no reply yet.
+    pub fn has_pending(&self, sequence: SequenceId) -> bool {
+        self.last.contains_key(&sequence)
+    }
+
+    /// Lets a command wait for the earlier ones, and then choose anew who answers it.
+    pub fn requeue(&mut self, number: u64, lanes: &mut Lanes) {
+        let Some(request) = self.find(number) else { return };
+        request.move_to(BEHIND, lanes);
+        request.state = RequestState::Behind;
+        if request.earlier.is_none() {
+            self.woken.push_back(number);
+        }
+    }
+
+    /// Makes `later` the command that follows `earlier`.
+    fn link(&mut self, earlier: Option<u64>, later: Option<u64>) {
         if let Some(request) = earlier.and_then(|number| self.find(number)) {
             request.later = later;
         }
@@ -264,6 +328,12 @@ impl Requests {
         request.command.clear();
         request.command.shrink_to(KEPT_COMMAND_BYTES);
         self.free.push(number as u32);
+        if request.later.is_none() && !matches!(request.errand, Errand::Part | Errand::Check(_)) {
+            match request.earlier {
+                Some(earlier) => self.last.insert(request.sequence(), earlier),
+                None => self.last.remove(&request.sequence()),
+            };
+        }
         if request.earlier.or(request.later).is_some() {
             let (earlier, later) = (request.earlier.take(), request.later.take());
             self.link(earlier, later);

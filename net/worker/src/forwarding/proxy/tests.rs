@@ -8,7 +8,9 @@ use ringcache_engine::KeyHash;
 use ringcache_protocol::node_control::SessionId;
 
 use super::*;
+use crate::forwarding::copies::Copies;
 use crate::limits::FORWARD_SLOW_TIME_MAX;
+use crate::limits::FORWARD_TIME_MAX;
 
 const NO_COMMAND: ForwardedCommand<'static> = ForwardedCommand {
     session_id: SessionId(0),
@@ -17,7 +19,9 @@ const NO_COMMAND: ForwardedCommand<'static> = ForwardedCommand {
     hash: KeyHash(0),
     is_read: false,
     may_miss: false,
-    shared: None,
+    key: &[],
+    is_lock: false,
+    need: PrimaryNeed::Execution,
     earlier_values: None,
     parts: &[],
 };
@@ -56,9 +60,21 @@ fn forward(
         target,
         is_read,
         earlier_values: None,
+        hash: KeyHash(proxy.at.as_micros() as u64 + proxy.requests.len() as u64),
         parts: &[b"a ", b"command"],
         ..NO_COMMAND
     });
+}
+
+fn dispatch(
+    proxy: &mut Proxy,
+    room: ReplyRoom,
+    send: impl FnMut(Destination<'_>, SendableCommand<'_>) -> bool,
+) {
+    while let Some(number) = proxy.requests.woken.pop_front() {
+        proxy.send_now(number);
+    }
+    Dispatch { copies: &Copies::new(0), room: |_| room, send }.run(proxy, true, Version(5));
 }
 
 /// Sends everything that can be sent, and returns the numbers with their nodes.
@@ -75,8 +91,7 @@ fn sent(proxy: &mut Proxy) -> Vec<(u64, u64)> {
         ));
         true
     };
-    proxy.dispatch(true, Version(5), &mut send);
-    proxy.dispatch_large(|_| ReplyRoom::Free, send);
+    dispatch(proxy, ReplyRoom::Free, &mut send);
     sent
 }
 
@@ -213,7 +228,7 @@ fn a_flush_that_one_node_refuses_restarts_on_all() {
     forward(&mut proxy, (SessionId(1), 1, Target::AllNodes, false));
     let versions = |proxy: &mut Proxy| {
         let mut sent = vec![];
-        proxy.dispatch(true, Version(5), |_, sendable| {
+        dispatch(proxy, ReplyRoom::Free, |_, sendable| {
             sent.push((sendable.number, sendable.flush.expect("it is a flush")));
             true
         });
@@ -289,7 +304,7 @@ fn turn(proxy: &mut Proxy, millis: u64, refusing: bool) -> (usize, usize) {
     proxy.expire(|_, _| ());
     let mut failed = std::iter::from_fn(|| proxy.take_failed()).count();
     let mut sent = vec![];
-    proxy.dispatch(true, Version(5), |_, sendable| {
+    dispatch(proxy, ReplyRoom::Free, |_, sendable| {
         sent.extend((!sendable.command.is_empty()).then_some(sendable.number));
         true
     });
@@ -351,7 +366,7 @@ fn a_wait_for_a_lock_that_was_sent_late_gets_one_more_deadline() {
         ..NO_COMMAND
     });
     proxy.begin_turn(Duration::from_secs(1));
-    proxy.dispatch(true, Version(5), |_, _| true);
+    dispatch(&mut proxy, ReplyRoom::Free, |_, _| true);
     for (at, has_failed) in [(FORWARD_TIME_MAX, false), (2 * FORWARD_TIME_MAX, true)] {
         proxy.begin_turn(at);
         proxy.expire(|_, _| assert!(has_failed));
@@ -434,7 +449,7 @@ fn a_silent_node_leaves_room_for_the_others() {
     proxy.bytes_max = 16 << 20;
     get(&mut proxy, 1, 8000, 0);
     while proxy.has_room(target) {
-        proxy.forward(&set);
+        proxy.forward(&ForwardedCommand { hash: KeyHash(proxy.requests.len() as u64), ..set });
     }
     assert!(proxy.has_room(Target::Slot(Slot(8000))));
 }
@@ -445,8 +460,7 @@ fn clients_that_hang_leave_room_for_the_others() {
     for number in 0..20_000 {
         assert!(proxy.has_room(Target::Slot(Slot(16000))));
         get(&mut proxy, number, 16000, 0);
-        proxy.dispatch(true, Version(5), |_, _| true);
-        proxy.dispatch_large(|_| ReplyRoom::Later, |_, _| true);
+        dispatch(&mut proxy, ReplyRoom::Later, |_, _| true);
     }
 }
 
@@ -454,8 +468,7 @@ fn clients_that_hang_leave_room_for_the_others() {
 fn the_newest_read_gets_memory_first() {
     let mut proxy = Proxy::new(Arc::new(routes()));
     (1..=3).for_each(|number| get(&mut proxy, number, 16000, 0));
-    proxy.dispatch(true, Version(5), |_, _| true);
-    proxy.dispatch_large(|_| ReplyRoom::Later, |_, _| true);
+    dispatch(&mut proxy, ReplyRoom::Later, |_, _| true);
     proxy.wake(|_| ReplyRoom::Free);
     let (first, _) = sent(&mut proxy)[0];
     assert_eq!(proxy.complete(first, Ok(b"")).map(|it| it.number), Some(3));

@@ -38,21 +38,26 @@ fn record(version: u64, value: Option<&[u8]>) -> CheckedRecord<'_> {
     CheckedRecord { id, flags: 0, cas: version, ttl: None, lasts: u32::MAX, value }
 }
 
+pub fn one_group(replicas: u8, changes: &[(&str, &str)]) -> Topology {
+    let founder = |node: u64| Founder {
+        node: NodeId(node),
+        voter: VoterId(node),
+        address: format!("host{node}:1").into(),
+        client_port: 0,
+        is_witness: false,
+    };
+    let founders = Vec::from_iter((1..=1 + u64::from(replicas)).map(founder));
+    let mut wanted = Settings { replicas, ..Settings::default() };
+    changes.iter().for_each(|(name, it)| settings::set(&mut wanted, name, it).unwrap());
+    let mut topology = first_topology(ClusterId(1), &founders, wanted);
+    topology.format = 4;
+    topology.groups[0].in_sync = topology.groups[0].replicas.clone();
+    topology
+}
+
 impl Bench {
     fn new(replicas: u8, changes: &[(&str, &str)]) -> Self {
-        let founder = |node: u64| Founder {
-            node: NodeId(node),
-            voter: VoterId(node),
-            address: format!("host{node}:1").into(),
-            client_port: 0,
-            is_witness: false,
-        };
-        let founders = Vec::from_iter((1..=1 + u64::from(replicas)).map(founder));
-        let mut wanted = Settings { replicas, ..Settings::default() };
-        changes.iter().for_each(|(name, it)| settings::set(&mut wanted, name, it).unwrap());
-        let mut topology = first_topology(ClusterId(1), &founders, wanted);
-        topology.format = 4;
-        topology.groups[0].in_sync = topology.groups[0].replicas.clone();
+        let topology = one_group(replicas, changes);
         let (router, writes) = (Router::new(Arc::default(), COPY_BYTES), WriteTimes::new(1024));
         let mut bench = Self { router, topology, writes: writes.into(), at: MS, commands: 0 };
         bench.publish();
@@ -74,18 +79,20 @@ impl Bench {
         self.router.proxy.expire(|_, _| ());
     }
 
-    /// Forwards a command of the only session, and returns its number there.
+    /// Forwards a command of a new session, and returns its number there.
     fn forward(&mut self, key: &[u8], change: impl FnOnce(&mut ForwardedCommand<'_>)) -> u32 {
         self.commands += 1;
         let hash = KeyHash::of(key);
         let mut command = ForwardedCommand {
-            session_id: SessionId(1),
+            session_id: SessionId(self.commands.into()),
             number: self.commands,
             target: Target::Slot(hash.slot()),
             hash,
             is_read: true,
             may_miss: false,
-            shared: Some(SharedRead { key, may_lag: true, follows: None }),
+            key,
+            is_lock: false,
+            need: PrimaryNeed::Nothing,
             earlier_values: Some(0),
             parts: &[key],
         };
@@ -101,14 +108,13 @@ impl Bench {
     /// Adds a read behind the last one.
     fn follow(&mut self) -> u32 {
         let earlier = self.commands;
-        assert!(self.router.may_follow(KeyHash::of(KEY), KEY, (SessionId(1), earlier)));
-        self.forward(KEY, |it| it.shared.as_mut().unwrap().follows = Some(earlier))
+        self.forward(KEY, |it| it.session_id = SessionId(earlier.into()))
     }
 
     /// Ends a turn. Returns the reads that copies have answered, each with its CAS unique.
     fn settle(&mut self, room: ReplyRoom) -> (Vec<(u32, u64)>, Vec<Sent>) {
         self.router.proxy.wake(|_| room);
-        self.router.rejoin();
+        self.router.route(|_, _| None);
         let (mut answered, mut sent) = (Vec::new(), Vec::new());
         while let Some(hash) = self.router.next_unsettled() {
             while let Some(CopyAnswer { number, copy, .. }) =
@@ -119,7 +125,7 @@ impl Bench {
             }
             self.router.settle(hash, true);
         }
-        let mut send = |to: Destination<'_>, it: crate::forwarding::proxy::SendableCommand<'_>| {
+        let send = |to: Destination<'_>, it: crate::forwarding::proxy::SendableCommand<'_>| {
             let Destination::Node(owner) = to else { panic!("a proxy serves no slot") };
             let (number, errand, payload) = (it.number, it.errand, it.command.to_vec());
             sent.extend((!payload.is_empty()).then_some(Sent {
@@ -130,8 +136,7 @@ impl Bench {
             }));
             true
         };
-        self.router.proxy.dispatch(true, Version(1), &mut send);
-        self.router.proxy.dispatch_large(|_| ReplyRoom::Free, send);
+        self.router.dispatch((true, Version(1)), |_| ReplyRoom::Free, send);
         (answered, sent)
     }
 
@@ -174,7 +179,7 @@ impl Bench {
     }
 
     fn is_hit(&mut self) -> bool {
-        matches!(self.router.nearby(KeyHash::of(KEY), KEY), Some(Nearby::Copy(_)))
+        matches!(self.router.nearby(SessionId(0), KeyHash::of(KEY), KEY), Some(Nearby::Copy(_)))
     }
 
     fn failed(&mut self) -> Vec<(u32, ForwardError)> {
@@ -211,8 +216,8 @@ fn the_reads_of_a_session_stay_in_order_without_a_copy_and_without_memory() {
     bench.turn(1);
     let check = bench.one_sent();
     bench.answer(&check, None);
-    for read in reads {
-        let sent = bench.one_sent();
+    let (_, run) = bench.settle(ReplyRoom::Free);
+    for (read, sent) in reads.into_iter().zip(run) {
         assert_eq!(bench.router.complete(sent.number, b"").unwrap().number, read);
     }
     assert_eq!(bench.router.proxy.requests.len(), 0);
@@ -231,13 +236,13 @@ fn a_failed_check_fails_its_reads() {
 fn a_copy_ends_with_a_write_a_flush_a_new_epoch_or_a_touch() {
     let write = |bench: &mut Bench, target: Option<Target>| {
         bench.forward(if target.is_some() { b"flush" } else { KEY }, |it| {
-            (it.is_read, it.shared, it.target) = (false, None, target.unwrap_or(it.target));
+            (it.is_read, it.earlier_values, it.target) = (false, None, target.unwrap_or(it.target));
         });
         let sent = bench.one_sent();
         bench.router.complete(sent.number, b"OK\r\n");
     };
     let touch = |bench: &mut Bench| {
-        bench.forward(KEY, |it| it.shared.as_mut().unwrap().may_lag = false);
+        bench.forward(KEY, |it| it.need = PrimaryNeed::Confirmation);
         let check = bench.one_sent();
         bench.answer(&check, Some(CheckedRecord { ttl: Some(1), lasts: 0, ..record(1, None) }));
     };
@@ -281,6 +286,7 @@ fn a_silent_node_costs_a_multi_get_only_the_read_wait() {
     bench.turn(1);
     assert_eq!(bench.failed(), [(read, ForwardError::NoReply)]);
     let next = bench.forward(KEY, |it| it.may_miss = true);
+    assert!(bench.settle(ReplyRoom::Free).1.is_empty());
     assert_eq!(bench.failed(), [(next, ForwardError::NoReply)], "at once");
     assert_eq!((bench.read(), bench.one_sent()).1.node, primary, "a single get waits");
     bench.router.proxy.handle_heard(primary);

@@ -8,7 +8,8 @@
 //! - All connections of that worker go to the same worker here: [`ForwardPeer::executor`]. Its
 //!   writes reach each shard in the order in which it executes the commands.
 //! - A new connection closes the earlier ones, and their remaining commands are discarded.
-//! - No command overtakes one for the same slot that waits for memory: see `relays.rs`.
+//! - No command overtakes one of its client for the same key: see [`Sequences`], and `relays.rs`
+//!   for frames without terms.
 //!
 //! [`ForwardPeer::executor`]: crate::worker::message::ForwardPeer::executor
 
@@ -23,7 +24,8 @@ use ringcache_uring::driver::{Driver, Outgoing, Received};
 use super::LocalCluster;
 use crate::endpoint::Endpoint;
 use crate::forwarding::frame::{ForwardHeader, ForwardKind, ForwardReader, PROBE_NUMBER};
-use crate::forwarding::proxy::{Errand, Proxy, SendableCommand};
+use crate::forwarding::proxy::{Proxy, SendableCommand};
+use crate::forwarding::sequences::Sequences;
 use crate::limits::{
     FORWARD_INPUT_BYTES_MAX, FORWARD_NOTICE_PAUSE, FORWARD_PREPARE_CHECKS, FORWARD_PREPARE_PAUSE,
     FORWARD_RELAYS_MAX, FORWARD_UNORDERED_SILENCE_MAX,
@@ -73,6 +75,7 @@ pub struct ForwardLink {
     output_bytes_max: usize,
     /// Number of the other node's commands that are being executed.
     pub relayed: usize,
+    pub sequences: Sequences,
     is_lost: bool,
     is_active: bool,
 }
@@ -82,6 +85,17 @@ impl ForwardLink {
     pub fn is_blocked(&self) -> bool {
         let is_busy = self.relayed >= FORWARD_RELAYS_MAX || !self.has_room();
         is_busy && self.end == ForwardEnd::Proxy
+    }
+
+    /// Whether the next frame may be handled. Commands that wait for earlier ones need memory.
+    pub fn takes_frames(&self) -> bool {
+        self.sequences.waiting_bytes < FORWARD_INPUT_BYTES_MAX
+    }
+
+    pub fn has_work(&self) -> bool {
+        !self.connection.is_closing()
+            && !self.is_blocked()
+            && (self.sequences.has_ready() || self.takes_frames() && self.reader.has_frame())
     }
 
     fn brings_commands(&self) -> bool {
@@ -118,14 +132,7 @@ impl ForwardLink {
         if !self.has_room() {
             return false;
         }
-        let SendableCommand { number, slot, errand, flush, command } = *sendable;
-        let (kind, version) = match (flush, errand) {
-            (Some(version), _) => (ForwardKind::Flush(slot), &version.0.to_le_bytes()[..]),
-            (None, Errand::Check(_)) => (ForwardKind::Check(slot), &[][..]),
-            (None, Errand::ReplicaRead) => (ForwardKind::ReplicaRead(slot), &[][..]),
-            (None, _) => (ForwardKind::Command(slot), &[][..]),
-        };
-        ForwardHeader::new(kind, number, epoch).push(&[version, command], &mut self.output.output);
+        sendable.push(epoch, &mut self.output.output);
         true
     }
 }
@@ -240,6 +247,7 @@ impl ForwardLinks {
             output: Box::default(),
             output_bytes_max: local.shared.options.queue_bytes,
             relayed: 0,
+            sequences: Sequences::default(),
             is_lost: false,
             is_active: true,
         });
@@ -307,7 +315,8 @@ impl ForwardLinks {
                 let is_former = |node| !cluster.routes.needs_link(node);
                 link.is_active = link.end.owner().is_some_and(is_former)
                     || link.connection.is_closing()
-                    || link.reader.has_frame();
+                    || link.reader.has_frame()
+                    || link.sequences.has_ready();
                 link.is_active
             })
         });

@@ -10,6 +10,7 @@ use ringcache_uring::limits::OUTPUT_BYTES_KEPT;
 
 use crate::endpoint::Endpoint;
 use crate::forwarding::frame::{ForwardHeader, ForwardKind};
+use crate::forwarding::{sequences::Sequences, terms::RequestTerms, values};
 use crate::limits::FORWARD_SPARE_RELAYS_MAX;
 use crate::worker::Local;
 use crate::worker::table::Table;
@@ -23,6 +24,7 @@ pub(super) struct Origin {
     /// The number that the proxy has assigned to the command.
     pub number: u64,
     pub slot: Slot,
+    pub terms: Option<RequestTerms>,
 }
 
 /// The commands that wait for an outcome or for memory.
@@ -38,20 +40,21 @@ pub(super) struct Relays {
 }
 
 impl Relays {
-    /// Executes a command of another node, which is never forwarded again. Returns `None` if the
-    /// reply follows later.
+    /// Executes a command of another node, which is never forwarded again. If the reply follows
+    /// later, the error says whether further writes of its key may begin meanwhile.
     pub fn begin(
         &mut self,
         origin: Origin,
         command: &[u8],
         local: &mut Local,
-    ) -> Option<Box<RelayedCommand>> {
+    ) -> Result<Box<RelayedCommand>, bool> {
         local.counters().relayed.add(u64::from(origin.connection_id.is_some()));
         let (index, generation) = self.commands.reserve();
         let mut relayed = self.spare.pop().unwrap_or_default();
         let context = &mut local.context(Endpoint::Relay(index).id(generation), None);
         let stage = relayed.begin(command, context);
-        self.store_or_release(index, relayed, origin, stage)
+        let admits_writes = relayed.admits_writes();
+        self.store_or_release(index, relayed, origin, stage).ok_or(admits_writes)
     }
 
     /// Continues a command that has waited. Returns it if it is complete.
@@ -132,23 +135,24 @@ impl Relays {
     }
 }
 
-/// Appends a reply with its header. Large values are not copied.
-pub(super) fn push_reply(
-    number: u64,
-    epoch: u64,
-    reply: &mut RelayedCommand,
-    output: &mut SendBuffer,
-) {
-    let reply = &mut reply.reply;
-    let header = ForwardHeader {
-        kind: ForwardKind::Reply,
-        number,
-        epoch,
-        payload_bytes: reply.len() as u32,
-    };
-    output.push(&header.to_bytes());
-    let end = reply.bytes.len();
-    output.take(reply, 0..end);
+impl Origin {
+    /// Appends the reply to the command, or its refusal for `None`.
+    pub fn answer(
+        &self,
+        epoch: u64,
+        reply: Option<&mut SendBuffer>,
+        sequences: &mut Sequences,
+        output: &mut SendBuffer,
+    ) {
+        if let Some(terms) = self.terms {
+            sequences.finish(terms.sequence, reply.as_ref().map(|reply| reply.len()));
+        }
+        let header = ForwardHeader::new(ForwardKind::Reply, self.number, epoch);
+        match reply {
+            Some(reply) => values::push_reply(header, self.terms.as_ref(), reply, output),
+            None => push_not_served(self.number, epoch, Version::ZERO, output),
+        }
+    }
 }
 
 /// Appends the message that a command was not executed. `latest` is the version of records that are

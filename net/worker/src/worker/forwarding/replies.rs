@@ -1,13 +1,16 @@
 //! Passes the replies of other nodes, and those from copies, to the sessions that wait for them.
 
+use ringcache_engine::Lookup;
 use ringcache_engine::send_buffer::SendBuffer;
 use ringcache_protocol::context::nearby;
 use ringcache_protocol::forward::ForwardError;
 use ringcache_protocol::session::Session;
+use ringcache_protocol::wire::replies::push_with_small_cas;
 use ringcache_uring::connection::ConnectionId;
 use ringcache_uring::limits::OUTPUT_BYTES_KEPT;
 
 use super::{ForwardHost, LocalCluster};
+use crate::forwarding::frame::{ForwardHeader, InvalidFrame};
 use crate::forwarding::proxy::CompleteCommand;
 use crate::forwarding::router::CopyAnswer;
 use crate::limits::REPLY_BYTES_KEPT;
@@ -22,10 +25,29 @@ pub(super) struct Replies {
     answered: Option<ConnectionId>,
     /// The reply from a copy.
     encoded: SendBuffer,
+    /// A reply with the value that it has left out, and one with a small CAS unique.
+    restored: Vec<u8>,
+    rewritten: Vec<u8>,
 }
 
 impl Replies {
-    /// Accepts the reply to a forwarded command.
+    /// Accepts a reply as another node has sent it.
+    pub fn receive(
+        &mut self,
+        (header, payload): (ForwardHeader, &[u8]),
+        cluster: &mut LocalCluster,
+        host: &mut ForwardHost<'_>,
+    ) -> Result<(), InvalidFrame> {
+        let mut whole = std::mem::take(&mut self.restored);
+        let is_restored = cluster.router.restore(header.number, payload, &mut whole)?;
+        host.local.counters().reused_values.add(is_restored.into());
+        self.complete((header.number, if is_restored { &whole } else { payload }), cluster, host);
+        whole.clear();
+        self.restored = whole;
+        Ok(())
+    }
+
+    /// Accepts the whole reply to a forwarded command.
     pub fn complete(
         &mut self,
         (number, reply): (u64, &[u8]),
@@ -38,9 +60,18 @@ impl Replies {
         {
             return;
         }
-        if let Some(command) = cluster.router.complete(number, reply) {
-            self.answer(&command, Ok(reply), cluster, host);
+        // The unique of a lock is its fencing token.
+        let is_rewritten =
+            host.local.shared.sessions.options.small_cas && !cluster.router.is_for_lock(number);
+        let Some(command) = cluster.router.complete(number, reply) else { return };
+        if !is_rewritten {
+            return self.answer(&command, Ok(reply), cluster, host);
         }
+        let mut rewritten = std::mem::take(&mut self.rewritten);
+        push_with_small_cas(reply, &mut rewritten);
+        self.answer(&command, Ok(&rewritten), cluster, host);
+        rewritten.clear();
+        self.rewritten = rewritten;
     }
 
     fn answer(
@@ -91,14 +122,20 @@ impl Replies {
         }
     }
 
-    /// Answers the reads whose copies were confirmed, and adds the checks that others need. Returns
-    /// whether any session has resumed.
+    /// Routes new commands, answers the reads whose copies were confirmed, and adds the checks that
+    /// others need. Returns whether any session has resumed.
     pub fn settle_copies(
         &mut self,
         cluster: &mut LocalCluster,
         host: &mut ForwardHost<'_>,
     ) -> bool {
-        cluster.router.rejoin();
+        let (reader, now) = (&host.local.reader, host.local.now);
+        cluster.router.route(|hash, key| {
+            match (!reader.has_unpacked_enough()).then(|| reader.get(hash, key, now))? {
+                Lookup::Hit(record) => Some(record.value()),
+                Lookup::Miss(_) => None,
+            }
+        });
         let mut has_resumed = false;
         for _ in 0..cluster.router.unsettled() {
             let Some(hash) = cluster.router.next_unsettled() else { break };
@@ -119,7 +156,10 @@ impl Replies {
             self.resume_answered(cluster, host);
             cluster.router.settle(hash, is_answered);
         }
-        self.encoded.bytes.shrink_to(OUTPUT_BYTES_KEPT);
+        // Buffers for values of up to 128 KiB are kept, so that a hot key allocates none.
+        for buffer in [&mut self.encoded.bytes, &mut self.restored, &mut self.rewritten] {
+            buffer.shrink_to(8 * OUTPUT_BYTES_KEPT);
+        }
         has_resumed
     }
 }

@@ -1,0 +1,69 @@
+//! The start of a request: what it asks for, after which command, and without which value.
+//!
+//! ```text
+//! [ask, 1][has digest, 1][after, 4][session, 8][hash of the key, 8][digest, 0 or 16][request]
+//! ```
+
+use ringcache_engine::send_buffer::SendBuffer;
+
+use super::frame::{ForwardHeader, InvalidFrame};
+use super::payloads::take;
+use super::values::ValueDigest;
+
+/// A session and the hash of a key. Their commands are executed in order.
+pub type SequenceId = (u64, u64);
+
+/// What a request asks for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Ask {
+    /// A command whose reply shows the record, so earlier writes must be done.
+    Read,
+    /// Any other command.
+    Write,
+    /// The check of a copy.
+    Check,
+    /// A read that may lag.
+    ReplicaRead,
+    /// The value of a key at a replica.
+    Value,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RequestTerms {
+    pub ask: Ask,
+    pub sequence: SequenceId,
+    /// Set if it follows the previous frame. It must be refused if that one was, or if that one's
+    /// reply is longer than this: the sender may then have to drop the reply and repeat the read.
+    pub after: Option<u32>,
+    /// A value that the sender has. The answer leaves it out.
+    pub held: Option<ValueDigest>,
+}
+
+impl RequestTerms {
+    /// Appends a frame with these terms.
+    pub fn push(&self, header: ForwardHeader, request: &[u8], output: &mut SendBuffer) {
+        let mut head = [0; 22];
+        (head[0], head[1]) = (self.ask as u8, self.held.is_some().into());
+        head[2..6].copy_from_slice(&self.after.unwrap_or(0).to_le_bytes());
+        head[6..14].copy_from_slice(&self.sequence.0.to_le_bytes());
+        head[14..].copy_from_slice(&self.sequence.1.to_le_bytes());
+        header.push(&[&head, self.held.as_ref().map_or(&[], |held| &held.0), request], output);
+    }
+
+    /// Returns the terms of a payload, and its request.
+    pub fn parse(mut payload: &[u8]) -> Result<(Self, &[u8]), InvalidFrame> {
+        let [ask, has_digest] = take(&mut payload)?;
+        let asks = [Ask::Read, Ask::Write, Ask::Check, Ask::ReplicaRead, Ask::Value];
+        let ask = *asks.get(usize::from(ask)).ok_or(InvalidFrame)?;
+        let after = Some(u32::from_le_bytes(take(&mut payload)?)).filter(|bytes| *bytes > 0);
+        let mut number = || take(&mut payload).map(u64::from_le_bytes);
+        let sequence = (number()?, number()?);
+        let held = (has_digest != 0).then(|| take(&mut payload).map(ValueDigest)).transpose()?;
+        Ok((Self { ask, sequence, after, held }, payload))
+    }
+
+    /// Whether the sender has this value.
+    pub fn holds(&self, value: &[u8]) -> bool {
+        self.held.is_some_and(|held| held == ValueDigest::of(self.sequence.1, value))
+    }
+}
