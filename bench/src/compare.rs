@@ -8,6 +8,7 @@
 //! cpu                       the rows that use memtier_benchmark
 //! row, rows                 the types of a row and its result; selecting and running rows
 //! setup                     starts the servers
+//! slices                    short turns of the servers, and confidence intervals
 //! rounds                    measures servers alternately, and computes medians
 //! report                    text, JSON and Markdown
 //! ```
@@ -27,6 +28,7 @@ pub mod row;
 pub mod rows;
 mod scaling;
 pub mod setup;
+mod slices;
 mod storm;
 mod tls;
 mod writes;

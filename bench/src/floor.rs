@@ -1,5 +1,5 @@
 //! `ringbench floor`: the minimum cost of a server on io_uring. It has the same ring and the same
-//! system calls as a real server, but no engine: every key has the same value, and sets are
+//! system calls as a real server, but no engine: gets return fixed values, and sets are
 //! discarded. So its cost is that of the sockets.
 
 mod relay;
@@ -22,9 +22,10 @@ pub struct FloorArgs {
     /// Port on 127.0.0.1; 0 for any free one. The address is printed
     #[arg(long)]
     port: u16,
-    /// Length of the value that every key has, in bytes
-    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(0..=1 << 20))]
-    value_bytes: u32,
+    /// Lengths of the values in bytes, separated by commas. Replies use them in turn
+    #[arg(long, default_value = "100", value_delimiter = ',')]
+    #[arg(value_parser = clap::value_parser!(u32).range(0..=1 << 20))]
+    value_bytes: Vec<u32>,
     /// Port of another floor on 127.0.0.1. It stands in for a replica, and receives as many bytes
     /// as clients store
     #[arg(long)]
@@ -39,13 +40,13 @@ pub fn run(args: &FloorArgs) -> Result<(), BenchError> {
         .map_err(BenchError::os_error("cannot listen"))?;
     let address = listener.local_addr().map_err(BenchError::os_error("cannot listen"))?;
     report::print(&format!("floor on {address}"))?;
-    serve(listener, args.value_bytes as usize, relay)
+    serve(listener, &args.value_bytes, relay)
 }
 
 /// Serves all connections of `listener`. Returns only if the ring or the relay fails.
 pub fn serve(
     listener: TcpListener,
-    value_bytes: usize,
+    value_bytes: &[u32],
     mut relay: Option<Relay>,
 ) -> Result<(), BenchError> {
     let mut ring = ClientRing::new(64).map_err(BenchError::os_error("cannot set up io_uring"))?;
@@ -62,8 +63,8 @@ pub fn serve(
 
 #[derive(Default)]
 struct Floor {
-    /// The part of a reply for one key.
-    value: Vec<u8>,
+    /// The parts of a reply for one key.
+    values: Vec<Vec<u8>>,
     /// Incomplete requests by connection. Most connections have none.
     partial_requests: HashMap<usize, PartialRequest>,
     gets: u64,
@@ -80,13 +81,12 @@ enum PartialRequest {
 }
 
 impl Floor {
-    fn new(value_bytes: usize) -> Floor {
-        let mut value = Vec::new();
-        write!(value, "VALUE key:0000000000 0 {value_bytes}\r\n")
-            .expect("writing to a Vec can't fail");
-        value.resize(value.len() + value_bytes, b'v');
-        value.extend_from_slice(b"\r\n");
-        Floor { value, ..Floor::default() }
+    fn new(value_bytes: &[u32]) -> Floor {
+        let value = |bytes: &u32| {
+            format!("VALUE key:0000000000 0 {bytes}\r\n{}\r\n", "v".repeat(*bytes as usize))
+                .into_bytes()
+        };
+        Floor { values: value_bytes.iter().map(value).collect(), ..Floor::default() }
     }
 
     /// Replies to all complete requests, and returns the incomplete one. The first `missing` bytes
@@ -119,8 +119,8 @@ impl Floor {
         if let Some(keys) = line.strip_prefix(b"get") {
             // Fast path for gets of a single key, which are the most common.
             let count = if keys.len() <= 16 { 1 } else { memchr::memchr_iter(b' ', keys).count() };
-            for _ in 0..count {
-                output.extend_from_slice(&self.value);
+            for number in (self.gets as usize..).take(count) {
+                output.extend_from_slice(&self.values[number % self.values.len()]);
             }
             output.extend_from_slice(b"END\r\n");
             self.gets += count as u64;
@@ -176,7 +176,7 @@ mod tests {
         let stats = "STAT cmd_get 3\r\nSTAT cmd_set 1\r\nSTAT get_misses 0\r\nEND\r\n";
         let expected = format!("{value}END\r\nSTORED\r\n{value}{value}END\r\nERROR\r\n{stats}");
         for fragment in 1..=input.len() {
-            let mut floor = Floor::new(3);
+            let mut floor = Floor::new(&[3]);
             let mut output = Vec::new();
             for part in input.chunks(fragment) {
                 floor.handle_bytes(0, part, &mut output);

@@ -66,6 +66,7 @@ fn goal_ratios(memory_mib: usize, ours: &Round, theirs: &Round) -> [Ratio; 3] {
         name: format!("{name}, -m {memory_mib}"),
         value,
         goal: Some(Goal::AtMost(goal)),
+        interval: None,
     };
     [
         ratio("peak resident memory, measured/allowed", ours.peak_mib / allowed_mib, 1.0),

@@ -55,6 +55,7 @@ fn measure(setup: &ClusterSetup) -> Result<RowOutcome, BenchError> {
             name: format!("longest wait in seconds, {mode}"),
             value: longest / 1000.0,
             goal: Some(Goal::AtMost(goal)),
+            interval: None,
         });
         let lines = waits.into_iter().zip(["", "+leader"]).filter(|(waits, _)| !waits.is_empty());
         let lines = lines.map(|(waits, also)| (format!("{mode}{also}"), figures(waits)));

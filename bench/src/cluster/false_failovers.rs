@@ -55,6 +55,7 @@ fn measure(setup: &ClusterSetup) -> Result<RowOutcome, BenchError> {
             name: "false failovers".to_string(),
             value: replaced,
             goal: Some(Goal::AtMost(0.0)),
+            interval: None,
         }],
         ..RowResult::default()
     }))

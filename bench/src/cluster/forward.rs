@@ -74,6 +74,7 @@ fn measure_depths(
             name: format!("CPU per get, other/own keys, depth {depth}"),
             value: median(ratios),
             goal: Some(Goal::AtMost(goal)),
+            interval: None,
         });
         let lines = ["own", "other"].iter().zip(&runs);
         let lines = lines.map(|(keys, runs)| (format!("{keys}, depth {depth}"), figures(runs)));

@@ -132,10 +132,14 @@ fn row_result<C: CheckedClients>(
             .position(|figure| figure == name)
             .expect("each forbidden name is one of the figures");
         let value = lines.iter().map(|line| line.figures[column + 1]).sum();
-        Ratio { name: (*name).to_string(), value, goal: Some(Goal::AtMost(0.0)) }
+        Ratio { name: (*name).to_string(), value, goal: Some(Goal::AtMost(0.0)), interval: None }
     });
-    let failed =
-        Ratio { name: "failed runs".to_string(), value: failed, goal: Some(Goal::AtMost(0.0)) };
+    let failed = Ratio {
+        name: "failed runs".to_string(),
+        value: failed,
+        goal: Some(Goal::AtMost(0.0)),
+        interval: None,
+    };
     RowResult {
         table: Table {
             columns: std::iter::once("runs").chain(C::FIGURES.iter().copied()).collect(),

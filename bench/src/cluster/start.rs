@@ -37,6 +37,7 @@ fn measure(setup: &ClusterSetup) -> Result<RowOutcome, BenchError> {
             name: "longest start in seconds".to_string(),
             value: longest / 1000.0,
             goal: Some(Goal::AtMost(2.0)),
+            interval: None,
         }],
         ..RowResult::default()
     }))

@@ -63,7 +63,7 @@ fn measure(setup: &ClusterSetup) -> Result<RowOutcome, BenchError> {
             lowest = lowest.min(after / before);
         }
         let name = format!("lowest share of the hits that was kept, {load}");
-        ratios.push(Ratio { name, value: lowest, goal: Some(Goal::AtLeast(0.97)) });
+        ratios.push(Ratio { name, value: lowest, goal: Some(Goal::AtLeast(0.97)), interval: None });
     }
     Ok(RowOutcome::Measured(RowResult { table, ratios, ..RowResult::default() }))
 }

@@ -79,6 +79,7 @@ fn measure_sizes(network: &VirtualNetwork) -> Result<RowResult, BenchError> {
             name: format!("{name}, zero-copy/plain, {size}"),
             value,
             goal: None,
+            interval: None,
         }));
     }
     let table = Table { columns: vec!["MB/s", "CPU us/MB", "% not copied"], lines };

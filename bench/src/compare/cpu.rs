@@ -5,7 +5,7 @@
 //! loads       the rows, as data
 //! sizes       the lengths of a row's values
 //! peers       starts and fills each server, and reads its counters
-//! memtier     runs the load generator for one round
+//! memtier     runs the load generator in slices
 //! summary     medians, ratios and goals
 //! ```
 
@@ -15,6 +15,7 @@ mod peers;
 mod sizes;
 mod summary;
 
+use memtier::SlicedLoad;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -24,6 +25,7 @@ use super::report::RowReport;
 use super::requests::{gets, sets};
 use super::row::{MeasuredRow, RowOutcome};
 use super::setup::{Setup, find_program, program};
+use super::slices::{SLICE_TIME, turns};
 use crate::error::BenchError;
 use crate::load::{LoadPlan, measure, preload};
 use crate::process::{allow_open_files, resident_bytes};
@@ -52,12 +54,19 @@ pub struct CpuRowsArgs {
     /// In the CPU rows, also measure ringcached with `--io epoll`
     #[arg(long)]
     epoll: bool,
-    /// In the CPU rows, also measure ringcached as the primary of an asynchronous replica
+    /// In the CPU rows, also measure ringcached as the primary of an asynchronous replica. Valkey
+    /// gets one too
     #[arg(long)]
     replica: bool,
     /// In the CPU rows, also measure `ringbench floor`. With --replica, also one that relays sets
     #[arg(long)]
     floor: bool,
+    /// In the CPU rows, also measure this ringcached: another build, or the same to see the noise
+    #[arg(long)]
+    twin: Option<PathBuf>,
+    /// In the CPU rows, also measure this nutcracker before memcached, and `--proxy` before a node
+    #[arg(long)]
+    twemproxy: Option<PathBuf>,
 }
 
 /// The selected CPU rows and their programs.
@@ -84,6 +93,7 @@ impl CpuRowsArgs {
         if memtier.is_none() && needs_memtier && self.has_names() {
             return Err(BenchError::Usage(NO_MEMTIER.to_string()));
         }
+        let valkey = given_or_installed(self.valkey.as_deref(), "valkey-server")?;
         let programs = [
             (PeerKind::Ringcached, Some(setup.ringcached.clone())),
             (PeerKind::Memcached, Some(setup.memcached.clone())),
@@ -91,7 +101,10 @@ impl CpuRowsArgs {
             (PeerKind::RingcachedPrimary, self.replica.then(|| setup.ringcached.clone())),
             (PeerKind::Floor, self.floor.then(|| setup.own.clone())),
             (PeerKind::FloorRelay, (self.floor && self.replica).then(|| setup.own.clone())),
-            (PeerKind::Valkey, given_or_installed(self.valkey.as_deref(), "valkey-server")?),
+            (PeerKind::Twin, self.twin.as_deref().map(program).transpose()?),
+            (PeerKind::RingcachedProxy, self.twemproxy.as_ref().map(|_| setup.ringcached.clone())),
+            (PeerKind::Twemproxy, self.twemproxy.as_deref().map(program).transpose()?),
+            (if self.replica { PeerKind::ValkeyPrimary } else { PeerKind::Valkey }, valkey),
             (PeerKind::Pelikan, given_or_installed(self.pelikan.as_deref(), "pelikan-segcache")?),
         ];
         let found = |(kind, path): (_, Option<_>)| Some(PeerProgram { kind, path: path? });
@@ -125,73 +138,73 @@ impl CpuRows {
         Ok(())
     }
 
+    /// Each round has new servers, because the place of their memory affects their speed.
     fn measure_rounds(&self, setup: &Setup, load: &CpuLoad) -> Result<Vec<CpuSeries>, BenchError> {
         // The servers and memtier_benchmark inherit this limit.
         allow_open_files(2 * load.connections as u64 + 256)?;
         let mut all: Vec<_> =
             self.programs.iter().map(|program| CpuSeries::new(program.kind)).collect();
-        let mut kept: Vec<Option<RunningPeer>> = all.iter().map(|_| None).collect();
         for _ in 0..setup.rounds {
-            for ((program, series), kept) in self.programs.iter().zip(&mut all).zip(&mut kept) {
-                if !program.kind.speaks(load.protocol) {
-                    series.reason = Some("it lacks this protocol".to_string());
-                    continue;
-                }
-                if program.kind.is_optional() && series.has_only_failed() {
-                    continue;
-                }
-                let mut sample = None;
-                for _ in 0..ATTEMPTS {
-                    match self.measure_once(setup, load, program, kept) {
-                        Ok(measured) => {
-                            sample = Some(measured);
-                            break;
-                        }
-                        Err(error @ BenchError::InvalidRound(_)) => series.discard(&error),
-                        Err(error) if program.kind.is_optional() => series.discard(&error),
-                        Err(error) => return Err(error),
+            let prepared = self
+                .programs
+                .iter()
+                .zip(&mut all)
+                .map(|(it, series)| series.tolerate(self.prepare(setup, load, it)));
+            let mut running = prepared.collect::<Result<Vec<_>, _>>()?;
+            for at in turns(running.len(), setup.duration) {
+                let sample = match &mut running[at] {
+                    Some((Some(generator), peer)) => {
+                        all[at].tolerate(generator.measure(load, peer))?
                     }
-                }
-                series.rounds.push(sample);
+                    Some((None, peer)) => {
+                        let sample = measure_meta(setup, load, peer, all[at].slices.len());
+                        all[at].tolerate(sample)?
+                    }
+                    None => None,
+                };
+                all[at].slices.push(sample);
             }
         }
         Ok(all)
     }
 
-    /// Every round has a new server, unless that takes seconds. Then it stays in `kept`.
-    fn measure_once(
+    fn prepare(
         &self,
         setup: &Setup,
         load: &CpuLoad,
         program: &PeerProgram,
-        kept: &mut Option<RunningPeer>,
-    ) -> Result<CpuSample, BenchError> {
-        if load.protocol == Protocol::Meta {
-            return measure_meta(setup, load, &program.start(setup, load)?);
+    ) -> Result<(Option<SlicedLoad>, RunningPeer), BenchError> {
+        if !program.kind.speaks(load.protocol) {
+            return Err(BenchError::InvalidRound("it lacks this protocol".to_string()));
         }
-        let peer = match kept.take() {
-            Some(peer) => peer,
-            None => program.start(setup, load).and_then(|peer| peer.fill(load).map(|()| peer))?,
-        };
+        let peer = program.start(setup, load)?;
+        if load.protocol == Protocol::Meta {
+            preload(peer.server.address(), &meta_plan(setup, load))?;
+            return Ok((None, peer));
+        }
+        peer.fill(load)?;
         let path = self.memtier.as_ref().expect("the row is skipped without it");
-        let sample = memtier::measure(path, setup, load, &peer)?;
-        // Pelikan touches all of its memory when it starts.
-        let is_slow_to_start = load.is_filled && program.kind == PeerKind::Pelikan;
-        *kept = (is_slow_to_start || load.is_slow_to_fill()).then_some(peer);
-        Ok(sample)
+        Ok((Some(SlicedLoad::start(path, setup, load, &peer)?), peer))
     }
 }
 
 /// Uses our own load generator, because memtier_benchmark can't send meta commands.
+fn meta_plan(setup: &Setup, load: &CpuLoad) -> LoadPlan {
+    let base = if load.sets_to_gets.0 == 0 { gets(setup) } else { sets(setup) };
+    let mut plan =
+        LoadPlan { depth: load.depth, connections: load.connections, duration: SLICE_TIME, ..base };
+    plan.workload.protocol = Protocol::Meta;
+    plan
+}
+
 fn measure_meta(
     setup: &Setup,
     load: &CpuLoad,
     peer: &RunningPeer,
+    slice: usize,
 ) -> Result<CpuSample, BenchError> {
-    let base = if load.sets_to_gets.0 == 0 { gets(setup) } else { sets(setup) };
-    let mut plan = LoadPlan { depth: load.depth, connections: load.connections, ..base };
-    plan.workload.protocol = Protocol::Meta;
-    preload(peer.server.address(), &plan)?;
+    let mut plan = meta_plan(setup, load);
+    plan.workload.seed += (slice as u64) << 32;
     let run = measure(peer.server.address(), &plan, Some(peer.server.pid()))?;
     let (cpu, figures) = (run.server.expect("the server's process is known"), &run.figures);
     let counts = peers::RequestCounts {
@@ -199,7 +212,12 @@ fn measure_meta(
         misses: figures.misses,
         refused: figures.errors,
     };
-    CpuSample::checked(counts, cpu.total_ns, run.seconds, resident_bytes(peer.server.pid())?)
+    CpuSample::checked(
+        counts,
+        false,
+        (cpu.total_ns, run.seconds),
+        resident_bytes(peer.server.pid())?,
+    )
 }
 
 fn given_or_installed(path: Option<&Path>, name: &str) -> Result<Option<PathBuf>, BenchError> {
@@ -215,5 +233,3 @@ fn version(path: &Path) -> String {
 }
 
 const NO_MEMTIER: &str = "memtier_benchmark is not installed; pass its path with --memtier";
-/// A full memcached sometimes refuses a set, so an invalid round is repeated once.
-const ATTEMPTS: usize = 2;

@@ -34,7 +34,8 @@ fn tail(setup: &Setup) -> Result<RowOutcome, BenchError> {
     }
     let results = measure_alternately(&contenders, setup.rounds)?;
     let goals = [(Program::Memcached, Goal::AtMost(1.0))];
-    let mut all_ratios = ratios(&results, Figure::P99, &goals);
+    let mut all_ratios = ratios(&results, Figure::P50, &goals);
+    all_ratios.extend(ratios(&results, Figure::P99, &goals));
     all_ratios.extend(ratios(&results, Figure::P999, &goals));
     all_ratios.sort_by_key(|ratio| ratio.goal.is_none());
     let mut notes = vec![format!("rate: {rate:.0} requests/s; memcached's maximum: {maximum:.0}")];
@@ -62,6 +63,7 @@ fn latency(setup: &Setup) -> Result<RowOutcome, BenchError> {
     let with_spin = [results[0].clone(), results[2].clone()];
     let mut all_ratios = ratios(&with_spin, Figure::P50, &goal(0.5));
     all_ratios.extend(ratios(&results[1..], Figure::P50, &goal(1.0)));
+    all_ratios.extend(ratios(&results[1..], Figure::P99, &goal(1.0)));
     Ok(RowOutcome::Measured(RowResult {
         table: table(&results, COLUMNS),
         ratios: all_ratios,

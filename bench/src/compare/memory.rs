@@ -57,6 +57,7 @@ fn with_goal(what: &str, value_bytes: usize, value: f64, most: f64) -> Ratio {
         name: format!("{what}, ringcached, {value_bytes} B"),
         value,
         goal: Some(Goal::AtMost(most)),
+        interval: None,
     }
 }
 

@@ -42,7 +42,12 @@ fn misses(setup: &Setup) -> Result<RowOutcome, BenchError> {
                 ratio = of_all / ratio;
             }
             let name = format!("misses, ringcached/memcached, {} -m {memory_mib}", replay.name);
-            row_result.ratios.push(Ratio { name, value: ratio, goal: Some(Goal::AtMost(1.0)) });
+            row_result.ratios.push(Ratio {
+                name,
+                value: ratio,
+                goal: Some(Goal::AtMost(1.0)),
+                interval: None,
+            });
         }
     }
     row_result.ratios.insert(0, average(&row_result.ratios));
@@ -87,7 +92,7 @@ fn speed(replay: &Replay) -> f64 {
 fn average(ratios: &[Ratio]) -> Ratio {
     let value = ratios.iter().map(|ratio| ratio.value).sum::<f64>() / ratios.len() as f64;
     let name = "misses, ringcached/memcached, average".to_string();
-    Ratio { name, value, goal: Some(Goal::AtMost(0.9)) }
+    Ratio { name, value, goal: Some(Goal::AtMost(0.9)), interval: None }
 }
 
 const TRACES: [&str; 3] = ["orm-busy.u32.gz", "oltp.u32.gz", "cloudphysics.u32size.gz"];

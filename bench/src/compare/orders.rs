@@ -72,6 +72,7 @@ fn orders(setup: &Setup, keys: u32, memory_mib: usize) -> Result<RowOutcome, Ben
                 name: format!("{name}: {what}"),
                 value,
                 goal: Some(Goal::AtMost(most)),
+                interval: None,
             };
             result.ratios.push(ratio("lost or refused", missing, 0.0));
             if at > 0 {

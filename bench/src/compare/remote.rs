@@ -37,7 +37,7 @@ fn remote(setup: &Setup) -> Result<RowOutcome, BenchError> {
     let name = "CPU per request, other worker's keys/own keys".to_string();
     Ok(RowOutcome::Measured(RowResult {
         table: Table { columns: COLUMNS.to_vec(), lines: vec![own, other] },
-        ratios: vec![Ratio { name, value, goal: Some(Goal::AtMost(1.15)) }],
+        ratios: vec![Ratio { name, value, goal: Some(Goal::AtMost(1.15)), interval: None }],
         ..RowResult::default()
     }))
 }

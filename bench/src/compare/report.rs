@@ -141,19 +141,20 @@ fn row_text(row: &MeasuredRow) -> String {
 }
 
 fn ratio_text(ratio: &Ratio) -> String {
-    let Ratio { name, value, .. } = ratio;
+    let (name, value) = (&ratio.name, ratio.figure());
     match (ratio.goal, ratio.is_met()) {
         (Some(goal), Some(met)) => {
-            format!("{name}: {value:.2} (goal {}: {})", goal_text(goal), verdict(met))
+            format!("{name}: {value} (goal {}: {})", goal_text(goal), verdict(met))
         }
-        _ => format!("{name}: {value:.2}"),
+        (Some(goal), None) => format!("{name}: {value} (goal {}: no verdict)", goal_text(goal)),
+        (None, _) => format!("{name}: {value}"),
     }
 }
 
 fn ratio_cells(ratio: &Ratio) -> String {
     let goal = ratio.goal.map(goal_text).unwrap_or_default();
     let met = ratio.is_met().map(verdict).unwrap_or_default();
-    format!("{} | {:.2} | {goal} | {met}", ratio.name, ratio.value)
+    format!("{} | {} | {goal} | {met}", ratio.name, ratio.figure())
 }
 
 fn table_markdown(row_result: &RowResult) -> Vec<String> {
@@ -210,6 +211,9 @@ fn ratio_json(ratio: &Ratio) -> Value {
         Some(Goal::AtLeast(least)) => report["at_least"] = json!(least),
         None => {}
     }
+    if let Some(interval) = ratio.interval {
+        report["interval"] = json!(interval);
+    }
     if let Some(met) = ratio.is_met() {
         report["met"] = json!(met);
     }
@@ -246,7 +250,8 @@ mod tests {
     use crate::compare::row::Table;
 
     fn report() -> RowReport {
-        let ratio = |name: &str, value, goal| Ratio { name: name.to_string(), value, goal };
+        let ratio =
+            |name: &str, value, goal| Ratio { name: name.to_string(), value, goal, interval: None };
         let row_result = RowResult {
             table: Table {
                 columns: vec!["requests/s", "CPU us/key"],

@@ -1,10 +1,11 @@
-//! Measures servers in alternating rounds (A B C A B C ...), so that noise on the machine affects
+//! Measures servers in alternating slices, so that noise on the machine affects
 //! all of them, and computes the medians.
 
 use ringcache_test_support::server::Server;
 
 use super::row::{Goal, Ratio, Table};
 use super::setup::{Launch, Program, Setup};
+use super::slices::{SLICE_TIME, estimate, turns};
 use crate::error::BenchError;
 use crate::figures::LoadResult;
 use crate::load::{LoadPlan, measure, preload};
@@ -39,22 +40,22 @@ impl Contender {
 pub struct ContenderResult {
     /// Name in the report.
     pub name: String,
-    /// One run per round.
+    /// One run per slice or round.
     pub runs: Vec<LoadResult>,
 }
 
-/// Measures all contenders alternately, `rounds` times each.
+/// Measures all contenders in slices, each for `rounds` times the duration of its plan.
 pub fn measure_alternately(
     contenders: &[Contender],
     rounds: u32,
 ) -> Result<Vec<ContenderResult>, BenchError> {
     let mut results: Vec<ContenderResult> =
         contenders.iter().map(|contender| ContenderResult::new(&contender.name)).collect();
-    for _ in 0..rounds {
-        for (contender, result) in contenders.iter().zip(&mut results) {
-            let server = &contender.server;
-            result.runs.push(measure(server.address(), &contender.plan, Some(server.pid()))?);
-        }
+    for at in turns(contenders.len(), contenders[0].plan.duration * rounds) {
+        let Contender { server, plan, .. } = &contenders[at];
+        let mut plan = LoadPlan { duration: SLICE_TIME, ..plan.clone() };
+        plan.workload.seed += (results[at].runs.len() as u64) << 32;
+        results[at].runs.push(measure(server.address(), &plan, Some(server.pid()))?);
     }
     Ok(results)
 }
@@ -151,18 +152,19 @@ impl ContenderResult {
 
     /// The ratio of this contender's `figure` to that of `other`.
     pub fn ratio(&self, other: &ContenderResult, figure: Figure, goal: Option<Goal>) -> Ratio {
-        Ratio {
-            name: format!("{}, {}/{}", figure.name(), self.name, other.name),
-            value: self.figure(figure) / other.figure(figure),
-            goal,
-        }
+        let slices = self.runs.iter().zip(&other.runs);
+        let ratios = slices.map(|(run, other)| figure.of(run) / figure.of(other)).collect();
+        let ratio =
+            estimate(format!("{}, {}/{}", figure.name(), self.name, other.name), ratios, goal);
+        // A few long rounds have no interval.
+        let is_sliced = self.runs.iter().all(|run| run.seconds < 1.0);
+        Ratio { interval: ratio.interval.filter(|_| is_sliced), ..ratio }
     }
 
     /// The median ratio of each round to the same round of `other`. If the machine becomes slower
     /// from round to round, that affects both.
     pub fn ratio_to(&self, other: &ContenderResult, figure: Figure) -> f64 {
-        let rounds = self.runs.iter().zip(&other.runs);
-        median(rounds.map(|(run, other)| figure.of(run) / figure.of(other)).collect())
+        self.ratio(other, figure, None).value
     }
 
     /// Latency percentiles of all rounds together.

@@ -67,11 +67,13 @@ pub struct Ratio {
     pub value: f64,
     /// The goal, if there is one.
     pub goal: Option<Goal>,
+    /// The 95 % confidence interval, if the servers were measured in slices.
+    pub interval: Option<[f64; 2]>,
 }
 
 impl From<(&str, f64, Option<Goal>)> for Ratio {
     fn from((name, value, goal): (&str, f64, Option<Goal>)) -> Ratio {
-        Ratio { name: name.to_string(), value, goal }
+        Ratio { name: name.to_string(), value, goal, interval: None }
     }
 }
 
@@ -95,9 +97,23 @@ impl Goal {
 }
 
 impl Ratio {
-    /// Whether the goal is met; `None` without a goal.
+    /// Whether the goal is met; `None` without a goal, or if the measurement cannot tell.
     pub fn is_met(&self) -> Option<bool> {
-        self.goal.map(|goal| goal.is_met(self.value))
+        let goal = self.goal.filter(|_| !self.is_noisy())?;
+        let [low, high] = self.interval.unwrap_or([self.value; 2]).map(|end| goal.is_met(end));
+        (low == high).then_some(low)
+    }
+
+    /// Whether the interval is wider than a fifth of the value.
+    pub fn is_noisy(&self) -> bool {
+        self.interval.is_some_and(|[low, high]| high - low > self.value / 5.0)
+    }
+
+    /// The value with its interval.
+    pub fn figure(&self) -> String {
+        let interval = self.interval.map(|[low, high]| format!(" [{low:.2}, {high:.2}]"));
+        let remark = if self.is_noisy() { " too noisy" } else { "" };
+        format!("{:.2}{}{remark}", self.value, interval.unwrap_or_default())
     }
 }
 

@@ -63,7 +63,12 @@ fn overwrite(setup: &Setup) -> Result<RowOutcome, BenchError> {
     let mut found = ratios(&results, Figure::Cpu, &[(Program::Memcached, Goal::AtMost(0.6))]);
     for (contender, goal) in contenders.iter().zip([Some(Goal::AtMost(32.0)), None]) {
         let value = resident_bytes(contender.server.pid())? as f64 / f64::from(1 << 20);
-        found.push(Ratio { name: format!("resident MiB, {}", contender.name), value, goal });
+        found.push(Ratio {
+            name: format!("resident MiB, {}", contender.name),
+            value,
+            goal,
+            interval: None,
+        });
     }
     Ok(RowOutcome::Measured(RowResult {
         table: table(&results, COLUMNS),
@@ -99,6 +104,7 @@ fn refused(setup: &Setup) -> Result<RowOutcome, BenchError> {
                 name: format!("refused, {name}"),
                 value: refused as f64,
                 goal,
+                interval: None,
             });
         }
     }

@@ -51,7 +51,7 @@ mod tests {
         for stored_bytes in [1, LINK_EARLY_BYTES, 4 * LINK_EARLY_BYTES - 1] {
             relay.catch_up(stored_bytes).unwrap();
         }
-        let (mut floor, mut output) = (Floor::new(0), Vec::new());
+        let (mut floor, mut output) = (Floor::new(&[0]), Vec::new());
         floor.handle_bytes(0, &relay.receiver, &mut output);
         assert_eq!((floor.stored_bytes, output), (3 * LINK_EARLY_BYTES, Vec::new()));
     }

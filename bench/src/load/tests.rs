@@ -30,7 +30,7 @@ fn plan(mix: &str, reply_mode: ReplyMode) -> LoadPlan {
 fn floor() -> ServerAddress {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let target = ServerAddress::Tcp(listener.local_addr().unwrap());
-    std::thread::spawn(move || crate::floor::serve(listener, VALUE_BYTES, None));
+    std::thread::spawn(move || crate::floor::serve(listener, &[VALUE_BYTES as u32], None));
     target
 }
 

@@ -80,7 +80,8 @@ fn copy(setup: &Setup, value_bytes: usize) -> Result<RowOutcome, BenchError> {
         p99("GET before", before),
         p99("GET during", during),
     ];
-    let ratio = |name: &str, value, goal| Ratio { name: name.to_string(), value, goal };
+    let ratio =
+        |name: &str, value, goal| Ratio { name: name.to_string(), value, goal, interval: None };
     let ratios = vec![
         ratio("bytes/s, full copy/TCP into one buffer", reused / seconds, Some(Goal::AtLeast(0.6))),
         ratio("GET p99, during/before", during / before, Some(Goal::AtMost(2.0))),

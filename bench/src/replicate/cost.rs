@@ -104,6 +104,7 @@ fn ratio(results: &[ContenderResult], figure: Figure, other: usize, goal: Option
         name: format!("{}, {}/{}", figure.name(), first.name, other.name),
         value: first.ratio_to(other, figure),
         goal,
+        interval: None,
     }
 }
 

@@ -64,6 +64,7 @@ fn resync(setup: &Setup) -> Result<RowOutcome, BenchError> {
         name: "bytes sent/bytes changed, the worst round".to_string(),
         value: worst,
         goal: Some(Goal::AtMost(1.05)),
+        interval: None,
     }];
     let columns = vec!["bytes changed", "bytes sent", "seconds", "full copies"];
     Ok(RowOutcome::Measured(RowResult {

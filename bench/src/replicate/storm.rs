@@ -47,6 +47,7 @@ fn storm(setup: &Setup) -> Result<RowOutcome, BenchError> {
         name: format!("copies completed under the load, of {}", setup.rounds),
         value: completed as f64,
         goal: Some(Goal::AtLeast(f64::from(setup.rounds))),
+        interval: None,
     }];
     let columns = vec!["SET/s", "seconds", "full copies", "bytes sent"];
     Ok(RowOutcome::Measured(RowResult {

@@ -62,6 +62,7 @@ fn window(setup: &Setup) -> Result<RowOutcome, BenchError> {
         name: "memory of the link/its window, the worst round".to_string(),
         value: worst,
         goal: Some(Goal::AtMost(1.01)),
+        interval: None,
     }];
     let notes = vec![
         "growth of the resident memory while the replica is stopped, \

@@ -106,6 +106,7 @@ fn compare(lockload: &Path, services: &[LockService; 4]) -> Result<RowResult, Be
                 name: format!("{figure}, {load}, {}/{}", services[own].name, services[other].name),
                 value: medians[own][column] / medians[other][column],
                 goal: Some(goal),
+                interval: None,
             }));
         }
         let names = services.iter().map(|service| format!("{load}, {}", service.name));

@@ -87,6 +87,7 @@ impl TimedRounds {
             name: format!("longest time in seconds until {name}"),
             value: self.times(index).into_iter().fold(f64::NAN, f64::max) / 1000.0,
             goal: Some(Goal::AtMost(goal.as_secs_f64())),
+            interval: None,
         });
         let forbidden = [("lost writes", self.lost), ("failed runs", self.failed)]
             .map(|(name, count)| Ratio::from((name, count as f64, Some(Goal::AtMost(0.0)))));

@@ -1,80 +1,93 @@
-//! Runs memtier_benchmark for one round.
-//!
-//! The round begins after the server has counted the first request and the load's warm-up has
-//! passed. At its end, memtier_benchmark is killed. So connecting is not measured, and a generator
-//! that hangs delays nothing.
+//! Runs one memtier_benchmark for each server, and suspends it between that server's slices. So
+//! connecting is not measured, and a generator that hangs delays nothing.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use ringcache_test_support::process::Process;
+use ringcache_test_support::process::Signal;
 use ringcache_test_support::server::ServerAddress;
 
 use super::loads::{CpuLoad, ServerPlacement};
 use super::peers::{PeerKind, RunningPeer};
 use super::summary::CpuSample;
 use crate::child::pinned_command;
+use crate::client::BlockingClient;
 use crate::compare::setup::Setup;
+use crate::compare::slices::SLICE_TIME;
 use crate::error::BenchError;
 use crate::process::{CpuTime, resident_bytes};
 use crate::protocol::Protocol;
 
-/// Measures one round. Errors and unexpected misses make it a [`BenchError::InvalidRound`].
-pub fn measure(
-    memtier: &Path,
-    setup: &Setup,
-    load: &CpuLoad,
-    peer: &RunningPeer,
-) -> Result<CpuSample, BenchError> {
-    let ServerAddress::Tcp(address) = peer.server.address() else { unreachable!("peers use TCP") };
-    let cpus = (load.placement != ServerPlacement::Defaults).then_some(setup.client_cpu);
-    let seconds_max = (load.warm_up + setup.duration + 2 * START_TIME_MAX).as_secs();
-    let mut command = pinned_command(memtier, cpus.as_slice())?;
-    command.args(options(load, peer.kind, address.port(), seconds_max).split(' '));
+/// A suspended memtier_benchmark. It is killed when dropped.
+pub struct SlicedLoad {
+    generator: Process,
+    client: BlockingClient,
+}
 
-    let mut client = peer.connect_for_counts()?;
-    let (idle, launched) = (peer.counts(&mut client)?, Instant::now());
-    let log = peer.folder.path().join("memtier.log");
-    // The log of an earlier round may exist.
-    let _ = std::fs::remove_file(&log);
-    let mut generator = Process::try_spawn(command, log)?;
-    let mut before = idle;
-    while before == idle && generator.is_running() && launched.elapsed() < START_TIME_MAX {
-        std::thread::sleep(POLL_INTERVAL);
-        before = peer.counts(&mut client)?;
+impl SlicedLoad {
+    /// Starts the load, and warms the server up.
+    pub fn start(
+        memtier: &Path,
+        setup: &Setup,
+        load: &CpuLoad,
+        peer: &RunningPeer,
+    ) -> Result<Self, BenchError> {
+        let cpus = (load.placement != ServerPlacement::Defaults).then_some(setup.client_cpu);
+        let mut command = pinned_command(memtier, cpus.as_slice())?;
+        let seconds_max = (load.warm_up + setup.duration + START_TIME_MAX).as_secs() * 20;
+        command.args(options(load, peer.kind, peer.server.port(), seconds_max).split(' '));
+        let mut client = peer.connect_for_counts()?;
+        let (idle, launched) = (peer.counts(&mut client)?, Instant::now());
+        let mut generator = Process::try_spawn(command, peer.folder.path().join("memtier.log"))?;
+        while peer.counts(&mut client)? == idle
+            && generator.is_running()
+            && launched.elapsed() < START_TIME_MAX
+        {
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        std::thread::sleep(load.warm_up.max(SLICE_TIME));
+        generator.signal(Signal::STOP);
+        Ok(Self { generator, client })
     }
-    if before != idle && !load.warm_up.is_zero() {
-        std::thread::sleep(load.warm_up);
-        before = peer.counts(&mut client)?;
-    }
-    // Both ends read the counters first, so the delay until the CPU time is read cancels out.
-    let (cpu_before, start) = (CpuTime::of(peer.server.pid())?, Instant::now());
-    if before != idle {
-        std::thread::sleep(setup.duration);
-    }
-    let mut counts = peer.counts(&mut client)?.since(&before);
-    let (cpu, elapsed) = (CpuTime::of(peer.server.pid())?.since(&cpu_before), start.elapsed());
 
-    let output = generator.log();
-    let ended = (!generator.is_running()).then(|| output.lines().next().unwrap_or("it has ended"));
-    if let Some(error) = first_error(&output).or(ended) {
-        return Err(BenchError::InvalidRound(format!("memtier_benchmark: {error}")));
+    /// Measures one slice. Errors and unexpected misses make it a [`BenchError::InvalidRound`].
+    pub fn measure(&mut self, load: &CpuLoad, peer: &RunningPeer) -> Result<CpuSample, BenchError> {
+        let (before, logged) = (peer.counts(&mut self.client)?, self.generator.log().len());
+        // The statistics cost CPU time too, which the kernel accounts when the server sleeps.
+        std::thread::sleep(DRAIN_TIME);
+        let (cpu_before, start) = (peer.cpu_ns()?, Instant::now());
+        self.generator.signal(Signal::CONT);
+        std::thread::sleep(SLICE_TIME);
+        let seconds = start.elapsed().as_secs_f64();
+        self.generator.signal(Signal::STOP);
+        std::thread::sleep(DRAIN_TIME);
+        let cpu_ns = peer.cpu_ns()?.saturating_sub(cpu_before);
+        let mut counts = peer.counts(&mut self.client)?.since(&before);
+
+        let output = self.generator.log();
+        let ended =
+            (!self.generator.is_running()).then(|| output.lines().next().unwrap_or("it has ended"));
+        if let Some(error) = output.get(logged..).and_then(first_error).or(ended) {
+            return Err(BenchError::InvalidRound(format!("memtier_benchmark: {error}")));
+        }
+        // These count commands instead of keys.
+        if peer.kind.is_optional() {
+            counts.requests *= u64::from(load.keys_per_get);
+        }
+        CpuSample::checked(
+            counts,
+            load.may_miss,
+            (cpu_ns, seconds),
+            resident_bytes(peer.server.pid())?,
+        )
     }
-    // These two count commands instead of keys.
-    if matches!(peer.kind, PeerKind::Valkey | PeerKind::Pelikan) {
-        counts.requests *= u64::from(load.keys_per_get);
-    }
-    if load.may_miss {
-        counts.misses = 0;
-    }
-    let resident = resident_bytes(peer.server.pid())?;
-    CpuSample::checked(counts, cpu.total_ns, elapsed.as_secs_f64(), resident)
 }
 
 fn options(load: &CpuLoad, kind: PeerKind, port: u16, seconds: u64) -> String {
     let CpuLoad { keys, connections, depth, sets_to_gets: (sets, gets), .. } = load;
     let protocol = match (kind, load.protocol) {
-        (PeerKind::Valkey, _) => "redis",
+        _ if kind.is_valkey() => "redis",
         (_, Protocol::Binary) => "memcache_binary",
         _ => "memcache_text",
     };
@@ -86,7 +99,7 @@ fn options(load: &CpuLoad, kind: PeerKind, port: u16, seconds: u64) -> String {
     let multi = multi.unwrap_or_default();
     format!(
         "-s 127.0.0.1 -p {port} -P {protocol} -t 1 --key-maximum {keys} {sizes} \
-         --hide-histogram --distinct-client-seed --test-time {seconds} \
+         --random-data --hide-histogram --distinct-client-seed --test-time {seconds} \
          --ratio {sets}:{gets} -c {connections} --pipeline {depth}{rate}{ttl}{pattern}{multi}"
     )
 }
@@ -99,6 +112,8 @@ fn first_error(output: &str) -> Option<&str> {
 }
 
 const START_TIME_MAX: Duration = Duration::from_secs(5);
+/// The time in which a server answers the requests that were in flight at the end of a slice.
+const DRAIN_TIME: Duration = Duration::from_millis(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 #[cfg(test)]

@@ -15,7 +15,9 @@ use crate::child::{pinned, start_server};
 use crate::client::{BlockingClient, append_set, unexpected_reply};
 use crate::compare::setup::Setup;
 use crate::error::BenchError;
+use crate::process::CpuTime;
 use crate::protocol::Protocol;
+use crate::random::Random;
 use crate::reply::ReplyPart;
 
 const FOLLOW_TIMEOUT: Duration = Duration::from_secs(10);
@@ -29,10 +31,18 @@ pub enum PeerKind {
     RingcachedEpoll,
     /// Ringcached with an asynchronous replica, which runs on the client's CPU and is not measured.
     RingcachedPrimary,
-    /// `ringbench floor`, whose values have the load's mean length.
+    /// `ringbench floor`, whose values have the load's lengths.
     Floor,
     /// A floor that relays its sets to a second one, which runs on the client's CPU.
     FloorRelay,
+    /// Another ringcached.
+    Twin,
+    /// `--proxy` before a cluster of one node. Both are measured.
+    RingcachedProxy,
+    /// twemproxy before memcached. Both are measured.
+    Twemproxy,
+    /// Valkey with a replica, like [`PeerKind::RingcachedPrimary`].
+    ValkeyPrimary,
     /// The reference of all ratios.
     Memcached,
     /// Valkey, with its own protocol.
@@ -59,6 +69,7 @@ pub struct RunningPeer {
     pub folder: Directory,
     /// The address for statistics.
     admin: ServerAddress,
+    /// The replica of a primary, or the server behind a proxy.
     replica: Option<Server>,
 }
 
@@ -84,18 +95,32 @@ impl PeerKind {
             PeerKind::FloorRelay => "floor relay",
             PeerKind::Memcached => "memcached",
             PeerKind::Valkey => "valkey",
+            PeerKind::ValkeyPrimary => "valkey primary",
+            PeerKind::Twin => "twin",
+            PeerKind::RingcachedProxy => "ringcached proxy",
+            PeerKind::Twemproxy => "twemproxy",
             PeerKind::Pelikan => "pelikan",
         }
     }
 
     /// Whether a comparison continues if this server fails.
     pub fn is_optional(self) -> bool {
-        matches!(self, PeerKind::Valkey | PeerKind::Pelikan)
+        self.is_valkey() || self == PeerKind::Pelikan
+    }
+
+    /// Whether it speaks Valkey's protocol.
+    pub fn is_valkey(self) -> bool {
+        matches!(self, PeerKind::Valkey | PeerKind::ValkeyPrimary)
+    }
+
+    fn is_proxy(self) -> bool {
+        matches!(self, PeerKind::RingcachedProxy | PeerKind::Twemproxy)
     }
 
     /// Whether it runs the rows of `protocol`. Valkey runs the text rows with its own protocol.
     pub fn speaks(self, protocol: Protocol) -> bool {
-        !(self.is_optional() || self.is_floor()) || protocol == Protocol::Text
+        !(self.is_optional() || self.is_floor() || self == PeerKind::Twemproxy)
+            || protocol == Protocol::Text
     }
 
     fn is_floor(self) -> bool {
@@ -119,16 +144,24 @@ impl PeerProgram {
         let (line, directory) = (flags(kind, load), folder.path().to_string_lossy().into_owned());
         let mut arguments: Vec<&str> = line.split(' ').collect();
         match kind {
-            PeerKind::Valkey => arguments.extend(["--save", "", "--dir", &directory]),
-            PeerKind::Memcached | PeerKind::Floor | PeerKind::FloorRelay => {}
+            PeerKind::Valkey | PeerKind::ValkeyPrimary => {
+                arguments.extend(["--save", "", "--dir", &directory])
+            }
+            PeerKind::Twemproxy | PeerKind::Memcached | PeerKind::Floor | PeerKind::FloorRelay => {}
             _ => arguments.extend(setup.extra_arguments.iter().map(String::as_str)),
         }
         let (server, replica) = match kind {
             PeerKind::RingcachedPrimary => self.start_pair(&arguments, &cpus, setup.client_cpu)?,
+            PeerKind::ValkeyPrimary => {
+                self.start_valkey_pair(&arguments, &cpus, setup.client_cpu)?
+            }
+            _ if kind.is_proxy() => self.start_proxy(setup, &arguments, &cpus, &folder)?,
             PeerKind::FloorRelay => self.start_relay(&arguments, &cpus, setup.client_cpu)?,
             _ => (start_server(&self.path, &arguments, &cpus)?, None),
         };
-        Ok(RunningPeer { kind, admin: server.address().clone(), server, folder, replica })
+        let admin =
+            replica.as_ref().filter(|_| kind.is_proxy()).unwrap_or(&server).address().clone();
+        Ok(RunningPeer { kind, admin, server, folder, replica })
     }
 
     /// Starts a primary and its replica, and waits until all links are following.
@@ -149,6 +182,66 @@ impl PeerProgram {
         poll(FOLLOW_TIMEOUT, links, |links| *links == workers)
             .map_err(|_| BenchError::InvalidRound("the replica does not follow".to_owned()))?;
         Ok((primary, Some(replica)))
+    }
+
+    fn start_valkey_pair(
+        &self,
+        arguments: &[&str],
+        cpus: &[usize],
+        replica_cpu: usize,
+    ) -> Result<(Server, Option<Server>), BenchError> {
+        let start = |more: &str, cpus: &[usize]| {
+            start_server(&self.path, &[arguments, &Vec::from_iter(more.split(' '))].concat(), cpus)
+        };
+        let primary =
+            start("--repl-diskless-sync-delay 0 --client-output-buffer-limit replica 0 0 0", cpus)?;
+        let replica = start(
+            &format!("--io-threads 1 --replicaof 127.0.0.1 {}", primary.port()),
+            &[replica_cpu],
+        )?;
+        poll(FOLLOW_TIMEOUT, || primary.ask("WAIT 1 100"), |count| count == ":1")
+            .map_err(|_| BenchError::InvalidRound("the replica does not follow".to_owned()))?;
+        Ok((primary, Some(replica)))
+    }
+
+    /// Starts a proxy and its server, on the same CPUs.
+    fn start_proxy(
+        &self,
+        setup: &Setup,
+        arguments: &[&str],
+        cpus: &[usize],
+        folder: &Directory,
+    ) -> Result<(Server, Option<Server>), BenchError> {
+        let port = free_port();
+        let (proxy, server) = if self.kind == PeerKind::Twemproxy {
+            let server = start_server(&setup.memcached, arguments, cpus)?;
+            let pool = format!(
+                "p:\n  listen: 127.0.0.1:{port}\n  servers:\n   - {}:1\n",
+                server.address()
+            );
+            let (file, stats_port) = (folder.write("pool.yml", pool), free_port().to_string());
+            let flags = ["-c", &file.to_string_lossy(), "-a", "127.0.0.1", "-s", &stats_port];
+            let launch = Launch::other(
+                self.path.clone(),
+                folder.clone(),
+                &flags,
+                ServerAddress::loopback(port),
+            );
+            (Server::try_start(Launch { wrapper: pinned(cpus)?, ..launch })?, server)
+        } else {
+            let list = format!("--cluster=127.0.0.1:{port}");
+            let start = |more: &[&str]| {
+                start_server(&self.path, &[arguments, &[&list], more].concat(), cpus)
+            };
+            let server = start(&[
+                &format!("--replication-port={port}"),
+                &format!("--cluster-dir={}", folder.path().display()),
+            ])?;
+            (start(&["--proxy"])?, server)
+        };
+        poll(FOLLOW_TIMEOUT, || proxy.ask("get absent"), |reply| reply == "END")
+            .map_err(|_| BenchError::InvalidRound("the proxy does not forward".to_owned()))?;
+        Ok((proxy, Some(server)))
     }
 
     /// Starts a floor that relays, and the one that receives from it.
@@ -183,10 +276,10 @@ impl PeerProgram {
 fn flags(kind: PeerKind, load: &CpuLoad) -> String {
     let CpuLoad { threads, memory_mib, .. } = load;
     if kind.is_floor() {
-        return format!("floor --port {{port}} --value-bytes {}", load.sizes.mean());
+        return format!("floor --port {{port}} --value-bytes {}", load.sizes.sample());
     }
     let (always, sizes) = match kind {
-        PeerKind::Valkey => (
+        PeerKind::Valkey | PeerKind::ValkeyPrimary => (
             "--bind 127.0.0.1 --port {port} --appendonly no --maxmemory-policy allkeys-lru",
             format!(" --io-threads {threads} --maxmemory {memory_mib}mb"),
         ),
@@ -195,7 +288,7 @@ fn flags(kind: PeerKind, load: &CpuLoad) -> String {
     let sizes = if load.placement == ServerPlacement::Defaults { "" } else { &sizes };
     let driver = if kind == PeerKind::RingcachedEpoll { " --io epoll" } else { "" };
     // The default is 1,024. Valkey's is 10,000.
-    let is_crowded = load.connections > 1_000 && kind != PeerKind::Valkey;
+    let is_crowded = load.connections > 1_000 && !kind.is_valkey();
     let connections = if is_crowded { " -c 4096" } else { "" };
     format!("{always}{sizes}{driver}{connections}")
 }
@@ -224,11 +317,12 @@ impl RunningPeer {
             return Ok(());
         }
         let mut client = BlockingClient::connect(self.server.address())?;
-        let (text, mut batch, mut sets) = (vec![b'x'; load.sizes.largest()], Vec::new(), 0);
+        let (mut random, mut batch, mut sets) = (Random::new(1), Vec::new(), 0);
+        let text = Vec::from_iter((0..load.sizes.largest()).map(|_| random.bits() as u8));
         for number in 0..=load.keys {
             let key = format!("memtier-{number}");
             let value = &text[..load.sizes.of_key(number)];
-            if self.kind == PeerKind::Valkey {
+            if self.kind.is_valkey() {
                 let lengths = (key.len(), value.len());
                 write!(batch, "*3\r\n$3\r\nSET\r\n${}\r\n{key}\r\n${}\r\n", lengths.0, lengths.1)
                     .expect("writing to a Vec can't fail");
@@ -253,10 +347,19 @@ impl RunningPeer {
     /// Waits until the replica has the key with this number, so that no round pays for the fill.
     fn await_replica(&self, number: u64) -> Result<(), BenchError> {
         let Some(replica) = &self.replica else { return Ok(()) };
-        let has_key = || replica.ask(&format!("mg memtier-{number}")) == "HD";
+        let has_key = || match self.kind.is_valkey() {
+            true => replica.ask(&format!("EXISTS memtier-{number}")) == ":1",
+            false => replica.ask(&format!("mg memtier-{number}")) == "HD",
+        };
         poll(FOLLOW_TIMEOUT, has_key, |has_key| *has_key)
             .map(drop)
             .map_err(|_| BenchError::InvalidRound("the replica does not catch up".to_owned()))
+    }
+
+    /// The CPU time of the measured processes so far.
+    pub fn cpu_ns(&self) -> Result<u64, BenchError> {
+        let all = self.replica.iter().filter(|_| self.kind.is_proxy()).chain([&self.server]);
+        all.map(|server| Ok(CpuTime::of(server.pid())?.total_ns)).sum()
     }
 
     /// A connection for [`RunningPeer::counts`].
@@ -267,7 +370,9 @@ impl RunningPeer {
     /// The server's counters since its start.
     pub fn counts(&self, client: &mut BlockingClient) -> Result<RequestCounts, BenchError> {
         let (request, end): (&[u8], &[u8]) = match self.kind {
-            PeerKind::Valkey => (b"INFO stats commandstats\r\nPING\r\n", b"+PONG"),
+            PeerKind::Valkey | PeerKind::ValkeyPrimary => {
+                (b"INFO stats commandstats\r\nPING\r\n", b"+PONG")
+            }
             _ => (b"stats\r\n", b"END"),
         };
         let mut lines = Vec::new();
@@ -286,7 +391,7 @@ impl RunningPeer {
 /// `None` without a count of misses. Valkey lists a command only after its first call.
 fn parse_counts(kind: PeerKind, lines: &[String]) -> Option<RequestCounts> {
     let (requests, misses, refused): (&[&str], _, &[&str]) = match kind {
-        PeerKind::Valkey => (
+        PeerKind::Valkey | PeerKind::ValkeyPrimary => (
             &["cmdstat_get:calls=", "cmdstat_mget:calls=", "cmdstat_set:calls="],
             "keyspace_misses:",
             &["total_error_replies:"],

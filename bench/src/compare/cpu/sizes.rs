@@ -32,16 +32,19 @@ impl ValueSizes {
         }
     }
 
-    /// The mean length.
-    pub fn mean(self) -> usize {
-        match self {
-            ValueSizes::Fixed(bytes) => bytes,
-            ValueSizes::Range(least, most) => least.midpoint(most),
-            ValueSizes::Weighted(list) => {
-                let total: usize = list.iter().map(|(_, weight)| weight).sum();
-                list.iter().map(|(bytes, weight)| bytes * weight).sum::<usize>() / total
+    /// A list of lengths with this distribution, for the floor.
+    pub fn sample(self) -> String {
+        let lengths: Vec<usize> = match self {
+            ValueSizes::Fixed(bytes) => vec![bytes],
+            ValueSizes::Range(least, most) => {
+                (0..=8).map(|at| least + (most - least) * (at * 4 % 9) / 8).collect()
             }
-        }
+            ValueSizes::Weighted(list) => list
+                .iter()
+                .flat_map(|&(bytes, weight)| std::iter::repeat_n(bytes, weight))
+                .collect(),
+        };
+        Vec::from_iter(lengths.iter().map(usize::to_string)).join(",")
     }
 
     /// The length of the first value of key `number`. It is the same for every server.
@@ -72,6 +75,6 @@ mod tests {
         assert!((1_000..1_200).contains(&mean(weighted)));
         assert!((4_900..5_100).contains(&mean(ValueSizes::Range(1_000, 9_000))));
         assert_eq!(weighted.memtier_option(), "--data-size-list 100:9,10100:1");
-        assert_eq!((weighted.largest(), weighted.mean()), (10_100, 1_100));
+        assert_eq!(weighted.largest(), 10_100);
     }
 }

@@ -1,27 +1,29 @@
-//! Turns the rounds of a CPU row into medians, ratios and goals. A missing figure is NaN, which
+//! Turns the slices of a CPU row into medians, ratios and goals. A missing figure is NaN, which
 //! meets no goal.
 
 use super::loads::CpuLoad;
 use super::peers::{PeerKind, RequestCounts};
 use crate::compare::rounds::median;
 use crate::compare::row::{Goal, Ratio, RowResult, Table};
+use crate::compare::slices::estimate;
 use crate::error::BenchError;
 
-/// A valid round of one server.
+/// A valid slice of one server.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct CpuSample {
     ns_per_request: f64,
     requests_per_second: f64,
     resident_mib: f64,
+    miss_percent: f64,
 }
 
-/// The rounds of one server. In a list of them, ringcached is the first and memcached the second.
+/// The slices of one server. In a list of them, ringcached is the first and memcached the second.
 pub struct CpuSeries {
     kind: PeerKind,
-    /// One entry per round; `None` if no attempt was valid.
-    pub rounds: Vec<Option<CpuSample>>,
+    /// One entry per slice; `None` if it was invalid.
+    pub slices: Vec<Option<CpuSample>>,
     /// Why the server can't run the row, or why its first invalid attempt was discarded.
-    pub reason: Option<String>,
+    reason: Option<String>,
     discarded: usize,
 }
 
@@ -29,17 +31,18 @@ impl CpuSample {
     /// Fails unless there were requests, and all of them succeeded.
     pub fn checked(
         counts: RequestCounts,
-        cpu_ns: u64,
-        seconds: f64,
+        may_miss: bool,
+        (cpu_ns, seconds): (u64, f64),
         resident_bytes: u64,
     ) -> Result<Self, BenchError> {
         let RequestCounts { requests, misses, refused } = counts;
-        if requests == 0 || misses > 0 || refused > 0 {
+        if requests == 0 || misses > 0 && !may_miss || refused > 0 {
             let text = format!("{requests} requests had {misses} misses and {refused} errors");
             return Err(BenchError::InvalidRound(text));
         }
         Ok(CpuSample {
             ns_per_request: cpu_ns as f64 / requests as f64,
+            miss_percent: 100.0 * misses as f64 / requests as f64,
             requests_per_second: requests as f64 / seconds,
             resident_mib: resident_bytes as f64 / f64::from(1 << 20),
         })
@@ -47,82 +50,77 @@ impl CpuSample {
 }
 
 impl CpuSeries {
-    /// A series without rounds.
+    /// A series without slices.
     pub fn new(kind: PeerKind) -> CpuSeries {
-        CpuSeries { kind, rounds: Vec::new(), reason: None, discarded: 0 }
+        CpuSeries { kind, slices: Vec::new(), reason: None, discarded: 0 }
     }
 
-    /// Records an invalid attempt.
-    pub fn discard(&mut self, error: &BenchError) {
-        self.discarded += 1;
-        self.reason.get_or_insert_with(|| error.to_string());
-    }
-
-    /// Whether there were attempts, but no valid one.
-    pub fn has_only_failed(&self) -> bool {
-        self.discarded > 0 && self.rounds.iter().all(Option::is_none)
+    /// Records an error after which the comparison continues, and returns any other.
+    pub fn tolerate<T>(&mut self, result: Result<T, BenchError>) -> Result<Option<T>, BenchError> {
+        match result {
+            Err(error)
+                if matches!(error, BenchError::InvalidRound(_)) || self.kind.is_optional() =>
+            {
+                self.discarded += 1;
+                self.reason.get_or_insert_with(|| error.to_string());
+                Ok(None)
+            }
+            result => result.map(Some),
+        }
     }
 
     fn median_of(&self, figure: fn(&CpuSample) -> f64) -> f64 {
-        median_or_nan(self.rounds.iter().flatten().map(figure).collect())
+        median_or_nan(self.slices.iter().flatten().map(figure).collect())
     }
 
     fn ns_per_request(&self) -> f64 {
         self.median_of(|sample| sample.ns_per_request)
     }
 
-    /// Median, minimum and maximum of the ratios in the rounds that are valid for both servers.
-    fn ratios_to(&self, other: &CpuSeries) -> [f64; 3] {
+    /// The ratio of CPU per request, from the slices that are valid for both servers.
+    fn ratio_to(&self, other: &CpuSeries, goal: Option<f64>) -> Ratio {
         let pairs =
-            self.rounds.iter().zip(&other.rounds).filter_map(|(own, other)| own.zip(*other));
-        let ratios: Vec<f64> =
-            pairs.map(|(own, other)| own.ns_per_request / other.ns_per_request).collect();
-        let [least, most] = [f64::min, f64::max].map(|f| ratios.iter().copied().fold(f64::NAN, f));
-        [median_or_nan(ratios), least, most]
+            self.slices.iter().zip(&other.slices).filter_map(|(own, other)| own.zip(*other));
+        let ratios = pairs.map(|(own, other)| own.ns_per_request / other.ns_per_request).collect();
+        estimate(
+            format!("{RATIO_NAME}{}/{}", self.kind.name(), other.kind.name()),
+            ratios,
+            goal.map(Goal::AtMost),
+        )
     }
 
     fn note(&self) -> Option<String> {
         let (name, reason) = (self.kind.name(), self.reason.as_ref()?);
-        Some(match self.discarded {
-            0 => format!("{name}: {reason}"),
-            count => format!("{name}: discarded attempts: {count}; the first: {reason}"),
-        })
+        Some(format!("{name}: discarded attempts: {}; the first: {reason}", self.discarded))
     }
 }
 
 /// The row for the report.
 pub fn result(load: &CpuLoad, all: &[CpuSeries]) -> RowResult {
-    let (ours, memcached) = (&all[0], &all[1]);
     let columns = vec![
         "CPU ns/request",
         "requests/s",
         "to memcached",
-        "min",
-        "max",
-        "rounds",
+        "from",
+        "to",
+        "slices",
         "resident MiB",
+        "misses %",
     ];
     let lines = all.iter().map(|series| {
         let rate = series.median_of(|sample| sample.requests_per_second);
         let mut figures = vec![series.ns_per_request(), rate];
-        figures.extend(series.ratios_to(memcached));
-        figures.push(series.rounds.iter().flatten().count() as f64);
+        let ratio = series.ratio_to(&all[1], None);
+        figures.push(ratio.value);
+        figures.extend(ratio.interval.unwrap_or([f64::NAN; 2]));
+        figures.push(series.slices.iter().flatten().count() as f64);
         figures.push(series.median_of(|sample| sample.resident_mib));
+        figures.push(series.median_of(|sample| sample.miss_percent));
         (series.kind.name().to_string(), figures)
-    });
-    let ratio = |series: &CpuSeries, other: &CpuSeries, goal| Ratio {
-        name: format!("CPU per request, {}/{}", series.kind.name(), other.kind.name()),
-        value: series.ratios_to(other)[0],
-        goal: Some(Goal::AtMost(goal)),
-    };
-    let ratios = all.iter().filter_map(|series| match goal(load, series.kind) {
-        Some(goal) => Some(ratio(series, memcached, goal)),
-        None => (series.kind.is_optional() && !series.ns_per_request().is_nan())
-            .then(|| ratio(ours, series, 1.0)),
     });
     RowResult {
         table: Table { columns, lines: lines.collect() },
-        ratios: ratios.collect(),
+        ratios: ratios(load, all),
         curves: Vec::new(),
         notes: all.iter().filter_map(CpuSeries::note).collect(),
     }
@@ -134,32 +132,47 @@ pub fn growth(smaller: &[CpuSeries], larger: &[CpuSeries]) -> Ratio {
         name: "CPU per request, ringcached, 10 million/1 million records".to_string(),
         value: larger[0].ns_per_request() / smaller[0].ns_per_request(),
         goal: Some(Goal::AtMost(GROWTH_MAX)),
+        interval: None,
     }
 }
 
-/// The row in one line, followed by its notes.
+/// The ratios of the row and its notes, each in a line.
 pub fn line(load: &CpuLoad, all: &[CpuSeries]) -> String {
-    let mut line = format!("{:<13} memcached {:>7.0} ns", load.name, all[1].ns_per_request());
-    for series in all.iter().filter(|series| series.kind != PeerKind::Memcached) {
-        let [ratio, least, most] = series.ratios_to(&all[1]);
-        let figure = if ratio.is_nan() { "-".to_string() } else { format!("{ratio:.2}") };
-        line.push_str(&format!("  {} {figure}", series.kind.name()));
-        if let Some(goal) = goal(load, series.kind) {
-            let verdict = if Goal::AtMost(goal).is_met(ratio) { "met" } else { "LOST" };
-            line.push_str(&format!(" ({least:.2}-{most:.2}, goal {goal:.2} {verdict})"));
-        }
-    }
-    line.extend(all.iter().filter_map(CpuSeries::note).map(|note| format!("\n  {note}")));
-    line
+    let head = format!("{}: memcached {:.0} ns", load.name, all[1].ns_per_request());
+    let ratios = ratios(load, all)
+        .into_iter()
+        .map(|it| format!("{} {}", &it.name[RATIO_NAME.len()..], it.figure()));
+    ratios
+        .chain(all.iter().filter_map(CpuSeries::note))
+        .fold(head, |text, line| text + "\n  " + &line)
 }
 
-/// The highest allowed ratio to memcached.
-fn goal(load: &CpuLoad, kind: PeerKind) -> Option<f64> {
-    match kind {
-        PeerKind::Ringcached => Some(load.goal),
-        PeerKind::RingcachedEpoll => Some(if load.depth == 1 { 1.0 } else { EPOLL_PIPELINED_MAX }),
+/// The ratios to memcached, and those of ringcached to the servers that do the same work.
+fn ratios(load: &CpuLoad, all: &[CpuSeries]) -> Vec<Ratio> {
+    use PeerKind::*;
+    let by_depth = |single, pipelined| Some(if load.depth == 1 { single } else { pipelined });
+    let goal = |kind| match kind {
+        Ringcached => Some(load.goal),
+        RingcachedEpoll => by_depth(1.0, 0.6),
         _ => None,
-    }
+    };
+    let others = [
+        (Ringcached, Twin, None),
+        (Ringcached, Valkey, Some(1.0)),
+        (Ringcached, Pelikan, Some(1.0)),
+        (RingcachedPrimary, ValkeyPrimary, Some(1.0)),
+        (RingcachedProxy, Twemproxy, by_depth(0.7, 0.4)),
+    ];
+    let pairs =
+        all.iter().filter(|it| it.kind != Memcached).map(|it| (it.kind, Memcached, goal(it.kind)));
+    let find = |kind| {
+        all.iter()
+            .find(|it| it.kind == kind && !(it.kind.is_optional() && it.ns_per_request().is_nan()))
+    };
+    pairs
+        .chain(others)
+        .filter_map(|(own, other, goal)| Some(find(own)?.ratio_to(find(other)?, goal)))
+        .collect()
 }
 
 fn median_or_nan(figures: Vec<f64>) -> f64 {
@@ -167,20 +180,20 @@ fn median_or_nan(figures: Vec<f64>) -> f64 {
 }
 
 const GROWTH_MAX: f64 = 1.3;
-const EPOLL_PIPELINED_MAX: f64 = 0.6;
+const RATIO_NAME: &str = "CPU per request, ";
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::compare::cpu::loads::choose;
 
-    /// A cost of 0 is an invalid round.
+    /// A cost of 0 is an invalid slice.
     fn series(kind: PeerKind, costs_ns: &[u64]) -> CpuSeries {
         let sample = |ns: &u64| {
             let counts = RequestCounts { requests: 10, misses: u64::from(*ns == 0), refused: 0 };
-            CpuSample::checked(counts, ns * 10, 1.0, 0).ok()
+            CpuSample::checked(counts, false, (ns * 10, 1.0), 0).ok()
         };
-        CpuSeries { rounds: costs_ns.iter().map(sample).collect(), ..CpuSeries::new(kind) }
+        CpuSeries { slices: costs_ns.iter().map(sample).collect(), ..CpuSeries::new(kind) }
     }
 
     #[test]
@@ -191,8 +204,8 @@ mod tests {
             series(PeerKind::Memcached, &[100, 200, 0, 400]),
             series(PeerKind::Valkey, &[]),
         ];
-        assert_eq!(all[0].ratios_to(&all[1]), [0.9, 0.5, 1.0]);
-        let expected = "200 ns  ringcached 0.90 (0.50-1.00, goal 0.80 LOST)  valkey -";
+        assert_eq!(all[0].ratio_to(&all[1], None).value, 0.9);
+        let expected = "200 ns\n  ringcached/memcached 0.90 [0.00, inf] too noisy";
         assert!(line(load, &all).ends_with(expected), "{}", line(load, &all));
         assert_eq!(result(load, &all).ratios.len(), 1);
         assert_eq!(growth(&all[1..], &all).value, 115.0 / 200.0);
@@ -203,6 +216,6 @@ mod tests {
         let load = choose(&["get1".to_string()]).unwrap()[0];
         let all = [series(PeerKind::Ringcached, &[0]), series(PeerKind::Memcached, &[100])];
         assert_eq!(result(load, &all).missed_goals().count(), 1);
-        assert!(CpuSample::checked(RequestCounts::default(), 1, 1.0, 0).is_err());
+        assert!(CpuSample::checked(RequestCounts::default(), false, (1, 1.0), 0).is_err());
     }
 }
