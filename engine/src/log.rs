@@ -67,6 +67,7 @@ pub struct LogCursor {
     /// Its `above` is the follower's initial position, or the one at which it last caught up.
     filter: RecordFilter,
     has_announced_losses: bool,
+    needs_only_deletes: bool,
     /// Number of the next request to clear slots.
     clears: u64,
     /// The last flush that was returned.
@@ -99,6 +100,7 @@ impl LogCursor {
         Self {
             filter: RecordFilter::after(position),
             has_announced_losses: false,
+            needs_only_deletes: false,
             clears: 0,
             flushed: Version::ZERO,
             flush_requested: Version::ZERO,
@@ -143,6 +145,11 @@ impl LogCursor {
     /// any order. [`Shard::install`] only logs them. A full copy then includes [`SourceLosses`].
     pub fn with_replaced_deletes(self) -> Self {
         Self { filter: RecordFilter { has_replaced_deletes: true, ..self.filter }, ..self }
+    }
+
+    /// Says that the follower needs only deletes, so that the loss of other changes causes no copy.
+    pub fn needing_only_deletes(self) -> Self {
+        Self { needs_only_deletes: true, ..self }
     }
 
     /// Returns a tombstone instead of an evicted value. A follower that evicts needs this: it may
@@ -242,7 +249,11 @@ impl LogCursor {
     /// needs a full copy. Always false for a full copy that has not started.
     pub fn has_lost(&self, shard: &Shard) -> bool {
         let is_new_copy = !self.has_started && self.filter.is_full_copy();
-        !is_new_copy && shard.forgotten() > self.filter.reached
+        !is_new_copy && self.forgotten(shard) > self.filter.reached
+    }
+
+    fn forgotten(&self, shard: &Shard) -> Version {
+        if self.needs_only_deletes { shard.forgotten_delete() } else { shard.forgotten() }
     }
 
     /// Appends about `bytes` of whole records to `out`. A large record is returned separately, and
@@ -293,7 +304,7 @@ impl LogCursor {
         let is_full_copy = self.filter.is_full_copy();
         let is_for_site = self.filter.has_replaced_deletes && shard.owner.writers.are_sites();
         if is_for_site && is_full_copy && !mem::replace(&mut self.has_announced_losses, true) {
-            losses_of(shard).append_to(&mut out.bytes);
+            losses_of(shard, self.forgotten(shard)).append_to(&mut out.bytes);
         }
         let filter = RecordFilter { has_replaced_deletes: is_for_site, pins_values, ..self.filter };
         let mut reading = ReadStep::new(shard, filter, now, before, bytes, out);
@@ -328,7 +339,7 @@ impl LogCursor {
         }
         let Some(step) = step else {
             if is_for_site && is_full_copy {
-                losses_of(shard).append_to(&mut out.bytes);
+                losses_of(shard, self.forgotten(shard)).append_to(&mut out.bytes);
             }
             (self.filter.above, self.filter.is_own_position) = (self.filter.reached, true);
             return LogStep::CaughtUp(self.filter.above);
@@ -432,7 +443,7 @@ impl LogCursor {
     }
 }
 
-fn losses_of(shard: &Shard) -> SourceLosses {
+fn losses_of(shard: &Shard, forgotten: Version) -> SourceLosses {
     let untracked = shard.owner.untracked_with_sources(&shard.shared);
-    SourceLosses { untracked, forgotten: shard.forgotten() }
+    SourceLosses { untracked, forgotten }
 }

@@ -109,6 +109,8 @@ pub(crate) struct Slab {
     /// Highest version of a dead record that no newer record of its key replaced. Only this slab
     /// contains the change.
     pub(crate) lost_max: Version,
+    /// The same for the deletes of clients alone.
+    pub(crate) lost_delete_max: Version,
     /// The latest version when a late record was last appended: one with a version below a position
     /// that followers already had. Zero if there is none.
     pub(crate) late_at: Version,
@@ -212,6 +214,7 @@ impl Slabs {
             expiry: ExpirySpan::EMPTY,
             version_max: Version::ZERO,
             lost_max: Version::ZERO,
+            lost_delete_max: Version::ZERO,
             late_at: Version::ZERO,
             tombstone_bytes: 0,
         };

@@ -75,6 +75,11 @@ impl Version {
         cas.map(Version).filter(|it| self.node() != 0 && is_stamp(it))
     }
 
+    /// The version of `node` whose counter is `steps` further.
+    pub(crate) fn advanced(self, steps: u64, node: u8) -> Self {
+        Self((self.0 & STAMP_MASK).saturating_add(steps << NODE_BITS) | u64::from(node))
+    }
+
     /// The wall-clock part, in Unix milliseconds.
     pub fn unix_millis(self) -> u64 {
         (self.0 >> (COUNTER_BITS + NODE_BITS)) + EPOCH_MILLIS

@@ -60,6 +60,7 @@ guides! {
     migrating: "docs/migrating-from-memcached.md",
     monitoring: "docs/monitoring.md",
     operating: "docs/operating.md",
+    reads: "docs/reads.md",
     replication: "docs/replication.md",
     security: "docs/security.md",
 }

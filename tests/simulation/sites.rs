@@ -57,7 +57,7 @@ struct World {
     sites: Vec<Site>,
     bridges: Vec<Bridge>,
     mode: SendMode,
-    /// Whether the first site has too little memory for all records.
+    /// Whether the first site, and perhaps the second, has too little memory for all records.
     evicts: bool,
     is_semi_sync: bool,
     unanswered: HashMap<u32, ClientWrite>,
@@ -106,7 +106,10 @@ impl World {
         let (count, shape) = (if random.one_in(4) { 2 } else { 3 }, random.below(3));
         let (network, at) = (Network::new(random.next()), Duration::from_secs(1));
         let mut machines = Machines { nodes: Vec::new(), network, random, at, writes: 0 };
-        let start = |index| Site::start(index, evicts && index == 0, is_semi_sync, &mut machines);
+        let memory_kib =
+            if evicts { [128, [1024, 192][seed as usize % 2], 1024] } else { [1024; 3] };
+        let start =
+            |index: usize| Site::start(index, memory_kib[index], is_semi_sync, &mut machines);
         let sites: Vec<Site> = (0..count).map(start).collect();
         let pairs = (0..count).flat_map(|from| (0..count).map(move |to| (from, to)));
         // A mesh, a mesh in which every site relays, and a hub with two edges.
@@ -170,12 +173,20 @@ impl World {
         };
         let write = Write { hash: KeyHash::of(&key), key: &key, op };
         let shard = usize::from(write.hash.shard(node.config.shards).0);
+        let version_of = |node: &Node| {
+            node.records(moment.now).iter().find(|it| it.hash == write.hash).map(|it| it.version)
+        };
+        let touched = matches!(op, Op::Touch { .. }).then(|| version_of(node)).flatten();
         let reply = node.write(*writes, &write, moment);
         // Removals that the write has caused may have raised the clock further.
         let records = node.records(moment.now);
         let record = records.iter().find(|record| record.hash == write.hash);
         let latest = node.workers[shard].shard.latest();
         let version = record.map_or(Version::ZERO, |record| record.version.min(latest));
+        assert!(
+            touched.is_none_or(|old| version.0 >> 6 <= (old.0 >> 6) + 1) || self.evicts,
+            "a renewal counts as a write"
+        );
         let (number, is_delete) = (*writes, matches!(op, Op::Delete(_)));
         self.keys.entry(key.clone()).or_default();
         self.unanswered.insert(number, ClientWrite { key, version, is_delete });

@@ -418,6 +418,10 @@ impl<'a> ReadStep<'a> {
         let (owner, shared) = self.parts();
         // The step has not validated this record, so its lengths may be corrupted.
         let present = owner.plausible_record(shared, present)?;
+        if change.is_for_any() {
+            return Some(view)
+                .filter(|_| self.returns_dead && present.kind() == RecordKind::Tombstone);
+        }
         if present.version() == change.version && present.kind() == RecordKind::Tombstone {
             // The touch made the record expire.
             return Some(present);

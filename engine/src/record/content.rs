@@ -67,6 +67,7 @@ impl<'a> RecordContent<'a> {
         let change =
             ExpiryChange::of(draft.value[0]).filter(|_| draft.kind == RecordKind::Touch)?;
         let [before, after] = [change.before, change.expiry].map(|expiry| expiry.left(now));
-        after.is_some_and(|after| before.is_none_or(|it| after < it)).then_some(change.version)
+        let version = if change.is_for_any() { draft.version } else { change.version };
+        after.is_some_and(|after| before.is_none_or(|it| after < it)).then_some(version)
     }
 }

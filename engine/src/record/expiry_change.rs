@@ -13,6 +13,15 @@ pub(crate) struct ExpiryChange {
 }
 
 impl ExpiryChange {
+    /// Ends whatever value was logged before it. Earlier releases ignore it.
+    pub(crate) const END_OF_ANY: Self =
+        Self { version: Version::ZERO, before: Expiry::NEVER, expiry: Expiry::PAST };
+
+    /// Whether this is [`Self::END_OF_ANY`].
+    pub(crate) fn is_for_any(&self) -> bool {
+        self.version == Version::ZERO
+    }
+
     /// Parses the value of a touch record.
     pub(crate) fn of(value: &[u8]) -> Option<Self> {
         let (version, expiries) = value.split_first_chunk::<8>()?;

@@ -490,7 +490,7 @@ impl Owner {
 
     /// Takes a slab or an extent without live records out of the log.
     pub(super) fn retire(&mut self, shared: &Shared, home: Home) {
-        self.log.forget(self.lost(home));
+        self.log.forget_both(self.lost(home), self.lost_delete(home));
         self.records.retire(shared, home);
     }
 }

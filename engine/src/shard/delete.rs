@@ -1,6 +1,7 @@
 //! The delete operation, and its meta variants that keep a stale or emptied record.
 
 use crate::index::Place;
+use crate::record::ExpiryChange;
 use crate::record::{
     DEAD_MARK, Draft, RecordKind, RecordView, TOKEN_DELETED, TOKEN_DISCARDED, TOKEN_EVICTED,
     TOKEN_LOST, TOKEN_REPLACED, TOKEN_STALE, tombstone_cause,
@@ -46,7 +47,7 @@ impl Owner {
         outcome
     }
 
-    /// Logs a tombstone after a write that found no record, if this shard may have evicted it. A
+    /// Logs a removal after a write that found no record, if this shard may have evicted it. A
     /// follower may still have the value that the client wanted to change, and would serve it after
     /// a failover.
     #[inline(never)]
@@ -59,8 +60,14 @@ impl Owner {
             let view = RecordView::at(&shared.arena, place.location);
             view.kind() != RecordKind::Tombstone || tombstone_cause(view.token()) != TOKEN_EVICTED
         });
-        if !has_entry && shared.has_lost_records(self.id) {
-            self.remove(shared, write, TOKEN_DISCARDED, now);
+        if has_entry || !shared.has_lost_records(self.id) {
+            return;
+        }
+        match self.writers.are_sites() {
+            // A tombstone would travel to the other sites, and remove a value that nobody has
+            // changed.
+            true => self.log_touch(shared, write.key, ExpiryChange::END_OF_ANY, now),
+            false => self.remove(shared, write, TOKEN_DISCARDED, now),
         }
     }
 

@@ -323,6 +323,14 @@ impl Owner {
         let view = place.map(|place| RecordView::at(&shared.arena, place.location));
         let is_client_write =
             |view: RecordView<'_>| mode.is_backup && view.token() & TOKEN_RESTORED == 0;
+        let is_ended = |view: &RecordView<'_>| {
+            change.is_for_any()
+                && !view.is_lock()
+                && self.log.clock.logged_at(view.version(), view.explicit_cas()) < draft.version
+        };
+        let change = view
+            .filter(is_ended)
+            .map_or(change, |view| ExpiryChange { version: view.version(), ..change });
         if view.is_some_and(|view| view.version() > change.version || is_client_write(view)) {
             return Ok(InstallOutcome::Older);
         }
@@ -363,7 +371,7 @@ impl Owner {
     /// Logs a received touch for followers of this node. If several nodes accept writes, touches
     /// are not forwarded, because the nodes would return them to each other endlessly.
     fn forward_touch(&mut self, shared: &Shared, key: &[u8], change: ExpiryChange, now: Now) {
-        if !self.writers.are_peers() {
+        if !self.writers.are_peers() && !change.is_for_any() {
             self.log_touch(shared, key, change, now);
         }
     }

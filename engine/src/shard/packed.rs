@@ -86,7 +86,7 @@ impl PackedLedger {
                 .turns
                 .passed(*used.unused_since.get_or_insert_with(|| shared.turns.retire()))
             {
-                log.forget(std::mem::take(used).lost);
+                log.forget_both(std::mem::take(used).lost, Version::ZERO);
                 shared.dictionaries.releases.fetch_add(1, Ordering::Relaxed);
             }
         }

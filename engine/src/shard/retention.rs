@@ -141,6 +141,11 @@ impl Shard {
         self.owner.log.forgotten
     }
 
+    /// Like [`Shard::forgotten`], for a follower of a site that needs only the deletes of clients.
+    pub fn forgotten_delete(&self) -> Version {
+        self.owner.log.forgotten_delete
+    }
+
     /// The highest version of a write or delete of which the index has neither a record nor a
     /// tombstone. Restoring a backup from before this version can bring an outdated value back.
     pub fn untracked(&self) -> Version {
@@ -231,7 +236,7 @@ impl Owner {
         let slab = self.records.slabs.get_mut(id);
         slab.records -= 1;
         slab.live -= RecordView::at(&shared.arena, location).total() as u64;
-        slab.lost_max = slab.lost_max.max(needed);
+        self.keep_until(shared, RecordView::at(&shared.arena, location), needed);
     }
 
     /// Logs a change that a touch has made in place.
@@ -279,7 +284,7 @@ impl Owner {
             }
             None => self.log.needed_until(view.version(), view.explicit_cas(), token),
         };
-        self.raise_lost(home, needed);
+        self.keep_until(shared, view, needed);
         if let Some(head) = view.packed_head() {
             self.records.packed.keep_for_followers(head, needed);
         }
@@ -302,8 +307,29 @@ impl Owner {
         }
     }
 
+    /// The same for the followers that need only deletes.
+    pub(super) fn lost_delete(&self, home: Home) -> Version {
+        match home {
+            Home::Slab(id) => self.records.slabs.get(id).lost_delete_max,
+            Home::Extent(_) => Version::ZERO,
+        }
+    }
+
+    /// Notes that followers below `needed` lack a dead record.
     #[inline]
-    pub(super) fn raise_lost(&mut self, home: Home, version: Version) {
+    pub(super) fn keep_until(&mut self, shared: &Shared, view: RecordView<'_>, needed: Version) {
+        let home = self.records.home_of(shared, view.location());
+        self.raise_lost(home, needed);
+        if let Home::Slab(id) = home
+            && view.is_delete()
+        {
+            let slab = self.records.slabs.get_mut(id);
+            slab.lost_delete_max = slab.lost_delete_max.max(needed);
+        }
+    }
+
+    #[inline]
+    fn raise_lost(&mut self, home: Home, version: Version) {
         let lost = match home {
             Home::Slab(id) => &mut self.records.slabs.get_mut(id).lost_max,
             Home::Extent(id) => &mut self.records.extents.get_mut(id).lost,

@@ -31,6 +31,8 @@ pub(crate) struct ShardLog {
     pub(super) followers: FollowerNeeds,
     /// The highest version of a change that is no longer in the log.
     pub(super) forgotten: Version,
+    /// See `Shard::forgotten_delete`.
+    pub(super) forgotten_delete: Version,
     /// See `Shard::abridged`.
     pub(super) abridged: Version,
     /// See `Shard::extent_bytes_written`.
@@ -54,6 +56,7 @@ impl ShardLog {
             issued: Version::ZERO,
             followers: FollowerNeeds::default(),
             forgotten: Version::ZERO,
+            forgotten_delete: Version::ZERO,
             abridged: Version::ZERO,
             extent_bytes: 0,
             untracked: Version::ZERO,
@@ -64,7 +67,13 @@ impl ShardLog {
 
     /// Records that the log does not contain a change of this version.
     pub(crate) fn forget(&mut self, version: Version) {
+        self.forget_both(version, version);
+    }
+
+    /// The same, if the deletes among the dropped changes have at most the version `delete`.
+    pub(super) fn forget_both(&mut self, version: Version, delete: Version) {
         self.forgotten = self.forgotten.max(version);
+        self.forgotten_delete = self.forgotten_delete.max(delete);
     }
 
     /// Records that the index has no trace of a change of this version.

@@ -22,6 +22,10 @@ use crate::time::Now;
 use crate::version::{STAMP_MASK, Version};
 use crate::write::{Op, Outcome, Status, Write};
 
+/// A change wins against this many renewals of the value that it replaces, even if that value comes
+/// from a clock that is ahead. Each millisecond between the two adds 65,536.
+const RENEWALS_PASSED: u64 = 4096;
+
 /// The origin of a write that another site has sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SiteOrigin {
@@ -86,7 +90,7 @@ impl Shard {
             return Outcome::bare(Status::TryAgain);
         }
         owner.log.observe_flush(shared, now);
-        owner.log.clock.observe(origin.version);
+        owner.log.clock.observe(origin.version.advanced(RENEWALS_PASSED, 0));
         owner.log.touched = owner.log.clock.next(now.unix_millis);
         let Some(draft) = site_draft(write, origin, owner.log.touched, now) else {
             return Outcome::bare(Status::NotStored);
@@ -150,6 +154,21 @@ fn wins(draft: &Draft<'_>, present: RecordView<'_>) -> bool {
 impl Owner {
     fn review_site(&mut self, shared: &Shared, has_received_value: bool, now: Now) {
         self.writers.review(has_received_value, || shared.has_lost_records(self.id), now);
+    }
+
+    /// The record that replaces `touched` after a touch. Its version directly follows the former
+    /// one, so it undoes no write or delete that another site has made since.
+    pub(super) fn renewal<'d>(
+        &mut self,
+        draft: Draft<'d>,
+        touched: Version,
+        site: u8,
+        now: Now,
+    ) -> Draft<'d> {
+        let version = touched.advanced(1, site);
+        self.log.clock.observe(version);
+        self.log.touched = self.log.clock.next(now.unix_millis);
+        Draft { version, explicit_cas: Some(self.log.touched.0 & STAMP_MASK), ..draft }
     }
 
     fn install_from_site(
@@ -237,7 +256,7 @@ impl Owner {
                 tombstone.explicit_cas(),
                 tombstone.token(),
             );
-            self.raise_lost(self.records.home_of(shared, tombstone.location()), needed);
+            self.keep_until(shared, tombstone, needed);
         }
     }
 

@@ -47,6 +47,11 @@ impl Owner {
             return outcome;
         }
         match self.rewrite_with_expiry(shared, write, expiry, now) {
+            Ok(true) if self.writers.are_sites() => {
+                let place = self.records.find(shared, write.hash, write.key);
+                let cas = place.map(|it| shared.cas_of(RecordView::at(&shared.arena, it.location)));
+                Outcome { cas: cas.unwrap_or(outcome.cas), ..outcome }
+            }
             Ok(true) => outcome,
             Err(Shortage::Temporary) => Outcome::bare(Status::TryAgain),
             Ok(false) => Outcome::bare(Status::NotFound),
@@ -108,8 +113,13 @@ impl Owner {
         }
         // Making room may have moved or evicted the record.
         let Some(place) = self.find_live(shared, write, now) else { return Ok(false) };
-        let draft =
-            Draft { version: self.log.clock.next(now.unix_millis), ..new_draft(self, place) };
+        let present = RecordView::at(&shared.arena, place.location);
+        let draft = match self.writers.site().filter(|_| !present.is_lock()) {
+            Some(site) => self.renewal(new_draft(self, place), present.version(), site, now),
+            None => {
+                Draft { version: self.log.clock.next(now.unix_millis), ..new_draft(self, place) }
+            }
+        };
         let stored = room.and_then(|()| self.put(shared, write.hash, &draft, now));
         stored.or_else(|it| self.overdraw(shared, write.hash, &draft, it, now)).map(|_| true)
     }

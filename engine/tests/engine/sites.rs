@@ -151,3 +151,34 @@ fn a_follower_gets_a_received_record_once() {
     receive(&mut node, b"later", set(b"v"), version(9));
     assert_eq!(read(&mut node, LogCursor::new(position).at_own_position()), ["later"]);
 }
+
+#[test]
+fn only_a_dropped_delete_counts_as_one() {
+    let mut node = site();
+    let start = node.shards[0].new_position();
+    turn_over(&mut node);
+    assert!(node.shards[0].forgotten() > start && node.shards[0].forgotten_delete() < start);
+    node.apply(b"key", Op::Delete(Delete::default()));
+    node.apply(b"key", set(b"again"));
+    turn_over(&mut node);
+    assert!(node.shards[0].forgotten_delete() > start);
+}
+
+#[test]
+fn a_miss_after_an_eviction_ends_the_value_of_a_replica() {
+    let [mut primary, mut replica] = [site(), site()];
+    for node in [&mut primary, &mut replica] {
+        node.apply(b"key", set(b"old"));
+    }
+    turn_over(&mut primary);
+    let (mut cursor, mut bytes) = (LogCursor::new(primary.shards[0].position()), Vec::new());
+    let touch = Op::Touch { expiry: Expiry::NEVER, fetches: false };
+    assert_eq!(primary.apply(b"key", touch).status, Status::NotFound);
+    while !matches!(
+        cursor.read(&mut primary.shards[0], primary.now, 1 << 20, &mut bytes),
+        LogStep::CaughtUp(_)
+    ) {}
+    assert!(matches!(RecordContent::read(&bytes), Ok((_, RecordContent::Touched))));
+    replica.shards[0].install(&bytes, replica.now).expect("it is intact");
+    assert_eq!(replica.apply(b"key", touch).status, Status::NotFound);
+}

@@ -114,6 +114,11 @@ impl CacheConfig {
         Box::new(continuity::CacheWatch::new(self))
     }
 
+    /// Asks the cache for a text that tells it from others.
+    pub(crate) async fn identity(&self) -> Result<String> {
+        continuity::CacheWatch::new(self).identity().await
+    }
+
     /// Connects, and returns the cache as a target.
     pub(crate) async fn open(&self, cx: &PipelineContext) -> Result<Box<dyn Target>> {
         Ok(Box::new(target::CacheTarget::open(self, cx).await?))

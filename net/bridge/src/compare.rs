@@ -1,27 +1,30 @@
 //! `compare`: finds the keys in which another site differs from this one, and repairs them there.
 //!
-//! It reads this site as a pipeline does, and asks the other one for the version of each key.
+//! It reads this site as a pipeline does, and asks the other one for the version of each key. A
+//! difference counts if a second pass finds that the site which is behind has not changed the key.
+//! So the result depends on no clock.
 
 mod key_sets;
 mod verdict;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use ringcache_engine::Version;
 use ringcache_replication::site::{SendMode, SiteAction, SiteRules, with_site};
 
 use self::key_sets::KeySets;
-use self::verdict::{Findings, KeyVerdict, judge};
+use self::verdict::{Findings, KeyVerdict, Suspects, judge};
 use crate::cache::{CacheConnection, FILE_ERROR, is_valid_key, list_keys, push_command};
-use crate::change::{Action, Change, Condition, unix_time, version_now};
+use crate::change::{Action, Change, Condition, unix_time};
 use crate::config::Config;
 use crate::endpoints::{SourceConfig, TargetConfig};
 use crate::error::{Error, ErrorContext, Result, with_timeout};
 use crate::pipeline::{PipelineContext, Source};
 use crate::site::{Entry, RemoteSite, Reply, SiteConfig, check_numbers};
+use crate::subscription::CacheSource;
 use crate::subscription::{CacheSourceConfig, Consumer, SiteReading};
 
 /// The time in which earlier changes arrive, if the pipelines work.
@@ -73,31 +76,51 @@ async fn compare(
     if options.prune && from.has_slots() {
         return Err(Error::fatal("--prune does not work with `slots`, which differ between sites"));
     }
-    let began = Version(version_now());
     let remote =
         with_timeout(cx.timeout, "the other site", RemoteSite::connect_patiently(&to.cache()))
             .await?;
-    tokio::time::sleep(SETTLE_TIME).await;
-    let all = Consumer::Site(SiteReading { mode: SendMode::Values, relays: true });
-    let mut source =
-        with_timeout(cx.timeout, "the source", from.listing().open(cx, None, all)).await?;
-    let site = source.site().expect("the source was opened for a site");
+    let (listing, all) =
+        (from.listing(), Consumer::Site(SiteReading { mode: SendMode::Values, relays: true }));
+    let open =
+        || with_timeout(cx.timeout, "the source", CacheSource::open(&listing, cx, None, all));
+    let site = open().await?.site().expect("the source was opened for a site");
     check_numbers(site, remote.number)?;
     let rules = SiteRules { site, mode: to.send, relays: to.relay };
-    let findings = Findings::new(options.repair, remote.evicts);
-    let mut comparison = SiteComparison { remote, rules, refills: to.refill, began, findings };
+    let (findings, suspects) = (Findings::default(), Suspects::default());
+    let mut comparison = SiteComparison {
+        remote,
+        rules,
+        refills: to.refill,
+        began: Instant::now(),
+        findings,
+        suspects,
+    };
     let mut keys = options.prune.then(KeySets::new).transpose().or_stop(FILE_ERROR)?;
-    while let Some(mut batch) = source.read().await? {
-        batch.changes.retain(|change| is_valid_key(&change.key));
-        for change in batch.changes.iter().filter(|change| change.action != Action::Delete) {
-            keys.iter_mut().try_for_each(|keys| keys.add_own(&change.key)).or_stop(FILE_ERROR)?;
-        }
-        with_timeout(cx.timeout, "the other site", comparison.check(&batch.changes)).await?;
-        source.commit().await?;
+    if let Some(keys) = &mut keys {
+        comparison.list_other(keys, (from, to), cx.timeout).await?;
+        tokio::time::sleep(SETTLE_TIME).await;
     }
-    drop(source);
+    loop {
+        comparison.findings = Findings::new(options.repair, comparison.remote.evicts);
+        let mut source = open().await?;
+        while let Some(mut batch) = source.read().await? {
+            batch.changes.retain(|change| is_valid_key(&change.key));
+            for change in batch.changes.iter().filter(|change| change.action != Action::Delete) {
+                keys.iter_mut()
+                    .try_for_each(|keys| keys.add_own(&change.key))
+                    .or_stop(FILE_ERROR)?;
+            }
+            with_timeout(cx.timeout, "the other site", comparison.check(&batch.changes)).await?;
+            source.commit().await?;
+        }
+        drop(source);
+        if !comparison.suspects.begin_second_pass() {
+            break;
+        }
+        tokio::time::sleep(SETTLE_TIME).await;
+    }
     if let Some(keys) = keys {
-        comparison.prune(keys, (from, to), cx.timeout).await?;
+        comparison.prune(keys, cx.timeout).await?;
     }
     print!("{}", comparison.findings.describe(&cx.name, [site, comparison.remote.number]));
     Ok(comparison.findings.is_success())
@@ -107,8 +130,8 @@ struct SiteComparison {
     remote: RemoteSite,
     rules: SiteRules,
     refills: bool,
-    /// Later changes may be on their way.
-    began: Version,
+    began: Instant,
+    suspects: Suspects,
     findings: Findings,
 }
 
@@ -143,11 +166,10 @@ impl SiteComparison {
             changes.iter().filter(|it| !self.remote.connection.locks.cover(&it.key)),
         );
         let versions = self.versions(changes.iter().map(|change| &change.key[..])).await?;
-        let (rules, other, began) = (self.rules, self.remote.number, self.began);
-        let judged = changes
-            .into_iter()
-            .zip(versions)
-            .map(|(it, there)| (it, judge(it, there, rules, other, began)));
+        let (rules, other) = (self.rules, self.remote.number);
+        let judged = changes.into_iter().zip(versions).map(|(it, there)| {
+            (it, self.suspects.confirm(it, there, judge(it, there, rules, other)))
+        });
         let mut judged: Vec<_> = judged.collect();
         self.accept_equal_values(&mut judged).await?;
         let (mut repairs, mut seen) = (Vec::new(), rustc_hash::FxHashSet::default());
@@ -219,10 +241,10 @@ impl SiteComparison {
         Ok(())
     }
 
-    /// Removes the keys of the other site that `keys` lacks.
-    async fn prune(
+    /// Adds the keys of the other site.
+    async fn list_other(
         &mut self,
-        mut keys: KeySets,
+        keys: &mut KeySets,
         (from, to): (&CacheSourceConfig, &SiteConfig),
         timeout: Duration,
     ) -> Result<()> {
@@ -251,6 +273,11 @@ impl SiteComparison {
                 "the other site has changed while its keys were listed: try again",
             ));
         }
+        Ok(())
+    }
+
+    /// Removes the keys that only the other site has.
+    async fn prune(&mut self, keys: KeySets, timeout: Duration) -> Result<()> {
         self.findings.pruned = Some(0);
         for page in keys.only_other() {
             let page = page.or_stop(FILE_ERROR)?;
@@ -261,11 +288,15 @@ impl SiteComparison {
 
     async fn remove(&mut self, keys: &[Bytes]) -> Result<()> {
         let versions = self.versions(keys.iter().map(|key| &key[..])).await?;
+        // A key that was written there meanwhile may be on its way. `time` is rounded down.
+        let since = self.remote.unix_seconds * 1000 + 1000;
+        let meanwhile = since..=since + self.began.elapsed().as_millis() as u64;
         let removal = |(key, version): (&Bytes, Option<Version>)| {
             // The next version, with this site's number: it spares later writes, and does not
             // return.
-            let next =
-                (version.filter(|it| *it <= self.began)?.0 | 63) + 1 + u64::from(self.rules.site);
+            let next = (version.filter(|it| !meanwhile.contains(&it.unix_millis()))?.0 | 63)
+                + 1
+                + u64::from(self.rules.site);
             Some(Change::new(key.clone(), Action::Delete, Condition::Version(next)))
         };
         let removals = Vec::from_iter(keys.iter().zip(versions).filter_map(removal));

@@ -15,6 +15,7 @@ use crate::queues::kafka::{KafkaSourceConfig, KafkaTargetConfig};
 use crate::queues::rabbitmq::{RabbitSourceConfig, RabbitTargetConfig};
 use crate::site::SiteConfig;
 use crate::sql::{LoadConfig, TableConfig};
+use crate::subscription::CacheSource;
 use crate::subscription::{CacheSourceConfig, Consumer};
 
 /// The `from` table of a pipeline. `config` turns its `type` into the name of the variant.
@@ -99,13 +100,13 @@ impl SourceConfig {
     ) -> Result<Box<dyn Source>> {
         match self {
             Self::Cache(config) => {
-                let source = config.open(cx, position, target.consumer()).await?;
+                let source = CacheSource::open(config, cx, position, target.consumer()).await?;
                 if let (TargetConfig::Site(site), Some(own)) = (target, source.site()) {
                     site.note_own_site(own)?;
                 }
                 Ok(Box::new(source))
             }
-            Self::Kafka(config) => config.open(cx, position).await,
+            Self::Kafka(config) => config.open(cx, position, target.cache()).await,
             Self::Rabbitmq(config) => config.open(cx, position).await,
             Self::File(config) => config.open(cx, position),
             Self::Sql(config) => config.open(cx, position, target.cache().is_some()).await,

@@ -223,16 +223,22 @@ fn push_object(members: &[String], row: &Row, out: &mut Vec<u8>) -> Result<(), S
     out.push(b'{');
     for (column, member) in members.iter().enumerate() {
         out.extend_from_slice(member.as_bytes());
-        match row.cell(column) {
-            None => out.extend_from_slice(b"null"),
-            Some((CellKind::Json, cell)) if is_json(cell) => out.extend_from_slice(cell),
-            Some((CellKind::Binary, cell)) => push_string(STANDARD.encode(cell).as_bytes(), out)?,
-            Some((_, cell)) => push_string(cell, out).map_err(|reason| {
-                format!("{reason} in `{}`", member.trim_matches([',', '"', ':']))
-            })?,
-        }
+        push_json(row.cell(column), out)
+            .map_err(|reason| format!("{reason} in `{}`", member.trim_matches([',', '"', ':'])))?;
     }
     out.push(b'}');
+    Ok(())
+}
+
+/// Appends a cell as a value of JSON. Errors: its text is not UTF-8.
+#[inline]
+pub(crate) fn push_json(cell: Option<(CellKind, &[u8])>, out: &mut Vec<u8>) -> Result<(), String> {
+    match cell {
+        None => out.extend_from_slice(b"null"),
+        Some((CellKind::Json, cell)) if is_json(cell) => out.extend_from_slice(cell),
+        Some((CellKind::Binary, cell)) => push_string(STANDARD.encode(cell).as_bytes(), out)?,
+        Some((_, cell)) => push_string(cell, out)?,
+    }
     Ok(())
 }
 

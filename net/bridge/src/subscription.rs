@@ -13,12 +13,12 @@ mod connection;
 mod consumer;
 mod lag;
 mod link;
+mod settings;
 mod site;
 mod slots;
 mod topology;
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -34,14 +34,13 @@ use crate::change::{Action, Batch, Change, Condition};
 use crate::error::{Error, ErrorContext, Result};
 use crate::gap::{Gap, OnGap, Repair};
 use crate::pipeline::{LaterStep, PipelineContext, Source};
-use crate::tls::TlsConfig;
 use bookmark::Bookmark;
 pub(crate) use connection::{NodeConnection, NodeDialler};
 pub(crate) use consumer::Consumer;
 use lag::LinkLag;
 use link::{GroupLinks, LinkEvent};
+pub(crate) use settings::CacheSourceConfig;
 pub(crate) use site::{SETTING_TIME, SiteReading};
-use slots::SlotSet;
 pub(crate) use topology::TopologyQuery;
 use topology::{Layout, Primary};
 
@@ -54,30 +53,6 @@ const REDIAL_PAUSE: Duration = Duration::from_millis(250);
 /// The number of consecutive errors of a group that fail the source. A failover causes fewer.
 const REDIALS_MAX: u32 = 12;
 const CONTINUE_AFTER_GAP: &str = "set on_gap = \"copy\" to copy what it has, and add --resume";
-
-/// `type = "cache"` as a source.
-#[derive(Clone, Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct CacheSourceConfig {
-    /// Replication ports: some nodes of a cluster, or a primary and its replicas.
-    nodes: Vec<String>,
-    secret_file: Option<PathBuf>,
-    tls: Option<TlsConfig>,
-    #[serde(default)]
-    prefixes: Vec<String>,
-    slots: Option<SlotSet>,
-    /// Whether the first start delivers the records that exist already.
-    #[serde(default = "default_true")]
-    copy: bool,
-    /// Whether the source continues after it has caught up.
-    #[serde(default = "default_true")]
-    follow: bool,
-    on_gap: Option<OnGap>,
-}
-
-fn default_true() -> bool {
-    true
-}
 
 /// The bookmark of each group, by group ID.
 type Bookmarks = BTreeMap<u64, Bookmark>;
@@ -132,49 +107,23 @@ pub(crate) struct CacheSource {
     _watcher: JoinSet<()>,
 }
 
-impl CacheSourceConfig {
-    /// Whether the source ends when it has caught up.
-    pub(crate) fn is_finite(&self) -> bool {
-        !self.follow
-    }
-
-    pub(crate) fn on_gap(&self) -> OnGap {
-        self.on_gap.unwrap_or(OnGap::Copy)
-    }
-
-    /// Makes a gap delete nothing, unless `on_gap` asks for a flush.
-    pub(crate) fn keep_target_after_gaps(&mut self) {
-        self.on_gap = self.on_gap.filter(|it| *it != OnGap::Copy).or(Some(OnGap::Keep));
-    }
-
-    /// The same source, which reads all existing records and then ends.
-    pub(crate) fn listing(&self) -> Self {
-        Self { copy: true, follow: false, on_gap: Some(OnGap::Keep), ..self.clone() }
-    }
-
-    /// Whether the source selects keys by their slot.
-    pub(crate) fn has_slots(&self) -> bool {
-        self.slots.is_some()
-    }
-
-    pub(crate) fn has_prefix_of(&self, key: &[u8]) -> bool {
-        self.cleared_prefixes().any(|prefix| key.starts_with(prefix.as_bytes()))
-    }
-
-    fn cleared_prefixes(&self) -> impl Iterator<Item = &str> {
-        self.prefixes.iter().map(String::as_str).chain(self.prefixes.is_empty().then_some(""))
-    }
-
+impl CacheSource {
     /// Finds the primaries, and resumes after `position`.
     pub(crate) async fn open(
-        &self,
+        config: &CacheSourceConfig,
         cx: &PipelineContext,
         position: Option<&Value>,
         consumer: Consumer,
     ) -> Result<CacheSource> {
-        let dialler = Arc::new(NodeDialler::new(self.secret_file.as_deref(), self.tls.as_ref())?);
-        let (layout, rules) = site::discover(&dialler, &self.nodes, consumer).await?;
-        let first = || Bookmark::new(self.copy, rules.is_some());
+        if let Some(pattern) = config.prefixes.iter().find(|prefix| prefix.ends_with('*')) {
+            return Err(Error::fatal(format!(
+                "`prefixes` are no patterns: remove the * of {pattern:?}"
+            )));
+        }
+        let dialler =
+            Arc::new(NodeDialler::new(config.secret_file.as_deref(), config.tls.as_ref())?);
+        let (layout, rules) = site::discover(&dialler, &config.nodes, consumer).await?;
+        let first = || Bookmark::new(config.copy, rules.is_some());
         let bookmarks = match position {
             Some(position) => Bookmarks::deserialize(position).or_stop(
                 "the saved position does not belong to a cache source: remove the state file",
@@ -188,7 +137,7 @@ impl CacheSourceConfig {
         }
         let mut source = CacheSource {
             cx: cx.clone(),
-            config: Arc::new(self.clone()),
+            config: Arc::new(config.clone()),
             dialler,
             consumer,
             rules,
@@ -251,7 +200,8 @@ impl Source for CacheSource {
                 counts.lag = Some(self.lag.lag(Instant::now().into_std()));
             });
             // The rewound position of a repair must not be saved before its clears are written.
-            batch.position = if self.is_repairing { None } else { self.due_position() };
+            batch.position =
+                if self.is_repairing || self.gap.is_some() { None } else { self.due_position() };
         }
         Ok(Some(batch))
     }
@@ -294,8 +244,9 @@ impl CacheSource {
 
     fn due_position(&mut self) -> Option<Value> {
         let now = Instant::now();
-        // Without a saved position, a source that skips the copy would start later after a crash.
-        let is_due = now >= self.report_at || self.reported.values().any(Bookmark::skips_copy);
+        // Without a saved version, the next start would be a first one, and would notice no gap.
+        let is_due =
+            now >= self.report_at || self.reported.values().any(|it| it.read_up_to().is_none());
         (is_due && self.bookmarks != self.reported).then(|| {
             (self.reported, self.report_at) = (self.bookmarks.clone(), now + CHECKPOINT_INTERVAL);
             serde_json::json!(self.reported)
@@ -321,6 +272,7 @@ impl CacheSource {
         if layout.cluster == self.layout.cluster && layout.epoch < self.layout.epoch {
             return;
         }
+        let known = self.bookmarks.values().find_map(|bookmark| bookmark.reviewed.clone());
         if let Some(rules) = self.rules {
             self.review_site(rules, &layout);
         }
@@ -332,15 +284,25 @@ impl CacheSource {
                 self.subscribe(*group, primary.clone(), 0);
             }
         }
+        let loss = known.as_ref().and_then(|known| layout.loss_since(known));
+        let reviewed =
+            known.filter(|_| loss.is_none()).or(layout.cluster.clone().zip(Some(layout.epoch)));
+        self.bookmarks.values_mut().for_each(|bookmark| bookmark.reviewed.clone_from(&reviewed));
         self.layout = layout;
+        match loss {
+            Some(cause) if self.rules.is_some() => {
+                self.gap = self.handle_gap(cause).err().or(self.gap.take())
+            }
+            // Its target may now have the only copy of the lost records.
+            Some(cause) => Gap::in_source(cause).report(&self.cx.name, &self.cx.progress),
+            None => {}
+        }
     }
 
-    /// Finds the changes that another site may miss because of a new layout.
+    /// Checks the number of the site, and notes from when on new groups must have all changes.
     fn review_site(&mut self, rules: SiteRules, layout: &Layout) {
         if layout.site != Some(rules.site) {
             self.gap = Some(Error::transient("the cluster is no longer the same site"));
-        } else if layout.cluster == self.layout.cluster && layout.takeover > self.layout.takeover {
-            self.gap = self.handle_gap("this site has had a failover without semi-sync").err();
         }
         let since = self.bookmarks.values().filter_map(Bookmark::read_up_to).min();
         for group in layout.groups.keys() {

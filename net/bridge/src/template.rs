@@ -11,6 +11,18 @@ use crate::json;
 /// The members of a JSON object as they were written, so that no number is rounded.
 pub(crate) type JsonObject<'t> = BTreeMap<String, &'t RawValue>;
 
+/// The fields of a message.
+pub(crate) trait FieldSource {
+    /// Appends the text that replaces a field. Errors: it is missing, null or not understood.
+    fn push_field(&self, name: &str, out: &mut Vec<u8>) -> Result<(), String>;
+}
+
+impl FieldSource for JsonObject<'_> {
+    fn push_field(&self, name: &str, out: &mut Vec<u8>) -> Result<(), String> {
+        member_text(self, name).map(|text| out.extend_from_slice(text.as_bytes()))
+    }
+}
+
 /// Text with `{field}` placeholders. `{{` and `}}` are literal braces.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
@@ -87,11 +99,9 @@ impl Template {
     /// Renders the template with the members of a JSON object. `{a.b}` is the member `b` of `a`.
     ///
     /// Errors: a field is missing or null.
-    pub(crate) fn render_json(&self, object: &JsonObject<'_>) -> Result<Vec<u8>, String> {
+    pub(crate) fn render_json(&self, object: &impl FieldSource) -> Result<Vec<u8>, String> {
         let mut out = Vec::new();
-        self.render(&mut out, |_, name, out| {
-            member_text(object, name).map(|text| out.extend_from_slice(text.as_bytes()))
-        })?;
+        self.render(&mut out, |_, name, out| object.push_field(name, out))?;
         Ok(out)
     }
 }
@@ -120,7 +130,7 @@ mod tests {
 
     fn render(template: &str) -> Result<Vec<u8>, String> {
         let text = r#"{"id": 7, "a": {"b":"ü"}, "none": null, "sum": 12345678901234567890.10}"#;
-        let object = json::parse(text.as_bytes())?;
+        let object: JsonObject<'_> = json::parse(text.as_bytes())?;
         Template::try_from(template.to_owned())?.render_json(&object)
     }
 

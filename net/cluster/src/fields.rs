@@ -32,6 +32,7 @@
 //! | 59 | members, heartbeats, introductions | the node's records survive a crash |
 //! | 60 to 65 | all | see `fields/operation.rs` |
 //! | 66 | heartbeats | the ids of the nodes to which the commands of proxies fail |
+//! | 67 | heartbeats | see `fields/site.rs` |
 
 mod locks;
 mod operation;

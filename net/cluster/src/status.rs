@@ -61,6 +61,7 @@ pub fn describe(node: &ClusterNode, lags: &BTreeMap<NodeId, u64>, now: Time) -> 
         settings: settings::describe(&topology.settings),
         warming: describe_warming(node, topology, &sight),
         locks: topology.settings.fields.has_locks().then(|| describe_locks(node, now)),
+        last_loss: topology.last_loss().filter(|epoch| *epoch != 0),
         last_takeover: Some(topology.fields.last_takeover()).filter(|epoch| *epoch != 0),
         nodes: nodes.collect(),
         groups: groups.collect(),

@@ -10,6 +10,7 @@
 //! limits options identity endpoint   constants, options and IDs
 //! mesh tasks                         queues between workers, and from other threads
 //! clock allowance backup_state       the time, limits of UDP replies, positions of backups
+//! site_clock                         the time on which the nodes of a site agree
 //! counters clients traffic           data for `stats` and for monitoring
 //! socket_memory                      the kernel's buffers in a container
 //! tls                                encryption of byte buffers
@@ -36,6 +37,7 @@ pub mod options;
 pub mod routes;
 pub mod routing;
 pub mod shared;
+pub mod site_clock;
 pub mod socket_memory;
 pub mod tasks;
 pub mod tls;

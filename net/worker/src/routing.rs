@@ -11,6 +11,7 @@ use ringcache_uring::sys;
 
 use crate::limits::WRITE_TIMES;
 use crate::routes::{Routes, SlotOwner};
+use crate::site_clock::SiteClock;
 use crate::upstream::UpstreamState;
 use crate::write_times::WriteTimes;
 
@@ -41,6 +42,8 @@ pub struct Routing {
     proxy_failures: Mutex<BTreeSet<NodeId>>,
     /// The owners for which commands wait, and from which nothing has arrived for a while.
     pub suspects: FailedOwners,
+    /// The time of the other nodes, at a site.
+    pub site_clock: SiteClock,
     /// Number of open connections on which other nodes forward commands to this one.
     pub proxy_links: AtomicUsize,
 }

@@ -10,6 +10,7 @@ use ringcache_engine::{
 };
 use ringcache_replication::history::{ReplicationState, ShardOffset};
 use ringcache_replication::links::{GreetedLink, LinkEnd};
+use ringcache_replication::site::SendMode;
 use ringcache_replication::site::{SiteAction, SiteChange, SiteRules};
 use ringcache_replication::subscriber::{LogSubscriber, SubscriberEvent};
 use ringcache_replication::wire::frame::FrameReader;
@@ -177,8 +178,12 @@ impl Bridge {
                 worker.open_link(far, link, moment, &node.replication);
                 let state = self.bookmarks.entry(group).or_default().state_for(shard).cloned();
                 let state = state.unwrap_or_default();
-                let request =
-                    FollowRequest { state, wants_replaced_deletes: true, ..Default::default() };
+                let request = FollowRequest {
+                    state,
+                    wants_replaced_deletes: true,
+                    needs_only_deletes: self.rules.mode == SendMode::Deletes,
+                    ..Default::default()
+                };
                 let (reader, subscriber) = (FrameReader::default(), LogSubscriber::new(&request));
                 let (has_skipped, is_caught_up) = (false, false);
                 self.links.push(Link {

@@ -71,7 +71,12 @@ pub fn hello(node: u128, purpose: Purpose, [shard, shards]: [u16; 2]) -> Hello {
 }
 
 impl Site {
-    pub fn start(index: usize, evicts: bool, is_semi_sync: bool, machines: &mut Machines) -> Self {
+    pub fn start(
+        index: usize,
+        memory_kib: u64,
+        is_semi_sync: bool,
+        machines: &mut Machines,
+    ) -> Self {
         let (number, first) = (1 + 31 * index as u8, index * NODES_PER_SITE);
         for index in first..first + NODES_PER_SITE {
             let shards = 1 + machines.random.below(2) as u16;
@@ -79,7 +84,7 @@ impl Site {
                 index,
                 peers: 0,
                 shards,
-                memory_bytes: if evicts { 128 << 10 } else { 1 << 20 } * u64::from(shards),
+                memory_bytes: (memory_kib << 10) * u64::from(shards),
                 ack_mode: if is_semi_sync { AckMode::All } else { AckMode::Async },
                 window_bytes: 16 << 10,
                 compress: false,
@@ -138,7 +143,8 @@ impl Site {
 
     pub fn set_skew(&self, machines: &mut Machines) {
         let node = self.groups().as_flattened()[machines.random.below(4) as usize];
-        machines.nodes[node].skew_millis = machines.random.below(1_001) as i64 - 500;
+        let factor = if machines.random.one_in(4) { 10 } else { 1 };
+        machines.nodes[node].skew_millis = (machines.random.below(1_001) as i64 - 500) * factor;
     }
 
     pub fn flush(&self, machines: &mut Machines) {

@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use super::server::{ServerStats, ServerTraits};
 use super::{CacheConfig, CacheConnection};
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::gap::{Gap, GapKind};
 use crate::pipeline::TargetWatch;
 
@@ -110,6 +110,20 @@ impl CacheMark {
 impl CacheWatch {
     pub(super) fn new(config: &CacheConfig) -> Self {
         Self { config: config.clone(), connection: None }
+    }
+
+    /// The same text for every client of a cache, however it reaches it. Outside a cluster, it
+    /// changes with the history of the records.
+    pub(super) async fn identity(mut self) -> Result<String> {
+        let stats = ServerStats::read(&mut self.connect().await?.0, "stats").await?;
+        match CacheMark::of("", &stats) {
+            mark if mark.is_blank() => {
+                Err(Error::transient("the cache has not joined its cluster yet"))
+            }
+            CacheMark { cluster: Some(cluster), .. } => Ok(cluster),
+            CacheMark { losses: Some([loss, takeover, _]), .. } => Ok(format!("{loss} {takeover}")),
+            CacheMark { process, .. } => Ok(process.unwrap_or_default()[0].to_string()),
+        }
     }
 
     /// Connects to the server that the target uses, or else to the next one that accepts writes.

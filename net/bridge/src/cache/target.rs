@@ -7,6 +7,7 @@ use async_trait::async_trait;
 use futures_util::future::join_all;
 use rustc_hash::{FxBuildHasher, FxHashMap};
 
+use super::ServerStats;
 use super::audit::LoadAudit;
 use super::buckets::Refusal;
 use super::journal::KeyFate;
@@ -15,6 +16,7 @@ use super::server::ServerTraits;
 use super::{CacheConfig, CacheConnection, clear, conditional};
 use crate::change::{Action, BATCH_CHANGES_MAX, Change, Condition};
 use crate::error::{Error, Result};
+use crate::gap::Gap;
 use crate::pipeline::{PipelineContext, Target, WriteOutcome};
 
 /// Large batches are divided among this number of connections, so that several workers parse them.
@@ -207,6 +209,11 @@ impl CacheTarget {
         let command = self.server.dump_command();
         let left = clear::delete_prefix(&self.config, &mut self.connection, command, clear).await?;
         outcome.rejected.extend(left);
+        if ServerStats::read(&mut self.connection, "stats settings").await?.number("site") > Some(0)
+        {
+            let cause = "a delete of a prefix cannot find the keys that only another site has";
+            Gap::in_source(cause).report(&self.cx.name, &self.cx.progress);
+        }
         match &mut self.audit {
             Some(audit) => audit.journal.append([(&clear.key[..], KeyFate::Cleared)]),
             None => Ok(()),

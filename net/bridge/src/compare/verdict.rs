@@ -1,6 +1,7 @@
 //! Decides whether two sites agree on a key, and sums up the results. No I/O.
 
 use std::fmt::Write;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use ringcache_engine::Version;
 use ringcache_replication::site::{SendMode, SiteRules};
@@ -9,6 +10,7 @@ use crate::change::{Action, Change, DELETED, Rejection};
 
 /// Differing keys that are named.
 const EXAMPLES_MAX: usize = 10;
+const SUSPECT_WORDS: usize = 1 << 20;
 
 /// The state of a key at the other site.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -30,7 +32,6 @@ pub(super) fn judge(
     there: Option<Version>,
     rules: SiteRules,
     other: u8,
-    began: Version,
 ) -> KeyVerdict {
     let (version, is_value) = (Version(here.version().unwrap_or(0)), here.action != Action::Delete);
     let is_sent = (version.node() == rules.site || rules.relays) && here.visited >> other & 1 == 0;
@@ -39,11 +40,53 @@ pub(super) fn judge(
         is_value || rules.mode != SendMode::Deletes || is_sent && here.cause == Some(DELETED);
     match there {
         _ if !counts || there == Some(version) => KeyVerdict::Fine,
-        _ if version.max(there.unwrap_or_default()) > began => KeyVerdict::Changing,
         Some(there) if there < version => KeyVerdict::Older,
         Some(_) if is_value => KeyVerdict::Newer,
-        None if is_value && is_sent && rules.mode == SendMode::Values => KeyVerdict::Missing,
+        // A value of that site is not sent back, but it can have lost it.
+        None if is_value
+            && (is_sent || version.node() == other)
+            && rules.mode == SendMode::Values =>
+        {
+            KeyVerdict::Missing
+        }
         _ => KeyVerdict::Fine,
+    }
+}
+
+/// The differences of the first pass, in a Bloom filter. A false positive shows a key that is
+/// changing as different.
+#[derive(Default)]
+pub(super) struct Suspects {
+    bits: Vec<u64>,
+    is_second_pass: bool,
+}
+
+impl Suspects {
+    /// Returns a difference only if both passes have found it.
+    pub fn confirm(
+        &mut self,
+        here: &Change,
+        there: Option<Version>,
+        verdict: KeyVerdict,
+    ) -> KeyVerdict {
+        let outdated = match verdict {
+            KeyVerdict::Fine | KeyVerdict::Changing => return verdict,
+            KeyVerdict::Older => there.map(|version| version.0),
+            KeyVerdict::Newer | KeyVerdict::Missing => here.version(),
+        };
+        let hash = xxh3_64_with_seed(&here.key, outdated.unwrap_or(0));
+        self.bits.resize(SUSPECT_WORDS, 0);
+        let (word, bits) = (
+            &mut self.bits[hash as usize % SUSPECT_WORDS],
+            1 << (hash >> 58) | 1 << (hash >> 52 & 63),
+        );
+        *word |= if self.is_second_pass { 0 } else { bits };
+        if self.is_second_pass && *word & bits == bits { verdict } else { KeyVerdict::Changing }
+    }
+
+    /// Returns false if no further pass is needed.
+    pub fn begin_second_pass(&mut self) -> bool {
+        !self.bits.is_empty() && !std::mem::replace(&mut self.is_second_pass, true)
     }
 }
 

@@ -68,6 +68,10 @@ impl PostgresSourceConfig {
                 Err(error) if cx.dry_run => return Err(error),
                 Err(error) => missing.refusal = Some(error),
             }
+        } else if position.has_failed_over(&end) {
+            let gap = Gap::new(GapKind::LostChanges, "a standby of PostgreSQL has taken over");
+            position.has_gap |= cx.handle_gap(&gap, self.on_gap(gap.kind))?.deletes_keys;
+            position.read = None;
         }
         if let Some(create) = missing.publication.as_ref().filter(|_| cx.dry_run) {
             tracing::warn!("{}: no changes can be shown before a run executes {create}", cx.name);

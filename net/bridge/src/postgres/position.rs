@@ -28,6 +28,8 @@ pub(super) struct LogMark {
     /// The `systemid` of `IDENTIFY_SYSTEM`.
     pub(super) system: String,
     pub(super) lsn: Lsn,
+    /// It changes with each promotion of a standby. Releases up to 0.4.0 have saved none.
+    pub(super) timeline: Option<u32>,
 }
 
 impl FollowerPosition {
@@ -48,6 +50,14 @@ impl FollowerPosition {
     /// is known to have missed changes.
     pub(crate) fn after_restart(position: &Value) -> Option<Value> {
         Self::decode(position).map(|old| Self { read: old.read, ..Self::default() }.encode())
+    }
+
+    /// Whether a standby was promoted. It may lack transactions whose rows are cached, also later
+    /// ones than this position: queries return the present rows, and clients fill keys themselves.
+    pub(super) fn has_failed_over(&self, end: &LogMark) -> bool {
+        self.read
+            .as_ref()
+            .is_some_and(|read| read.timeline.is_some() && read.timeline != end.timeline)
     }
 
     /// Says why `slot` does not continue at this position. `end` is the end of the server's log.

@@ -127,7 +127,11 @@ impl WalStream {
             .text(2)
             .split_once('/')
             .and_then(|(high, low)| Some(half(high)? << 32 | half(low)?));
-        Ok(LogMark { system: row.text(0).to_owned(), lsn: lsn.ok_or_else(malformed)? })
+        Ok(LogMark {
+            timeline: row.text(1).parse().ok(),
+            system: row.text(0).to_owned(),
+            lsn: lsn.ok_or_else(malformed)?,
+        })
     }
 
     /// Drops the slot that [`Self::create_slot`] has created.

@@ -4,6 +4,7 @@
 //! - `positions`, `cursor`: decide where reading continues, and whether it has missed anything.
 //! - `member`: holds the partitions, and commits. `reader`, `fetch_size`: fetch the messages.
 //! - `settings`: turns messages into changes. `replay`: leaves out those that are outdated.
+//! - `history`: what earlier messages mean for later ones. `rivals`: bridges of other caches.
 //! - `claim`: reads the partitions of one generation of the group.
 //! - `source`, `target`: the two ends.
 //!
@@ -14,10 +15,12 @@ mod client;
 mod cursor;
 mod errors;
 mod fetch_size;
+mod history;
 mod member;
 mod positions;
 mod reader;
 mod replay;
+mod rivals;
 mod settings;
 mod source;
 mod target;

@@ -8,6 +8,7 @@ use serde::Deserialize;
 
 use crate::change::{Action, Change, Condition, expires_after};
 use crate::json::{self, ChangeFields};
+use crate::template::FieldSource;
 use crate::template::{JsonObject, Template};
 
 /// The default of `max_message_size`, which is also the default limit of RabbitMQ 4.
@@ -56,13 +57,51 @@ pub(super) struct Message<'m> {
     pub headers: Vec<(&'m str, Cow<'m, [u8]>)>,
 }
 
+/// What a message means for the keys of a pipeline.
+#[derive(Default)]
+pub(super) struct DecodedMessage {
+    /// The delete of a row's former key, and the change of its present one.
+    pub changes: [Option<Change>; 2],
+    pub kind: MessageKind,
+    /// Why it is bad input.
+    pub rejection: Option<String>,
+    /// A setting of the publisher that the user should know about.
+    pub warning: Option<&'static str>,
+}
+
+#[derive(Clone, Copy, Default, PartialEq)]
+pub(super) enum MessageKind {
+    #[default]
+    Other,
+    Delete,
+    /// It has no change if its key lacks the fields of the rule.
+    Tombstone,
+    Truncate,
+    /// A row of a snapshot that is not incremental.
+    Snapshot {
+        is_first: bool,
+        is_last: bool,
+    },
+}
+
+impl DecodedMessage {
+    pub fn of(change: Option<Change>, kind: MessageKind) -> Self {
+        Self { changes: [None, change], kind, ..Self::default() }
+    }
+
+    /// If the message is skipped, its key must not keep its earlier value.
+    pub fn rejected(key: Option<Vec<u8>>, reason: String) -> Self {
+        Self { rejection: Some(reason), ..Self::of(key.map(Change::discard), MessageKind::Other) }
+    }
+}
+
 /// The `record` table of a source: builds changes from the JSON messages of other programs.
 #[derive(Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct RecordRule {
-    key: Template,
+    pub key: Template,
     /// By default the whole message.
-    value: Option<Template>,
+    pub value: Option<Template>,
     version: Option<Template>,
     /// The publisher counts from 0, which is no valid version, so 1 is added to each.
     #[serde(default)]
@@ -73,7 +112,13 @@ pub(super) struct RecordRule {
     flags: u32,
     /// Deletes the key instead of storing a value.
     #[serde(default)]
-    invalidate: bool,
+    pub invalidate: bool,
+    /// For Debezium: the connector writes NULL, and not the default of its column.
+    #[serde(default)]
+    pub exact_nulls: bool,
+    /// For Debezium: columns are used as the connector has encoded them.
+    #[serde(default)]
+    pub raw: bool,
 }
 
 impl<'m> Message<'m> {
@@ -113,7 +158,7 @@ impl<'m> Message<'m> {
     /// Decodes the message. Errors: it does not match `format` or `rule`.
     pub fn to_change(&self, format: Format, rule: Option<&RecordRule>) -> Result<Change, String> {
         match (rule, format, self.body.as_deref()) {
-            (Some(rule), _, Some(body)) => rule.apply(&json::parse(body)?, body),
+            (Some(rule), _, Some(body)) => rule.apply(&json::parse::<JsonObject<'_>>(body)?, body),
             (Some(rule), _, None) => rule.apply_to_tombstone(self.key.unwrap_or_default()),
             (None, Format::Json, Some(body)) => json::decode(body),
             (None, Format::Event, Some(body)) => invalidation(json::parse(body)?),
@@ -154,13 +199,29 @@ impl RecordRule {
         self.key.prefix()
     }
 
+    /// The key for a message key that is only a number or a text, if the template has one field.
+    pub fn plain_key(&self, message_key: &[u8]) -> Option<Vec<u8>> {
+        let is_plain = self.key.fields().count() == 1
+            && !message_key.is_empty()
+            && !message_key.contains(&b'{');
+        let text = is_plain.then(|| {
+            json::parse::<String>(message_key)
+                .map_or_else(|_| message_key.to_vec(), String::into_bytes)
+        })?;
+        let mut key = Vec::new();
+        self.key
+            .render(&mut key, |_, _, out| std::io::Write::write_all(out, &text))
+            .ok()
+            .map(|()| key)
+    }
+
     /// Errors: a field of the key is missing.
-    pub fn key(&self, fields: &JsonObject<'_>) -> Result<Vec<u8>, String> {
+    pub fn key(&self, fields: &impl FieldSource) -> Result<Vec<u8>, String> {
         self.key.render_json(fields)
     }
 
     /// Returns the change for a message with these fields. `whole` is the default of `value`.
-    pub fn apply(&self, fields: &JsonObject<'_>, whole: &[u8]) -> Result<Change, String> {
+    pub fn apply(&self, fields: &impl FieldSource, whole: &[u8]) -> Result<Change, String> {
         let key = self.key(fields)?;
         if self.invalidate {
             // Clients fill the key again, and their versions cannot be compared with this one.
@@ -173,7 +234,7 @@ impl RecordRule {
     }
 
     /// Errors: the version is missing or invalid.
-    pub fn condition(&self, fields: &JsonObject<'_>) -> Result<Condition, String> {
+    pub fn condition(&self, fields: &impl FieldSource) -> Result<Condition, String> {
         let template = self.version.as_ref().filter(|_| !self.invalidate);
         let text = template.map(|version| version.render_json(fields)).transpose()?;
         let version: Option<u64> = number("version", text.as_deref())?;
@@ -184,7 +245,8 @@ impl RecordRule {
 
     /// A tombstone has no body, so the fields of the key must be in the message's key.
     fn apply_to_tombstone(&self, message_key: &[u8]) -> Result<Change, String> {
-        let key = json::parse(message_key).and_then(|object| self.key.render_json(&object));
+        let key = json::parse::<JsonObject<'_>>(message_key)
+            .and_then(|object| self.key.render_json(&object));
         let key = key.map_err(|reason| format!("the key of a message without a body: {reason}"))?;
         Ok(Change::new(key, Action::Delete, Condition::Always))
     }

@@ -1,5 +1,6 @@
 //! A connection to another site, and what that says about itself.
 
+use futures_util::future::join_all;
 use ringcache_engine::limits::{ITEM_FIXED_BYTES, ITEM_FLAGS_BYTES};
 use serde::{Deserialize, Serialize};
 
@@ -13,6 +14,8 @@ pub(crate) struct RemoteSite {
     pub(crate) number: u8,
     /// Whether the connected node has evicted records.
     pub(crate) evicts: bool,
+    /// Its time when the connection was opened.
+    pub(crate) unix_seconds: u64,
     pub(super) marks: SiteMarks,
     item_bytes_max: u64,
     allows_flush: bool,
@@ -74,14 +77,16 @@ impl RemoteSite {
         let number =
             site_number(&stats, &settings).map_err(|it| it.context(connection.address()))?;
         connection.set_lock_prefixes(&settings);
-        Ok(Self {
+        let site = Self {
             connection,
             number,
             evicts: stats.number("evictions") > Some(0),
+            unix_seconds: stats.number("time").unwrap_or(0),
             marks: SiteMarks::of(&stats),
             item_bytes_max: settings.number("item_size_max").unwrap_or(u64::MAX),
             allows_flush: settings.text("flush_enabled") != Some("no"),
-        })
+        };
+        site.check_servers(config).await.map(|()| site)
     }
 
     /// Like [`Self::connect`], for a site that may have got its number a moment ago.
@@ -91,6 +96,25 @@ impl RemoteSite {
             result => return result,
         }
         Self::connect(config).await
+    }
+
+    /// Errors: another of the `servers` answers, and belongs to another cluster.
+    async fn check_servers(&self, config: &CacheConfig) -> Result<()> {
+        let own = self.connection.address();
+        let ask = async |server: &String| {
+            let mut connection = CacheConnection::open(config, server).await.ok()?;
+            let stats = ServerStats::read(&mut connection, "stats").await.ok()?;
+            let cluster = stats.cluster_id().filter(|id| id.bytes().any(|digit| digit != b'0'))?;
+            (cluster != self.marks.cluster).then(|| server.clone())
+        };
+        let others = config.servers.iter().filter(|server| *server != own);
+        let answers =
+            join_all(others.map(|server| tokio::time::timeout(SETTING_TIME, ask(server)))).await;
+        answers.into_iter().flatten().flatten().next().map_or(Ok(()), |other| {
+            Err(Error::fatal(format!(
+                "{own} and {other} in `servers` are different sites: give each its own pipeline"
+            )))
+        })
     }
 
     /// Errors: the pipeline `flushes` this site after a gap, but the site runs with `-F`.

@@ -21,6 +21,9 @@ pub(super) struct Bookmark {
     /// For another site, until each shard has a position: it needs the changes after this version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     since: Option<u64>,
+    /// The cluster, and the epoch up to which its losses were handled as gaps.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reviewed: Option<(String, u64)>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
@@ -64,12 +67,6 @@ impl Bookmark {
             return false;
         }
         !self.has_position(shard) && self.since.take_if(|since| forgotten.0 > *since).is_some()
-    }
-
-    /// Whether the first links skip the copy and start at the end of the log. False once a link was
-    /// accepted.
-    pub fn skips_copy(&self) -> bool {
-        self.skips_copy
     }
 
     /// The position of a shard in a history; zero if there is none.
@@ -129,7 +126,12 @@ impl Bookmark {
 
     /// Discards all positions, so that the next links begin with a full copy.
     pub fn rewind(&mut self, is_first_copy: bool) {
-        *self = Self { flushed: self.flushed, is_first_copy, ..Self::default() };
+        *self = Self {
+            flushed: self.flushed,
+            is_first_copy,
+            reviewed: self.reviewed.take(),
+            ..Self::default()
+        };
     }
 
     /// All records up to this version are flushed.

@@ -12,7 +12,7 @@ use ringcache_engine::{
     KeyHasher, Now, RecordContent, RecordHead, RecordKind, SiteRecord, Slot, Version,
 };
 use ringcache_replication::history::HistoryId;
-use ringcache_replication::site::SiteRules;
+use ringcache_replication::site::{SendMode, SiteRules};
 use ringcache_replication::subscriber::{LogSubscriber, SubscriberEvent};
 use ringcache_replication::wire::frame::{FrameHeader, FrameReader};
 use ringcache_replication::wire::greeting::Purpose;
@@ -164,7 +164,12 @@ impl GroupLinks {
 impl<'g> Link<'g> {
     async fn open(group: &'g GroupLinks, address: &str, shard: u16) -> Result<(Self, Welcome)> {
         let wants_replaced_deletes = group.rules.is_some();
-        let request = FollowRequest { wants_replaced_deletes, ..group.bookmark.request(shard) };
+        let needs_only_deletes = group.rules.is_some_and(|rules| rules.mode == SendMode::Deletes);
+        let request = FollowRequest {
+            wants_replaced_deletes,
+            needs_only_deletes,
+            ..group.bookmark.request(shard)
+        };
         let mut link = Self {
             node: group.dialler.dial(address, Purpose::Subscription, shard).await?,
             reader: FrameReader::default(),

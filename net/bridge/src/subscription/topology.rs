@@ -29,6 +29,8 @@ pub(super) struct Layout {
     pub site: Option<u8>,
     /// The last epoch of a failover that may have lost writes.
     pub takeover: Option<u64>,
+    /// The last one in which a group has lost its records.
+    pub loss: Option<u64>,
     members: Vec<String>,
 }
 
@@ -46,6 +48,16 @@ impl Layout {
         self.cluster.is_some()
     }
 
+    /// Why the log may lack changes that clients have made since this epoch of this cluster.
+    pub fn loss_since(&self, (cluster, epoch): &(String, u64)) -> Option<&'static str> {
+        match self.cluster.as_ref() == Some(cluster) {
+            false => Some("the source is another cluster than before"),
+            true if self.loss > Some(*epoch) => Some("the source has lost a group"),
+            true => (self.takeover > Some(*epoch))
+                .then_some("the source has had a failover without semi-sync"),
+        }
+    }
+
     fn of(status: ClusterStatus) -> Result<Self> {
         let status = status
             .into_formed()
@@ -59,7 +71,15 @@ impl Layout {
         let members = status.nodes.into_iter().map(|node| node.address).collect();
         let site = status.settings.get("site").and_then(|site| site.parse().ok());
         let (cluster, takeover) = (Some(status.cluster), status.last_takeover);
-        Ok(Self { cluster, epoch: status.epoch, groups, site, takeover, members })
+        Ok(Self {
+            cluster,
+            epoch: status.epoch,
+            groups,
+            site,
+            takeover,
+            loss: status.last_loss,
+            members,
+        })
     }
 }
 

@@ -4,6 +4,7 @@
 
 mod brokers;
 mod debezium;
+mod events;
 mod gaps;
 mod groups;
 mod messages;
@@ -11,6 +12,7 @@ mod mock;
 mod security;
 mod speed;
 mod topic;
+mod types;
 
 use std::sync::Mutex;
 
@@ -99,6 +101,12 @@ fn apache_kafka_passes_all_cases_and_kills() {
         gaps::an_emptied_cache_gets_only_the_newest_values,
         gaps::a_new_topic_gets_all_records_again,
         debezium::the_recipe_follows_postgres,
+        types::each_type_of_postgres_is_right_or_refused,
+        types::each_type_of_mysql_is_right_or_refused,
+        events::a_second_snapshot_deletes_the_rows_that_it_lacks,
+        events::an_unknown_key_is_a_gap,
+        events::a_second_cache_cannot_share_the_group,
+        events::a_plain_key_of_a_tombstone_is_its_only_field,
     ]);
     let next = || cases.lock().unwrap().pop();
     let run = |(name, case): (&str, fn(&mut Case<'_>))| {

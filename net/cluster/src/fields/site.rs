@@ -20,3 +20,16 @@ impl SettingFields {
         self.set_number(SITE, site.map(u64::from));
     }
 }
+
+/// In the heartbeats of a site: the sender's Unix time, in seconds.
+const UNIX_SECONDS: u16 = 67;
+
+impl super::HeartbeatFields {
+    pub(crate) fn unix_seconds(&self) -> Option<u64> {
+        self.number(UNIX_SECONDS)
+    }
+
+    pub(crate) fn set_unix_seconds(&mut self, seconds: Option<u64>) {
+        self.set_number(UNIX_SECONDS, seconds);
+    }
+}

@@ -98,6 +98,16 @@ impl ClusterNode {
         chosen.flat_map(|it| [&it.address, self.contacts.address_of(it)]).cloned().collect()
     }
 
+    /// The median of the clocks of this site's nodes, in Unix seconds. `None` with fewer than
+    /// three, because a wrong clock cannot be told from a right one then.
+    pub fn site_time(&self, now: Time) -> Option<u64> {
+        let others = self.observations.live_heartbeats(now).filter(|it| it.node != self.id());
+        let mut all = Vec::from_iter(others.filter_map(|it| it.fields.unix_seconds()));
+        all.push(self.observations.unix_seconds);
+        all.sort_unstable();
+        (all.len() >= 3).then(|| all[all.len() / 2])
+    }
+
     fn own_fields(&self, topology: &Topology, now: Time) -> HeartbeatFields {
         let mut fields = self.profile_fields.clone();
         let recorded = topology.node(self.id()).and_then(|own| own.fields.release());
@@ -111,6 +121,9 @@ impl ClusterNode {
         let most = if self.votes_since.is_some() { usize::MAX } else { NAMED_NODES_MAX };
         fields.set_unreachable(self.contacts.unreachable().iter().copied().take(most));
         fields.set_validation(&self.differences);
+        fields.set_unix_seconds(
+            topology.settings.fields.site().map(|_| self.observations.unix_seconds),
+        );
         for trouble in LinkTrouble::ALL {
             fields.set_troubled(trouble, self.contacts.troubles.lasting(trouble).take(most));
         }

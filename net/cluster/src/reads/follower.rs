@@ -35,8 +35,8 @@ impl RouteFollower {
         self.topology.is_some() && now < self.heard_at + PROXY_SILENCE_MAX
     }
 
-    /// Whether half of the voters are out of reach, so that a failover could go unnoticed. With etcd, the
-    /// members that are asked count instead.
+    /// Whether half of the voters are out of reach, so that a failover could go unnoticed. With
+    /// etcd, the members that are asked count instead.
     pub fn lacks_quorum(&self, is_unreachable: impl Fn(&Address) -> bool) -> bool {
         let Some(known) = &self.topology else { return true };
         let members = known.nodes.iter().filter(|node| node.is_up && known.voters.is_empty());

@@ -94,6 +94,9 @@ pub struct FormedCluster {
     /// The last epoch of a failover that may have lost writes, if there was one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_takeover: Option<Epoch>,
+    /// The last epoch in which a group has lost its records, if there was one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last_loss: Option<Epoch>,
     /// All members. A restarted node comes after its predecessor.
     pub nodes: Vec<MemberStatus>,
     /// All groups.

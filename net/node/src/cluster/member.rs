@@ -13,6 +13,7 @@ use ringcache_cluster::{
 };
 use ringcache_replication::state::Replication;
 use ringcache_uring::sys::{self, Signal};
+use ringcache_worker::clock::SystemTime;
 use ringcache_worker::routes::Routes;
 use ringcache_worker::tasks::TaskSender;
 use tokio::sync::mpsc::Receiver;
@@ -115,6 +116,9 @@ impl Member {
                     self.node.report_trouble(LinkTrouble::Proxies, owner, now);
                 }
                 self.cluster.routing.suspects.take().for_each(|it| self.node.report_suspect(it));
+                self.node.site_time(now).into_iter().for_each(|it| {
+                    self.cluster.routing.site_clock.set(it * 1000, SystemTime::read())
+                });
                 self.announce_expected_stop(now);
                 self.node.tick(now);
                 self.report_problems(now);

@@ -34,15 +34,23 @@ pub(super) fn welcome(
     let histories = replication.histories().clone();
     // A subscriber keeps the records of slots that have moved, so it needs no full copy if it has
     // missed that they were cleared. But it needs the values of evicted records.
-    let forgotten = shard.forgotten().max(shard.abridged());
+    let forgotten = match request.needs_only_deletes {
+        true => shard.forgotten_delete(),
+        false => shard.forgotten().max(shard.abridged()),
+    };
     let snapshot = ShardSnapshot { forgotten, ..ShardSnapshot::of(shard) };
     let state = without_lost_writes(request.state, &histories);
     let start = match request.skips_copy {
         true => HistoryStart::After(snapshot.position),
         false => histories.start(&state, snapshot),
     };
-    let wants_replaced_deletes = request.wants_replaced_deletes;
-    let request = FollowRequest { state, wants_replaced_deletes, ..FollowRequest::default() };
+    let FollowRequest { wants_replaced_deletes, needs_only_deletes, .. } = request;
+    let request = FollowRequest {
+        state,
+        wants_replaced_deletes,
+        needs_only_deletes,
+        ..FollowRequest::default()
+    };
     let copy_id = replication.copy_ids.next_id();
     sender.start(start, &request, histories.current, copy_id, shard, out);
 }

@@ -68,6 +68,9 @@ impl Follower {
         if request.wants_replaced_deletes {
             cursor = cursor.with_replaced_deletes();
         }
+        if request.needs_only_deletes {
+            cursor = cursor.needing_only_deletes();
+        }
         if request.state.history == history { cursor.at_own_position() } else { cursor }
     }
 }

@@ -75,6 +75,8 @@ pub struct FollowRequest {
     /// The follower of a site wants every delete, even if a newer record has replaced it. Earlier
     /// releases ignore this.
     pub wants_replaced_deletes: bool,
+    /// It needs nothing else. Earlier releases ignore this.
+    pub needs_only_deletes: bool,
     /// The replica accepts tombstones instead of evicted values. One of an earlier release would
     /// pass them to subscribers as if nothing were missing.
     pub accepts_abridged: bool,
@@ -106,6 +108,7 @@ impl FollowRequest {
             self.wants_replaced_deletes,
             self.accepts_abridged,
             self.shares_usage,
+            self.needs_only_deletes,
         ];
         bytes.push((0..).zip(flags).map(|(bit, is_set)| u8::from(is_set) << bit).sum());
         bytes.extend_from_slice(&(self.state.offsets.len() as u16).to_le_bytes());
@@ -149,6 +152,7 @@ impl FollowRequest {
             wants_replaced_deletes,
             accepts_abridged: flags & 32 != 0,
             shares_usage: flags & 64 != 0,
+            needs_only_deletes: flags & 128 != 0,
             slots,
             bytes_per_second,
         })
@@ -375,6 +379,7 @@ mod tests {
             is_peer: false,
             skips_copy: true,
             wants_replaced_deletes: true,
+            needs_only_deletes: true,
             accepts_abridged: true,
             shares_usage: true,
             refuse_empty: true,

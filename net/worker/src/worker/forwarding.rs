@@ -147,6 +147,8 @@ impl Forwarding {
 
     /// Switches to the newest routes and checks the lease.
     pub fn begin_turn(&mut self, host: &mut ForwardHost<'_>) {
+        host.local.now.unix_millis =
+            self.cluster.routing.site_clock.limit(host.local.now.unix_millis);
         if self.cluster.begin_turn(host.local.at) {
             self.drop_late_replies(host);
         }

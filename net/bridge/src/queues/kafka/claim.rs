@@ -1,12 +1,13 @@
 //! Reads the partitions that the bridge holds in one generation of its group.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use rdkafka::Message as _;
 use rdkafka::message::BorrowedMessage;
 
 use super::cursor::{Cursor, next_version};
+use super::history::MissingEvent;
 use super::positions::{OffsetFacts, Positions, ReadPosition};
 use super::reader::{DrainEnd, TopicReader};
 use super::replay::ReplayFilter;
@@ -14,6 +15,10 @@ use super::settings::KafkaSourceConfig;
 use super::topic::Offsets;
 use crate::change::{Action, Batch, Change, Condition, Rejection, unix_time};
 use crate::error::{Error, Result};
+use crate::gap::{Gap, OnGap};
+use crate::pipeline::PipelineContext;
+use crate::queues::debezium::EventDecoder;
+use crate::queues::message::{DecodedMessage, MessageKind};
 
 /// The longest wait for messages, after which the source looks at its group and its topic.
 const WAIT: Duration = Duration::from_millis(100);
@@ -23,14 +28,20 @@ const REPEATS_SEARCH_TIME: Duration = Duration::from_secs(1);
 const DAMAGE_ADVICE: &str = "a batch of messages is damaged, or unpacks to more than the property \
     receive.message.max.bytes";
 
+const SECOND_SNAPSHOT: &str = "Debezium has begun another snapshot, which shows no deleted rows";
+const LONE_TOMBSTONE: &str = "the key of a message without a body lacks the fields in `key`";
+
 pub(super) struct Claim {
     pub(super) generation: u64,
     pub(super) cursors: BTreeMap<i32, Cursor>,
     /// The timestamp of the last message, in Unix milliseconds.
     pub(super) produced_at: Option<u64>,
-    /// See [`super::positions::KafkaPosition::truncated`].
-    pub(super) truncated: Option<(i32, u64)>,
-    has_one_partition: bool,
+    /// The Unix time in milliseconds at which partitions were last added, and their number before.
+    pub(super) grown: Option<(u64, i32)>,
+    partitions: i32,
+    cx: PipelineContext,
+    events: EventDecoder,
+    warnings: BTreeSet<&'static str>,
     is_repairing: bool,
     reader: Option<TopicReader>,
     replay: Option<Replay>,
@@ -44,13 +55,16 @@ struct Replay {
 }
 
 impl Claim {
-    pub(super) fn new(generation: u64, partitions: i32, truncated: Option<(i32, u64)>) -> Self {
+    pub(super) fn new(generation: u64, partitions: i32, cx: &PipelineContext) -> Self {
         Self {
             generation,
             cursors: BTreeMap::new(),
             produced_at: None,
-            truncated,
-            has_one_partition: partitions == 1,
+            grown: None,
+            partitions,
+            cx: cx.clone(),
+            events: EventDecoder::default(),
+            warnings: BTreeSet::new(),
             is_repairing: false,
             reader: None,
             replay: None,
@@ -70,7 +84,7 @@ impl Claim {
         if position.repair < repair {
             let (next, replay_until, read_until) = (facts.oldest, facts.end, unix_millis());
             position = ReadPosition { next, replay_until, read_until, repair, ..position };
-            self.truncated = None;
+            position.history = position.history.rewound();
         }
         self.is_repairing |= position.next < position.replay_until;
         if !std::mem::take(&mut position.is_exact) && hides_repeats {
@@ -131,34 +145,116 @@ impl Claim {
         }
         cursor.pass(offset + 1, now);
         let position = &mut cursor.position;
-        position.version = next_version(position.version, offset, millis, self.has_one_partition);
+        position.version = next_version(position.version, offset, millis, self.partitions == 1);
         self.produced_at = Some(millis).filter(|millis| *millis > 0);
+        let position = *position;
+        let changes = self.interpret(config, message, batch)?;
+        // The newer values of a key that has moved are in another partition. Only a first pass over
+        // all of them finds those.
+        let sees_all =
+            self.cursors.len() == self.partitions as usize && offset < position.replay_until;
+        let may_have_moved =
+            !sees_all && self.grown.is_some_and(|(at, before)| id < before && millis <= at);
         let replay = self.replay.as_mut().filter(|_| offset < position.replay_until);
         let ranked = replay.map(|replay| (replay.filter.rank(id, millis), &replay.filter));
-        let changes = config.changes_of(message).unwrap_or_else(|reason| {
-            let origin = format!("topic {}, partition {id}, offset {offset}", config.access.topic);
-            batch.rejected.push(Rejection { origin, reason, key: None });
-            // If the message is skipped, the key must not keep its earlier value.
-            [config.key_of(message).map(Change::discard), None]
-        });
         for mut change in changes.into_iter().flatten() {
             if let Some((rank, filter)) = ranked
                 && filter.is_outdated(id, rank, &change)?
             {
                 continue;
             }
-            // A truncate is in one partition only, so older rows in the others can follow it.
-            if change.action == Action::Clear {
-                self.truncated = config.debezium.as_ref().map(|_| (id, millis));
-            } else if self.truncated.is_some_and(|(other, at)| other != id && millis <= at) {
+            if self.cursors[&id].position.history.is_truncated(millis) {
                 change = Change { action: Action::Delete, ..change };
             }
             if config.version_from_offset && change.version().is_none() {
                 change.condition = Condition::Version(position.version);
             }
-            batch.push(change);
+            batch.push(may_have_moved.then(|| change.retraction()).flatten().unwrap_or(change));
         }
         Ok(())
+    }
+
+    /// Returns the changes of a message. Adds its rejection to `batch`, or the clear that it needs.
+    fn interpret(
+        &mut self,
+        config: &KafkaSourceConfig,
+        message: &BorrowedMessage<'_>,
+        batch: &mut Batch,
+    ) -> Result<[Option<Change>; 2]> {
+        let (id, offset, millis) = (message.partition(), message.offset(), timestamp(message));
+        let origin = || format!("topic {}, partition {id}, offset {offset}", config.access.topic);
+        let (mut decoded, mut gap) = match config.decode(message, &mut self.events) {
+            Ok(decoded) => (decoded, None),
+            Err(reason) => (DecodedMessage::default(), Some((reason, OnGap::Stop))),
+        };
+        let position = &mut self.cursors.get_mut(&id).expect("the caller has found it").position;
+        let key = message.key().unwrap_or_default();
+        let missing =
+            config.rule().and_then(|rule| position.history.note(&mut decoded, rule, (key, millis)));
+        let is_snapshot = missing == Some(MissingEvent::SecondSnapshot);
+        // Compaction has then removed the row's values too, and no earlier read has stored one.
+        let is_history =
+            millis < position.origin || self.is_repairing && offset < position.replay_until;
+        match missing {
+            Some(MissingEvent::SecondSnapshot) => gap = Some((SECOND_SNAPSHOT.into(), OnGap::Copy)),
+            Some(_) if is_history && config.debezium.is_some() => {}
+            Some(_) => gap = Some((LONE_TOMBSTONE.into(), OnGap::Stop)),
+            None => {}
+        }
+        let mut clears = decoded.kind == MessageKind::Truncate;
+        if let Some((reason, default)) = gap {
+            let on_gap = config.on_gap.unwrap_or(if config.prefix().is_empty() {
+                OnGap::Stop
+            } else {
+                default
+            });
+            clears = self
+                .cx
+                .handle_gap(&Gap::in_source(format!("{}: {reason}", origin())), on_gap)?
+                .deletes_keys;
+        }
+        if clears {
+            batch.push(self.truncate(config, Some(id), millis.saturating_sub(is_snapshot.into())));
+        }
+        if let Some(warning) = decoded.warning.filter(|warning| self.warnings.insert(warning)) {
+            tracing::warn!("{}: {warning}", self.cx.name);
+        }
+        batch.rejected.extend(decoded.rejection.map(|reason| Rejection {
+            origin: origin(),
+            reason,
+            key: None,
+        }));
+        Ok(decoded.changes)
+    }
+
+    /// Returns the clear for a truncate with this timestamp in the partition `from`.
+    fn truncate(&mut self, config: &KafkaSourceConfig, from: Option<i32>, millis: u64) -> Change {
+        for (id, Cursor { position, .. }) in
+            self.cursors.iter_mut().filter(|it| it.1.position.history.truncated <= millis)
+        {
+            (position.history.truncated, position.history.had_truncate) =
+                (millis, from == Some(*id));
+        }
+        let version = from
+            .filter(|_| config.version_from_offset)
+            .map(|id| self.cursors[&id].position.version);
+        Change::new(
+            config.prefix().to_owned(),
+            Action::Clear,
+            version.map_or(Condition::Always, Condition::Version),
+        )
+    }
+
+    /// Returns a clear if another bridge has read a truncate, because this one may have written
+    /// older rows since.
+    pub(super) fn follow_truncate(
+        &mut self,
+        config: &KafkaSourceConfig,
+        notes: &Positions,
+    ) -> Option<Change> {
+        let latest = notes.values().map(|note| note.history.truncated).max()?;
+        let is_new = self.cursors.values().any(|it| it.position.history.truncated < latest);
+        is_new.then(|| self.truncate(config, None, latest))
     }
 
     /// Takes one step of the first pass of a replay. Returns true if that pass is complete.
@@ -194,7 +290,15 @@ impl Claim {
             offsets.insert(id, message.offset() + 1);
             if message.offset() < until(&id) {
                 let rank = filter.rank(id, timestamp(message));
-                let changes = config.changes_of(message).unwrap_or_default();
+                let DecodedMessage { mut changes, kind, .. } =
+                    config.decode(message, &mut self.events).unwrap_or_default();
+                if kind == MessageKind::Truncate {
+                    changes[1] = Some(Change::new(
+                        config.prefix().to_owned(),
+                        Action::Clear,
+                        Condition::Always,
+                    ));
+                }
                 result = changes.iter().flatten().try_for_each(|it| filter.note(id, rank, it));
             }
             result.is_ok() && started.elapsed() < WAIT * 2
@@ -257,7 +361,8 @@ mod tests {
             (false, 0, false, (5, 0)),
             (true, 1, false, (2, 9)),
         ] {
-            let mut claim = Claim::new(0, 1, None);
+            let (name, dry_run, timeout, progress) = Default::default();
+            let mut claim = Claim::new(0, 1, &PipelineContext { name, dry_run, timeout, progress });
             let position = ReadPosition { next: 5, is_exact, ..ReadPosition::default() };
             claim.add_partition(0, position, &facts, repair, is_cache);
             let ReadPosition { next, replay_until, is_exact, .. } = claim.cursors[&0].position;

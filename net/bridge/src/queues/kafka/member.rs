@@ -281,7 +281,7 @@ impl SharedGroup {
     }
 }
 
-fn notes_of(offsets: &[OffsetFacts]) -> Positions {
+pub(super) fn notes_of(offsets: &[OffsetFacts]) -> Positions {
     (0..).zip(offsets).filter_map(|(id, facts)| Some((id, facts.note?))).collect()
 }
 
@@ -302,6 +302,14 @@ fn run(consumer: GroupConsumer, requests: &Receiver<Request>) {
         if committed_at.elapsed() >= interval && !shared.state().written.is_empty() {
             committed_at = Instant::now();
             shared.commit(&consumer);
+        } else if committed_at.elapsed() >= interval
+            && shared.state().partitions.as_ref().is_some_and(Vec::is_empty)
+        {
+            // A member without partitions must notice a rival too.
+            committed_at = Instant::now();
+            if let Ok(found) = shared.fetch_offsets(&consumer, RENEWAL_INTERVAL) {
+                shared.state().accept(&found);
+            }
         }
     }
     shared.state().is_closing = true;

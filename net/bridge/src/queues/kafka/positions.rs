@@ -3,6 +3,7 @@
 //! The group's offsets are the position, so that bridges can share partitions. The checkpoint has a
 //! copy, which shows whether those offsets were lost or moved.
 
+use super::history::EventHistory;
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
@@ -29,6 +30,18 @@ pub(super) struct ReadPosition {
     pub(super) repair: u64,
     /// Whether no message from `next` on was written. That is known only after an orderly release.
     pub(super) is_exact: bool,
+    /// See [`super::KafkaSourceConfig::reader_id`]. Zero if it is unknown.
+    #[serde(default)]
+    pub(super) reader: u64,
+    #[serde(default)]
+    pub(super) history: EventHistory,
+}
+
+impl ReadPosition {
+    /// Whether the partition was read for another cache, or with another rule.
+    pub(super) fn is_foreign(&self, reader: u64) -> bool {
+        self.reader != 0 && reader != 0 && self.reader != reader
+    }
 }
 
 pub(super) type Positions = BTreeMap<i32, ReadPosition>;
@@ -44,7 +57,7 @@ pub(super) struct KafkaPosition {
     pub(super) gap: Option<String>,
     /// Set until the group's offsets have returned to the oldest messages.
     pub(super) repair: Option<Repair>,
-    /// The partition and the timestamp of Debezium's last truncate.
+    /// The partition and the timestamp of Debezium's last truncate, as release 0.4.0 has saved it.
     pub(super) truncated: Option<(i32, u64)>,
 }
 
@@ -126,6 +139,7 @@ mod tests {
             origin: 6,
             repair: 7,
             is_exact: true,
+            ..ReadPosition::default()
         };
         assert_eq!(serde_json::from_str::<ReadPosition>(fixture).unwrap(), expected);
     }

@@ -16,13 +16,16 @@ use super::client::KafkaAccess;
 use super::member::SESSION_MILLIS;
 use super::positions::FirstOffset;
 use super::source::KafkaSource;
+use crate::cache::CacheConfig;
 use crate::change::{Action, Change, KeyShare};
 use crate::error::{Error, Result};
 use crate::gap::{GapKind, OnGap};
 use crate::json;
 use crate::pipeline::{PipelineContext, Source};
-use crate::queues::debezium;
+use crate::queues::debezium::EventDecoder;
+use crate::queues::message::{DecodedMessage, MessageKind};
 use crate::queues::message::{Format, MESSAGE_BYTES_MAX, Message, RecordRule, too_large};
+use crate::template::JsonObject;
 
 type Header<'m> = (&'m str, Cow<'m, [u8]>);
 
@@ -41,7 +44,7 @@ pub(crate) struct KafkaSourceConfig {
     #[serde(default)]
     pub(super) version_from_offset: bool,
     max_message_size: Option<NonZeroUsize>,
-    on_gap: Option<OnGap>,
+    pub(super) on_gap: Option<OnGap>,
     /// The folder of the checkpoint, which only one bridge can use for this pipeline.
     #[serde(skip)]
     pub(crate) state: PathBuf,
@@ -58,12 +61,16 @@ impl KafkaSourceConfig {
         &self,
         cx: &PipelineContext,
         position: Option<&Value>,
+        cache: Option<&CacheConfig>,
     ) -> Result<Box<dyn Source>> {
         if self.group.is_empty() {
             return Err(Error::fatal("`group` is empty: name a consumer group"));
         }
         if self.record.is_some() && self.debezium.is_some() {
             return Err(Error::fatal("set either `record` or `debezium`"));
+        }
+        if self.record.as_ref().is_some_and(|rule| rule.raw || rule.exact_nulls) {
+            return Err(Error::fatal("`raw` and `exact_nulls` belong to `debezium`"));
         }
         if self.version_from_offset && self.rule().is_some_and(RecordRule::decides_order) {
             return Err(Error::fatal("`version_from_offset` excludes `version` and `invalidate`"));
@@ -72,7 +79,7 @@ impl KafkaSourceConfig {
             tracing::warn!("an invalid Kafka header would crash this build: use --profile bridge");
         }
         self.access.refuse(&["group.id", "enable.auto.commit", "enable.auto.offset.store"])?;
-        Ok(Box::new(KafkaSource::open(self, cx, position).await?))
+        Ok(Box::new(KafkaSource::open(self, cx, position, cache).await?))
     }
 
     /// By default, only a gap in the target is repaired, because that deletes nothing.
@@ -93,7 +100,7 @@ impl KafkaSourceConfig {
         self.rule().map_or("", RecordRule::prefix)
     }
 
-    fn rule(&self) -> Option<&RecordRule> {
+    pub(super) fn rule(&self) -> Option<&RecordRule> {
         self.record.as_ref().or(self.debezium.as_ref())
     }
 
@@ -144,28 +151,61 @@ impl KafkaSourceConfig {
         Ok(config)
     }
 
-    /// The key that a rejected message would have changed, if it shows that.
-    pub(super) fn key_of(&self, received: &BorrowedMessage<'_>) -> Option<Vec<u8>> {
-        match (&self.debezium, &self.record) {
-            (Some(rule), _) => debezium::former_key(rule, received.key(), received.payload()),
-            (_, Some(rule)) => rule.key(&json::parse(received.payload()?).ok()?).ok(),
-            _ => received.key().filter(|key| !key.is_empty()).map(<[u8]>::to_vec),
+    /// Errors: the message is an event of Debezium that does not show which keys it concerns.
+    pub(super) fn decode(
+        &self,
+        received: &BorrowedMessage<'_>,
+        events: &mut EventDecoder,
+    ) -> Result<DecodedMessage, String> {
+        let bytes_max = self.max_message_size.map_or(MESSAGE_BYTES_MAX, NonZeroUsize::get);
+        let (key, body, fits) =
+            (received.key(), received.payload(), received.payload_len() <= bytes_max);
+        if let Some(rule) = &self.debezium {
+            let mut decoded = events.decode(rule, key, body)?;
+            if !fits {
+                decoded.changes = decoded.changes.map(|it| Some(Change::discard(it?.key)));
+                decoded.rejection = Some(too_large(bytes_max));
+            }
+            return Ok(decoded);
         }
+        Ok(
+            match (
+                if fits { self.change_of(received) } else { Err(too_large(bytes_max)) },
+                &self.record,
+            ) {
+                (Ok(change), _) => DecodedMessage::of(Some(change), MessageKind::Other),
+                (Err(_), Some(_)) if body.is_none() => {
+                    DecodedMessage::of(None, MessageKind::Tombstone)
+                }
+                (Err(reason), Some(rule)) => {
+                    let fields = body.and_then(|body| json::parse::<JsonObject<'_>>(body).ok());
+                    DecodedMessage::rejected(
+                        fields.and_then(|fields| rule.key(&fields).ok()),
+                        reason,
+                    )
+                }
+                (Err(reason), None) => DecodedMessage::rejected(
+                    key.filter(|key| !key.is_empty()).map(<[u8]>::to_vec),
+                    reason,
+                ),
+            },
+        )
+    }
+
+    /// Identifies the keys that the pipeline changes, and the cache in which it does.
+    pub(super) async fn reader_id(&self, cache: Option<&CacheConfig>) -> Result<u64> {
+        let Some(cache) = cache else { return Ok(0) };
+        let key = self.rule().map(|rule| {
+            rule.key.statement(|_| "{}".into()) + &String::from_iter(rule.key.fields())
+        });
+        Ok(xxhash_rust::xxh3::xxh3_64(
+            (cache.identity().await? + &key.unwrap_or_default()).as_bytes(),
+        ))
     }
 
     /// Errors: the message does not match the settings.
-    pub(super) fn changes_of(
-        &self,
-        received: &BorrowedMessage<'_>,
-    ) -> Result<[Option<Change>; 2], String> {
-        let bytes_max = self.max_message_size.map_or(MESSAGE_BYTES_MAX, NonZeroUsize::get);
-        if received.payload_len() > bytes_max {
-            return Err(too_large(bytes_max));
-        }
+    fn change_of(&self, received: &BorrowedMessage<'_>) -> Result<Change, String> {
         let (key, body) = (received.key(), received.payload());
-        if let Some(rule) = &self.debezium {
-            return debezium::changes(rule, key, body);
-        }
         let headers = || received.headers().map_or(Ok(Vec::new()), read_headers);
         let needs_headers = self.format == Format::Value || body.is_none() && self.record.is_none();
         let own = if needs_headers { headers()? } else { Vec::new() };
@@ -177,7 +217,7 @@ impl KafkaSourceConfig {
             let partition = received.partition().unsigned_abs();
             change.share = count.map(|partitions| KeyShare { partition, partitions });
         }
-        Ok([Some(change), None])
+        Ok(change)
     }
 }
 

@@ -1,6 +1,7 @@
 //! Reads a Kafka topic in a consumer group, and checks at each assignment that the partitions
 //! continue where the group has stopped.
 
+use std::cmp::Reverse;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::Poll;
@@ -20,22 +21,30 @@ use super::errors::classify;
 use super::member::GroupMember;
 use super::positions::{FirstOffset, KafkaPosition, OFFSETS_ARE_GONE, OffsetFacts, ReadPosition};
 use super::reader::{DrainEnd, TopicReader};
+use super::rivals::{RIVAL, RivalWatch};
 use super::settings::KafkaSourceConfig;
 use super::topic::{self, Offsets, TopicProbe, TopicSettings};
+use crate::cache::CacheConfig;
 use crate::cancel;
 use crate::change::{Batch, Change};
-use crate::error::{Error, Result};
-use crate::gap::{Gap, Repair};
+use crate::error::{Error, Result, with_timeout};
+use crate::gap::{Gap, GapKind, Repair};
 use crate::pipeline::{PipelineContext, Source};
 
 const GROUP_POLL_INTERVAL: Duration = Duration::from_millis(10);
-const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Each position costs a write to the disk, so they are reported at most this often.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The offsets of a partition, where it is read, and the cause of a gap before that.
+type Resumption = (OffsetFacts, ReadPosition, Option<String>);
 
 pub(super) struct KafkaSource {
     config: KafkaSourceConfig,
     cx: PipelineContext,
+    cache: Option<CacheConfig>,
+    /// See [`KafkaSourceConfig::reader_id`].
+    reader: u64,
+    rivals: RivalWatch,
     probe: Arc<TopicProbe>,
     partitions: i32,
     /// Where a new group starts in each partition.
@@ -60,6 +69,7 @@ impl KafkaSource {
         config: &KafkaSourceConfig,
         cx: &PipelineContext,
         saved: Option<&Value>,
+        cache: Option<&CacheConfig>,
     ) -> Result<Self> {
         let (topic, group) = (config.access.topic.clone(), config.group.clone());
         let probe = Arc::new(TopicProbe::new(&config.access, cx)?);
@@ -80,10 +90,13 @@ impl KafkaSource {
         let position = saved.filter(|saved| saved.topic == topic && saved.group == group);
         let position = position.unwrap_or(KafkaPosition { topic, group, ..<_>::default() });
         let ((sender, samples), mut sampler) = (mpsc::channel(1), JoinSet::new());
-        sampler.spawn(sample(Arc::clone(&probe), sender));
+        sampler.spawn(topic::sample_ends(Arc::clone(&probe), sender));
         let mut source = Self {
             config: config.clone(),
             cx: cx.clone(),
+            cache: cache.cloned(),
+            reader: config.reader_id(cache).await?,
+            rivals: RivalWatch::default(),
             probe,
             partitions,
             first,
@@ -116,9 +129,7 @@ impl KafkaSource {
         reader.drain(self.cx.timeout / 4, |_| false).await.map(drop)
     }
 
-    /// Returns for each partition its offsets, where it is read, and the cause of a gap before
-    /// that.
-    async fn resume(&self) -> Result<Vec<(OffsetFacts, ReadPosition, Option<String>)>> {
+    async fn resume(&self) -> Result<Vec<Resumption>> {
         let committed = self.member.offsets(self.cx.timeout / 2).await?;
         let oldest = self.probe.offsets(self.partitions, Offset::Beginning).await?;
         let ends = self.probe.offsets(self.partitions, Offset::End).await?;
@@ -140,6 +151,7 @@ impl KafkaSource {
                 next,
                 read_until: now,
                 origin: now,
+                reader: self.reader,
                 first_partitions,
                 repair,
                 is_exact: true,
@@ -162,6 +174,10 @@ impl KafkaSource {
             tokio::time::sleep(GROUP_POLL_INTERVAL).await;
             return Ok(false);
         };
+        if self.probe.partitions().await? > self.partitions {
+            self.member.state().leaves = self.config.chooses_instance();
+            return Err(more_partitions());
+        }
         let all = self.resume().await?;
         let own = ids.iter().map(|id| all.get(*id as usize).map(|found| (*id, found)));
         let own: Vec<_> = own.collect::<Option<_>>().ok_or_else(more_partitions)?;
@@ -174,6 +190,7 @@ impl KafkaSource {
             self.note_gap(cause);
             return Ok(false);
         }
+        self.check_readers(own.iter().map(|it| it.1))?;
         // A repair is announced only after its clear, which would undo the work of other bridges.
         let mut repair = all.iter().map(|it| it.1.repair).max().unwrap_or(0);
         if self.position.repair.is_some_and(|own| !own.deletes_keys) {
@@ -181,8 +198,16 @@ impl KafkaSource {
         }
         let has_grown =
             (0..).zip(&all).any(|(id, it)| it.0.committed.is_none() && id >= it.1.first_partitions);
-        let mut claim = Claim::new(generation, self.partitions, self.position.truncated);
+        let mut claim = Claim::new(generation, self.partitions, &self.cx);
+        let added = (0..)
+            .zip(&all)
+            .filter(|(id, it)| *id >= it.1.first_partitions && self.config.writes_to_cache);
+        claim.grown =
+            added.map(|(id, it)| (it.1.origin, Reverse(id))).max().map(|(at, id)| (at, id.0));
         for (id, (facts, mut position, _)) in own.into_iter().map(|(id, it)| (id, it.clone())) {
+            position.reader = self.reader;
+            position.history.truncated =
+                position.history.truncated.max(self.position.truncated.map_or(0, |it| it.1));
             if self.accepts_gap {
                 position.read_until = unix_millis();
             }
@@ -201,6 +226,21 @@ impl KafkaSource {
         self.end_write();
         Ok(true)
     }
+
+/// Plans a repair if the messages before these positions went to another target.
+fn check_readers<'a>(&mut self, mut own: impl Iterator<Item = &'a Resumption>) -> Result<()> {
+// The watch of the target covers this bridge's own former cache.
+let was_own = |reader| self.position.committed.values().any(|it| it.reader == reader);
+let is_foreign = |(facts, it, _): &Resumption| it.is_foreign(self.reader) && !was_own(it.reader) && it.next > facts.oldest;
+if self.position.repair.is_none() && own.any(is_foreign) {
+let cause = "the group was read for another cache or with another `key`";
+let gap = Gap::new(GapKind::LostChanges, cause);
+let repair = self.cx.handle_gap(&gap, self.config.on_gap(gap.kind))?;
+self.position.repair = Some(Repair { deletes_keys: false, ..repair });
+}
+Ok(())
+}
+
 
     /// Returns the generation of the group, and the partitions of this member.
     fn read_group(&mut self) -> Result<(u64, Option<Vec<i32>>)> {
@@ -223,6 +263,17 @@ impl KafkaSource {
         }
         self.claim.take_if(|_| state.is_outdated);
         Ok((state.generation, state.partitions.clone()))
+    }
+
+    async fn watch_rivals(&mut self) -> Result<()> {
+        let had_suspect = self.rivals.has_suspect();
+        let has_rival = self.rivals.look(&self.member.state().notes, self.reader, Instant::now());
+        let is_news = has_rival || self.rivals.has_suspect() && !had_suspect;
+        let reader = self.config.reader_id(self.cache.as_ref());
+        if is_news && with_timeout(self.cx.timeout, "the cache", reader).await? != self.reader {
+            return Err(Error::transient("the cache was replaced"));
+        }
+        if has_rival { Err(Error::fatal(RIVAL)) } else { Ok(()) }
     }
 
     /// Discards what was read since the last write.
@@ -275,6 +326,7 @@ impl KafkaSource {
         let (mut batch, Some(claim)) = (Batch::default(), &mut self.claim) else {
             return Ok(Batch::default());
         };
+        batch.changes.extend(claim.follow_truncate(&self.config, &self.member.state().notes));
         let mut gap = None;
         match claim.read(&self.config, &mut batch).await? {
             DrainEnd::Pause | DrainEnd::EndOfPartition => {}
@@ -330,12 +382,9 @@ impl KafkaSource {
 
     /// A gap is saved before it is handled, and a repair before it begins.
     fn due_position(&mut self) -> Option<Value> {
-        self.position.truncated =
-            self.claim.as_ref().map_or(self.position.truncated, |it| it.truncated);
         let (reported, at) = &self.reported;
-        let is_urgent = reported.gap != self.position.gap
-            || (reported.repair, reported.truncated)
-                != (self.position.repair, self.position.truncated);
+        let is_urgent =
+            reported.gap != self.position.gap || reported.repair != self.position.repair;
         let is_due = is_urgent || at.is_none_or(|at| at.elapsed() >= CHECKPOINT_INTERVAL);
         (is_due && *reported != self.position).then(|| {
             self.reported = (self.position.clone(), Some(Instant::now()));
@@ -357,6 +406,9 @@ impl Source for KafkaSource {
             return Ok(());
         }
         self.apply_on_gap()?;
+        self.rivals
+            .wait_out(&self.member, self.reader, &self.position.committed, self.cx.timeout / 2)
+            .await?;
         // Joining takes seconds. A restart in that time must not move the start of a new group.
         let all = (0..).zip(self.resume().await?).filter(|_| self.position.committed.is_empty());
         let new = all.filter(|(_, (facts, _, gap))| facts.committed.is_none() && gap.is_none());
@@ -373,6 +425,7 @@ impl Source for KafkaSource {
                 continue;
             }
             self.note_sample()?;
+            self.watch_rivals().await?;
             if !self.follow_group().await? {
                 continue;
             }
@@ -433,11 +486,4 @@ fn more_partitions() -> Error {
     Error::transient("the Kafka topic has more partitions than before")
 }
 
-async fn sample(probe: Arc<TopicProbe>, samples: mpsc::Sender<Result<(Offsets, u64)>>) {
-    while let Ok(permit) = samples.reserve().await {
-        tokio::time::sleep(SAMPLE_INTERVAL).await;
-        let millis = unix_millis();
-        let ends = async { probe.offsets(probe.partitions().await?, Offset::End).await };
-        permit.send(ends.await.map(|ends| (ends, millis)));
-    }
-}
+

@@ -3,10 +3,12 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
+use tokio::sync::mpsc;
 use rdkafka::admin::{AdminClient, AdminOptions, ResourceSpecifier};
 use rdkafka::client::Client;
 use rdkafka::consumer::{BaseConsumer, Consumer};
@@ -17,6 +19,7 @@ use serde_json::Value;
 
 use super::client::{Detached, KafkaAccess, KafkaLog};
 use super::errors::{classify, is_recoverable, is_unknown_topic};
+use crate::change::unix_time;
 use crate::error::{Error, Result};
 use crate::gap::{Gap, GapKind};
 use crate::pipeline::{PipelineContext, TargetWatch};
@@ -228,5 +231,18 @@ impl TargetWatch for TopicWatch {
         let cause = format!("the topic {topic} was created again or truncated");
         let gap = has_shrunk.then(|| Gap::new(GapKind::LostChanges, cause));
         Ok((serde_json::json!(TopicMark { topic, ends }), gap))
+    }
+}
+
+/// Sends the ends of the partitions every second, with the Unix time in milliseconds before that.
+pub(super) async fn sample_ends(
+    probe: Arc<TopicProbe>,
+    samples: mpsc::Sender<Result<(Offsets, u64)>>,
+) {
+    while let Ok(permit) = samples.reserve().await {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let millis = unix_time().as_millis() as u64;
+        let ends = async { probe.offsets(probe.partitions().await?, Offset::End).await };
+        permit.send(ends.await.map(|ends| (ends, millis)));
     }
 }

@@ -159,6 +159,34 @@ impl Database {
         ))
     }
 
+    /// MySQL from `RINGCACHE_PEERS`, with its binary log.
+    pub fn mysql() -> Option<Self> {
+        let (program, folder, port) =
+            (peer("mysql-9")?.join("bin/mysqld"), Directory::create(), free_port());
+        let command = |more: &str| {
+            let mut command = Command::new(&program);
+            command.args(["--no-defaults", "--user=root", "--innodb-use-native-aio=0"]);
+            command
+                .arg(format!("--datadir={}/data", folder.path().display()))
+                .args(more.split(' '));
+            command
+        };
+        assert!(Process::spawn(folder.path(), command("--initialize-insecure")).wait().success());
+        let server = command(&format!(
+            "--bind-address=127.0.0.1 --port={port} --socket=socket --mysqlx=0 \
+             --default-time-zone=+00:00"
+        ));
+        let client = format!("--no-defaults -BNn --skip-ssl -h 127.0.0.1 -P {port} -u root");
+        let setup = "CREATE DATABASE shop; CREATE USER app; GRANT ALL ON shop.* TO app";
+        Some(Self::start(
+            folder,
+            server,
+            command_line(&installed("mariadb")?, &client),
+            ("mysql", port),
+            setup,
+        ))
+    }
+
     pub fn sqlite() -> Option<Self> {
         let folder = Directory::create();
         let path = folder.write("shop", "").display().to_string();

@@ -2,47 +2,46 @@
 
 use ringcache_test_support::ports::free_port;
 use ringcache_test_support::process::Process;
+use std::path::Path;
 
 use super::Case;
 use super::brokers::java;
 use crate::harness::{Database, example, peer};
 
-const CONNECTOR: &str = "name=shop
-connector.class=io.debezium.connector.postgresql.PostgresConnector
-plugin.name=pgoutput
-database.hostname=127.0.0.1
-database.user=postgres
-database.password=
-database.dbname=shop
-topic.prefix=shop
-skipped.operations=none
-poll.interval.ms=50
-";
 const WORKER: &str = "key.converter=org.apache.kafka.connect.json.JsonConverter
 value.converter=org.apache.kafka.connect.json.JsonConverter
 offset.storage.file.filename=offsets
 plugin.discovery=service_load
 ";
 
+fn recipe(language: &str) -> String {
+    example("bridge/queues.md", "Follow a database through Debezium", language)
+}
+
+/// Starts the connector of the manual. The lines of `more` replace its own.
+pub fn connect(case: &Case<'_>, jars: &Path, database: &Database, more: &str) -> Process {
+    let (broker, port) = (case.topic.brokers.address(0, 0), free_port());
+    let addresses = format!("bootstrap.servers={broker}\nlisteners=http://127.0.0.1:{port}");
+    case.folder.write("worker.properties", format!("{WORKER}{addresses}"));
+    let connector = recipe("properties").replace("5432", &database.port.to_string());
+    case.folder.write("shop.properties", format!("{connector}\n{more}"));
+    let program =
+        "org.apache.kafka.connect.cli.ConnectStandalone worker.properties shop.properties";
+    Process::spawn(case.folder.path(), java(jars, program))
+}
+
 pub fn the_recipe_follows_postgres(case: &mut Case<'_>) {
     let Some((jars, database)) = peer("debezium").zip(Database::postgres()) else { return };
     case.topic.name = "shop.public.users".into();
-    let Case { topic, node, folder } = &*case;
+    let Case { topic, node, .. } = &*case;
     topic.create(1, &[]);
     database.query(
         "CREATE TABLE users (id int PRIMARY KEY, name text, notes text);
          ALTER TABLE users ALTER notes SET STORAGE EXTERNAL;
          INSERT INTO users VALUES (1, 'Ada'), (2, 'Bo'), (3, 'Cy')",
     );
-    let broker = topic.brokers.address(0, 0);
-    let addresses =
-        format!("bootstrap.servers={broker}\nlisteners=http://127.0.0.1:{}", free_port());
-    folder.write("worker.properties", format!("{WORKER}{addresses}"));
-    folder.write("shop.properties", format!("{CONNECTOR}database.port={}", database.port));
-    let program =
-        "org.apache.kafka.connect.cli.ConnectStandalone worker.properties shop.properties";
-    let _connect = Process::spawn(folder.path(), java(&jars, program));
-    let config = example("bridge/queues.md", "Follow a database through Debezium", "toml")
+    let (_connect, broker) = (connect(case, &jars, &database, ""), topic.brokers.address(0, 0));
+    let config = recipe("toml")
         .replace("127.0.0.1:9092", &broker)
         .replace("127.0.0.1:11211", &node.address().to_string());
     let _bridge = case.start(&config);
