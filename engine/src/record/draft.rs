@@ -186,7 +186,9 @@ impl Draft<'_> {
             // the other bytes. `fill_header` overwrites them afterwards.
             let checked = &mut bytes[HEADER_BYTES - CHECKED_HEADER_BYTES..shape.end()];
             checked[..CHECKED_HEADER_BYTES].copy_from_slice(&self.checked_header());
-            crc32c(checked)
+            #[cfg(test)]
+crate::catalog::crash_point();
+crc32c(checked)
         });
         self.fill_header(&mut bytes[..HEADER_BYTES], crc);
     }
