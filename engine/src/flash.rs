@@ -52,7 +52,7 @@ pub(crate) use mirror::read_mirror;
 pub(crate) use options::VALUE_BYTES_MIN;
 pub use options::{FLASH_BLOCK_BYTES, FlashOptions, FlashSettings};
 pub use saved::FlashLoadError;
-pub(crate) use saved::{Fields, SavedShard};
+pub(crate) use saved::SavedShard;
 pub(crate) use segments::{Loss, Segment};
 pub use stats::{FlashStats, SegmentStats};
 pub(crate) use tier::{Admission, FlashTier};

@@ -27,6 +27,8 @@ mod records;
 
 use std::ops::Range;
 
+use bytes::{Buf, TryGetError};
+
 use crate::checksum::crc32c;
 use crate::expiry::TTL_CLASSES;
 use crate::hash::HashSeed;
@@ -187,22 +189,24 @@ impl Metadata {
 
     /// Parses and validates metadata. Never panics, whatever the bytes are.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, LoadRefusal> {
-        let mut decoder = Decoder(bytes);
+        let mut decoder = bytes;
         let format = Format::decode(&mut decoder)?;
-        let (length, crc) = (decoder.u64()?, decoder.u32()?);
+        let (length, crc) = (decoder.try_get_u64_le()?, decoder.try_get_u32_le()?);
         if length != bytes.len() as u64 {
             return Err(LoadRefusal::Corrupted);
         }
-        if crc32c(decoder.0) != crc {
+        if crc32c(decoder) != crc {
             return Err(LoadRefusal::Corrupted);
         }
-        let identity =
-            decoder.bytes(16).ok_or(LoadRefusal::Corrupted)?.try_into().expect("sixteen bytes");
-        let (arena_bytes, slab_bytes, shards) =
-            (decoder.u64()?, u64::from(decoder.u32()?), decoder.u32()?);
+        let identity = decoder.try_get_u128_le()?.to_le_bytes();
+        let (arena_bytes, slab_bytes, shards) = (
+            decoder.try_get_u64_le()?,
+            u64::from(decoder.try_get_u32_le()?),
+            decoder.try_get_u32_le()?,
+        );
         let (seed, lost) = match format {
             Format::Current | Format::WithExtents | Format::WithRuns => {
-                (Some(HashSeed(decoder.u128()?)), decoder.u64()?)
+                (Some(HashSeed(decoder.try_get_u128_le()?)), decoder.try_get_u64_le()?)
             }
             Format::WithoutSeed => (None, 0),
             Format::First => format::skip_free_space(&mut decoder).map(|()| (None, 0))?,
@@ -222,9 +226,9 @@ impl Metadata {
             lost,
             shards,
             dictionaries: Vec::new(),
-            seal: (format == Format::Current).then(|| decoder.u32().ok()).flatten(),
+            seal: (format == Format::Current).then(|| decoder.try_get_u32_le().ok()).flatten(),
         };
-        if !decoder.0.is_empty() {
+        if !decoder.is_empty() {
             return Err(LoadRefusal::Inconsistent("bytes after the last shard"));
         }
         metadata.check()?;
@@ -319,14 +323,16 @@ impl Metadata {
 }
 
 impl ShardMetadata {
-    fn decode(decoder: &mut Decoder<'_>, format: Format) -> Result<Self, LoadRefusal> {
+    fn decode(decoder: &mut &[u8], format: Format) -> Result<Self, LoadRefusal> {
         if format == Format::Current {
             return Ok(Self::default());
         }
-        let (position, flushed) = (Version(decoder.u64()?), Version(decoder.u64()?));
-        let flush_at = Some(Seconds(decoder.u32()?)).filter(|at| at.0 != 0);
-        let prices = [decoder.u64()?, decoder.u64()?, decoder.u64()?];
-        let count = decoder.u32()?;
+        let (position, flushed) =
+            (Version(decoder.try_get_u64_le()?), Version(decoder.try_get_u64_le()?));
+        let flush_at = Some(Seconds(decoder.try_get_u32_le()?)).filter(|at| at.0 != 0);
+        let prices =
+            [decoder.try_get_u64_le()?, decoder.try_get_u64_le()?, decoder.try_get_u64_le()?];
+        let count = decoder.try_get_u32_le()?;
         let slabs = (0..count)
             .filter_map(|_| SlabMetadata::decode(decoder, format).transpose())
             .collect::<Result<Vec<_>, _>>()?;
@@ -336,9 +342,10 @@ impl ShardMetadata {
 
 impl SlabMetadata {
     /// `None`: the run of a dead record.
-    fn decode(decoder: &mut Decoder<'_>, format: Format) -> Result<Option<Self>, LoadRefusal> {
-        let number = SlabNumber(decoder.u32()?);
-        let &[queue, class, form, rest] = decoder.bytes(4).ok_or(LoadRefusal::Corrupted)? else {
+    fn decode(decoder: &mut &[u8], format: Format) -> Result<Option<Self>, LoadRefusal> {
+        let number = SlabNumber(decoder.try_get_u32_le()?);
+        let &[queue, class, form, rest] = decoder.split_off(..4).ok_or(LoadRefusal::Corrupted)?
+        else {
             return Err(LoadRefusal::Corrupted);
         };
         let queue = match queue {
@@ -346,7 +353,7 @@ impl SlabMetadata {
             1 => Queue::Main,
             _ => return Err(LoadRefusal::Inconsistent("the queue of a slab")),
         };
-        let (filled, at) = (u64::from(decoder.u32()?), decoder.u32()?);
+        let (filled, at) = (u64::from(decoder.try_get_u32_le()?), decoder.try_get_u32_le()?);
         let class = if form == 2 { HeapKind::Shared as u8 } else { class };
         let (form, at) = match (form, at) {
             (0, 0) => (SlabForm::Sealed, 0),
@@ -355,8 +362,9 @@ impl SlabMetadata {
             (3, _) if format == Format::WithExtents => (SlabForm::Extent, at),
             _ => return Err(LoadRefusal::Inconsistent("the form of a slab")),
         };
-        let (records, crc) = (decoder.u32()?, decoder.u32()?);
-        let live = decoder.bytes((records as usize).div_ceil(8)).ok_or(LoadRefusal::Corrupted)?;
+        let (records, crc) = (decoder.try_get_u32_le()?, decoder.try_get_u32_le()?);
+        let live =
+            decoder.split_off(..(records as usize).div_ceil(8)).ok_or(LoadRefusal::Corrupted)?;
         let live = match (form, live) {
             (SlabForm::Extent, [0]) => return Ok(None),
             (SlabForm::Extent, [1]) => Box::default(),
@@ -390,29 +398,9 @@ impl SlabMetadata {
     }
 }
 
-/// The bytes that have not been parsed.
-struct Decoder<'a>(&'a [u8]);
-
-impl<'a> Decoder<'a> {
-    fn bytes(&mut self, count: usize) -> Option<&'a [u8]> {
-        let (bytes, rest) = self.0.split_at_checked(count)?;
-        self.0 = rest;
-        Some(bytes)
-    }
-
-    fn u32(&mut self) -> Result<u32, LoadRefusal> {
-        let bytes = self.bytes(4).ok_or(LoadRefusal::Corrupted)?;
-        Ok(u32::from_le_bytes(bytes.try_into().expect("four bytes")))
-    }
-
-    fn u64(&mut self) -> Result<u64, LoadRefusal> {
-        let bytes = self.bytes(8).ok_or(LoadRefusal::Corrupted)?;
-        Ok(u64::from_le_bytes(bytes.try_into().expect("eight bytes")))
-    }
-
-    fn u128(&mut self) -> Result<u128, LoadRefusal> {
-        let bytes = self.bytes(16).ok_or(LoadRefusal::Corrupted)?;
-        Ok(u128::from_le_bytes(bytes.try_into().expect("sixteen bytes")))
+impl From<TryGetError> for LoadRefusal {
+    fn from(_: TryGetError) -> Self {
+        Self::Corrupted
     }
 }
 

@@ -10,11 +10,13 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::thread;
 
+use bytes::Buf;
+
 use crate::catalog::{CatalogReader, Field};
 use crate::engine::Engine;
 use crate::flash::read_mirror;
 use crate::flash::{
-    EngineSize, Fields, FlashLayoutError, FlashLoadError, FlashOptions, FlashSettings, FlashShared,
+    EngineSize, FlashLayoutError, FlashLoadError, FlashOptions, FlashSettings, FlashShared,
     FlashStats, SavedShard, SegmentStats,
 };
 use crate::memory::BackingFile;
@@ -137,11 +139,11 @@ impl Engine {
     /// The number of shards and the [size of segments](FlashOptions::segment_bytes) with which the
     /// bytes of [`Engine::save_flash`] can be loaded.
     pub fn saved_flash_layout(saved: &[u8]) -> Option<(u32, u32)> {
-        let fields = &mut Fields(saved);
-        let shards = fields.word().ok()?;
+        let fields = &mut &*saved;
+        let shards = fields.try_get_u32_le().ok()?;
         // The first shard's clock, and its number of segments.
-        fields.long().and(fields.long()).and(fields.word()).and(fields.word()).ok()?;
-        Some((shards, fields.word().ok()?))
+        fields.split_off(..8 + 8 + 4 + 4)?;
+        Some((shards, fields.try_get_u32_le().ok()?))
     }
 
     /// Continues the flash tier of an earlier process, directly after [`Engine::add_flash`]. The
@@ -156,14 +158,15 @@ impl Engine {
         saved: &[u8],
         now: Now,
     ) -> Result<(), FlashLoadError> {
-        let (fields, shared) = (&mut Fields(saved), &*self.shared);
-        if fields.word()? as usize != shards.len() {
+        let (fields, shared) = (&mut &*saved, &*self.shared);
+        if fields.try_get_u32_le()? as usize != shards.len() {
             return Err(FlashLoadError::OtherLayout);
         }
         let (mut clocks, mut parts) = (Vec::new(), Vec::new());
         for shard in shards.iter() {
-            let (position, flushed) = (Version(fields.long()?), Version(fields.long()?));
-            let flush_at = Some(Seconds(fields.word()?)).filter(|at| at.0 != 0);
+            let (position, flushed) =
+                (Version(fields.try_get_u64_le()?), Version(fields.try_get_u64_le()?));
+            let flush_at = Some(Seconds(fields.try_get_u32_le()?)).filter(|at| at.0 != 0);
             if !position.is_possible() || !flushed.is_possible() {
                 return Err(FlashLoadError::Malformed);
             }
@@ -175,7 +178,6 @@ impl Engine {
         }
         let flushed = clocks.iter().map(|clock| clock.flushed).max().unwrap_or_default();
         let dictionaries = fields
-            .0
             .strip_prefix(PACKED_MAGIC)
             .map_or(Some(0), |saved| load_dictionaries(shards, saved, flushed))
             .ok_or(FlashLoadError::Malformed)?;

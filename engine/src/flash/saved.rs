@@ -11,6 +11,8 @@
 
 use std::io::{self, Write};
 
+use bytes::{Buf, TryGetError};
+
 use super::entry::Entry;
 use super::index::FlashIndex;
 use super::segments::{Segment, SegmentState};
@@ -35,20 +37,9 @@ pub enum FlashLoadError {
     Malformed,
 }
 
-/// Reads the fields of saved bytes.
-pub(crate) struct Fields<'b>(pub(crate) &'b [u8]);
-
-impl<'b> Fields<'b> {
-    fn bytes(&mut self, count: usize) -> Result<&'b [u8], FlashLoadError> {
-        self.0.split_off(..count).ok_or(FlashLoadError::Malformed)
-    }
-
-    pub(crate) fn word(&mut self) -> Result<u32, FlashLoadError> {
-        Ok(u32::from_le_bytes(self.bytes(4)?.try_into().expect("four bytes")))
-    }
-
-    pub(crate) fn long(&mut self) -> Result<u64, FlashLoadError> {
-        Ok(u64::from_le_bytes(self.bytes(8)?.try_into().expect("eight bytes")))
+impl From<TryGetError> for FlashLoadError {
+    fn from(_: TryGetError) -> Self {
+        Self::Malformed
     }
 }
 
@@ -69,15 +60,16 @@ struct SavedSegment {
 }
 
 impl SavedSegment {
-    fn read(fields: &mut Fields<'_>) -> Result<Self, FlashLoadError> {
-        let (number, salt, written) = (fields.word()?, fields.word()?, fields.word()?);
-        let class = fields.word()? as usize;
-        let expiry = [fields.word()?, fields.word()?, fields.word()?, fields.word()?];
-        let (sequence, filled, added) = (fields.long()?, fields.long()?, fields.long()?);
+    fn read(fields: &mut &[u8]) -> Result<Self, FlashLoadError> {
+        let mut word = || fields.try_get_u32_le();
+        let (number, salt, written, class) = (word()?, word()?, word()?, word()? as usize);
+        let expiry = [word()?, word()?, word()?, word()?];
+        let mut long = || fields.try_get_u64_le();
+        let (sequence, filled, added) = (long()?, long()?, long()?);
         let segment = Segment {
             expiry: ExpirySpan::from_words(expiry),
-            version_min: Version(fields.long()?),
-            version_max: Version(fields.long()?),
+            version_min: Version(long()?),
+            version_max: Version(long()?),
             marks: Marks::only(CopyMark(0)),
             ..Segment::new(SegmentState::Closed, class.min(CLASSES - 1))
         };
@@ -86,13 +78,16 @@ impl SavedSegment {
 }
 
 impl<'b> SavedShard<'b> {
-    pub(crate) fn read(fields: &mut Fields<'b>, tier: &FlashTier) -> Result<Self, FlashLoadError> {
+    pub(crate) fn read(fields: &mut &'b [u8], tier: &FlashTier) -> Result<Self, FlashLoadError> {
         let layout = &tier.log.flash.layout;
-        if (fields.word()?, fields.word()?) != (layout.segments(), layout.segment_bytes()) {
+        if (fields.try_get_u32_le()?, fields.try_get_u32_le()?)
+            != (layout.segments(), layout.segment_bytes())
+        {
             return Err(FlashLoadError::OtherLayout);
         }
-        let used = fields.word()? as usize;
-        let listed = &mut Fields(fields.bytes(used * SEGMENT_BYTES)?);
+        let used = fields.try_get_u32_le()? as usize;
+        let listed =
+            &mut fields.split_off(..used * SEGMENT_BYTES).ok_or(FlashLoadError::Malformed)?;
         let segments: Vec<_> =
             (0..used).map(|_| SavedSegment::read(listed)).collect::<Result<_, _>>()?;
         let is_valid = |saved: &SavedSegment| {
@@ -103,9 +98,11 @@ impl<'b> SavedShard<'b> {
         if !segments.iter().all(is_valid) || !segments.is_sorted_by(|a, b| a.number < b.number) {
             return Err(FlashLoadError::Malformed);
         }
-        let bytes =
-            usize::try_from(fields.long()?).unwrap_or(usize::MAX).saturating_mul(ENTRY_BYTES);
-        Ok(Self { segments, entries: fields.bytes(bytes)?.as_chunks().0 })
+        let bytes = usize::try_from(fields.try_get_u64_le()?)
+            .unwrap_or(usize::MAX)
+            .saturating_mul(ENTRY_BYTES);
+        let entries = fields.split_off(..bytes).ok_or(FlashLoadError::Malformed)?;
+        Ok(Self { segments, entries: entries.as_chunks().0 })
     }
 
     /// Fills a tier that is empty. Its records may need any of these `dictionaries`.

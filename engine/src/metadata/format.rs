@@ -16,7 +16,9 @@
 
 use std::fmt;
 
-use super::{Decoder, Identity, LoadRefusal};
+use bytes::Buf;
+
+use super::{Identity, LoadRefusal};
 use crate::memory::LABEL_BYTES;
 use crate::time::Now;
 
@@ -75,11 +77,11 @@ impl fmt::Display for ReadableFormats {
 
 impl Format {
     /// Reads the magic and the versions with which all metadata starts.
-    pub(super) fn decode(decoder: &mut Decoder<'_>) -> Result<Self, LoadRefusal> {
-        if decoder.bytes(MAGIC.len()) != Some(&MAGIC) {
+    pub(super) fn decode(decoder: &mut &[u8]) -> Result<Self, LoadRefusal> {
+        if decoder.split_off(..MAGIC.len()) != Some(&MAGIC) {
             return Err(LoadRefusal::UnknownFormat);
         }
-        let (format, record_format) = (decoder.u32()?, decoder.u32()?);
+        let (format, record_format) = (decoder.try_get_u32_le()?, decoder.try_get_u32_le()?);
         [Self::First, Self::WithoutSeed, Self::WithRuns, Self::WithExtents, Self::Current]
             .into_iter()
             .find(|known| *known as u32 == format && record_format == RECORD_FORMAT)
@@ -132,10 +134,10 @@ pub(crate) fn identity_of(label: &[u8; LABEL_BYTES]) -> Identity {
 }
 
 /// Skips the lists of format 1. The free space follows from the slabs that are in use.
-pub(super) fn skip_free_space(decoder: &mut Decoder<'_>) -> Result<(), LoadRefusal> {
+pub(super) fn skip_free_space(decoder: &mut &[u8]) -> Result<(), LoadRefusal> {
     for entry_bytes in [4; FIRST_FREE_LISTS].into_iter().chain([8]) {
-        let bytes = (decoder.u32()? as usize).saturating_mul(entry_bytes);
-        decoder.bytes(bytes).ok_or(LoadRefusal::Corrupted)?;
+        let bytes = (decoder.try_get_u32_le()? as usize).saturating_mul(entry_bytes);
+        decoder.split_off(..bytes).ok_or(LoadRefusal::Corrupted)?;
     }
     Ok(())
 }
@@ -143,11 +145,11 @@ pub(super) fn skip_free_space(decoder: &mut Decoder<'_>) -> Result<(), LoadRefus
 /// Implements [`Engine::check_formats`](crate::Engine::check_formats).
 pub(crate) fn check_formats(file: &[u8], metadata: Option<&[u8]>) -> Result<(), UnsupportedFormat> {
     let metadata = metadata.filter(|metadata| !MAGIC.starts_with(metadata));
-    match metadata.map(|metadata| Format::decode(&mut Decoder(metadata))) {
+    match metadata.map(|mut metadata| Format::decode(&mut metadata)) {
         None | Some(Ok(_) | Err(LoadRefusal::Corrupted)) => {}
         Some(Err(refusal)) => return Err(UnsupportedFormat::Metadata(refusal)),
     }
-    match file.strip_prefix(&LABEL_MAGIC).map(|rest| Decoder(rest).u32()) {
+    match file.strip_prefix(&LABEL_MAGIC).map(|mut rest| rest.try_get_u32_le()) {
         Some(Ok(version)) if !(FIRST_FILE_FORMAT..=FILE_FORMAT).contains(&version) => {
             Err(UnsupportedFormat::File(version))
         }

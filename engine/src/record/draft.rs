@@ -187,8 +187,8 @@ impl Draft<'_> {
             let checked = &mut bytes[HEADER_BYTES - CHECKED_HEADER_BYTES..shape.end()];
             checked[..CHECKED_HEADER_BYTES].copy_from_slice(&self.checked_header());
             #[cfg(test)]
-crate::catalog::crash_point();
-crc32c(checked)
+            crate::catalog::crash_point();
+            crc32c(checked)
         });
         self.fill_header(&mut bytes[..HEADER_BYTES], crc);
     }

@@ -149,14 +149,14 @@ impl Node {
         assert!(ended.is_err_and(|it| it.is::<()>()));
     }
 
-fn overwrite_flash_to_crash(&mut self, point: u64) {
-let keys = (0..KEYS).map(key).filter(|key| self.shard(key).bytes_on_flash(key).is_some());
-let (keys, set) = (Vec::from_iter(keys), Op::Store(Store::set(b"new", 0, Expiry::NEVER)));
-CRASH_IN.set(point);
-let ended = catch_unwind(AssertUnwindSafe(|| keys.iter().for_each(|key| self.apply(key, set))));
-assert!(ended.is_err_and(|it| it.is::<()>()));
-}
-
+    fn overwrite_flash_to_crash(&mut self, point: u64) {
+        let keys = (0..KEYS).map(key).filter(|key| self.shard(key).bytes_on_flash(key).is_some());
+        let (keys, set) = (Vec::from_iter(keys), Op::Store(Store::set(b"new", 0, Expiry::NEVER)));
+        CRASH_IN.set(point);
+        let ended =
+            catch_unwind(AssertUnwindSafe(|| keys.iter().for_each(|key| self.apply(key, set))));
+        assert!(ended.is_err_and(|it| it.is::<()>()));
+    }
 }
 
 fn crashes() -> u64 {
@@ -242,10 +242,10 @@ fn a_crash_leaves_each_key_in_one_tier() {
     for round in 0..crashes() {
         node.engine.mirror_flash(&mut node.shards).unwrap();
         match round % 2 {
-0 => node.run_to_crash(&mut random, 20_000),
-_ => node.overwrite_flash_to_crash(1 + round / 2 % 12),
-}
-let seen =
+            0 => node.run_to_crash(&mut random, 20_000),
+            _ => node.overwrite_flash_to_crash(1 + round / 2 % 12),
+        }
+        let seen =
             Vec::from_iter((0..KEYS).map(key).map(|key| node.shard(&key).bytes_on_flash(&key)));
         let saved =
             Engine::flash_after_crash(&node.file, &node.engine.crash_metadata().unwrap()).unwrap();

@@ -39,15 +39,15 @@ use serde::Deserialize;
 pub(crate) use self::bulk::{CacheSession, ExistingKeys, StoreCounts};
 pub(crate) use self::clear::{FILE_ERROR, list as list_keys, read_key, write_key};
 pub(crate) use self::connection::{
-    CacheConnection, INVALID_KEY, RELATIVE_SECONDS_MAX, dumped_key, is_valid_key, push_command,
-    push_number, push_store,
+    CacheConnection, INVALID_KEY, RELATIVE_SECONDS_MAX, dumped_key, push_command, push_number,
+    push_store,
 };
 pub(crate) use self::inventory::CacheInventory;
 pub(crate) use self::locks::RESERVED_FOR_LOCKS;
 pub(crate) use self::markers::MARKER_PREFIX;
 use self::route::Route;
 pub(crate) use self::saved_record::{Comparison, SavedRecord};
-pub(crate) use self::server::{DUMP_PROBE, ServerStats};
+pub(crate) use self::server::DUMP_PROBE;
 pub(crate) use self::workload::{CacheWorkload, Likelihood};
 use crate::error::{Error, Result};
 use crate::pipeline::{PipelineContext, Target, TargetWatch};
@@ -102,7 +102,7 @@ impl CacheConfig {
 
     /// Returns this configuration, limited to the cluster that `connection` leads to.
     pub(crate) async fn of_cluster_at(&self, connection: &mut CacheConnection) -> Result<Self> {
-        let cluster = ServerStats::read(connection, "stats").await?.cluster_id();
+        let cluster = connection.stats("stats").await?.cluster_id();
         Ok(Self { cluster, ..self.clone() })
     }
 

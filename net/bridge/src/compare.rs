@@ -13,11 +13,12 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use ringcache_engine::Version;
+use ringcache_protocol::client::MetaRequest;
 use ringcache_replication::site::{SendMode, SiteAction, SiteRules, with_site};
 
 use self::key_sets::KeySets;
 use self::verdict::{Findings, KeyVerdict, Suspects, judge};
-use crate::cache::{CacheConnection, FILE_ERROR, is_valid_key, list_keys, push_command};
+use crate::cache::{CacheConnection, FILE_ERROR, list_keys, push_command};
 use crate::change::{Action, Change, Condition, unix_time};
 use crate::config::Config;
 use crate::endpoints::{SourceConfig, TargetConfig};
@@ -104,7 +105,7 @@ async fn compare(
         comparison.findings = Findings::new(options.repair, comparison.remote.evicts);
         let mut source = open().await?;
         while let Some(mut batch) = source.read().await? {
-            batch.changes.retain(|change| is_valid_key(&change.key));
+            batch.changes.retain(|change| MetaRequest::is_valid_key(&change.key));
             for change in batch.changes.iter().filter(|change| change.action != Action::Delete) {
                 keys.iter_mut()
                     .try_for_each(|keys| keys.add_own(&change.key))

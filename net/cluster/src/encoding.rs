@@ -19,6 +19,8 @@ pub use message::{Envelope, MESSAGE_HEAD_BYTES, REFUSAL_BYTES};
 pub use moves::move_message_bytes;
 pub use voter_file::{VOTER_FILE_BYTES, VOTER_FILE_BYTES_MAX, VoterFile, VoterFileWrite};
 
+use bytes::{Buf, TryGetError};
+
 use crate::format::{self, FormatMismatch, FormatRange, OptionalFields};
 use crate::ids::Address;
 use crate::topology::Topology;
@@ -45,6 +47,12 @@ pub enum DecodeError {
     /// A field has a value that no valid data has.
     #[error("invalid data: {0}")]
     Invalid(&'static str),
+}
+
+impl From<TryGetError> for DecodeError {
+    fn from(_: TryGetError) -> Self {
+        Self::Size
+    }
 }
 
 /// Returns the length and the checksum of a payload.
@@ -193,29 +201,23 @@ impl<'a> Reader<'a> {
     }
 
     fn take(&mut self, length: usize) -> Result<&'a [u8], DecodeError> {
-        let (first, rest) = self.rest.split_at_checked(length).ok_or(DecodeError::Size)?;
-        self.rest = rest;
-        Ok(first)
-    }
-
-    fn bytes<const N: usize>(&mut self) -> Result<[u8; N], DecodeError> {
-        self.take(N).map(|bytes| bytes.try_into().expect("it has N bytes"))
+        self.rest.split_off(..length).ok_or(DecodeError::Size)
     }
 
     pub fn u8(&mut self) -> Result<u8, DecodeError> {
-        self.bytes().map(|[byte]| byte)
+        Ok(self.rest.try_get_u8()?)
     }
 
     pub fn u16(&mut self) -> Result<u16, DecodeError> {
-        self.bytes().map(u16::from_le_bytes)
+        Ok(self.rest.try_get_u16_le()?)
     }
 
     fn u32(&mut self) -> Result<u32, DecodeError> {
-        self.bytes().map(u32::from_le_bytes)
+        Ok(self.rest.try_get_u32_le()?)
     }
 
     pub fn u64(&mut self) -> Result<u64, DecodeError> {
-        self.bytes().map(u64::from_le_bytes)
+        Ok(self.rest.try_get_u64_le()?)
     }
 
     pub fn small(&mut self) -> Result<u16, DecodeError> {

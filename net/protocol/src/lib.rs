@@ -10,6 +10,7 @@
 //!
 //! ```text
 //! limits counters options tuning node_control wire    settings, counters, and parsing
+//! client                                               requests to other servers
 //! dump observe fetch forward lock sampler shared       state outside the shards
 //! reply                                                encoding of replies
 //! context                                              the state that commands use
@@ -19,6 +20,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod client;
 pub mod command;
 pub mod context;
 pub mod counters;

@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use bytes::Buf;
 use ringcache_engine::{Now, Seconds, SlotSpan, Version};
 
 use crate::log_receiver::unpack;
@@ -68,8 +69,11 @@ impl LogSubscriber {
                 Ok(SubscriberEvent::Welcomed(Welcome::parse(frame.payload)?))
             }
             FrameKind::Ping => {
-                let mut fields = Fields(frame.payload);
-                let (seconds, wall) = (Seconds(fields.u32()?), Seconds(fields.u32()?));
+                let mut fields = frame.payload;
+                let (seconds, wall) = (
+                    Seconds(fields.try_get_u32_le().map_err(FrameError::from)?),
+                    Seconds(fields.try_get_u32_le().map_err(FrameError::from)?),
+                );
                 self.clocks = Some(Now { seconds, wall, unix_millis: u64::from(wall.0) * 1000 });
                 frame::push(&mut self.unsent, FrameKind::Pong, 0, 0, frame.payload);
                 Ok(SubscriberEvent::Alive)

@@ -12,7 +12,6 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::buckets::Refusal;
 use super::journal::{KeyFate, KeyJournal};
-use super::server::ServerStats;
 use super::{CacheConfig, CacheConnection, markers};
 use crate::change::{Action, Change, Condition, unix_time};
 use crate::error::{Error, Result, with_timeout};
@@ -114,7 +113,7 @@ impl LossCounters {
                 if address != connection.address() {
                     connection = CacheConnection::open(config, &address).await.ok()?;
                 }
-                let stats = ServerStats::read(&mut connection, "stats").await.ok()?;
+                let stats = connection.stats("stats").await.ok()?;
                 let started = stats.number("time")?.saturating_sub(stats.number("uptime")?);
                 let state = (stats.number("pid")?, stats.number("cmd_flush")?, started);
                 counters.evictions += stats.number("evictions")?;

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
 use bytes::{Buf, BufMut, Bytes};
+use ringcache_protocol::client::ServerStats;
 
 use super::connection::{RELATIVE_SECONDS_MAX, VALUE_BYTES_MAX};
 use super::locks::LockPrefixes;
-use super::server::ServerStats;
 use super::{CacheConfig, CacheConnection, SavedRecord};
 use crate::error::{Error, Result};
 use crate::socket::BufferedSocket;
@@ -46,7 +46,7 @@ impl BinaryConnection {
         config: &CacheConfig,
         text: &mut CacheConnection,
     ) -> Result<Option<Self>> {
-        let settings = ServerStats::read(text, "stats settings").await?;
+        let settings = text.stats("stats settings").await?;
         if settings.text("binding_protocol") != Some("auto-negotiate")
             || settings.text("auth_enabled_ascii") == Some("yes")
         {
@@ -95,15 +95,11 @@ impl BinaryConnection {
     /// Reads the statistics of `group`, which is empty for the general ones.
     pub(super) async fn stats(&mut self, group: &str) -> Result<ServerStats> {
         self.socket.send(&encode(STAT, &[], group.as_bytes(), &[])).await?;
-        let mut stats = BTreeMap::new();
+        let mut stats = ServerStats::default();
         while let Some(stat) = self.record().await?.filter(|stat| !stat.key.is_empty()) {
-            if stats.len() < ServerStats::LINES_MAX {
-                let [name, value] =
-                    [stat.key, stat.value].map(|it| String::from_utf8_lossy(&it).into_owned());
-                stats.insert(name, value);
-            }
+            stats.add(&stat.key, &stat.value);
         }
-        Ok(ServerStats(stats))
+        Ok(stats)
     }
 
     /// Adds the records whose keys do not exist, and returns their number.

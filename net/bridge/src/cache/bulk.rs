@@ -6,12 +6,13 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use ringcache_protocol::client::MetaRequest;
 
 use super::binary::{BinaryConnection, BinaryRecord};
 use super::route::Route;
 use super::saved_record::{Comparison, SavedRecord};
 use super::server::ServerTraits;
-use super::{CacheConfig, CacheConnection, is_valid_key, push_number, push_store};
+use super::{CacheConfig, CacheConnection, push_number, push_store};
 use crate::change::unix_time;
 use crate::error::{Result, with_timeout};
 
@@ -78,8 +79,9 @@ impl CacheSession {
         let mut live = Vec::from_iter(records.iter().filter(|record| !record.is_expired(now)));
         let expired = records.len() - live.len();
         let reserved = live.extract_if(.., |record| locks.cover(record.key)).count();
-        let (named, unnamable): (Vec<_>, Vec<_>) =
-            live.into_iter().partition(|record| !is_binary && is_valid_key(record.key));
+        let (named, unnamable): (Vec<_>, Vec<_>) = live
+            .into_iter()
+            .partition(|record| !is_binary && MetaRequest::is_valid_key(record.key));
         let kept = if is_binary { 0 } else { self.store_by_meta(&named, existing).await? };
         let stored = named.len() - kept;
         let mut counts = StoreCounts { stored, kept, expired, left_out: 0, reserved };
@@ -140,7 +142,7 @@ impl CacheSession {
             return self.compare_by_binary(&Vec::from_iter(records)).await;
         }
         let (records, unnamable): (Vec<_>, Vec<_>) =
-            records.iter().partition(|record| is_valid_key(record.key));
+            records.iter().partition(|record| MetaRequest::is_valid_key(record.key));
         let mut comparison = self.compare_by_meta(&records).await?;
         if !unnamable.is_empty() {
             comparison.add(self.compare_by_binary(&unnamable).await?);

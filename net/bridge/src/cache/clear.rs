@@ -2,8 +2,10 @@
 
 use std::io::{self, BufReader, BufWriter, Read, Seek, Write};
 
+use ringcache_protocol::client::MetaRequest;
+
 use super::server::dump_refusal;
-use super::{CacheConfig, CacheConnection, MARKER_PREFIX, conditional, dumped_key, is_valid_key};
+use super::{CacheConfig, CacheConnection, MARKER_PREFIX, conditional, dumped_key};
 use crate::change::{Action, BATCH_CHANGES_MAX, Change, Rejection};
 use crate::error::{Error, ErrorContext, Result};
 use crate::pipeline::WriteOutcome;
@@ -74,7 +76,7 @@ pub(crate) async fn list(
         let key = dumped_key(&line);
         let key = key.ok_or_else(|| dump.unexpected(&line).context("cannot list the keys"))?;
         if covers(&key) && !key.starts_with(MARKER_PREFIX) {
-            if is_valid_key(&key) {
+            if MetaRequest::is_valid_key(&key) {
                 take(&key).or_stop(FILE_ERROR)?;
             } else {
                 too_long += 1;

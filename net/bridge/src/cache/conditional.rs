@@ -4,9 +4,10 @@
 //! every unfinished change. A versioned value needs one round if its key is absent, and otherwise
 //! three: add, look up, swap.
 
+use ringcache_protocol::client::{MetaCode, MetaReply, MetaRequest};
+
 use super::connection::{
-    CacheConnection, INVALID_KEY, VALUE_BYTES_MAX, flag, is_valid_key, push_command, push_number,
-    push_store,
+    CacheConnection, INVALID_KEY, VALUE_BYTES_MAX, push_command, push_number, push_store,
 };
 use super::locks::{LockPrefixes, RESERVED_FOR_LOCKS};
 use crate::change::{Action, Change, Condition, Rejection};
@@ -89,16 +90,15 @@ pub(super) async fn apply<'a>(
 
 impl Reply {
     fn parse(line: &[u8]) -> Self {
-        match line {
-            b"HD" => Self::Done,
-            b"EN" | b"NF" => Self::Missing,
-            b"NS" | b"EX" => Self::Refused,
-            b"SERVER_ERROR object too large for cache" => Self::TooLarge,
-            _ => match flag(line, b'c') {
-                Some(unique) if line.contains(&b'W') => Self::Won(unique),
-                Some(unique) => Self::Found(unique),
-                None => Self::Other(line.to_vec()),
-            },
+        let reply = MetaReply::parse(line);
+        match (reply.code, reply.number(b'c')) {
+            (_, Some(unique)) if reply.flag(b'W').is_some() => Self::Won(unique),
+            (_, Some(unique)) => Self::Found(unique),
+            (MetaCode::Done, _) => Self::Done,
+            (MetaCode::Miss | MetaCode::NotFound, _) => Self::Missing,
+            (MetaCode::NotStored | MetaCode::Exists, _) => Self::Refused,
+            _ if line == b"SERVER_ERROR object too large for cache" => Self::TooLarge,
+            _ => Self::Other(line.to_vec()),
         }
     }
 }
@@ -107,9 +107,10 @@ impl<'a> PendingChange<'a> {
     fn new(change: &'a Change, locks: &LockPrefixes, outcome: &mut WriteOutcome) -> Option<Self> {
         let is_lock = locks.cover(&change.key);
         let Action::Set { value, .. } = &change.action else {
-            return Self::delete(change).filter(|_| !is_lock && is_valid_key(&change.key));
+            return Self::delete(change)
+                .filter(|_| !is_lock && MetaRequest::is_valid_key(&change.key));
         };
-        if is_lock || !is_valid_key(&change.key) {
+        if is_lock || !MetaRequest::is_valid_key(&change.key) {
             let reason = if is_lock { RESERVED_FOR_LOCKS } else { INVALID_KEY };
             outcome.rejected.push(Rejection::key(&change.key, reason));
             return None;

@@ -7,9 +7,9 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::{Buf, Bytes};
 use percent_encoding::percent_decode;
 use ringcache_engine::limits::KEY_BYTES_MAX;
+use ringcache_protocol::client::{MetaCode, MetaReply, MetaRequest, ServerStats};
 
 use super::locks::LockPrefixes;
-use super::server::ServerStats;
 use super::{CacheConfig, MARKER_PREFIX};
 use crate::change::{Action, Change, Condition, expires_after, unix_time};
 use crate::error::{Error, Result};
@@ -58,7 +58,7 @@ impl CacheConnection {
         connection.log_in(config).await?;
         // Behind a forwarded port, an address that a node announces can lead to another cache.
         if config.cluster.is_some()
-            && ServerStats::read(&mut connection, "stats").await?.cluster_id() != config.cluster
+            && connection.stats("stats").await?.cluster_id() != config.cluster
         {
             let advice = "check --advertise-client, and where that address leads from here";
             return Err(Error::transient(format!("{address} belongs to another cache: {advice}")));
@@ -68,7 +68,7 @@ impl CacheConnection {
 
     /// Asks the server which keys are locks.
     pub(crate) async fn with_lock_prefixes(mut self) -> Result<Self> {
-        let settings = ServerStats::read(&mut self, "stats settings").await?;
+        let settings = self.stats("stats settings").await?;
         self.set_lock_prefixes(&settings);
         Ok(self)
     }
@@ -155,10 +155,14 @@ impl CacheConnection {
         for key in keys {
             let line = self.line().await?;
             won.extend(won_token(key, &line));
-            uniques.push(match &line[..] {
-                b"EN" | b"MN" => None,
-                line => Some(
-                    flag(line, b'c').zip(flag(line, b's')).ok_or_else(|| self.unexpected(line))?,
+            let reply = MetaReply::parse(&line);
+            uniques.push(match reply.code {
+                MetaCode::Miss | MetaCode::NoOp => None,
+                _ => Some(
+                    reply
+                        .number(b'c')
+                        .zip(reply.number(b's'))
+                        .ok_or_else(|| self.unexpected(&line))?,
                 ),
             });
         }
@@ -171,14 +175,14 @@ impl CacheConnection {
         if keys.is_empty() {
             return Ok(Vec::new());
         }
-        let now = ServerStats::read(self, "stats").await?.number("time");
+        let now = self.stats("stats").await?.number("time");
         let now = now.unwrap_or(unix_time().as_secs());
         self.send(&encode_gets(keys, b" t c u\r\n")).await?;
         let (mut expiries, mut won) = (Vec::with_capacity(keys.len()), Vec::new());
         for key in keys {
             let line = self.line().await?;
             won.extend(won_token(key, &line));
-            let left = flag::<i64>(&line, b't').map(u64::try_from);
+            let left = MetaReply::parse(&line).number::<i64>(b't').map(u64::try_from);
             expiries.push(
                 left.map(|left| left.map_or(0, |left| (now + left).min(u32::MAX.into()) as u32)),
             );
@@ -211,7 +215,7 @@ impl CacheConnection {
         let mut records = Vec::with_capacity(keys.len());
         for _ in keys {
             let line = self.line().await?;
-            records.push(match (flag(&line, b'c'), self.record(line).await?) {
+            records.push(match (MetaReply::parse(&line).number(b'c'), self.record(line).await?) {
                 (unique, Some(Action::Set { value, .. })) => (unique, value),
                 (unique, _) => (unique, Bytes::new()),
             });
@@ -227,13 +231,23 @@ impl CacheConnection {
         request.extend_from_slice(format!(" N{expires} J{amount} D{amount} v\r\n").as_bytes());
         let mut line = self.request(&request).await?;
         // memcached answers so if another bridge has created the counter at the same moment.
-        if line == "NS" {
+        if MetaReply::parse(&line).code == MetaCode::NotStored {
             line = self.request(&request).await?;
         }
-        if line.starts_with(b"VA ") {
+        if let MetaCode::Value(_) = MetaReply::parse(&line).code {
             line = self.line().await?;
         }
         number(line.trim_ascii()).ok_or_else(|| self.unexpected(&line))
+    }
+
+    /// The reply is empty if the server refuses the `command`.
+    pub(crate) async fn stats(&mut self, command: &str) -> Result<ServerStats> {
+        let mut stats = ServerStats::default();
+        let mut line = self.request(format!("{command}\r\n").as_bytes()).await?;
+        while stats.add_line(&line) {
+            line = self.line().await?;
+        }
+        Ok(stats)
     }
 
     /// Invalidates the stale records whose refresh token (flag `W`) a read has won. Otherwise no
@@ -253,12 +267,14 @@ impl CacheConnection {
     }
 
     async fn record(&mut self, line: Bytes) -> Result<Option<Action>> {
-        if line == "EN" || line == "MN" {
-            return Ok(None);
-        }
-        let bytes = line.strip_prefix(b"VA ").and_then(|rest| number(words(rest).next()?));
+        let reply = MetaReply::parse(&line);
+        let bytes = match reply.code {
+            MetaCode::Miss | MetaCode::NoOp => return Ok(None),
+            MetaCode::Value(bytes) => Some(bytes as usize),
+            _ => None,
+        };
         let (Some(bytes @ 0..=VALUE_BYTES_MAX), Some(flags), Some(ttl)) =
-            (bytes, flag(&line, b'f'), flag::<i64>(&line, b't'))
+            (bytes, reply.number(b'f'), reply.number::<i64>(b't'))
         else {
             return Err(self.unexpected(&line));
         };
@@ -268,7 +284,7 @@ impl CacheConnection {
         let value = self.socket.input.split_to(bytes + 2).freeze().slice(..bytes);
         let expires = u32::try_from(ttl).map_or(0, |ttl| expires_after(ttl.max(1)));
         // A copy of a stale value, or of the placeholder of a lease, would look valid.
-        let is_invalid = words(&line).any(|word| word == b"X" || word == b"Z" && bytes == 0);
+        let is_invalid = reply.flag(b'X').is_some() || reply.flag(b'Z').is_some() && bytes == 0;
         Ok((!is_invalid).then_some(Action::Set { value, flags, expires }))
     }
 
@@ -330,14 +346,15 @@ impl CacheConnection {
 
 /// Returns the key and its CAS unique if the reply `line` grants the refresh token (flag `W`).
 fn won_token<'k>(key: &'k Bytes, line: &[u8]) -> Option<(&'k Bytes, u64)> {
-    line.contains(&b'W').then(|| Some((key, flag(line, b'c')?)))?
+    let reply = MetaReply::parse(line);
+    reply.flag(b'W').and(reply.number(b'c')).map(|unique| (key, unique))
 }
 
 /// Encodes one `mg` per key. An invalid key becomes `mn`, so that every key has a reply.
 fn encode_gets(keys: &[Bytes], flags: &[u8]) -> Vec<u8> {
     let mut requests = Vec::new();
     for key in keys {
-        if is_valid_key(key) {
+        if MetaRequest::is_valid_key(key) {
             push_command(&mut requests, b"mg ", key, None);
             requests.extend_from_slice(flags);
         } else {
@@ -347,28 +364,10 @@ fn encode_gets(keys: &[Bytes], flags: &[u8]) -> Vec<u8> {
     requests
 }
 
-fn needs_base64(key: &[u8]) -> bool {
-    key.iter().any(|byte| matches!(byte, b' ' | b'\r' | b'\n' | 0))
-}
-
-/// Whether a meta command can name `key`. The limit applies to the encoded key.
-pub(crate) fn is_valid_key(key: &[u8]) -> bool {
-    (1..=KEY_BYTES_MAX).contains(&key.len())
-        && (key.len() <= KEY_BYTES_MAX / 4 * 3 || !needs_base64(key))
-}
-
 /// Appends the command `name`, the key and the value's length `bytes`, if any. The caller appends
 /// the flags and the line end. The key must be valid.
 pub(crate) fn push_command(out: &mut Vec<u8>, name: &[u8], key: &[u8], bytes: Option<usize>) {
-    let encoded = needs_base64(key).then(|| STANDARD.encode(key));
-    out.extend_from_slice(name);
-    out.extend_from_slice(encoded.as_ref().map_or(key, String::as_bytes));
-    if let Some(bytes) = bytes {
-        push_number(out, b" ", bytes as u64);
-    }
-    if encoded.is_some() {
-        out.extend_from_slice(b" b");
-    }
+    MetaRequest { name, key, value_bytes: bytes }.append_to(out);
 }
 
 /// Appends the start of an `ms` command for a value of `bytes`. `expires` is a Unix time, or 0.
@@ -386,12 +385,6 @@ pub(crate) fn push_store(out: &mut Vec<u8>, key: &[u8], bytes: usize, flags: u32
 pub(crate) fn push_number(out: &mut Vec<u8>, before: &[u8], number: u64) {
     out.extend_from_slice(before);
     out.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());
-}
-
-/// Parses the value of the flag `name` in a successful reply.
-pub(super) fn flag<T: FromStr>(line: &[u8], name: u8) -> Option<T> {
-    let flags = line.strip_prefix(b"HD ").or_else(|| line.strip_prefix(b"VA "))?;
-    number(words(flags).find_map(|word| word.strip_prefix(&[name]))?)
 }
 
 /// Parses the key in a line of `lru_crawler metadump` or `mgdump`.

@@ -5,10 +5,11 @@ use std::sync::atomic::Ordering;
 
 use async_trait::async_trait;
 use ringcache_engine::Version;
+use ringcache_protocol::client::ServerStats;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::server::{ServerStats, ServerTraits};
+use super::server::ServerTraits;
 use super::{CacheConfig, CacheConnection};
 use crate::error::{Error, Result};
 use crate::gap::{Gap, GapKind};
@@ -115,7 +116,7 @@ impl CacheWatch {
     /// The same text for every client of a cache, however it reaches it. Outside a cluster, it
     /// changes with the history of the records.
     pub(super) async fn identity(mut self) -> Result<String> {
-        let stats = ServerStats::read(&mut self.connect().await?.0, "stats").await?;
+        let stats = self.connect().await?.0.stats("stats").await?;
         match CacheMark::of("", &stats) {
             mark if mark.is_blank() => {
                 Err(Error::transient("the cache has not joined its cluster yet"))
@@ -142,7 +143,7 @@ impl CacheWatch {
 impl TargetWatch for CacheWatch {
     async fn look(&mut self, known: Option<&Value>) -> Result<(Value, Option<Gap>)> {
         let (mut connection, attempts) = self.connect().await?;
-        let stats = ServerStats::read(&mut connection, "stats").await?;
+        let stats = connection.stats("stats").await?;
         let mark = CacheMark::of(connection.address(), &stats);
         self.connection = Some((connection, attempts));
         let known = known.and_then(|known| CacheMark::deserialize(known).ok());

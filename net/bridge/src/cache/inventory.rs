@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
+use ringcache_protocol::client::ServerStats;
+
 use super::binary::BinaryConnection;
 use super::connection::Primaries;
 use super::route::{Route, several_caches};
-use super::server::{ServerStats, ServerTraits};
+use super::server::ServerTraits;
 use super::{CacheConfig, CacheConnection, dumped_key};
 use crate::error::{Result, with_timeout};
 
@@ -65,8 +67,8 @@ impl CacheInventory {
         for address in inventory.primaries.clone() {
             let reading = async {
                 let mut node = CacheConnection::open(config, &address).await?;
-                let stats = ServerStats::read(&mut node, "stats").await?;
-                Ok((stats, ServerStats::read(&mut node, "stats settings").await?))
+                let stats = node.stats("stats").await?;
+                Ok((stats, node.stats("stats settings").await?))
             };
             let (stats, settings) = with_timeout(timeout, &address, reading).await?;
             inventory.add(&stats, &settings);

@@ -24,10 +24,6 @@ pub(super) struct ServerTraits {
     pub(super) cluster: Option<String>,
 }
 
-/// The reply to a `stats` command. It is empty if the server refuses the command.
-#[derive(Default)]
-pub(crate) struct ServerStats(pub(super) BTreeMap<String, String>);
-
 impl ServerTraits {
     /// Connects to the next server that accepts writes.
     pub(super) async fn connect(config: &CacheConfig) -> Result<(CacheConnection, Self)> {
@@ -42,8 +38,8 @@ impl ServerTraits {
     }
 
     async fn probe(connection: &mut CacheConnection) -> Result<Self> {
-        let stats = ServerStats::read(connection, "stats").await?;
-        let settings = ServerStats::read(connection, "stats settings").await?;
+        let stats = connection.stats("stats").await?;
+        let settings = connection.stats("stats settings").await?;
         let (reply, address) = (connection.request(WRITE_PROBE).await?, connection.address());
         let no_versions = if reply.starts_with(b"CLIENT_ERROR invalid") {
             let version = stats.text("version").unwrap_or("of an old version").escape_debug();
@@ -99,40 +95,4 @@ pub(super) fn dump_refusal(connection: &CacheConnection, reply: &[u8]) -> Option
              and -o no_lru_crawler"
         )
     })
-}
-
-impl ServerStats {
-    /// More lines than any server sends.
-    pub(super) const LINES_MAX: usize = 4096;
-
-    pub(crate) async fn read(connection: &mut CacheConnection, command: &str) -> Result<Self> {
-        let mut stats = Self::default();
-        let mut line = connection.request(format!("{command}\r\n").as_bytes()).await?;
-        while line.starts_with(b"STAT ") {
-            stats.add(&line);
-            line = connection.line().await?;
-        }
-        Ok(stats)
-    }
-
-    /// Adds a line that begins with `STAT`.
-    pub(crate) fn add(&mut self, line: &[u8]) {
-        if let Some((name, value)) = String::from_utf8_lossy(&line[5..]).split_once(' ')
-            && self.0.len() < Self::LINES_MAX
-        {
-            self.0.insert(name.to_owned(), value.to_owned());
-        }
-    }
-
-    pub(crate) fn cluster_id(&self) -> Option<String> {
-        self.text("ringcache_cluster_id").map(String::from)
-    }
-
-    pub(crate) fn number(&self, name: &str) -> Option<u64> {
-        self.text(name)?.parse().ok()
-    }
-
-    pub(crate) fn text(&self, name: &str) -> Option<&str> {
-        self.0.get(name).map(String::as_str)
-    }
 }

@@ -7,7 +7,6 @@ use async_trait::async_trait;
 use futures_util::future::join_all;
 use rustc_hash::{FxBuildHasher, FxHashMap};
 
-use super::ServerStats;
 use super::audit::LoadAudit;
 use super::buckets::Refusal;
 use super::journal::KeyFate;
@@ -209,8 +208,7 @@ impl CacheTarget {
         let command = self.server.dump_command();
         let left = clear::delete_prefix(&self.config, &mut self.connection, command, clear).await?;
         outcome.rejected.extend(left);
-        if ServerStats::read(&mut self.connection, "stats settings").await?.number("site") > Some(0)
-        {
+        if self.connection.stats("stats settings").await?.number("site") > Some(0) {
             let cause = "a delete of a prefix cannot find the keys that only another site has";
             Gap::in_source(cause).report(&self.cx.name, &self.cx.progress);
         }

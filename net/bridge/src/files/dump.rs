@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use ringcache_protocol::client::MetaRequest;
 
 use super::input::Input;
 use super::lines::Lines;
 use super::settings::RowLimit;
 use super::sink::{FileSink, Place};
-use crate::cache::{CacheConfig, INVALID_KEY, dumped_key, is_valid_key};
+use crate::cache::{CacheConfig, INVALID_KEY, dumped_key};
 use crate::change::{Change, Condition};
 use crate::error::{ErrorContext, Result, with_timeout};
 
@@ -93,8 +94,9 @@ fn next_keys(lines: &mut Lines<Input>, sink: &FileSink<'_>) -> Result<Vec<Dumped
             line => line.and_then(|line| dumped_key(line).ok_or("expected `mg KEY`".to_owned())),
         };
         if !sink.is_done(lines.number) && key.as_ref().map_or(true, |key| sink.selects(key)) {
-            let valid =
-                |key: Bytes| is_valid_key(&key).then_some(key).ok_or(INVALID_KEY.to_owned());
+            let valid = |key: Bytes| {
+                MetaRequest::is_valid_key(&key).then_some(key).ok_or(INVALID_KEY.to_owned())
+            };
             entries.push((lines.number, key.and_then(valid)));
         }
     }

@@ -12,6 +12,7 @@
 //! The marks of earlier releases have another hash of 36 bits, and a counter.
 
 use bytes::Bytes;
+use ringcache_protocol::client::{MetaCode, MetaReply};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::leftovers::LeftoverReason;
@@ -165,10 +166,11 @@ impl Copies {
             self.sent_bytes += requests.len() as u64;
             self.connection.send(&requests).await?;
             for key in std::mem::take(&mut pending) {
-                match &self.connection.line().await?[..] {
-                    b"HD" | b"NF" => {}
-                    b"NS" | b"EX" => key.status = KeyStatus::Foreign,
-                    line => {
+                let line = &self.connection.line().await?;
+                match MetaReply::parse(line).code {
+                    MetaCode::Done | MetaCode::NotFound => {}
+                    MetaCode::NotStored | MetaCode::Exists => key.status = KeyStatus::Foreign,
+                    _ => {
                         let reason = refusal(line).filter(|_| key.original != Action::Delete);
                         let reason = reason.ok_or_else(|| self.connection.unexpected(line))?;
                         (key.status, key.original) = (KeyStatus::Skipped(reason), Action::Delete);

@@ -121,15 +121,6 @@ pub(super) async fn read_stats<const N: usize>(
     connection: &mut CacheConnection,
     names: [&str; N],
 ) -> Result<[Option<u64>; N]> {
-    let mut values = [None; N];
-    let mut line = connection.request(b"stats\r\n").await?;
-    while let Some(stat) = line.strip_prefix(b"STAT ") {
-        if let Some((name, value)) = String::from_utf8_lossy(stat).split_once(' ')
-            && let Some(index) = names.iter().position(|wanted| *wanted == name)
-        {
-            values[index] = value.parse().ok();
-        }
-        line = connection.line().await?;
-    }
-    Ok(values)
+    let stats = connection.stats("stats").await?;
+    Ok(names.map(|name| stats.number(name)))
 }

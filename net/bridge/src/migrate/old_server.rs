@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use ringcache_protocol::client::MetaRequest;
 
 use super::changed_keys::ChangedKeys;
 use super::leftovers::LeftoverReason;
 use super::memcached::Memcached;
 use super::redis::Redis;
 use super::survey::Survey;
-use crate::cache::is_valid_key;
 use crate::change::Action;
 use crate::error::{Result, with_timeout};
 use crate::server_url::ServerUrl;
@@ -84,7 +84,7 @@ pub(super) async fn read_first(
 ) -> Result<Vec<Original>> {
     let (mut obstacles, mut wanted, mut bytes) = (Vec::new(), Vec::new(), 0);
     for (key, size) in keys.iter().zip(server.sizes(keys).await?) {
-        if !is_valid_key(key) {
+        if !MetaRequest::is_valid_key(key) {
             obstacles.push(Some(LeftoverReason::LongKeys));
         } else if size > value_bytes_max {
             obstacles.push(Some(LeftoverReason::LargeValues));

@@ -11,6 +11,7 @@
 
 use bytes::{Buf, BufMut};
 use ringcache_engine::Version;
+use ringcache_protocol::client::{MetaCode, MetaReply};
 use ringcache_replication::site::{SendMode, SiteAction, SiteChange};
 
 use crate::cache::{RELATIVE_SECONDS_MAX, push_command, push_number};
@@ -54,10 +55,11 @@ pub(crate) enum Reply {
 
 impl Reply {
     pub(crate) fn of(line: &[u8]) -> Self {
-        match line {
-            b"HD" | b"NF" | b"OK" => Self::Applied,
-            b"EX" => Self::Superseded,
-            b"NS" => Self::Refused,
+        match MetaReply::parse(line).code {
+            MetaCode::Done | MetaCode::NotFound => Self::Applied,
+            _ if line == b"OK" => Self::Applied,
+            MetaCode::Exists => Self::Superseded,
+            MetaCode::NotStored => Self::Refused,
             _ if line.starts_with(b"SERVER_ERROR object too large") => Self::NoRoom,
             _ if line.starts_with(b"SERVER_ERROR out of memory") => Self::NoRoom,
             _ if line.starts_with(b"CLIENT_ERROR the version is more than") => Self::Ahead,

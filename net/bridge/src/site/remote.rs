@@ -2,10 +2,11 @@
 
 use futures_util::future::join_all;
 use ringcache_engine::limits::{ITEM_FIXED_BYTES, ITEM_FLAGS_BYTES};
+use ringcache_protocol::client::ServerStats;
 use serde::{Deserialize, Serialize};
 
 use super::Entry;
-use crate::cache::{CacheConfig, CacheConnection, ServerStats};
+use crate::cache::{CacheConfig, CacheConnection};
 use crate::error::{Error, Result};
 use crate::subscription::SETTING_TIME;
 
@@ -72,8 +73,8 @@ impl RemoteSite {
     /// Errors: a fatal one says why the server is no site.
     pub(super) async fn connect(config: &CacheConfig) -> Result<Self> {
         let mut connection = config.connect().await?;
-        let stats = ServerStats::read(&mut connection, "stats").await?;
-        let settings = ServerStats::read(&mut connection, "stats settings").await?;
+        let stats = connection.stats("stats").await?;
+        let settings = connection.stats("stats settings").await?;
         let number =
             site_number(&stats, &settings).map_err(|it| it.context(connection.address()))?;
         connection.set_lock_prefixes(&settings);
@@ -103,7 +104,7 @@ impl RemoteSite {
         let own = self.connection.address();
         let ask = async |server: &String| {
             let mut connection = CacheConnection::open(config, server).await.ok()?;
-            let stats = ServerStats::read(&mut connection, "stats").await.ok()?;
+            let stats = connection.stats("stats").await.ok()?;
             let cluster = stats.cluster_id().filter(|id| id.bytes().any(|digit| digit != b'0'))?;
             (cluster != self.marks.cluster).then(|| server.clone())
         };

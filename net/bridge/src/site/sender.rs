@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use ringcache_engine::{OncePerSecond, Seconds};
+use ringcache_protocol::client::{MetaRequest, ServerStats};
 use ringcache_replication::site::SiteAction;
 use tokio::time::{sleep, sleep_until};
 
@@ -15,7 +16,7 @@ use super::link::SiteLink;
 use super::remote::{RemoteSite, SiteMarks, check_numbers};
 use super::spool::{Block, SpoolRead, SpoolReader};
 use super::window::{REPLAY_TIME, Window};
-use crate::cache::{CacheConfig, INVALID_KEY, RESERVED_FOR_LOCKS, ServerStats, is_valid_key};
+use crate::cache::{CacheConfig, INVALID_KEY, RESERVED_FOR_LOCKS};
 use crate::change::{Rejection, unix_time};
 use crate::error::{Error, ErrorContext, Result, with_timeout};
 use crate::pipeline::{block_on, spawn_thread};
@@ -226,7 +227,7 @@ impl<'a> Transfer<'a> {
             }
             if is_flush && !self.flushes {
                 self.skip(b"*", "a flush, because `on_gap` has changed: old values may remain");
-            } else if !is_flush && !is_valid_key(entry.key) {
+            } else if !is_flush && !MetaRequest::is_valid_key(entry.key) {
                 self.skip(entry.key, INVALID_KEY);
             } else if self.remote.connection.locks.cover(entry.key) {
                 self.skip(entry.key, RESERVED_FOR_LOCKS);
@@ -325,7 +326,7 @@ impl<'a> Transfer<'a> {
         let unexpected = |line: &[u8]| Error::transient(self.remote.connection.unexpected(line));
         let sent = match (self.flights.front_mut(), &reply) {
             (Some(Flight::Probe(_, stats)), Reply::Other(line)) if line.starts_with(b"STAT ") => {
-                stats.add(line);
+                stats.add_line(line);
                 return Ok(());
             }
             (Some(Flight::Probe(..)), Reply::Other(line)) if line == b"END" => {

@@ -17,6 +17,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use bytes::Buf;
 use ringcache_engine::checksum::crc32c;
 use ringcache_engine::{HashSeed, Shard, Version};
 use ringcache_replication::history::{HistoryId, ReplicationState, ShardOffset};
@@ -137,23 +138,17 @@ fn encode(SavedState { positions: state, emptied_at }: &SavedState) -> Vec<u8> {
 
 /// The length does not tell whether there is a seed, because a shard has 16 bytes too.
 fn decode(mut bytes: &[u8], has_seed: bool) -> Option<SavedState> {
-    let history = HistoryId(u128::from_le_bytes(take(&mut bytes)?));
-    let seed = if has_seed { HashSeed(u128::from_le_bytes(take(&mut bytes)?)) } else { UNSEEDED };
-    let [mark, millis @ ..] = take::<9>(&mut bytes)?;
-    let emptied_at = if mark == EMPTIED { u64::from_le_bytes(millis) } else { 0 };
-    let shards = u16::from_le_bytes(take(&mut bytes)?);
-    let mut version = || take(&mut bytes).map(u64::from_le_bytes).map(Version);
+    let history = HistoryId(bytes.try_get_u128_le().ok()?);
+    let seed = if has_seed { HashSeed(bytes.try_get_u128_le().ok()?) } else { UNSEEDED };
+    let (mark, millis) = (bytes.try_get_u8().ok()?, bytes.try_get_u64_le().ok()?);
+    let emptied_at = if mark == EMPTIED { millis } else { 0 };
+    let shards = bytes.try_get_u16_le().ok()?;
+    let mut version = || bytes.try_get_u64_le().ok().map(Version);
     let offsets =
         (0..shards).map(|_| Some(ShardOffset { position: version()?, reached: version()? }));
     let offsets = offsets.collect::<Option<_>>()?;
     let positions = ReplicationState { history, offsets, seed };
     bytes.is_empty().then_some(SavedState { positions, emptied_at })
-}
-
-fn take<const BYTES: usize>(bytes: &mut &[u8]) -> Option<[u8; BYTES]> {
-    let (taken, rest) = bytes.split_first_chunk()?;
-    *bytes = rest;
-    Some(*taken)
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@
 //! Almost every index lookup misses the CPU cache, so the index buckets of the next few records are
 //! prefetched.
 
+use bytes::Buf;
 use ringcache_engine::{
     InstallMode, InstallOutcome, Now, RecordError, RecordHead, Version, tombstone_of,
 };
@@ -51,9 +52,9 @@ impl Batch {
             true if frame.is_too_large() => {
                 let tombstone = tombstone_of(&frame.payload[LARGE_RECORD_AT..], now);
                 let malformed = |_| FrameError::Malformed("a large record without a key");
-                (Fields(frame.payload).version()?, 0, Some(tombstone.map_err(malformed)?))
+                ((&mut &*frame.payload).version()?, 0, Some(tombstone.map_err(malformed)?))
             }
-            true => (Fields(frame.payload).version()?, LARGE_RECORD_AT, None),
+            true => ((&mut &*frame.payload).version()?, LARGE_RECORD_AT, None),
             false => unpack(frame)?,
         };
         let reached = position;
@@ -150,16 +151,16 @@ fn prefetch_next(records: &[u8], at: &mut usize, reached: &mut Version, shards: 
 /// Returns the version at the start of the payload, the offset of the records, and the decompressed
 /// records if they were compressed.
 pub(crate) fn unpack(frame: &Frame<'_>) -> Result<(Version, usize, Option<Vec<u8>>), FrameError> {
-    let mut fields = Fields(frame.payload);
+    let mut fields = frame.payload;
     let position = fields.version()?;
     if frame.header.flags & FLAG_LZ4 == 0 {
-        return Ok((position, frame.payload.len() - fields.0.len(), None));
+        return Ok((position, frame.payload.len() - fields.len(), None));
     }
-    let raw_bytes = fields.u32()?;
+    let raw_bytes = fields.try_get_u32_le()?;
     if raw_bytes > LINK_PAYLOAD_BYTES_MAX {
         return Err(FrameError::Long(raw_bytes));
     }
-    let records = lz4_flex::block::decompress(fields.0, raw_bytes as usize)
+    let records = lz4_flex::block::decompress(fields, raw_bytes as usize)
         .map_err(|_| FrameError::Malformed("records that can't be decompressed"))?;
     Ok((position, 0, Some(records)))
 }

@@ -3,6 +3,7 @@
 //! The payload of a frame is a byte for the kind of request or reply, followed by its fields in
 //! little-endian order.
 
+use bytes::Buf;
 use ringcache_engine::limits::{SHARDS_MAX, SLOTS};
 use ringcache_engine::{
     Checksums, Expiry, HashRange, HashSeed, KeyHash, KeyTrace, RecordDigest, Seconds, Slot,
@@ -102,37 +103,46 @@ impl VerifyRequest {
 
     /// Decodes a payload.
     pub fn parse(payload: &[u8]) -> Result<Self, FrameError> {
-        let mut fields = Fields(payload);
-        let request = match fields.u8()? {
+        let mut fields = payload;
+        let request = match fields.try_get_u8()? {
             1 => VerifyRequest::Position,
-            2 => VerifyRequest::Digests(HashSeed(fields.u128()?), take_versions(&mut fields)?),
+            2 => VerifyRequest::Digests(
+                HashSeed(fields.try_get_u128_le()?),
+                take_versions(&mut fields)?,
+            ),
             3 => {
                 let mut words = [0; SLOTS / 64];
                 for word in &mut words {
-                    *word = fields.u64()?;
+                    *word = fields.try_get_u64_le()?;
                 }
                 VerifyRequest::List(
                     SlotSet::from_words(words),
-                    HashRange { first: fields.u64()?, last: fields.u64()? },
+                    HashRange { first: fields.try_get_u64_le()?, last: fields.try_get_u64_le()? },
                 )
             }
             4 => {
-                let count = bounded(fields.u32()?)?;
+                let count = bounded(fields.try_get_u32_le()?)?;
                 VerifyRequest::ReadKeys(
-                    (0..count).map(|_| fields.u64().map(KeyHash)).collect::<Result<_, _>>()?,
+                    (0..count)
+                        .map(|_| fields.try_get_u64_le().map(KeyHash))
+                        .collect::<Result<_, _>>()?,
                 )
             }
             5 => {
-                let (seed, count) = (HashSeed(fields.u128()?), bounded(fields.u32()?)?);
+                let (seed, count) =
+                    (HashSeed(fields.try_get_u128_le()?), bounded(fields.try_get_u32_le()?)?);
                 VerifyRequest::Resend(
                     seed,
                     (0..count).map(|_| take_trace(&mut fields)).collect::<Result<_, _>>()?,
                 )
             }
             6 => {
-                let checksums =
-                    if fields.u8()? == 0 { Checksums::Stored } else { Checksums::Recomputed };
-                let (slots, seed) = (take_slots(&mut fields)?, HashSeed(fields.u128()?));
+                let checksums = if fields.try_get_u8()? == 0 {
+                    Checksums::Stored
+                } else {
+                    Checksums::Recomputed
+                };
+                let (slots, seed) = (take_slots(&mut fields)?, HashSeed(fields.try_get_u128_le()?));
                 VerifyRequest::DigestsOf(slots, checksums, seed, take_versions(&mut fields)?)
             }
             _ => return Err(FrameError::Malformed("an unknown request")),
@@ -170,22 +180,27 @@ impl VerifyReply {
 
     /// Decodes a payload.
     pub fn parse(payload: &[u8]) -> Result<Self, FrameError> {
-        let mut fields = Fields(payload);
-        let reply = match fields.u8()? {
+        let mut fields = payload;
+        let reply = match fields.try_get_u8()? {
             1 => VerifyReply::Position(take_position(&mut fields)?),
             2 => VerifyReply::Working,
             3 => {
-                let digest = |_| Ok(SlotDigest { sum: fields.u64()?, records: fields.u64()? });
+                let digest = |_| {
+                    Ok(SlotDigest {
+                        sum: fields.try_get_u64_le()?,
+                        records: fields.try_get_u64_le()?,
+                    })
+                };
                 VerifyReply::Digests((0..SLOTS).map(digest).collect::<Result<_, FrameError>>()?)
             }
             4 => {
-                let count = bounded(fields.u32()?)?;
+                let count = bounded(fields.try_get_u32_le()?)?;
                 VerifyReply::Records(
                     (0..count).map(|_| take_record(&mut fields)).collect::<Result<_, _>>()?,
                 )
             }
             5 => VerifyReply::Done,
-            6 => return Ok(VerifyReply::Failed(String::from_utf8_lossy(fields.0).into_owned())),
+            6 => return Ok(VerifyReply::Failed(String::from_utf8_lossy(fields).into_owned())),
             7 => VerifyReply::TooMany,
             _ => return Err(FrameError::Malformed("an unknown reply")),
         };
@@ -201,8 +216,8 @@ fn bounded(count: u32) -> Result<usize, FrameError> {
         .ok_or(FrameError::Malformed("too many entries"))
 }
 
-fn take_slots(fields: &mut Fields<'_>) -> Result<SlotSpan, FrameError> {
-    let (first, last) = (Slot(fields.u16()?), Slot(fields.u16()?));
+fn take_slots(fields: &mut &[u8]) -> Result<SlotSpan, FrameError> {
+    let (first, last) = (Slot(fields.try_get_u16_le()?), Slot(fields.try_get_u16_le()?));
     let is_valid = first <= last && SlotSpan::ALL.has(last);
     is_valid.then_some(SlotSpan { first, last }).ok_or(FrameError::Malformed("invalid slots"))
 }
@@ -212,8 +227,8 @@ fn put_versions(versions: &[Version], bytes: &mut Vec<u8>) {
     versions.iter().for_each(|version| bytes.extend_from_slice(&version.0.to_le_bytes()));
 }
 
-fn take_versions(fields: &mut Fields<'_>) -> Result<Vec<Version>, FrameError> {
-    let count = fields.u16()?;
+fn take_versions(fields: &mut &[u8]) -> Result<Vec<Version>, FrameError> {
+    let count = fields.try_get_u16_le()?;
     if count == 0 || count > SHARDS_MAX {
         return Err(FrameError::Malformed("invalid number of shards"));
     }
@@ -239,14 +254,14 @@ fn position_bytes(position: &NodePosition) -> Vec<u8> {
     bytes
 }
 
-fn take_position(fields: &mut Fields<'_>) -> Result<NodePosition, FrameError> {
-    let (node, role) = (fields.u128()?, Role::of(fields.u8()?));
+fn take_position(fields: &mut &[u8]) -> Result<NodePosition, FrameError> {
+    let (node, role) = (fields.try_get_u128_le()?, Role::of(fields.try_get_u8()?));
     let positions = take_versions(fields)?;
-    let followed = fields.u16()?;
+    let followed = fields.try_get_u16_le()?;
     if usize::from(followed) > REPLICAS_MAX {
         return Err(FrameError::Malformed("too many followed nodes"));
     }
-    let source = |_| Ok((fields.u128()?, take_versions(fields)?));
+    let source = |_| Ok((fields.try_get_u128_le()?, take_versions(fields)?));
     let follows = (0..followed).map(source).collect::<Result<_, FrameError>>()?;
     Ok(NodePosition {
         node,
@@ -254,16 +269,20 @@ fn take_position(fields: &mut Fields<'_>) -> Result<NodePosition, FrameError> {
         positions,
         follows,
         flushed: fields.version()?,
-        seconds: Seconds(fields.u32()?),
-        wall: Seconds(fields.u32()?),
-        lost: fields.u64()?,
-        records: fields.u64()?,
-        seed: HashSeed(fields.u128()?),
+        seconds: Seconds(fields.try_get_u32_le()?),
+        wall: Seconds(fields.try_get_u32_le()?),
+        lost: fields.try_get_u64_le()?,
+        records: fields.try_get_u64_le()?,
+        seed: HashSeed(fields.try_get_u128_le()?),
     })
 }
 
-fn take_trace(fields: &mut Fields<'_>) -> Result<KeyTrace, FrameError> {
-    Ok(KeyTrace { tag: fields.u32()?, first: fields.u64()?, last: fields.u64()? })
+fn take_trace(fields: &mut &[u8]) -> Result<KeyTrace, FrameError> {
+    Ok(KeyTrace {
+        tag: fields.try_get_u32_le()?,
+        first: fields.try_get_u64_le()?,
+        last: fields.try_get_u64_le()?,
+    })
 }
 
 fn put_record(record: &RecordDigest, bytes: &mut Vec<u8>) {
@@ -275,9 +294,13 @@ fn put_record(record: &RecordDigest, bytes: &mut Vec<u8>) {
     bytes.push(tombstone | if record.is_damaged { DAMAGED } else { 0 });
 }
 
-fn take_record(fields: &mut Fields<'_>) -> Result<RecordDigest, FrameError> {
-    let (hash, version) = (KeyHash(fields.u64()?), fields.version()?);
-    let (crc, expiry, flags) = (fields.u32()?, Expiry::from_bits(fields.u32()?), fields.u8()?);
+fn take_record(fields: &mut &[u8]) -> Result<RecordDigest, FrameError> {
+    let (hash, version) = (KeyHash(fields.try_get_u64_le()?), fields.version()?);
+    let (crc, expiry, flags) = (
+        fields.try_get_u32_le()?,
+        Expiry::from_bits(fields.try_get_u32_le()?),
+        fields.try_get_u8()?,
+    );
     let (is_tombstone, is_damaged) = (flags & TOMBSTONE != 0, flags & DAMAGED != 0);
     Ok(RecordDigest { hash, version, crc, expiry, is_tombstone, is_damaged })
 }

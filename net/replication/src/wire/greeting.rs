@@ -17,6 +17,7 @@ mod hints;
 pub mod versions;
 mod worker_tag;
 
+use bytes::Buf;
 use ring::hmac;
 use subtle::ConstantTimeEq;
 
@@ -152,12 +153,11 @@ impl Hello {
         if crc32c(front).to_le_bytes() != crc {
             return Err(GreetingError::Damaged);
         }
-        let mut fields = Fields(&front[12..]);
-        let read = |_| GreetingError::Damaged;
-        let (node, incarnation) = (fields.u128().map_err(read)?, fields.u64().map_err(read)?);
-        let number = fields.u8().map_err(read)?;
-        let purpose = Purpose::of(fields.u8().map_err(read)?)?;
-        let (shards, shard) = (fields.u16().map_err(read)?, fields.u16().map_err(read)?);
+        let mut fields = &front[12..];
+        let (node, incarnation) = (fields.get_u128_le(), fields.get_u64_le());
+        let number = fields.get_u8();
+        let purpose = Purpose::of(fields.get_u8())?;
+        let (shards, shard) = (fields.get_u16_le(), fields.get_u16_le());
         Ok(Self {
             node,
             incarnation,
@@ -165,7 +165,7 @@ impl Hello {
             purpose,
             shards,
             shard,
-            nonce: fields.take().map_err(read)?,
+            nonce: *fields.first_chunk().ok_or(GreetingError::Damaged)?,
         })
     }
 }

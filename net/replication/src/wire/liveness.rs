@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bytes::Buf;
 use ringcache_engine::{ClockGap, Now, OncePerSecond, Seconds, WALL_SECONDS_MIN};
 
 use crate::limits::LINK_TRICKLE_BYTES;
@@ -83,9 +84,9 @@ impl Liveness {
 
     /// Processes a ping of the other end.
     pub fn handle_ping(&mut self, payload: &[u8], moment: Moment) -> Result<(), FrameError> {
-        self.ping = Some(Fields(payload).take()?);
-        let mut fields = Fields(payload);
-        let (steady, wall) = (Seconds(fields.u32()?), Seconds(fields.u32()?));
+        self.ping = Some(*payload.first_chunk().ok_or(FrameError::Malformed("too short"))?);
+        let mut fields = payload;
+        let (steady, wall) = (Seconds(fields.try_get_u32_le()?), Seconds(fields.try_get_u32_le()?));
         // Nodes never send a wall clock below this minimum, so such a ping contains no clocks.
         if wall.0 >= WALL_SECONDS_MIN {
             let delay = self.delay(steady, moment);

@@ -1,5 +1,6 @@
 //! The payloads of control frames, with their encoding: all frames of a link other than records.
 
+use bytes::{Buf, TryGetError};
 use ringcache_engine::limits::{SHARDS_MAX, SLOTS};
 use ringcache_engine::{HashSeed, Slot, SlotClear, SlotSpan, Version};
 
@@ -7,39 +8,16 @@ use crate::guarantee::Guarantee;
 use crate::history::{HistoryId, ReplicationState, ShardOffset};
 use crate::wire::frame::FrameError;
 
-/// Reads fixed-size fields, one after the other.
-pub(crate) struct Fields<'b>(pub &'b [u8]);
-
-impl<'b> Fields<'b> {
-    pub fn take<const N: usize>(&mut self) -> Result<[u8; N], FrameError> {
-        let (field, rest) =
-            self.0.split_first_chunk::<N>().ok_or(FrameError::Malformed("too short"))?;
-        self.0 = rest;
-        Ok(*field)
+impl From<TryGetError> for FrameError {
+    fn from(_: TryGetError) -> Self {
+        Self::Malformed("too short")
     }
+}
 
-    pub fn u8(&mut self) -> Result<u8, FrameError> {
-        Ok(self.take::<1>()?[0])
-    }
-
-    pub fn u16(&mut self) -> Result<u16, FrameError> {
-        Ok(u16::from_le_bytes(self.take()?))
-    }
-
-    pub fn u32(&mut self) -> Result<u32, FrameError> {
-        Ok(u32::from_le_bytes(self.take()?))
-    }
-
-    pub fn u64(&mut self) -> Result<u64, FrameError> {
-        Ok(u64::from_le_bytes(self.take()?))
-    }
-
-    pub fn u128(&mut self) -> Result<u128, FrameError> {
-        Ok(u128::from_le_bytes(self.take()?))
-    }
-
-    pub fn version(&mut self) -> Result<Version, FrameError> {
-        Ok(Version(self.u64()?))
+/// The fields of payloads that are more than numbers.
+pub(crate) trait Fields: Buf {
+    fn version(&mut self) -> Result<Version, FrameError> {
+        Ok(Version(self.try_get_u64_le()?))
     }
 
     /// Reads a version that will advance this node's clock, and rejects impossible ones.
@@ -48,16 +26,19 @@ impl<'b> Fields<'b> {
         version.is_possible().then_some(version).ok_or(FrameError::Malformed("invalid version"))
     }
 
-    pub fn slots(&mut self) -> Result<SlotSpan, FrameError> {
-        let slots = SlotSpan { first: Slot(self.u16()?), last: Slot(self.u16()?) };
+    fn slots(&mut self) -> Result<SlotSpan, FrameError> {
+        let slots =
+            SlotSpan { first: Slot(self.try_get_u16_le()?), last: Slot(self.try_get_u16_le()?) };
         let is_valid = slots.first <= slots.last && usize::from(slots.last.0) < SLOTS;
         is_valid.then_some(slots).ok_or(FrameError::Malformed("invalid range of slots"))
     }
 
-    pub fn end(self) -> Result<(), FrameError> {
-        if self.0.is_empty() { Ok(()) } else { Err(FrameError::Malformed("too long")) }
+    fn end(&self) -> Result<(), FrameError> {
+        if self.has_remaining() { Err(FrameError::Malformed("too long")) } else { Ok(()) }
     }
 }
+
+impl Fields for &[u8] {}
 
 /// The first frame of a replica: its replication state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -125,11 +106,12 @@ impl FollowRequest {
 
     /// Decodes a payload.
     pub fn parse(payload: &[u8]) -> Result<Self, FrameError> {
-        let mut fields = Fields(payload);
-        let (history, seed) = (HistoryId(fields.u128()?), HashSeed(fields.u128()?));
-        let copy = fields.u64()?;
-        let flags = fields.u8()?;
-        let shards = fields.u16()?;
+        let mut fields = payload;
+        let (history, seed) =
+            (HistoryId(fields.try_get_u128_le()?), HashSeed(fields.try_get_u128_le()?));
+        let copy = fields.try_get_u64_le()?;
+        let flags = fields.try_get_u8()?;
+        let shards = fields.try_get_u16_le()?;
         if shards > SHARDS_MAX {
             return Err(FrameError::Malformed("too many shards"));
         }
@@ -138,7 +120,7 @@ impl FollowRequest {
         let offsets = (0..shards).map(|_| offset()).collect::<Result<_, FrameError>>()?;
         let has_slots = flags & 4 != 0;
         let slots = if has_slots { Some(fields.slots()?) } else { None };
-        let bytes_per_second = if has_slots { fields.u64()? } else { 0 };
+        let bytes_per_second = if has_slots { fields.try_get_u64_le()? } else { 0 };
         fields.end()?;
         let state = ReplicationState { history, offsets, seed };
         let (is_peer, refuse_empty, skips_copy) = (flags & 1 != 0, flags & 2 != 0, flags & 8 != 0);
@@ -176,7 +158,7 @@ pub fn clear_to_bytes(clear: SlotClear) -> Vec<u8> {
 
 /// Decodes a request to clear slots.
 pub fn parse_clear(payload: &[u8]) -> Result<SlotClear, FrameError> {
-    let mut fields = Fields(payload);
+    let mut fields = payload;
     let clear = SlotClear { version: fields.issued_version()?, slots: fields.slots()? };
     fields.end()?;
     Ok(clear)
@@ -226,18 +208,19 @@ impl Welcome {
 
     /// Decodes a payload.
     pub fn parse(payload: &[u8]) -> Result<Self, FrameError> {
-        let mut fields = Fields(payload);
-        let (history, copy, flags) = (HistoryId(fields.u128()?), fields.u64()?, fields.u8()?);
+        let mut fields = payload;
+        let (history, copy, flags) =
+            (HistoryId(fields.try_get_u128_le()?), fields.try_get_u64_le()?, fields.try_get_u8()?);
         let welcome = Self {
             history,
             copy,
             resumes: flags & 1 != 0,
             shares_usage: flags & 2 != 0,
             flushed: fields.issued_version()?,
-            keys: fields.u64()?,
-            lost: fields.u64()?,
-            guarantee: Guarantee::from_bits(fields.u64()?),
-            seed: HashSeed(fields.u128()?),
+            keys: fields.try_get_u64_le()?,
+            lost: fields.try_get_u64_le()?,
+            guarantee: Guarantee::from_bits(fields.try_get_u64_le()?),
+            seed: HashSeed(fields.try_get_u128_le()?),
         };
         fields.end()?;
         Ok(welcome)
@@ -267,8 +250,8 @@ impl Ack {
 
     /// Decodes a payload.
     pub fn parse(payload: &[u8]) -> Result<Self, FrameError> {
-        let mut fields = Fields(payload);
-        let ack = Self { sequence: fields.u64()?, position: fields.version()? };
+        let mut fields = payload;
+        let ack = Self { sequence: fields.try_get_u64_le()?, position: fields.version()? };
         fields.end()?;
         Ok(ack)
     }
@@ -301,9 +284,12 @@ impl RelayRequest {
 
     /// Decodes a payload.
     pub fn parse(payload: &[u8]) -> Result<Self, FrameError> {
-        let mut fields = Fields(payload);
-        let relay_request =
-            Self { origins: fields.u64()?, after: fields.version()?, own: fields.u8()? };
+        let mut fields = payload;
+        let relay_request = Self {
+            origins: fields.try_get_u64_le()?,
+            after: fields.version()?,
+            own: fields.try_get_u8()?,
+        };
         fields.end()?;
         Ok(relay_request)
     }
@@ -342,8 +328,8 @@ pub enum Refuse {
 impl Refuse {
     /// Decodes a payload.
     pub fn parse(payload: &[u8]) -> Result<Self, FrameError> {
-        let mut fields = Fields(payload);
-        let code = fields.u8()?;
+        let mut fields = payload;
+        let code = fields.try_get_u8()?;
         fields.end()?;
         use Refuse::{Empty, InSync, Leaving, NotPrimary, Roles, Stopping, TooMany};
         let known = [NotPrimary, TooMany, Roles, Stopping, Empty, Leaving, InSync];

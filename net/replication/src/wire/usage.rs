@@ -5,6 +5,7 @@
 //! from a replica     seed u128, -m u64, credit found u32, records that it lacks, its own reads
 //! ```
 
+use bytes::Buf;
 use ringcache_engine::{HashSeed, KeyHash, ReadNote, UsageNotes};
 
 use crate::limits::USAGE_NOTES_MAX;
@@ -58,8 +59,12 @@ impl UsageReply {
     }
 
     pub(crate) fn parse(payload: &[u8]) -> Result<Self, FrameError> {
-        let mut fields = Fields(payload);
-        let (seed, memory_bytes, found) = (HashSeed(fields.u128()?), fields.u64()?, fields.u32()?);
+        let mut fields = payload;
+        let (seed, memory_bytes, found) = (
+            HashSeed(fields.try_get_u128_le()?),
+            fields.try_get_u64_le()?,
+            fields.try_get_u32_le()?,
+        );
         let lacking = reads(&mut fields)?.collect::<Result<_, _>>()?;
         let read = reads(&mut fields)?.collect::<Result<_, _>>()?;
         fields.end()?;
@@ -77,9 +82,9 @@ pub(crate) fn push_notes(notes: &mut UsageNotes, bytes: &mut Vec<u8>) {
 
 /// Appends the notes of a primary to the list of their shard.
 pub(crate) fn parse_notes(payload: &[u8], by_shard: &mut [UsageNotes]) -> Result<(), FrameError> {
-    let (mut fields, shards) = (Fields(payload), by_shard.len() as u16);
-    for _ in 0..fields.u16()? {
-        let hash = KeyHash(fields.u64()?);
+    let (mut fields, shards) = (payload, by_shard.len() as u16);
+    for _ in 0..fields.try_get_u16_le()? {
+        let hash = KeyHash(fields.try_get_u64_le()?);
         by_shard[usize::from(hash.shard(shards).0)].evicted.push(hash);
     }
     for note in reads(&mut fields)? {
@@ -98,8 +103,9 @@ fn push_reads(notes: &[ReadNote], bytes: &mut Vec<u8>) {
 }
 
 fn reads(
-    fields: &mut Fields<'_>,
+    fields: &mut &[u8],
 ) -> Result<impl Iterator<Item = Result<ReadNote, FrameError>>, FrameError> {
-    Ok((0..fields.u16()?)
-        .map(|_| Ok(ReadNote { hash: KeyHash(fields.u64()?), worth: fields.u8()? })))
+    Ok((0..fields.try_get_u16_le()?).map(|_| {
+        Ok(ReadNote { hash: KeyHash(fields.try_get_u64_le()?), worth: fields.try_get_u8()? })
+    }))
 }

@@ -14,6 +14,7 @@
 //! to the requested one, or empty if the header has its epoch. Longer requests for routes are
 //! valid, so that later versions can add to them.
 
+use bytes::{Buf, TryGetError};
 use ringcache_cluster::reads::RecordId;
 use ringcache_cluster::{ClusterId, NodeId};
 use ringcache_engine::checksum::crc32c;
@@ -24,10 +25,10 @@ const ID_BYTES: usize = 12;
 /// The answer to a check, up to the CRC of its value.
 const HEAD_BYTES: usize = 32;
 
-pub(super) fn take<const BYTES: usize>(bytes: &mut &[u8]) -> Result<[u8; BYTES], InvalidFrame> {
-    let (first, rest) = bytes.split_first_chunk().ok_or(InvalidFrame)?;
-    *bytes = rest;
-    Ok(*first)
+impl From<TryGetError> for InvalidFrame {
+    fn from(_: TryGetError) -> Self {
+        Self
+    }
 }
 
 /// The start of a check. The key follows.
@@ -40,8 +41,8 @@ pub fn encode_id(id: RecordId) -> [u8; ID_BYTES] {
 
 /// Returns the record that a check or its answer names, and the rest of the payload.
 pub fn parse_id(mut payload: &[u8]) -> Result<(RecordId, &[u8]), InvalidFrame> {
-    let version = u64::from_le_bytes(take(&mut payload)?);
-    Ok((RecordId { version, checksum: u32::from_le_bytes(take(&mut payload)?) }, payload))
+    let version = payload.try_get_u64_le()?;
+    Ok((RecordId { version, checksum: payload.try_get_u32_le()? }, payload))
 }
 
 /// The answer to a check that has found a record.
@@ -83,12 +84,12 @@ impl<'v> CheckedRecord<'v> {
             return Ok(None);
         }
         let (id, mut rest) = parse_id(payload)?;
-        let flags = u32::from_le_bytes(take(&mut rest)?);
-        let cas = u64::from_le_bytes(take(&mut rest)?);
-        let ttl = Some(u32::from_le_bytes(take(&mut rest)?)).filter(|ttl| *ttl > 0);
-        let lasts = u32::from_le_bytes(take(&mut rest)?);
-        let checksum = (!rest.is_empty()).then(|| take(&mut rest)).transpose()?;
-        let is_intact = checksum.is_none_or(|checksum| checksum == crc32c(rest).to_le_bytes());
+        let flags = rest.try_get_u32_le()?;
+        let cas = rest.try_get_u64_le()?;
+        let ttl = Some(rest.try_get_u32_le()?).filter(|ttl| *ttl > 0);
+        let lasts = rest.try_get_u32_le()?;
+        let checksum = (!rest.is_empty()).then(|| rest.try_get_u32_le()).transpose()?;
+        let is_intact = checksum.is_none_or(|checksum| checksum == crc32c(rest));
         Ok(is_intact.then_some(Self { id, flags, cas, ttl, lasts, value: checksum.map(|_| rest) }))
     }
 }
@@ -125,8 +126,8 @@ impl RoutesQuery {
 
     /// Reads a payload.
     pub fn parse(mut payload: &[u8]) -> Result<Self, InvalidFrame> {
-        let format = u16::from_le_bytes(take(&mut payload)?);
-        let mut number = || take(&mut payload).map(u64::from_le_bytes);
+        let format = payload.try_get_u16_le()?;
+        let mut number = || payload.try_get_u64_le();
         let (cluster, copy_reads, other_zone_reads) = (ClusterId(number()?), number()?, number()?);
         Ok(Self {
             format,

@@ -4,10 +4,10 @@
 //! [ask, 1][has digest, 1][after, 4][session, 8][hash of the key, 8][digest, 0 or 16][request]
 //! ```
 
+use bytes::Buf;
 use ringcache_engine::send_buffer::SendBuffer;
 
 use super::frame::{ForwardHeader, InvalidFrame};
-use super::payloads::take;
 use super::values::ValueDigest;
 
 /// A session and the hash of a key. Their commands are executed in order.
@@ -52,13 +52,14 @@ impl RequestTerms {
 
     /// Returns the terms of a payload, and its request.
     pub fn parse(mut payload: &[u8]) -> Result<(Self, &[u8]), InvalidFrame> {
-        let [ask, has_digest] = take(&mut payload)?;
+        let (ask, has_digest) = (payload.try_get_u8()?, payload.try_get_u8()?);
         let asks = [Ask::Read, Ask::Write, Ask::Check, Ask::ReplicaRead, Ask::Value];
         let ask = *asks.get(usize::from(ask)).ok_or(InvalidFrame)?;
-        let after = Some(u32::from_le_bytes(take(&mut payload)?)).filter(|bytes| *bytes > 0);
-        let mut number = || take(&mut payload).map(u64::from_le_bytes);
+        let after = Some(payload.try_get_u32_le()?).filter(|bytes| *bytes > 0);
+        let mut number = || payload.try_get_u64_le();
         let sequence = (number()?, number()?);
-        let held = (has_digest != 0).then(|| take(&mut payload).map(ValueDigest)).transpose()?;
+        let held = (has_digest != 0).then(|| payload.try_get_u128_le()).transpose()?;
+        let held = held.map(|digest| ValueDigest(digest.to_le_bytes()));
         Ok((Self { ask, sequence, after, held }, payload))
     }
 

@@ -15,6 +15,7 @@
 //! expected one, the connection is closed, so that a key never receives another key's value.
 
 use ringcache_engine::limits::{ITEM_BYTES_MAX, KEY_BYTES_MAX};
+use ringcache_protocol::client::{MetaCode, MetaReply};
 use ringcache_protocol::wire::base64;
 use ringcache_protocol::wire::line::Tokens;
 use ringcache_protocol::wire::number::{parse_u32, parse_u64};
@@ -192,50 +193,21 @@ impl ReplyReader {
 }
 
 fn meta_head(line: &[u8], key: &[u8]) -> Result<Head, InvalidReply> {
-    let mut tokens = Tokens::of(line);
-    match tokens.next() {
+    let reply = MetaReply::parse(line);
+    let bytes = match (reply.code, reply.is_about(key)) {
         // Some servers also include the key in a miss.
-        Some(b"EN") if matches_key(tokens.rest(), key).unwrap_or(true) => return Ok(Head::Miss),
-        Some(b"EN") => return Err(WRONG_KEY),
-        Some(b"VA") => {}
+        (MetaCode::Miss, None | Some(true)) => return Ok(Head::Miss),
+        (MetaCode::Value(bytes), Some(true)) => bytes,
+        (MetaCode::Miss | MetaCode::Value(_), _) => return Err(WRONG_KEY),
+        _ if line.starts_with(b"VA") => return Err(InvalidReply("a VA without a length")),
         _ => return Err(InvalidReply("neither VA nor EN")),
-    }
-    let bytes = tokens.next().and_then(parse_u32).ok_or(InvalidReply("a VA without a length"))?;
-    if matches_key(tokens.rest(), key) != Some(true) {
-        return Err(WRONG_KEY);
-    }
-    let (mut flags, mut ttl, mut is_stale) = (None, None, false);
-    for token in tokens {
-        match token[0] {
-            b'f' => flags = parse_u32(&token[1..]),
-            b't' => ttl = parse_ttl(&token[1..]),
-            // X: stale. Z: another client is about to replace the value, which may be only a
-            // placeholder.
-            b'X' | b'Z' => is_stale = true,
-            _ => {}
-        }
-    }
-    let flags = flags.ok_or(InvalidReply("a VA without client flags"))?;
-    let ttl = ttl.ok_or(InvalidReply("a VA without a time to live"))?;
+    };
+    let flags = reply.number(b'f').ok_or(InvalidReply("a VA without client flags"))?;
+    let ttl =
+        reply.flag(b't').and_then(parse_ttl).ok_or(InvalidReply("a VA without a time to live"))?;
+    // X: stale. Z: another client is about to replace the value, which may be only a placeholder.
+    let is_stale = reply.flag(b'X').or(reply.flag(b'Z')).is_some();
     Ok(Head::Value { flags, is_stale: is_stale || ttl == ValueExpiry::Seconds(0), ttl, bytes })
-}
-
-/// Whether the key in the reply is `key`; `None` if the reply contains no key.
-fn matches_key(text: &[u8], key: &[u8]) -> Option<bool> {
-    let (mut named, mut is_encoded) = (None, false);
-    for token in Tokens::of(text) {
-        match token[0] {
-            b'k' => named = Some(&token[1..]),
-            b'b' => is_encoded = true,
-            _ => {}
-        }
-    }
-    let named = named?;
-    if !is_encoded {
-        return Some(named == key);
-    }
-    let mut decoded = [0; KEY_BYTES_MAX];
-    Some(base64::decode(named, &mut decoded).is_some_and(|length| &decoded[..length] == key))
 }
 
 fn parse_ttl(text: &[u8]) -> Option<ValueExpiry> {

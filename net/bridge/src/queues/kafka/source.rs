@@ -227,20 +227,21 @@ impl KafkaSource {
         Ok(true)
     }
 
-/// Plans a repair if the messages before these positions went to another target.
-fn check_readers<'a>(&mut self, mut own: impl Iterator<Item = &'a Resumption>) -> Result<()> {
-// The watch of the target covers this bridge's own former cache.
-let was_own = |reader| self.position.committed.values().any(|it| it.reader == reader);
-let is_foreign = |(facts, it, _): &Resumption| it.is_foreign(self.reader) && !was_own(it.reader) && it.next > facts.oldest;
-if self.position.repair.is_none() && own.any(is_foreign) {
-let cause = "the group was read for another cache or with another `key`";
-let gap = Gap::new(GapKind::LostChanges, cause);
-let repair = self.cx.handle_gap(&gap, self.config.on_gap(gap.kind))?;
-self.position.repair = Some(Repair { deletes_keys: false, ..repair });
-}
-Ok(())
-}
-
+    /// Plans a repair if the messages before these positions went to another target.
+    fn check_readers<'a>(&mut self, mut own: impl Iterator<Item = &'a Resumption>) -> Result<()> {
+        // The watch of the target covers this bridge's own former cache.
+        let was_own = |reader| self.position.committed.values().any(|it| it.reader == reader);
+        let is_foreign = |(facts, it, _): &Resumption| {
+            it.is_foreign(self.reader) && !was_own(it.reader) && it.next > facts.oldest
+        };
+        if self.position.repair.is_none() && own.any(is_foreign) {
+            let cause = "the group was read for another cache or with another `key`";
+            let gap = Gap::new(GapKind::LostChanges, cause);
+            let repair = self.cx.handle_gap(&gap, self.config.on_gap(gap.kind))?;
+            self.position.repair = Some(Repair { deletes_keys: false, ..repair });
+        }
+        Ok(())
+    }
 
     /// Returns the generation of the group, and the partitions of this member.
     fn read_group(&mut self) -> Result<(u64, Option<Vec<i32>>)> {
@@ -485,5 +486,3 @@ impl Source for KafkaSource {
 fn more_partitions() -> Error {
     Error::transient("the Kafka topic has more partitions than before")
 }
-
-

@@ -38,8 +38,9 @@ fn a_failover_while_the_bridge_is_stopped_is_a_gap() {
     let bridge = west.bridge(&config);
     west.wait_for_checkpoint();
     bridge.stop();
+    let primary = &west.nodes[0].admin.cluster().unwrap()["groups"][0]["primary"];
     let (primaries, others): (Vec<_>, Vec<_>) =
-        west.nodes.iter().partition(|it| it.connect().ask("mn") == "XX");
+        west.nodes.iter().partition(|it| *primary == it.link_address());
     primaries[0].signal("KILL");
     wait_for("the failover", || {
         others.iter().all(|it| it.stat_number("ringcache_last_takeover") > 0)

@@ -201,7 +201,7 @@ impl ServerList {
             },
         };
         link.socket.set_read_timeout(Some(timeout))?;
-        link.send(self.lock.encode(request).as_bytes())?;
+        link.send(&self.lock.encode(request))?;
         let reply = self.lock.read_reply(request, &mut link.stream)?;
         self.link = Some(link);
         Ok(reply)

@@ -5,13 +5,12 @@ use std::io::{self, BufRead, ErrorKind, Read};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use ringcache_engine::limits::KEY_BYTES_MAX;
+use ringcache_protocol::client::{MetaCode, MetaReply, MetaRequest, ServerStats};
 
 use super::owner::{LockReply, LockRequest};
 
 /// The longest line or value that is read. Settings may have paths.
 const REPLY_BYTES_MAX: u64 = 8192;
-/// The most lines of `stats settings` that are read.
-const SETTINGS_MAX: usize = 1000;
 
 /// One lock, as this process asks for it.
 pub struct WantedLock {
@@ -21,31 +20,24 @@ pub struct WantedLock {
 }
 
 impl WantedLock {
-    /// The key as a word of a command, and the flag that this form needs.
-    fn key_word(&self) -> (String, &'static str) {
-        match str::from_utf8(&self.key) {
-            Ok(key) if key.bytes().all(|byte| byte > b' ' && byte != 0x7f) => (key.to_owned(), ""),
-            _ => (STANDARD.encode(&self.key), " b"),
-        }
-    }
-
     /// Whether a server accepts a key of this length.
     pub fn has_valid_key(&self) -> bool {
-        self.key_word().0.len() <= KEY_BYTES_MAX
+        MetaRequest::is_valid_key(&self.key)
     }
 
     /// The bytes of a request.
-    pub fn encode(&self, request: LockRequest) -> String {
-        let ((key, base64), Self { owner, ttl, .. }) = (self.key_word(), self);
-        let store =
-            |mode| format!("ms {key} {}{base64} {mode} T{ttl} c\r\n{owner}\r\n", owner.len());
-        match request {
+    pub fn encode(&self, request: LockRequest) -> Vec<u8> {
+        let (Self { key, owner, ttl }, mut bytes) = (self, Vec::new());
+        let store = |mode| (b"ms ", Some(owner.len()), format!(" {mode} T{ttl} c\r\n{owner}"));
+        let (name, value_bytes, rest) = match request {
             LockRequest::Acquire => store("ME".to_owned()),
             LockRequest::Renew(token) => store(format!("C{token}")),
-            LockRequest::Look => format!("mg {key}{base64} v c\r\n"),
-            LockRequest::Wait => format!("mg {key}{base64} v c Lwait\r\n"),
-            LockRequest::Release(token) => format!("md {key}{base64} C{token}\r\n"),
-        }
+            LockRequest::Look => (b"mg ", None, " v c".into()),
+            LockRequest::Wait => (b"mg ", None, " v c Lwait".into()),
+            LockRequest::Release(token) => (b"md ", None, format!(" C{token}")),
+        };
+        MetaRequest { name, key, value_bytes }.append_to(&mut bytes);
+        [&bytes, rest.as_bytes(), b"\r\n"].concat()
     }
 
     /// Reads the reply to a request. After an error, the connection must be closed.
@@ -57,15 +49,17 @@ impl WantedLock {
         use LockRequest::{Acquire, Look, Release, Renew, Wait};
         let line = read_line(input)?;
         let unexpected = || io::Error::other(line.clone());
-        let words: Vec<&str> = line.split(' ').collect();
-        let token = words.iter().find_map(|word| word.strip_prefix('c')?.parse().ok());
-        Ok(match (request, &words[..]) {
-            (Acquire | Renew(_), ["HD", ..]) => LockReply::Owned(token.ok_or_else(unexpected)?),
-            (Release(_), ["HD", ..]) | (Look | Wait, ["EN", ..]) => LockReply::Free,
-            (Acquire | Renew(_) | Release(_), ["NS" | "EX" | "NF", ..]) => LockReply::Refused,
-            (Look | Wait, ["VA", length, ..]) => {
-                let length = length.parse().ok().filter(|it: &u64| *it <= REPLY_BYTES_MAX);
-                let mut value = vec![0; length.ok_or_else(unexpected)? as usize];
+        let reply = MetaReply::parse(line.as_bytes());
+        let token = reply.number(b'c');
+        Ok(match (request, reply.code) {
+            (Acquire | Renew(_), MetaCode::Done) => LockReply::Owned(token.ok_or_else(unexpected)?),
+            (Release(_), MetaCode::Done) | (Look | Wait, MetaCode::Miss) => LockReply::Free,
+            (
+                Acquire | Renew(_) | Release(_),
+                MetaCode::NotStored | MetaCode::Exists | MetaCode::NotFound,
+            ) => LockReply::Refused,
+            (Look | Wait, MetaCode::Value(length)) if u64::from(length) <= REPLY_BYTES_MAX => {
+                let mut value = vec![0; length as usize];
                 input.read_exact(&mut value)?;
                 read_line(input)?;
                 match value == self.owner.as_bytes() {
@@ -73,7 +67,7 @@ impl WantedLock {
                     false => LockReply::HeldBy(value),
                 }
             }
-            (_, ["CLIENT_ERROR", ..]) => LockReply::Invalid(line.clone()),
+            _ if line.starts_with("CLIENT_ERROR") => LockReply::Invalid(line.clone()),
             _ => return Err(unexpected()),
         })
     }
@@ -90,20 +84,15 @@ pub struct LockSettings {
 impl LockSettings {
     /// Reads the reply to `stats settings`.
     pub fn read(input: &mut impl BufRead) -> io::Result<Self> {
-        let mut settings = Self::default();
-        for _ in 0..SETTINGS_MAX {
+        let mut settings = ServerStats::default();
+        for _ in 0..ServerStats::LINES_MAX {
             let line = read_line(input)?;
-            match line.splitn(3, ' ').collect::<Vec<_>>()[..] {
-                ["END"] => return Ok(settings),
-                ["STAT", "lock_prefix", "off"] => settings.prefixes = Some(Vec::new()),
-                ["STAT", "lock_prefix", list] => {
-                    settings.prefixes = Some(list.split(',').map(Vec::from).collect());
-                }
-                ["STAT", "lock_ttl_max", seconds] => {
-                    settings.ttl_max = seconds.parse().unwrap_or(0)
-                }
-                ["STAT", ..] => {}
-                _ => return Err(io::Error::other(line)),
+            if line == "END" {
+                let ttl_max = settings.number("lock_ttl_max").unwrap_or(0) as u32;
+                return Ok(Self { prefixes: settings.lock_prefixes(), ttl_max });
+            }
+            if !settings.add_line(line.as_bytes()) {
+                return Err(io::Error::other(line));
             }
         }
         Err(io::Error::other("the reply to `stats settings` does not end"))
@@ -131,7 +120,7 @@ mod tests {
     #[test]
     fn only_complete_replies_to_the_request_count() {
         let lock = WantedLock { key: b"lock:a b".into(), owner: "me".into(), ttl: 5 };
-        assert_eq!(lock.encode(Renew(7)), "ms bG9jazphIGI= 2 b C7 T5 c\r\nme\r\n");
+        assert_eq!(lock.encode(Renew(7)), b"ms bG9jazphIGI= 2 b C7 T5 c\r\nme\r\n");
         for (request, reply, expected) in [
             (Acquire, "HD c7\r\n", Some(LockReply::Owned(7))),
             (Acquire, "HD c7", None),

@@ -18,6 +18,7 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use bytes::Buf;
 use memmap2::Mmap;
 use ringcache_engine::checksum::{crc32c, crc32c_append};
 use ringcache_engine::{FLASH_BLOCK_BYTES, HashSeed};
@@ -75,14 +76,15 @@ impl Label {
         let (mut bytes, metadata) = ([0; LABEL_BYTES], file.metadata()?);
         let (file_bytes, changed_at) = (metadata.len(), files::changed_at(&metadata));
         file.read_exact_at(&mut bytes[..file_bytes.min(LABEL_BYTES as u64) as usize], 0)?;
-        let fields = &mut &bytes[..];
-        match (take(fields), take(fields).map(u32::from_le_bytes), take(fields), take(fields)) {
+        match bytes.strip_prefix(LABEL_MAGIC) {
             _ if file_bytes == 0 => Ok(Self::Empty),
-            (Some(magic), Some(format), Some(identity), Some(number)) if magic == *LABEL_MAGIC => {
-                let mut next = || take(fields).map(u64::from_le_bytes).filter(|it| *it != 0);
+            Some(mut fields) => {
+                let (format, identity, number) =
+                    (fields.get_u32_le(), fields.get_u128_le(), fields.get_u32_le());
+                let mut next = || fields.try_get_u64_le().ok().filter(|it| *it != 0);
                 let own = OwnLabel {
-                    identity: u128::from_le_bytes(identity),
-                    number: u32::from_le_bytes(number),
+                    identity,
+                    number,
                     file_bytes,
                     used_at: next().or(changed_at).unwrap_or(0),
                     index_at: next(),
@@ -142,23 +144,20 @@ impl StopHeader {
     }
 
     fn decode(bytes: &mut &[u8]) -> Option<Self> {
-        let count = |bytes: &mut &[u8]| take(bytes).map(|it| u32::from_le_bytes(it) as usize);
-        if (take(bytes)?, take(bytes)?) != (*INDEX_MAGIC, FORMAT.to_le_bytes()) {
+        let count = |bytes: &mut &[u8]| bytes.try_get_u32_le().ok().map(|it| it as usize);
+        if bytes.split_off(..INDEX_MAGIC.len())? != INDEX_MAGIC
+            || bytes.try_get_u32_le() != Ok(FORMAT)
+        {
             return None;
         }
-        let (identity, seed) =
-            (u128::from_le_bytes(take(bytes)?), u128::from_le_bytes(take(bytes)?));
-        let had_replication = take(bytes)? != [0];
+        let (identity, seed) = (bytes.try_get_u128_le().ok()?, bytes.try_get_u128_le().ok()?);
+        let had_replication = bytes.try_get_u8().ok()? != 0;
         let clock_bytes = count(bytes)?;
         let clock = bytes.split_off(..clock_bytes)?.to_vec();
-        let lengths = (0..count(bytes)?).map(|_| take(bytes).map(u64::from_le_bytes));
+        let lengths = (0..count(bytes)?).map(|_| bytes.try_get_u64_le().ok());
         let file_bytes = lengths.collect::<Option<_>>()?;
         Some(Self { identity, seed: HashSeed(seed), had_replication, clock, file_bytes })
     }
-}
-
-fn take<const BYTES: usize>(bytes: &mut &[u8]) -> Option<[u8; BYTES]> {
-    bytes.split_off(..BYTES)?.try_into().ok()
 }
 
 /// An index that matches its checksum.
@@ -193,7 +192,7 @@ impl SavedIndex {
 
     fn inside(file: &File, at: u64) -> Option<Self> {
         let map = sys::map_file(file).ok()?;
-        let length = u64::from_le_bytes(take(&mut map.get(at as usize..)?)?);
+        let length = map.get(at as usize..)?.try_get_u64_le().ok()?;
         let start = (at + LENGTH_BYTES) as usize;
         Self::decode(map, start..start.checked_add(length as usize)?)
     }
