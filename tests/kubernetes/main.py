@@ -72,7 +72,7 @@ def life_cycle():
         release.kubectl("delete statefulset ringcache --cascade=orphan")
         release.helm("--take-ownership --force-conflicts")
     assert "run as cluster" in release.try_helm("--set architecture=standalone,replicaCount=1")
-    assert "Release 0.4.0: all nodes." in release.ringctl("cluster status")
+    assert "Release 0.5.0: all nodes." in release.ringctl("cluster status")
     with client.writing("a flag and a setting change, and a pod is removed"):
         release.helm(connectionLimit=200, replicaCount=3, cluster={"settings": {"crash-wait": 9}})
     await_that("it is the setting", lambda: release.status()["settings"]["crash-wait"] == 9)
@@ -99,30 +99,38 @@ def life_cycle():
 
 def rendered():
     """As GitOps tools operate the chart, from the manifest of 0.4.0 on."""
-    release = Release("rendered", existingSecret="ringcache", replicaCount=2)
+    release = Release("rendered", existingSecret="ringcache")
     release.kubectl("create secret generic ringcache --from-literal=secret=only-for-this-test")
 
     def render(**changes):
         release.values.update(changes)
         return run(f"helm template ringcache {CHART} -f -", text=json.dumps(release.values))
 
-    former = released_manifest("b9031d4c").replace("replicas: 4", "replicas: 0")
-    for text in (former, render()):
-        release.kubectl("apply -f -", text=text)
-    release.await_pods()
-    client = Client(release.address())
-    client.fill(5_000)
-    with client.writing("another mode and a third pod"):
-        text = render(replicaCount=3, cluster={"replicationMode": "semi-sync"})
+    def apply(text):
         release.kubectl("apply -f -", text=text)
         release.await_pods()
-        mode = lambda: release.status()["settings"]["replication-mode"]
+
+    mode = lambda: release.status()["settings"]["replication-mode"]
+    former = released_manifest("b9031d4c").replace('cpu: "2"', "cpu: 10m")
+    apply(former.replace("kubernetes.io/hostname", "none"))
+    client = Client(release.address())
+    client.fill(5_000)
+    with client.writing("a new image, another mode and a fifth pod"):
+        apply(render(replicaCount=5, cluster={"replicationMode": "semi-sync"}))
         await_that("it is the setting", lambda: mode() == "semi-sync")
+    with client.writing("5 rendered pods become 2"):
+        apply(render(replicaCount=2))
+    release.kubectl("delete -f -", text=render())
+    await_that("the pods are gone", lambda: not release.pods(), 100)
+    await_that("the volumes are gone", lambda: not release.get("pvc")["items"])
+    release.kubectl("delete events --field-selector reason=FailedPreStopHook")
+    apply(render(cluster={"replicationMode": "async"}))
+    assert mode() == "async"
     trial = "kubectl -n rendered apply --dry-run=server -f -"
     assert not fails(trial, text=render(image={"repository": "another"}))
     assert "immutable" in fails(trial, text=render(architecture="standalone", replicaCount=1))
     render(fullnameOverride="memcached")
-    text = render( podSecurityContext={"fsGroup": None}, resources=None)
+    text = render(podSecurityContext={"fsGroup": None}, resources=None)
     assert "app.kubernetes.io/instance" in text and "fsGroup:" not in text
 
 
@@ -172,7 +180,7 @@ def single_node():
     copy = Release("copy", replicaCount=2)
     copy.helm()
     servers = "--from memcached://ringcache.single --to ringcache:11211"
-    image = "--image registry.example/bridge:0.4.0"
+    image = "--image registry.example/bridge:0.5.0"
     copy.kubectl(f"run migrate -i --rm --restart Never {image} -- migrate {servers} --once")
     client.address = copy.address()
     client.check("migrate")
@@ -285,7 +293,7 @@ def show_state():
 
 
 def main():
-    tests = [life_cycle, all_features, first_start, single_node, rendered, refusals]
+    tests = [life_cycle, rendered, all_features, first_start, single_node, refusals]
     tests = [test for test in tests if test.__name__ in sys.argv or len(sys.argv) == 1]
     try:
         machine.start()

@@ -18,10 +18,17 @@ fn repository() -> &'static Path {
     Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."))
 }
 
-fn script(page: &str) -> String {
+fn blocks(page: &str, language: &str) -> Vec<String> {
     let text = fs::read_to_string(repository().join(page)).expect("the page exists");
-    let blocks = text.split("\n```sh\n").skip(1);
-    blocks.map(|rest| rest.split_once("```").expect("the block ends").0).collect()
+    let start = format!("\n```{language}\n");
+    text.split(&start)
+        .skip(1)
+        .map(|rest| rest.split_once("```").expect("the block ends").0.into())
+        .collect()
+}
+
+fn script(page: &str) -> String {
+    blocks(page, "sh").concat()
 }
 
 /// Every command must succeed. Servers that remain end with their namespace of processes.
@@ -38,6 +45,22 @@ fn run_page(page: &str) {
     shell.args(["bash", "-exo", "pipefail", "-c"]);
     let output = run_within(TIME_MAX, shell.arg(format!("{OWN_MACHINE}\n{script}")));
     assert!(output.status.success(), "{page}:\n{}", String::from_utf8_lossy(&output.stderr));
+    if page == "docs/start.md" {
+        check_outputs(page, &String::from_utf8_lossy(&output.stdout));
+    }
+}
+
+/// The lines of the `text` blocks must be printed in their order. Of a node in a table, only the
+/// address and the role are compared, because its figures vary.
+fn check_outputs(page: &str, mut printed: &str) {
+    for line in blocks(page, "text").concat().lines().filter(|line| *line != "...") {
+        let fixed = if line.starts_with("127.") {
+            &line[.."127.0.0.1:12211  primary".len()]
+        } else {
+            line.split("  ").next().unwrap()
+        };
+        printed = printed.split_once(fixed).unwrap_or_else(|| panic!("no {line:?} in {printed}")).1;
+    }
 }
 
 macro_rules! guides {
@@ -63,6 +86,7 @@ guides! {
     reads: "docs/reads.md",
     replication: "docs/replication.md",
     security: "docs/security.md",
+    start: "docs/start.md",
 }
 
 #[test]

@@ -174,6 +174,26 @@ def write_full() -> None:
     node.save()
 
 
+def write_compressed() -> None:
+    """Stores twice the node's memory, slowly enough for its compression."""
+    node = Node("compressed", NODE_PORT + 7, "--compress")
+    for number in range(3_000):
+        node.set(f"key{number}", 60_000 if number % 20 == 0 else 2_000 + number % 1_000)
+        time.sleep(0.002)
+    assert node.control("status")["evictions"] == 0
+    node.save()
+
+
+def write_secrets() -> None:
+    folder = OUT / "secrets"
+    folder.mkdir()
+    Path("old").write_text("only for the tests of Ringcache\n")
+    for command in ("add old both", "retire both new", "proxy new proxy"):
+        assert spawn("ringctl", "secret", *command.split()).wait() == 0
+    for name in ("old", "both", "new", "proxy"):
+        shutil.copyfile(name, folder / name)
+
+
 def write_checkpoint(name: str, run: Callable[[], None] | None = None) -> None:
     """Runs a pipeline until its bad input stops it, or until `run` returns."""
     bridge = spawn("ringcache-bridge", "run", shutil.copy(OUT / f"bridge/{name}.toml", "."))
@@ -204,5 +224,7 @@ if __name__ == "__main__":
         with_bridge = (OUT / "bridge").exists()
         write_pair(with_bridge)
         write_full()
+        write_compressed()
+        write_secrets()
         if with_bridge:
             write_bridge()

@@ -142,7 +142,12 @@ impl World {
         match choice {
             0 | 1 => self.bridges[bridge].unreachable_until = until,
             2 | 3 => self.bridges[bridge].crash(until, &mut self.machines),
-            4 | 5 => self.sites[site].fail_over(&mut self.machines),
+            4 | 5 => {
+                self.sites[site].fail_over(&mut self.machines);
+                // Half of the machines that fail also run the bridges of their site.
+                let local = self.bridges.iter_mut().filter(|it| choice == 5 && it.sites[0] == site);
+                local.for_each(|bridge| bridge.crash(until, &mut self.machines));
+            }
             6 | 7 => self.sites[site].begin_move(&mut self.machines),
             8 => self.sites[site].set_skew(&mut self.machines),
             9 if self.mode == SendMode::Deletes => self.sites[site].flush(&mut self.machines),

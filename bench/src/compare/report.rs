@@ -98,7 +98,9 @@ impl RowReport {
             goals += row_result.ratios.iter().filter(|ratio| ratio.goal.is_some()).count();
             missed.extend(
                 row_result
-                    .missed_goals()
+                    .ratios
+                    .iter()
+                    .filter(|ratio| ratio.goal.is_some() && ratio.is_met() != Some(true))
                     .map(|ratio| format!("  {}: {}", row.name, ratio_text(ratio))),
             );
         }
@@ -287,6 +289,17 @@ mod tests {
         ] {
             assert!(text.contains(expected), "{expected} is not in\n{text}");
         }
+    }
+
+    #[test]
+    fn a_noisy_ratio_meets_no_goal() {
+        let mut report = report();
+        let RowOutcome::Measured(result) = &mut report.rows[0].outcome else {
+            panic!("it is measured")
+        };
+        result.ratios[0].interval = Some([0.3, 0.8]);
+        assert!(report.text().contains("too noisy (goal <= 0.85: no verdict)"));
+        assert!(report.text().contains("0 of 2 goals met"));
     }
 
     #[test]

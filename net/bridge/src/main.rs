@@ -119,7 +119,8 @@ fn main() -> ExitCode {
     let muted = ["lapin", "object_store", "quinn", "rdkafka", "rustls_platform_verifier"]
         .map(|library| (library, LevelFilter::OFF));
     let filter = Targets::new().with_default(LevelFilter::INFO).with_targets(muted);
-    let log = tracing_subscriber::fmt().with_writer(|| QueuedStderr).with_target(false);
+    let log =
+        tracing_subscriber::fmt().with_writer(|| QueuedStderr).with_target(false).with_ansi(false);
     match &log_format[..] {
         "json" => log.json().flatten_event(true).finish().with(filter).init(),
         _ => log.finish().with(filter).init(),

@@ -8,7 +8,7 @@ use ringcache_engine::{Now, Seconds, SlotSpan, Version};
 use crate::log_receiver::unpack;
 use crate::wire::frame::{self, FLAG_IN_PART, Frame, FrameError, FrameKind, LARGE_RECORD_AT};
 use crate::wire::link_error::LinkError;
-use crate::wire::message::{Ack, Fields, FollowRequest, Refuse, Welcome, parse_clear};
+use crate::wire::message::{Ack, FollowRequest, Refuse, Welcome, parse_clear};
 
 /// The meaning of a frame for a subscriber.
 #[derive(Debug, PartialEq, Eq)]

@@ -2,6 +2,9 @@
 //! `RINGCACHE_RESTART_ROUNDS` sets their number for each test, and `RINGCACHE_RESTART_SEED` their
 //! order.
 
+use std::thread::sleep;
+use std::time::Duration;
+
 use ringcache_test_support::random::Random;
 use ringcache_test_support::writers::Writers;
 
@@ -10,6 +13,7 @@ use crate::server::ServerAddress;
 
 /// Changes that must be acknowledged between two steps.
 const CHANGES: u64 = 300;
+const MOVED_SLOTS: [&str; 3] = ["0-999", "9000-9999", "15000-15999"];
 
 struct RestartCampaign {
     warm: WarmNodes,
@@ -53,7 +57,7 @@ impl RestartCampaign {
             writers.redirect(self.addresses(&[other]));
         } else {
             if kills {
-                self.warm.nodes.kill(victim);
+                self.kill_during_move(victim, other);
             } else {
                 self.warm.suspend(victim);
             }
@@ -62,6 +66,12 @@ impl RestartCampaign {
                 self.move_slots(other);
             }
             self.start(victim);
+            if self.has_replicas && kills {
+                // It is now copying its primary.
+                sleep(Duration::from_millis(self.random.below(300)));
+                self.warm.nodes.kill(victim);
+                self.start(victim);
+            }
         }
         self.warm.await_settled();
         writers.await_changes(CHANGES);
@@ -83,11 +93,24 @@ impl RestartCampaign {
         self.warm.start_with(at, &["-t", workers]);
     }
 
+    /// Kills the source or the target of a move, or another node, at some step of that move.
+    fn kill_during_move(&mut self, victim: usize, other: usize) {
+        let (nodes, slots) = (&self.warm.nodes, *self.random.pick(&MOVED_SLOTS));
+        let target = nodes.address(*self.random.pick(&[victim, other]));
+        std::thread::scope(|scope| {
+            // The command ends with its node, but the move continues.
+            scope.spawn(|| nodes.node(victim).ringctl(&["cluster", "move", slots, &target]));
+            sleep(Duration::from_millis(self.random.below(200)));
+            nodes.node(victim).signal("KILL");
+        });
+        self.warm.nodes.kill(victim);
+    }
+
     /// Sometimes moves slots, so that a node saves records that it no longer owns. Few ranges take
     /// part, so they also return to their former nodes.
     fn move_slots(&mut self, to: usize) {
         if self.random.one_in(3) {
-            let slots = *self.random.pick(&["0-999", "9000-9999", "15000-15999"]);
+            let slots = *self.random.pick(&MOVED_SLOTS);
             self.warm.nodes.node(to).control(&[
                 "cluster",
                 "move",
@@ -129,7 +152,7 @@ fn a_killed_node_is_awaited_and_keeps_its_locks() {
     let (writers, take) = (warm.fill(), format!("add {lock} 0 30 1\r\nx"));
     crate::wait::await_that("the lock is granted", || warm.nodes.node(1).ask(&take) == "STORED");
     warm.nodes.kill(0);
-    std::thread::sleep(std::time::Duration::from_secs(3));
+    sleep(Duration::from_secs(3));
     warm.start(0);
     warm.await_settled();
     assert_eq!(warm.nodes.node(1).ask(&take), "NOT_STORED");

@@ -28,7 +28,7 @@ pub struct Bridge {
     /// Its index in the network.
     index: usize,
     /// The indexes of the source and the target.
-    sites: [usize; 2],
+    pub sites: [usize; 2],
     rules: SiteRules,
     links: Vec<Link>,
     /// The source's epoch and owner when the links were opened.

@@ -76,7 +76,7 @@ pub fn choose(names: &[String]) -> Result<Vec<&'static CpuLoad>, BenchError> {
         chosen.extend(LOADS.iter().filter(|load| match name.as_str() {
             "all" => true,
             "main" => load.goal < 1.0,
-            "applications" => !load.warm_up.is_zero(),
+            "applications" => load.warm_up == WARM_UP,
             name => load.name == name,
         }));
         if chosen.len() == before {
@@ -154,7 +154,7 @@ const LOADS: &[CpuLoad] = &[
     load!("fill16", 0.55, SETS, "SET 100 B, depth 16, new keys, -m 4096",
         depth: 16, keys: 1_000_000_000, is_filled: false, memory_mib: 4096),
     load!("evict16", 0.6, SETS, "SET 100 B, depth 16, new keys, -m 64",
-        depth: 16, keys: 1_000_000_000, is_filled: false, memory_mib: 64),
+        depth: 16, keys: 1_000_000_000, is_filled: false, memory_mib: 64, warm_up: FILL_TIME),
     load!("get4k", 0.9, GETS, "GET 4 KB, depth 1", sizes: Fixed(4096), keys: 50_000),
     load!("set4k", 0.9, SETS, "SET 4 KB, depth 1", sizes: Fixed(4096), keys: 50_000),
     load!("get100k", 0.95, GETS, "GET 100 KB, depth 1, 10 connections",
@@ -223,6 +223,8 @@ const WEB: ValueSizes =
     Weighted(&[(60, 40), (300, 30), (1_500, 15), (6_000, 10), (30_000, 4), (200_000, 1)]);
 /// Long enough to overwrite or evict most values, so that the memory's steady state is measured.
 const WARM_UP: Duration = Duration::from_secs(2);
+/// Long enough to fill 64 MB with small records.
+const FILL_TIME: Duration = Duration::from_secs(5);
 const GETS: (u32, u32) = (0, 1);
 const SETS: (u32, u32) = (1, 0);
 const MIXED: (u32, u32) = (1, 10);

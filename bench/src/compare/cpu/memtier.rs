@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 
 use ringcache_test_support::process::Process;
 use ringcache_test_support::process::Signal;
-use ringcache_test_support::server::ServerAddress;
 
 use super::loads::{CpuLoad, ServerPlacement};
 use super::peers::{PeerKind, RunningPeer};
@@ -16,7 +15,7 @@ use crate::client::BlockingClient;
 use crate::compare::setup::Setup;
 use crate::compare::slices::SLICE_TIME;
 use crate::error::BenchError;
-use crate::process::{CpuTime, resident_bytes};
+use crate::process::resident_bytes;
 use crate::protocol::Protocol;
 
 /// A suspended memtier_benchmark. It is killed when dropped.

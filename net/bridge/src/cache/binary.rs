@@ -1,7 +1,6 @@
 //! Adds and reads records over the binary protocol. A cache with SASL speaks no other, and only it
 //! can name a key of more than 186 bytes that contains spaces or line ends.
 
-use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
 use bytes::{Buf, BufMut, Bytes};

@@ -1,7 +1,5 @@
 //! Finds out what a server supports, without changing any record.
 
-use std::collections::BTreeMap;
-
 use super::locks::LockPrefixes;
 use super::{CacheConfig, CacheConnection};
 use crate::error::Result;

@@ -34,6 +34,22 @@ fn a_slot_that_was_replaced_or_advanced_is_a_gap() {
 }
 
 #[test]
+fn a_promoted_server_is_a_gap_although_it_has_the_slot() {
+    let Some(mut shop) = Database::postgres().map(Shop::new) else { return };
+    let config = follow(&shop.database, INVALIDATE, &shop.node.as_target());
+    let bridge = Bridge::start(&shop.folder, &config).running();
+    shop.expect("UPDATE teams SET name = ''", "- - -");
+    bridge.stop();
+    shop.database.query("COPY (SELECT) TO PROGRAM 'cat > standby.signal'");
+    shop.database.restart();
+    assert_eq!(shop.database.query("SELECT pg_promote()"), ["t"]);
+    shop.fill();
+    let mut bridge = Bridge::start(&shop.folder, &config);
+    bridge.process.wait_for_log("a standby of PostgreSQL has taken over");
+    wait_for("the prefix is deleted", || shop.node.connect().get("user:1").is_none());
+}
+
+#[test]
 fn refreshes_that_together_exceed_the_timeout_make_progress() {
     let Some(shop) = Database::postgres().map(Shop::new) else { return };
     shop.database.query("INSERT INTO users SELECT id, 'old' FROM generate_series(100, 199) id");

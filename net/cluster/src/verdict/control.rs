@@ -72,7 +72,7 @@ fn voters(sight: &Sight<'_>) -> Option<ClusterProblem> {
         let text = "no majority of voters answers this node, so it may have been replaced";
         Some(ClusterProblem::new(Degraded, "no_majority", text, "repair its network"))
     } else {
-        let wait = "start these nodes again. Otherwise they are replaced within 20 s";
+        let wait = "start these nodes again. Otherwise others take their votes after 10 s";
         let advice = if has_disk_fault { advice } else { wait };
         (!missing.is_empty()).then(|| ClusterProblem::new(Degraded, "voter_missing", text, advice))
     }

@@ -24,7 +24,6 @@ use subtle::ConstantTimeEq;
 use ringcache_engine::checksum::crc32c;
 
 use crate::secrets::Secrets;
-use crate::wire::message::Fields;
 
 /// Version of the protocol between nodes.
 pub const LINK_VERSION: u16 = 4;

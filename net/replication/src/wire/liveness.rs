@@ -7,7 +7,6 @@ use ringcache_engine::{ClockGap, Now, OncePerSecond, Seconds, WALL_SECONDS_MIN};
 
 use crate::limits::LINK_TRICKLE_BYTES;
 use crate::wire::frame::{self, FrameError, FrameKind};
-use crate::wire::message::Fields;
 
 /// The current time, which callers pass to the state machines of this crate.
 #[derive(Clone, Copy, Debug)]

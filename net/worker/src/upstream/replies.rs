@@ -14,9 +14,8 @@
 //! Replies arrive in the order of the requests, and each value includes its key. If that is not the
 //! expected one, the connection is closed, so that a key never receives another key's value.
 
-use ringcache_engine::limits::{ITEM_BYTES_MAX, KEY_BYTES_MAX};
+use ringcache_engine::limits::ITEM_BYTES_MAX;
 use ringcache_protocol::client::{MetaCode, MetaReply};
-use ringcache_protocol::wire::base64;
 use ringcache_protocol::wire::line::Tokens;
 use ringcache_protocol::wire::number::{parse_u32, parse_u64};
 use ringcache_uring::limits::RECEIVE_BUFFER_BYTES;

@@ -220,7 +220,7 @@ impl Database {
     }
 
     fn wait_until_ready(&mut self, earlier_log_bytes: usize) {
-        let lines = ["ready to accept connections", "ready for connections"];
+        let lines = ["ready to accept", "ready for connections"];
         let is_ready = |log: &str| lines.iter().any(|line| log[earlier_log_bytes..].contains(line));
         self.server.as_mut().unwrap().wait_until_ready(is_ready);
     }

@@ -51,13 +51,13 @@ fn join(paragraphs: Vec<String>) -> String {
 /// Describes a status that allows a restart.
 pub fn end_of_wait(verdict: &VerdictStatus) -> String {
     let warning = " Without replicas it loses its records, unless you drain it first, or it has -e \
-                   and gets SIGUSR1.";
+                   and --keep always.";
     let warning = match verdict.problems.iter().find(|problem| problem.kind == "small_replica") {
         Some(small) => format!(" But {}. {}", text(&small.text), text(&verdict.risk)),
         None if verdict.is_lossy() => warning.to_owned(),
         None => String::new(),
     };
-    format!("The next node may be restarted.{warning}\n")
+    format!("The cluster is ready. You may restart one node.{warning}\n")
 }
 
 /// Other nodes choose their addresses and zones, so any text may have control characters.

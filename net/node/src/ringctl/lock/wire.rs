@@ -2,9 +2,6 @@
 
 use std::io::{self, BufRead, ErrorKind, Read};
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
-use ringcache_engine::limits::KEY_BYTES_MAX;
 use ringcache_protocol::client::{MetaCode, MetaReply, MetaRequest, ServerStats};
 
 use super::owner::{LockReply, LockRequest};
