@@ -32,7 +32,7 @@ const DEFAULTS: &str = "rows in which a column has its default are deleted inste
 #[derive(Default)]
 pub(super) struct EventDecoder {
     /// The last schemas of a key and of a value, with their text. They rarely change.
-    schemas: [(String, Rc<ConnectSchema>); 2],
+    schemas: [(String, Option<Rc<ConnectSchema>>); 2],
     /// Only events name their connector, and tombstones do not.
     is_mysql: bool,
 }
@@ -62,7 +62,13 @@ impl EventDecoder {
             self.is_mysql =
                 matches!(member_text(source, "connector").as_deref(), Ok("mysql" | "mariadb"));
         }
+        // The key of a message can lack the schema that the rows have.
+        let of_rows = self.schemas[1]
+            .1
+            .as_deref()
+            .map(|it| it.member("after").or(it.member("before")).unwrap_or(it));
         let key = key.as_ref().map(|key| self.row(key, rule));
+        let key = key.map(|key| EventRow { schema: key.schema.or(of_rows), ..key });
         let has_key = key
             .as_ref()
             .is_some_and(|key| rule.key.fields().all(|it| key.columns.contains_key(it)));
@@ -73,7 +79,11 @@ impl EventDecoder {
                 .ok()
                 .flatten()
                 .map(|key| Change::new(key, Action::Delete, Condition::Always));
-            return Ok(DecodedMessage::of(delete, MessageKind::Tombstone));
+            let warning = key.filter(|it| it.schema.is_none() && !rule.raw).map(|_| NO_SCHEMA);
+            return Ok(DecodedMessage {
+                warning,
+                ..DecodedMessage::of(delete, MessageKind::Tombstone)
+            });
         };
         let whole = self.row(event, rule);
         let mut decoded = match source {
@@ -122,9 +132,9 @@ impl EventDecoder {
         };
         if self.schemas[at].0 != schema.get() {
             let parsed: Option<ConnectSchema> = json::parse(schema.get().as_bytes())?;
-            self.schemas[at] = (schema.get().to_owned(), Rc::new(parsed.unwrap_or_default()));
+            self.schemas[at] = (schema.get().to_owned(), parsed.map(Rc::new));
         }
-        let schema = Some(Rc::clone(&self.schemas[at].1));
+        let schema = self.schemas[at].1.clone();
         Ok(members(inner)?.map(|members| Payload { members, text: inner.get(), schema }))
     }
 }
@@ -159,16 +169,10 @@ fn of_event(
     own_key: Result<Option<Vec<u8>>, String>,
 ) -> Result<DecodedMessage, String> {
     let (rule, old) = (event.rule, image(event, "before")?);
-    let is_whole =
-        old.as_ref().is_some_and(|old| !message_key.is_some_and(|key| old.has_only(key)));
-    // The key of a message can lack the schema that its rows have.
-    let in_message = |row: Option<&EventRow<'_>>| match row
-        .filter(|it| it.schema.is_some() && own_key != Ok(None))
-    {
-        Some(row) if message_key.is_some_and(|key| key.schema.is_none()) => rule.key(row).map(Some),
-        _ => own_key.clone(),
-    };
-    let old_key = |row| match (in_message(row)?, &old) {
+    let is_whole = old.as_ref().is_some_and(|old| {
+        !message_key.map_or_else(|| old.has_blank_in_key(), |key| old.has_only(key))
+    });
+    let old_key = || match (own_key?, &old) {
         (Some(key), _) => Ok(key),
         (None, Some(old)) if is_whole => {
             rule.key(old).map_err(|reason| format!("{reason}: {NO_OLD_ROW}"))
@@ -179,7 +183,7 @@ fn of_event(
         operation @ ("c" | "r" | "u") => {
             let (row, is_update) =
                 (image(event, "after")?.ok_or("`after` is missing or null")?, operation == "u");
-            let former = is_update.then(|| old_key(Some(&row))).transpose()?;
+            let former = is_update.then(old_key).transpose()?;
             let mut decoded = of_row(&row, rule.key(&row)?, is_update && !is_whole);
             let [first, Some(change)] = &mut decoded.changes else { return Ok(decoded) };
             *first = former
@@ -196,11 +200,12 @@ fn of_event(
             }
             Ok(decoded)
         }
+        "d" if old.as_ref().is_some_and(EventRow::has_only_other_columns) => Err(NO_OLD_ROW.into()),
         "d" => {
             // A version in the old row is that of the last value, or a placeholder.
             let condition = rule.condition(&event.columns).unwrap_or(Condition::Always);
             Ok(DecodedMessage::of(
-                Some(Change::new(old_key(old.as_ref())?, Action::Delete, condition)),
+                Some(Change::new(old_key()?, Action::Delete, condition)),
                 MessageKind::Delete,
             ))
         }
@@ -276,6 +281,31 @@ mod tests {
         ] {
             let error = read(rule, Some(&event(op, before, new))).unwrap_err();
             assert!(error.ends_with(NO_OLD_ROW), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_key_that_the_connector_may_have_invented_is_refused() {
+        let rule = toml::from_str("key = '{id}'").unwrap();
+        let delete = |key: &str, before| {
+            let body = event("d", before, "null");
+            EventDecoder::default().decode(&rule, Some(key.as_bytes()), Some(body.as_bytes())).err()
+        };
+        assert_eq!(delete(r#"{"id":0}"#, r#"{"id":0,"mail":""}"#), None);
+        for key in [r#"{"id":0}"#, "Struct{mail=a}"] {
+            assert_eq!(delete(key, r#"{"id":0,"mail":"a"}"#).unwrap(), NO_OLD_ROW);
+        }
+    }
+
+    #[test]
+    fn a_key_without_a_schema_has_that_of_the_rows() {
+        let (rule, mut decoder) =
+            (toml::from_str("key = '{id}'").unwrap(), EventDecoder::default());
+        let row = br#"{"schema":{"fields":[{"field":"id","type":"int32","name":"x.Date"}]},
+            "payload":{"id":1}}"#;
+        for body in [Some(&row[..]), None] {
+            let [_, change] = decoder.decode(&rule, Some(br#"{"id":1}"#), body).unwrap().changes;
+            assert_eq!(change.unwrap().key, "1970-01-02");
         }
     }
 

@@ -203,7 +203,8 @@ impl RecordRule {
     pub fn plain_key(&self, message_key: &[u8]) -> Option<Vec<u8>> {
         let is_plain = self.key.fields().count() == 1
             && !message_key.is_empty()
-            && !message_key.contains(&b'{');
+            // Objects, Avro and the base64 of decimals.
+&& !message_key.iter().any(|byte| matches!(byte, b'{' | 0 | b'='));
         let text = is_plain.then(|| {
             json::parse::<String>(message_key)
                 .map_or_else(|_| message_key.to_vec(), String::into_bytes)

@@ -116,12 +116,32 @@ impl EventRow<'_> {
         let mut others =
             self.columns.iter().filter(|(column, _)| !key.columns.contains_key(*column));
         !self.is_mysql
-            && others.all(|(column, value)| {
-                BLANKS.contains(&value.get())
-                    || BLANK_STARTS.iter().any(|it| value.get().starts_with(it))
-                    || self.is_default(column, value)
-            })
+            && others.all(|(column, value)| is_blank(value) || self.is_default(column, value))
     }
+
+    fn key_columns(&self) -> impl Iterator<Item = &RawValue> {
+        self.rule.key.fields().filter_map(|field| self.columns.get(field).copied())
+    }
+
+    /// Whether it may have invented a part of the cache key.
+    pub fn has_blank_in_key(&self) -> bool {
+        !self.is_mysql && self.key_columns().any(is_blank)
+    }
+
+    /// Whether the database seems to log other columns than those of the cache key. The connector
+    /// then invents the key of the message too.
+    pub fn has_only_other_columns(&self) -> bool {
+        self.has_blank_in_key()
+            && self.key_columns().all(is_blank)
+            && self
+                .columns
+                .iter()
+                .any(|(column, value)| !is_blank(value) && !self.is_default(column, value))
+    }
+}
+
+fn is_blank(value: &RawValue) -> bool {
+    BLANKS.contains(&value.get()) || BLANK_STARTS.iter().any(|it| value.get().starts_with(it))
 }
 
 fn is_placeholder(value: &RawValue) -> bool {

@@ -95,6 +95,9 @@ impl ConnectSchema {
             ("" | "Year", "boolean" | "int8" | "int16" | "int32" | "int64") => {
                 (CellKind::Json, value.get().to_owned())
             }
+            ("", "double") if ["NUMERIC", "DECIMAL"].contains(&self.source_type()) => {
+                return Err("is rounded by decimal.handling.mode=double".into());
+            }
             ("", "float" | "double") => (CellKind::Json, self.float(value, is_mysql)),
             ("", "string") if ["NUMERIC", "DECIMAL"].contains(&self.source_type()) => {
                 (CellKind::Json, parse(value)?)

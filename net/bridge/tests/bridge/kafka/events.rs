@@ -8,9 +8,8 @@ use crate::harness::{Bridge, Node};
 const RULE: &str = ", debezium = { key = 'user:{id}' }";
 
 fn event(op: &str, id: u32, snapshot: &str) -> String {
-    format!(
-        r#"{{"id":{id}}}={{"after":{{"id":{id}}},"source":{{"snapshot":"{snapshot}"}},"op":"{op}"}}"#
-    )
+    let row = format!(r#"{{"id":{id}}}"#);
+    format!(r#"{row}={{"after":{row},"source":{{"snapshot":"{snapshot}"}},"op":"{op}"}}"#)
 }
 
 fn publish(case: &Case<'_>, id: u32, message: &str) {
