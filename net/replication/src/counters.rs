@@ -172,8 +172,11 @@ impl SenderCounters {
             self.round_trip_us.store(micros, Ordering::Relaxed);
             self.round_trip_min_us.store(lowest, Ordering::Relaxed);
         }
-        if let Some((_, at)) = applied {
-            self.applied_millis.store(at.as_millis() as u64, Ordering::Relaxed);
+        // Frames without changes are acknowledged too, long after the last write.
+        if let Some((_, at)) = applied
+            && let millis = at.as_millis() as u64
+            && self.applied_millis.swap(millis, Ordering::Relaxed) != millis
+        {
             self.lags.record(moment.at.saturating_sub(at).as_millis() as u64);
         }
     }
@@ -329,7 +332,7 @@ impl Totals {
 
 #[cfg(test)]
 mod tests {
-    use super::{BUCKETS, SenderCounters, Totals, bucket_of, upper_bound};
+    use super::*;
 
     #[test]
     fn lags_are_reported_within_a_quarter() {
@@ -355,5 +358,16 @@ mod tests {
         }
         assert_eq!((totals.lag_millis(500), totals.lag_millis(990)), (1, 7));
         assert!((1_000..1_250).contains(&totals.lag_millis(1000)));
+    }
+
+    #[test]
+    fn a_write_counts_with_its_first_acknowledgement() {
+        let (counters, mut totals) = (SenderCounters::default(), Totals::default());
+        for at in [1002, 9000].map(Duration::from_millis) {
+            let moment = Moment { now: ringcache_engine::Now::from_unix_millis(0), at };
+            counters.note_ack(Version(1), Some((1, Duration::from_secs(1))), None, moment);
+        }
+        totals.add_sender(&counters);
+        assert_eq!(totals.lag_millis(1000), 2);
     }
 }
