@@ -161,6 +161,14 @@ fn only_a_dropped_delete_counts_as_one() {
     node.apply(b"key", Op::Delete(Delete::default()));
     node.apply(b"key", set(b"again"));
     turn_over(&mut node);
+    // Its slab is still open.
+    let cursor = LogCursor::new(start).with_replaced_deletes().needing_only_deletes();
+    assert!(!cursor.has_lost(&node.shards[0]) && read(&mut node, cursor).contains(&"-key".into()));
+    for _ in 0..10_000 {
+        node.apply(b"key", Op::Delete(Delete::default()));
+        node.apply(b"key", set(b"again"));
+    }
+    turn_over(&mut node);
     assert!(node.shards[0].forgotten_delete() > start);
 }
 

@@ -17,6 +17,8 @@ fn reads() -> Vec<Vec<u8>> {
         "mg key f v t h c",
         "mg key v R30 N30",
         "mg key v T0",
+        "mg key f v t c O7",
+        "get key ",
         "mg a2V5 b v k q",
     ];
     let gets = [0x00, 0x09, 0x0c, 0x0d].map(Frame::request).into_iter();
@@ -89,7 +91,8 @@ fn a_pipeline_on_one_key_gets_the_replies_of_its_primary() {
     let (proxy, primary) = (nodes.start_proxy(&[]), nodes.node(nodes.primary()));
     let round = |bytes: usize| {
         format!(
-            "set K 0 0 1 noreply\r\n7\r\nincr K 1\r\nget K K\r\nma K v\r\ngat 0 K\r\n\
+            "ms K 1 q T0 F1\r\n6\r\nset K 0 0 1 \r\n5\r\n\
+             set K 0 0 1 noreply\r\n7\r\nincr K 1\r\nget K K\r\nma K v\r\ngat 0 K\r\n\
              append K 0 0 {bytes}\r\n{}\r\nmg K v\r\ndelete K\r\nget K\r\n",
             "x".repeat(bytes)
         )
