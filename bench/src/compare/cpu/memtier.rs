@@ -34,7 +34,8 @@ impl SlicedLoad {
     ) -> Result<Self, BenchError> {
         let cpus = (load.placement != ServerPlacement::Defaults).then_some(setup.client_cpu);
         let mut command = pinned_command(memtier, cpus.as_slice())?;
-        let seconds_max = (load.warm_up + setup.duration + START_TIME_MAX).as_secs() * 20;
+        let seconds_max =
+            (load.warm_up + setup.duration * stretch(load) + START_TIME_MAX).as_secs() * 20;
         command.args(options(load, peer.kind, peer.server.port(), seconds_max).split(' '));
         let mut client = peer.connect_for_counts()?;
         let (idle, launched) = (peer.counts(&mut client)?, Instant::now());
@@ -52,12 +53,13 @@ impl SlicedLoad {
 
     /// Measures one slice. Errors and unexpected misses make it a [`BenchError::InvalidRound`].
     pub fn measure(&mut self, load: &CpuLoad, peer: &RunningPeer) -> Result<CpuSample, BenchError> {
+        let slices = stretch(load);
         let (before, logged) = (peer.counts(&mut self.client)?, self.generator.log().len());
         // The statistics cost CPU time too, which the kernel accounts when the server sleeps.
         std::thread::sleep(DRAIN_TIME);
         let (cpu_before, start) = (peer.cpu_ns()?, Instant::now());
         self.generator.signal(Signal::CONT);
-        std::thread::sleep(SLICE_TIME);
+        std::thread::sleep(SLICE_TIME * slices);
         let seconds = start.elapsed().as_secs_f64();
         self.generator.signal(Signal::STOP);
         std::thread::sleep(DRAIN_TIME);
@@ -81,6 +83,12 @@ impl SlicedLoad {
             resident_bytes(peer.server.pid())?,
         )
     }
+}
+
+/// The factor for the length of a slice. After a pause, the generator renews the statistics of each
+/// connection before it sends anything.
+fn stretch(load: &CpuLoad) -> u32 {
+    load.connections.div_ceil(250) as u32
 }
 
 fn options(load: &CpuLoad, kind: PeerKind, port: u16, seconds: u64) -> String {
