@@ -210,8 +210,11 @@ impl Writers {
     /// Waits for `count` more changes.
     #[track_caller]
     pub fn await_changes(&self, count: u64) {
-        let wanted = self.changes() + count;
-        await_that("changes are acknowledged", || self.changes() >= wanted);
+        let (start, step) = (self.changes(), 5000);
+        // The timeout is for a stall. It must not demand a speed of a busy machine.
+        for part in (step..count).step_by(step as usize).chain([count]) {
+            await_that("changes are acknowledged", || self.changes() >= start + part);
+        }
     }
 
     /// Waits for the batches in flight, and then directs the writers to `targets`.

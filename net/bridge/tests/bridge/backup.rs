@@ -101,7 +101,9 @@ fn the_three_commands_of_the_page_run_as_written() {
     folder.write_secret("secret", "a secret that only these tests use");
     let setup = "ip link set lo up; mount --bind hosts /etc/hosts";
     let Some(mut shell) = namespace(&folder, &["--net"], setup) else { return };
-    let commands = example("backups.md", "Backups", "console").replace("$ ", "");
+    let session = example("backups.md", "Backups", "console");
+    let commands =
+        Vec::from_iter(session.lines().filter_map(|it| it.strip_prefix("$ "))).join("\n");
     assert_eq!(commands.lines().count(), 3);
     let script = format!(
         r#"ask() {{ (exec 3<>/dev/tcp/$1/11211; printf "$2\r\nquit\r\n" >&3; cat <&3); }}
