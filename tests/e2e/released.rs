@@ -8,3 +8,4 @@ mod list;
 mod memory_files;
 mod names;
 mod newer_formats;
+mod secrets;

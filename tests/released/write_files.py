@@ -97,6 +97,9 @@ class Node:
         assert self.process.wait() == 0
         with open(self.name, "rb") as file:
             compress(folder / "memory.gz", file.read(64 << 20).rstrip(b"\0"))
+            length = file.seek(0, os.SEEK_END).to_bytes(8, "little")
+            file.seek(40 << 30)
+            compress(folder / "catalog.gz", length + file.read(64 << 20).rstrip(b"\0"))
         shutil.copyfile(f"{self.name}.meta", folder / "memory.meta")
 
 

@@ -14,7 +14,7 @@ use serde_json::Value;
 
 use crate::server::{Directory, Launch, Server};
 
-pub const RELEASES: [&str; 4] = ["15589c2", "52dbbb8b", "b6559c46", "b9031d4c"];
+pub const RELEASES: [&str; 5] = ["15589c2", "52dbbb8b", "b6559c46", "b9031d4c", "34908300"];
 /// The length of a memory file before the hole at its end was cut off.
 const MEMORY_FILE_BYTES: u64 = 40 << 30;
 /// Clocks count whole seconds, and the release wrote its files shortly after it listed the records.
@@ -45,7 +45,14 @@ impl Fixture {
                 copy.set_len(MEMORY_FILE_BYTES).expect("a sparse file");
             }
         }
-        Self { directory }
+        let fixture = Self { directory };
+        if let Ok(catalog) = fs::read(fixture.path("catalog")) {
+            let (length, catalog) = catalog.split_first_chunk().expect("a length");
+            fixture.patch("memory", MEMORY_FILE_BYTES as usize, catalog);
+            let memory = File::options().write(true).open(fixture.path("memory"));
+            memory.and_then(|it| it.set_len(u64::from_le_bytes(*length))).expect("a sparse file");
+        }
+        fixture
     }
 
     pub fn path(&self, name: &str) -> String {

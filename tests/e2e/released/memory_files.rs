@@ -63,6 +63,14 @@ fn a_nearly_full_cache_keeps_every_record() {
 }
 
 #[test]
+fn compressed_records_are_loaded_with_and_without_the_flag() {
+    for flags in ["-t 2 -m 8 --compress", "-t 1 -m 64"] {
+        let fixture = Fixture::unpack(RELEASES[4], "compressed");
+        fixture.records("records").assert_in(&start(&fixture, 0, flags), flags);
+    }
+}
+
+#[test]
 fn records_that_do_not_fit_are_reported() {
     // Without evictions, saved records may also use the overdraft.
     for (flags, percent) in [("-t 2 -m 4", 33..67), ("-t 2 -m 4 -M", 1..33)] {
