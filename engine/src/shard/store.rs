@@ -133,6 +133,7 @@ impl Owner {
 
     /// Makes room for a record and publishes it. `known` saves a second search, unless the key's
     /// record may have moved while memory was reclaimed.
+    #[inline(always)]
     pub(super) fn commit(
         &mut self,
         shared: &Shared,
