@@ -318,23 +318,17 @@ impl Owner {
     /// Notes that followers below `needed` lack a dead record.
     #[inline]
     pub(super) fn keep_until(&mut self, shared: &Shared, view: RecordView<'_>, needed: Version) {
-        let home = self.records.home_of(shared, view.location());
-        self.raise_lost(home, needed);
-        if let Home::Slab(id) = home
-            && view.is_delete()
-        {
-            let slab = self.records.slabs.get_mut(id);
-            slab.lost_delete_max = slab.lost_delete_max.max(needed);
-        }
-    }
-
-    #[inline]
-    fn raise_lost(&mut self, home: Home, version: Version) {
-        let lost = match home {
-            Home::Slab(id) => &mut self.records.slabs.get_mut(id).lost_max,
+        let lost = match self.records.home_of(shared, view.location()) {
+            Home::Slab(id) => {
+                let slab = self.records.slabs.get_mut(id);
+                if view.is_delete() {
+                    slab.lost_delete_max = slab.lost_delete_max.max(needed);
+                }
+                &mut slab.lost_max
+            }
             Home::Extent(id) => &mut self.records.extents.get_mut(id).lost,
         };
-        *lost = version.max(*lost);
+        *lost = needed.max(*lost);
     }
 
     /// Retires a dead slab or extent, or holds it if followers need it. Releases the oldest held

@@ -6,8 +6,8 @@
 use bytes::Buf;
 use ringcache_engine::limits::{SHARDS_MAX, SLOTS};
 use ringcache_engine::{
-    Checksums, Expiry, HashRange, HashSeed, KeyHash, KeyTrace, RecordDigest, Seconds, Slot,
-    SlotDigest, SlotSet, SlotSpan, Version,
+    Checksums, Expiry, HashRange, HashSeed, KeyHash, KeyTrace, RecordDigest, Seconds, SlotDigest,
+    SlotSet, SlotSpan, Version,
 };
 
 use super::NodePosition;
@@ -142,7 +142,7 @@ impl VerifyRequest {
                 } else {
                     Checksums::Recomputed
                 };
-                let (slots, seed) = (take_slots(&mut fields)?, HashSeed(fields.try_get_u128_le()?));
+                let (slots, seed) = (fields.slots()?, HashSeed(fields.try_get_u128_le()?));
                 VerifyRequest::DigestsOf(slots, checksums, seed, take_versions(&mut fields)?)
             }
             _ => return Err(FrameError::Malformed("an unknown request")),
@@ -214,12 +214,6 @@ fn bounded(count: u32) -> Result<usize, FrameError> {
     (count <= VERIFY_KEYS_PER_FRAME)
         .then_some(count)
         .ok_or(FrameError::Malformed("too many entries"))
-}
-
-fn take_slots(fields: &mut &[u8]) -> Result<SlotSpan, FrameError> {
-    let (first, last) = (Slot(fields.try_get_u16_le()?), Slot(fields.try_get_u16_le()?));
-    let is_valid = first <= last && SlotSpan::ALL.has(last);
-    is_valid.then_some(SlotSpan { first, last }).ok_or(FrameError::Malformed("invalid slots"))
 }
 
 fn put_versions(versions: &[Version], bytes: &mut Vec<u8>) {

@@ -56,6 +56,9 @@ impl EventRow<'_> {
 
     /// The row as a JSON object.
     pub fn whole(&self) -> Result<Vec<u8>, String> {
+        if self.rule.raw {
+            return Ok(self.text.into());
+        }
         let mut columns = Vec::from_iter(&self.columns);
         // The values are parts of one message, so this restores their order.
         columns.sort_unstable_by_key(|(_, value)| value.get().as_ptr());
@@ -70,7 +73,8 @@ impl EventRow<'_> {
             )?;
         }
         out.push(b'}');
-        Ok(if self.schema.is_none() || self.rule.raw { self.text.into() } else { out })
+        // Without a schema, the loop only serves to refuse encoded decimals.
+        Ok(if self.schema.is_none() { self.text.into() } else { out })
     }
 
     fn is_default(&self, column: &str, value: &RawValue) -> bool {

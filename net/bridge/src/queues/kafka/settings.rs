@@ -168,28 +168,19 @@ impl KafkaSourceConfig {
             }
             return Ok(decoded);
         }
-        Ok(
-            match (
-                if fits { self.change_of(received) } else { Err(too_large(bytes_max)) },
-                &self.record,
-            ) {
-                (Ok(change), _) => DecodedMessage::of(Some(change), MessageKind::Other),
-                (Err(_), Some(_)) if body.is_none() => {
-                    DecodedMessage::of(None, MessageKind::Tombstone)
-                }
-                (Err(reason), Some(rule)) => {
-                    let fields = body.and_then(|body| json::parse::<JsonObject<'_>>(body).ok());
-                    DecodedMessage::rejected(
-                        fields.and_then(|fields| rule.key(&fields).ok()),
-                        reason,
-                    )
-                }
-                (Err(reason), None) => DecodedMessage::rejected(
-                    key.filter(|key| !key.is_empty()).map(<[u8]>::to_vec),
-                    reason,
-                ),
-            },
-        )
+        let change = if fits { self.change_of(received) } else { Err(too_large(bytes_max)) };
+        let reason = match change {
+            Ok(change) => return Ok(DecodedMessage::of(Some(change), MessageKind::Other)),
+            Err(reason) => reason,
+        };
+        let key = match (&self.record, body) {
+            (Some(_), None) => return Ok(DecodedMessage::of(None, MessageKind::Tombstone)),
+            (Some(rule), Some(body)) => {
+                json::parse::<JsonObject<'_>>(body).and_then(|fields| rule.key(&fields)).ok()
+            }
+            (None, _) => key.filter(|key| !key.is_empty()).map(<[u8]>::to_vec),
+        };
+        Ok(DecodedMessage::rejected(key, reason))
     }
 
     /// Identifies the keys that the pipeline changes, and the cache in which it does.

@@ -148,15 +148,7 @@ impl Database {
              --ssl-cert=../cert.pem --ssl-key=../key.pem --character-set-server=utf8mb4"
         );
         let server = unprivileged(&folder, &program, &flags);
-        let client = format!("--no-defaults -BNn --skip-ssl -h 127.0.0.1 -P {port} -u root");
-        let setup = "CREATE DATABASE shop; CREATE USER app; GRANT ALL ON shop.* TO app";
-        Some(Self::start(
-            folder,
-            server,
-            command_line(&installed("mariadb")?, &client),
-            ("mysql", port),
-            setup,
-        ))
+        Self::start_mysql(folder, server, port)
     }
 
     /// MySQL from `RINGCACHE_PEERS`, with its binary log.
@@ -176,6 +168,10 @@ impl Database {
             "--bind-address=127.0.0.1 --port={port} --socket=socket --mysqlx=0 \
              --default-time-zone=+00:00"
         ));
+        Self::start_mysql(folder, server, port)
+    }
+
+    fn start_mysql(folder: Directory, server: Command, port: u16) -> Option<Self> {
         let client = format!("--no-defaults -BNn --skip-ssl -h 127.0.0.1 -P {port} -u root");
         let setup = "CREATE DATABASE shop; CREATE USER app; GRANT ALL ON shop.* TO app";
         Some(Self::start(

@@ -166,12 +166,12 @@ impl Lanes {
         usize::from(self.reply_kib[usize::from(slot.0)].saturating_sub(1)) << 10
     }
 
-    #[inline]
     /// The length that the value of any key in this slot is likely to have.
     pub fn likely_bytes(&self, slot: Slot) -> usize {
         self.known_bytes(slot).max(self.mean_bytes)
     }
 
+    #[inline]
     pub fn note_reply(&mut self, slot: Slot, bytes: usize) {
         self.mean_bytes = (self.mean_bytes * (MEAN_REPLIES - 1) + bytes) / MEAN_REPLIES;
         self.reply_kib[usize::from(slot.0)] = u16::try_from((bytes >> 10) + 1).unwrap_or(u16::MAX);
