@@ -109,7 +109,7 @@ pub(crate) struct Slab {
     /// Highest version of a dead record that no newer record of its key replaced. Only this slab
     /// contains the change.
     pub(crate) lost_max: Version,
-    /// The same for the deletes of clients alone.
+    /// Like `lost_max`, but only for the deletes of clients.
     pub(crate) lost_delete_max: Version,
     /// The latest version when a late record was last appended: one with a version below a position
     /// that followers already had. Zero if there is none.

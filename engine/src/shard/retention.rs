@@ -307,7 +307,7 @@ impl Owner {
         }
     }
 
-    /// The same for the followers that need only deletes.
+    /// The version up to which followers need the deletes in a slab. Extents hold no deletes.
     pub(super) fn lost_delete(&self, home: Home) -> Version {
         match home {
             Home::Slab(id) => self.records.slabs.get(id).lost_delete_max,

@@ -70,7 +70,7 @@ impl ShardLog {
         self.forget_both(version, version);
     }
 
-    /// The same, if the deletes among the dropped changes have at most the version `delete`.
+    /// Records that the log has dropped changes up to `version`, and deletes up to `delete`.
     pub(super) fn forget_both(&mut self, version: Version, delete: Version) {
         self.forgotten = self.forgotten.max(version);
         self.forgotten_delete = self.forgotten_delete.max(delete);

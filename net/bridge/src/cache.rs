@@ -114,7 +114,7 @@ impl CacheConfig {
         Box::new(continuity::CacheWatch::new(self))
     }
 
-    /// Asks the cache for a text that tells it from others.
+    /// Asks the cache for a text that identifies it.
     pub(crate) async fn identity(&self) -> Result<String> {
         continuity::CacheWatch::new(self).identity().await
     }

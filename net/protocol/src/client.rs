@@ -160,7 +160,7 @@ impl ServerStats {
         self.0.get(name).map(String::as_str)
     }
 
-    /// The same, if it is a whole number.
+    /// The value of a statistic, if it is a whole number.
     pub fn number(&self, name: &str) -> Option<u64> {
         self.text(name)?.parse().ok()
     }

@@ -38,7 +38,7 @@ pub struct Routing {
     pub upstream: Arc<UpstreamState>,
     /// What they report about forwarded commands.
     pub failures: FailedOwners,
-    /// The same as proxies report it.
+    /// The members at which commands have failed, as reported by proxies.
     proxy_failures: Mutex<BTreeSet<NodeId>>,
     /// The owners for which commands wait, and from which nothing has arrived for a while.
     pub suspects: FailedOwners,

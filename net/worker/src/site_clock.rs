@@ -29,7 +29,7 @@ impl SiteClock {
         if !self.is_overruling.swap(is_wrong, Ordering::Relaxed) && is_wrong {
             tracing::warn!(
                 seconds = ahead / 1000,
-                "this clock is ahead of the other nodes, so writes get their time: run NTP"
+                "this node's clock is ahead, so writes use the other nodes' time: run NTP"
             );
         }
     }

@@ -72,7 +72,7 @@ impl SlicedLoad {
         if let Some(error) = output.get(logged..).and_then(first_error).or(ended) {
             return Err(BenchError::InvalidRound(format!("memtier_benchmark: {error}")));
         }
-        // These count commands instead of keys.
+        // Valkey and Pelikan count commands instead of keys.
         if peer.kind.is_optional() {
             counts.requests *= u64::from(load.keys_per_get);
         }
@@ -85,8 +85,8 @@ impl SlicedLoad {
     }
 }
 
-/// The factor for the length of a slice. After a pause, the generator renews the statistics of each
-/// connection before it sends anything.
+/// The factor for the length of a slice. With thousands of connections, the generator often sends
+/// nothing in the first 100 ms after a pause.
 fn stretch(load: &CpuLoad) -> u32 {
     load.connections.div_ceil(250) as u32
 }

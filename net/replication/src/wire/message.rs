@@ -14,7 +14,7 @@ impl From<TryGetError> for FrameError {
     }
 }
 
-/// The fields of payloads that are more than numbers.
+/// Reads versions and ranges of slots from a payload.
 pub(crate) trait Fields: Buf {
     fn version(&mut self) -> Result<Version, FrameError> {
         Ok(Version(self.try_get_u64_le()?))
@@ -56,7 +56,7 @@ pub struct FollowRequest {
     /// The follower of a site wants every delete, even if a newer record has replaced it. Earlier
     /// releases ignore this.
     pub wants_replaced_deletes: bool,
-    /// It needs nothing else. Earlier releases ignore this.
+    /// The follower needs only deletes. Earlier releases ignore this.
     pub needs_only_deletes: bool,
     /// The replica accepts tombstones instead of evicted values. One of an earlier release would
     /// pass them to subscribers as if nothing were missing.

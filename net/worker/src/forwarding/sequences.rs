@@ -34,7 +34,7 @@ pub enum SequenceVerdict {
 /// Then call [`Sequences::finish`] for it, exactly once.
 #[derive(Default)]
 pub struct Sequences {
-    /// That of the latest frame. It is kept even if it is idle, because its run may continue.
+    /// The sequence of the latest frame. It is kept while idle, because its run may continue.
     newest: (SequenceId, Sequence),
     busy: FxHashMap<SequenceId, Sequence>,
     spare: Vec<Sequence>,

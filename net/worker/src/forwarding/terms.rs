@@ -1,4 +1,4 @@
-//! The start of a request: what it asks for, after which command, and without which value.
+//! The header of a request: its kind, its place in a run, and the value that its sender has.
 //!
 //! ```text
 //! [ask, 1][has digest, 1][after, 4][session, 8][hash of the key, 8][digest, 0 or 16][request]
@@ -32,8 +32,9 @@ pub enum Ask {
 pub struct RequestTerms {
     pub ask: Ask,
     pub sequence: SequenceId,
-    /// Set if it follows the previous frame. It must be refused if that one was, or if that one's
-    /// reply is longer than this: the sender may then have to drop the reply and repeat the read.
+    /// Set if the request continues the run of the previous frame. The receiver refuses it if that
+    /// frame was refused or got a reply of more bytes than this. The sender may have to drop such a
+    /// reply and repeat the read, which must not see a later write.
     pub after: Option<u32>,
     /// A value that the sender has. The answer leaves it out.
     pub held: Option<ValueDigest>,

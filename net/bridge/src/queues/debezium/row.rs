@@ -127,7 +127,7 @@ impl EventRow<'_> {
         self.rule.key.fields().filter_map(|field| self.columns.get(field).copied())
     }
 
-    /// Whether it may have invented a part of the cache key.
+    /// Whether the connector may have invented a part of the cache key.
     pub fn has_blank_in_key(&self) -> bool {
         !self.is_mysql && self.key_columns().any(is_blank)
     }

@@ -70,15 +70,14 @@ impl ConnectSchema {
         self.parameter("__debezium.source.column.type").unwrap_or_default()
     }
 
-    /// Errors: the rest of a sentence about the column, if the message does not determine its
-    /// value.
+    /// Errors: the message does not determine the value. The text follows "the column NAME".
     pub fn decode(&self, value: &RawValue, is_mysql: bool) -> Result<Cell, String> {
         if value.get() == "null" {
             return Ok(None);
         }
         let name = self.name.rsplit('.').next().unwrap_or_default();
         let lossy =
-            |kind: &str| format!("has the type {kind}, of which Debezium does not send the text");
+            |kind: &str| format!("has the type {kind}, which Debezium does not send in full");
         let (kind, text) = match (name, &*self.kind) {
             _ if ["BIT", "VARBIT", "HSTORE", "MONEY"].contains(&self.source_type()) => {
                 return Err(lossy(self.source_type()));
