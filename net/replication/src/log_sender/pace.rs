@@ -17,8 +17,9 @@ const WINDOW: Duration = Duration::from_secs(1);
 /// The progress of one link.
 #[derive(Default)]
 pub(super) struct LinkPace {
-    /// The time, and the written and the acknowledged bytes, when it last had sent all writes.
-    since: Option<(Duration, u64, u64)>,
+    /// The time, and the written and the acknowledged bytes, at the start of the previous window
+    /// and of this one. Neither is earlier than the last moment at which the link kept up.
+    windows: Option<[(Duration, u64, u64); 2]>,
     pub(super) acknowledged: u64,
     /// The acknowledged bytes when it last reported a lag. `None` if it has no lag.
     lag_reported_at: Option<u64>,
@@ -59,20 +60,29 @@ impl LinkPace {
         (std::mem::replace(&mut self.lag_reported_at, report) != report).then_some(lags)
     }
 
-    pub(super) fn restart(&mut self, at: Duration, written: u64) {
-        self.since = Some((at, written, self.acknowledged));
+    /// Sent writes may still wait in the socket, so a link that lags has not kept up.
+    pub(super) fn note_writes_sent(&mut self, at: Duration, written: u64) {
+        if self.lag_reported_at.is_none() {
+            self.windows = Some([(at, written, self.acknowledged); 2]);
+        }
     }
 
-    /// The rates of a link that is behind, at the end of a window or of the link.
+    /// The rates of a link that is behind, at the end of a window or of the link. The last window
+    /// of a link may be too short to have any writes, so it includes the previous one.
     pub(super) fn measure(
         &mut self,
         at: Duration,
         written: u64,
         has_ended: bool,
     ) -> Option<LinkRates> {
-        let since = *self.since.get_or_insert((at, written, self.acknowledged));
-        let time = Some(at.saturating_sub(since.0)).filter(|time| has_ended || *time >= WINDOW)?;
-        self.restart(at, written);
+        let now = (at, written, self.acknowledged);
+        let [since, current] = self.windows.get_or_insert([now; 2]);
+        if at >= current.0 + WINDOW {
+            (*since, *current) = (*current, now);
+        } else if !has_ended {
+            return None;
+        }
+        let time = at.saturating_sub(since.0);
         let rate = |bytes: u64| bytes * 1000 / (time.as_millis() as u64).max(1);
         Some(LinkRates { writes: rate(written - since.1), link: rate(self.acknowledged - since.2) })
     }

@@ -67,7 +67,7 @@ impl LogSender {
             }
             if !self.is_following() && self.cursor.has_read_writes(shard) {
                 self.unread.note_read(shard, true);
-                self.pace.restart(moment.at, shard.bytes_written());
+                self.pace.note_writes_sent(moment.at, shard.bytes_written());
             }
             if is_done || self.cursor.waits_for_flash(shard) {
                 return Ok(false);

@@ -130,3 +130,26 @@ fn a_copy_keeps_its_queue_short_and_waits_while_another_link_lags() {
     links.note_lag((1, 1), true, Duration::ZERO);
     assert_eq!([queues_sent(999), queues_sent(1000)], [0, 1]);
 }
+
+#[test]
+fn a_link_is_slow_if_it_accepts_the_writes_but_does_not_deliver_them() {
+    for window_bytes in [2 << 20, 256 << 20] {
+        let options = EngineOptions { memory_bytes: 8 << 20, ..EngineOptions::default() };
+        let (_engine, mut shards) = Engine::open(&options, 1).expect("memory");
+        let (shard, links, mut sender) = (&mut shards[0], SlowLinks::default(), sender());
+        (sender.phase, sender.options.window_bytes) = (Phase::Copying { copy_id: 1 }, window_bytes);
+        for step in 0..30_u64 {
+            // The last turns have no writes, as between two batches of a client.
+            for key in
+                (0..if step < 28 { 500 } else { 0 }).map(|it| (step << 16 | it).to_le_bytes())
+            {
+                let op = Op::Store(Store::set(&[7; 1_000], 0, Expiry::NEVER));
+                shard.apply(&Write { hash: KeyHash::of(&key), key: &key, op }, moment(0).now);
+            }
+            sender.share_pace(shard, moment(100 * step).at, &links, (1, 0));
+            _ = sender.poll(shard, moment(0), 64 << 20, &mut SendBuffer::default());
+        }
+        let rates = links.all(moment(3_000).at);
+        assert!(rates.get(&1).is_some_and(|it| it.writes > 1_000_000), "{window_bytes}");
+    }
+}
