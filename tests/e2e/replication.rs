@@ -258,7 +258,10 @@ fn semi_synchronous_replies_wait_for_a_replica_or_report_doubt() {
     assert_eq!(records(&primary), records(&replica), "acknowledged writes are on the replica");
     replica.signal("STOP");
     let doubt = "SERVER_ERROR write in doubt: done here, not confirmed by enough replicas in time";
-    assert_eq!(connection.ask("set k0 0 0 1\r\ny"), doubt);
+    connection.send("set k0 0 0 1\r\ny\r\ngat 99 k1\r\ngat 99 none k2 none\r\ngat 99 none\r\n");
+    for expected in [doubt, doubt, doubt, "END"] {
+        assert_eq!(connection.receive_line().trim_end(), expected);
+    }
     assert_eq!(
         connection.ask("incr missing 1"),
         "NOT_FOUND",

@@ -162,6 +162,16 @@ fn read_wait_is_the_deadline_of_every_command_and_never_shows_a_lock_as_free() {
         assert!(reply.starts_with("SERVER_ERROR") && reply.contains(reason), "{replies:?}");
     }
     await_that("the node is used again", || client.ask("get a") == "END");
+
+    nodes.node(0).signal("STOP");
+    let replies =
+        ["gat 9 a b", "get lock:a b", "get a lock:a b", "get a b", "mn"].map(|it| client.ask(it));
+    nodes.node(0).signal("CONT");
+    for (reply, part) in
+        replies.iter().zip(["write in doubt", "SERVER_ERROR", "SERVER_ERROR", "END", "MN"])
+    {
+        assert!(reply.contains(part), "{replies:?}");
+    }
 }
 
 #[test]
@@ -176,6 +186,10 @@ fn a_proxy_shortens_uniques_but_no_tokens_and_runs_commands_under_a_lock() {
     assert_eq!([client.ask(&swap), client.ask(&swap)], ["HD", "EX"]);
     await_that("it is granted", || client.ask("add lock:a 0 20 1\r\nx") == "STORED");
     assert_eq!(client.ask("mg lock:a c"), nodes.node(0).ask("mg lock:a c"));
+    client.send("get b lock:a a\r\ngat 9 a b\r\nmn\r\n");
+    let found =
+        "VALUE lock:a 0 1\r\nx\r\nVALUE a 0 1\r\ny\r\nEND\r\nVALUE a 0 1\r\ny\r\nEND\r\nMN\r\n";
+    assert_eq!(text(&client.receive(found.len())), found);
     let output = proxy.ringctl(&["lock", "lock:b", "--", "echo", "done"]);
     assert_eq!(text(&output.stdout), "done\n", "{output:?}");
 }

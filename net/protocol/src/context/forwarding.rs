@@ -95,7 +95,9 @@ impl CommandContext<'_, '_, '_> {
         {
             // A miss would show the lock as free.
             template.silent = false;
-            *place = if *place == KeyPlace::Inner { KeyPlace::Inner } else { KeyPlace::Alone };
+            let is_inner = *place == KeyPlace::Inner;
+            *place = if is_inner { KeyPlace::InnerLock } else { KeyPlace::Alone };
+            self.pending_replies.line_end.has_lock |= is_inner;
         }
         let cluster =
             self.session.cluster.as_mut().expect("only a node of a cluster forwards commands");
@@ -249,9 +251,9 @@ impl CommandContext<'_, '_, '_> {
         true
     }
 
-    /// Forwards one key of a `gat` or `gats`. `last` is set for the last key of a line.
+    /// Forwards one key of a `gat` or `gats`. Only a key that `is_alone` also gets the `END`.
     #[cold]
-    pub fn forward_touch(&mut self, key: &[u8], expiry: Expiry, cas: bool, last: bool) -> bool {
+    pub fn forward_touch(&mut self, key: &[u8], expiry: Expiry, cas: bool, is_alone: bool) -> bool {
         let now = self.session.now;
         let exptime = match expiry.left(now) {
             None => 0,
@@ -262,7 +264,7 @@ impl CommandContext<'_, '_, '_> {
         let verb = if cas { "gats" } else { "gat" };
         let head = format!("{verb} {exptime} ");
         let template = ReplyTemplate {
-            verb: Verb::Forwarded { is_read: false, has_value: true, place: self.place(last) },
+            verb: Verb::Forwarded { is_read: false, has_value: true, place: self.place(is_alone) },
             silent: false,
         };
         self.forward((KeyHash::of(key), key), &[head.as_bytes(), key, b"\r\n"], template, &[])

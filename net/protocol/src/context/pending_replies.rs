@@ -11,6 +11,8 @@
 //! ```
 
 mod forwarded;
+mod key_filter;
+mod line_end;
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -20,6 +22,8 @@ use ringcache_engine::send_buffer::SendBuffer;
 use ringcache_engine::{KeyHash, Outcome, ShardId, Slot, SlotSpan, Status};
 
 use self::forwarded::ForwardedValues;
+use self::key_filter::KeyFilter;
+use self::line_end::LineEnd;
 use super::flash::FlashWait;
 use crate::limits::{
     BACKLOG_KEPT_BYTES, BACKLOG_KEPT_REPLIES, FORWARDED_BYTES_INITIAL, OUTPUT_BYTES_HIGH,
@@ -40,6 +44,8 @@ pub struct PendingReplies {
     forwarded_bytes: u32,
     /// Whether the latest read was a key that further keys follow, or a quiet binary get.
     pub is_within_multi_get: bool,
+    /// How the current text read ends.
+    pub line_end: LineEnd,
     /// Set while a command or the oldest reply waits for the flash tier.
     pub flash_wait: Option<FlashWait>,
 }
@@ -50,6 +56,7 @@ impl Default for PendingReplies {
             backlog: None,
             forwarded_bytes: FORWARDED_BYTES_INITIAL,
             is_within_multi_get: false,
+            line_end: LineEnd::default(),
             flash_wait: None,
         }
     }
@@ -143,38 +150,6 @@ impl Keys {
             Keys::All => None,
         }
     }
-}
-
-/// A Bloom filter of 1024 bits with one bit per key. With 30 keys, the false-positive rate is about
-/// 1 in 30.
-#[derive(Clone, Copy, Default)]
-struct KeyFilter([u64; 16]);
-
-impl KeyFilter {
-    fn insert(&mut self, keys: Keys) {
-        match keys {
-            Keys::One(hash) => self.0[word(hash)] |= bit(hash),
-            Keys::All => self.0 = [u64::MAX; 16],
-        }
-    }
-
-    #[inline]
-    fn may_contain(&self, keys: Keys) -> bool {
-        match keys {
-            Keys::One(hash) => self.0[word(hash)] & bit(hash) != 0,
-            Keys::All => self.0 != [0; 16],
-        }
-    }
-}
-
-#[inline]
-fn word(hash: KeyHash) -> usize {
-    (hash.0 >> 32 & 15) as usize
-}
-
-#[inline]
-fn bit(hash: KeyHash) -> u64 {
-    1 << (hash.0 >> 36 & 63)
 }
 
 struct PendingReply {
@@ -271,6 +246,22 @@ impl PendingReplies {
             template: ReplyTemplate { verb, silent: false },
             bytes: 0,
             text: text_at..backlog.text.len(),
+            outcome: Some(Outcome::bare(Status::NotFound)),
+            request_number: None,
+            side_at: backlog.side.bytes.len(),
+        });
+    }
+
+    /// Ends a text read whose keys can report a failure, after their replies.
+    pub fn end_keys(&mut self, output: &mut SendBuffer) {
+        self.line_end.has_lock = false;
+        let Some(backlog) = &mut self.backlog else { return self.line_end.push(output) };
+        backlog.queue.push_back(PendingReply {
+            shard: ShardId(0),
+            slot: None,
+            template: ReplyTemplate { verb: Verb::EndOfKeys, silent: false },
+            bytes: 0,
+            text: 0..0,
             outcome: Some(Outcome::bare(Status::NotFound)),
             request_number: None,
             side_at: backlog.side.bytes.len(),
@@ -414,6 +405,7 @@ impl PendingReplies {
         let backlog = self.backlog.as_mut().expect("a reply is ready");
         let pending = backlog.queue.pop_front().expect("a reply is ready");
         backlog.release_read(&pending, output);
+        self.line_end.pass(&pending, &backlog.text, output);
         let end = backlog.queue.front().map_or(backlog.side.bytes.len(), |next| next.side_at);
         output.take(&mut backlog.side, backlog.side_moved..end);
         backlog.side_moved = end;

@@ -46,9 +46,8 @@ pub fn encode_reply(
         (None, status) => unreachable!("{status:?} is no refusal"),
     };
     match template.verb {
-        // `Internal` has no reply. For `gat`, a refused key counts as a miss among the other keys
-        // of its line.
-        Verb::Internal | Verb::GetAndTouch { .. } => {}
+        // `Internal` has no reply. A key of a text read misses, or reports at the end of its line.
+        Verb::Internal | Verb::GetAndTouch { .. } | Verb::Forwarded { .. } => {}
         Verb::Binary | Verb::BinaryGetAndTouch => binary::refuse_write(line, stored, output),
         _ if template.silent => {}
         _ => output.push(line),

@@ -36,6 +36,8 @@ pub enum Verb {
         /// Whether this is the last key of its line.
         last: bool,
     },
+    /// The last line of a text read whose keys can report a failure.
+    EndOfKeys,
     /// An mg that only reads and waited for an earlier write of the session. The stored text is the
     /// key, a space and the flags.
     MetaRead,
@@ -67,13 +69,16 @@ pub enum Verb {
 }
 
 /// The place of a forwarded key in a read of several keys. Such a key counts as a miss if its node
-/// fails, because clients discard the values of the other keys after an error.
+/// fails, because clients discard the values of the other keys after an error. A lock and a touch
+/// in doubt are the exceptions: their error replaces the `END`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyPlace {
     /// The command is not part of such a read.
     Alone,
     /// Further keys follow on the line.
     Inner,
+    /// Like `Inner`, for a lock, which a miss would show as free.
+    InnerLock,
     /// The last of several keys of a line, or the binary get that ends a series of quiet gets.
     Last,
 }

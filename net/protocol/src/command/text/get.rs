@@ -91,6 +91,9 @@ pub fn execute_keys<'i>(
         // offset.
         let consumed = rest.as_ptr().addr() - command.input.as_ptr().addr();
         let is_done = match list.touch {
+            None if last && context.pending_replies.line_end.has_lock => {
+                read_last_after_lock(context, key, consumed, list.cas)
+            }
             None => context.batch_read(
                 key,
                 context.input_at + consumed,
@@ -103,6 +106,23 @@ pub fn execute_keys<'i>(
         }
         context.pending_replies.is_within_multi_get = !last;
     }
+}
+
+/// Returns false if the command has to wait.
+#[cold]
+fn read_last_after_lock<'i>(
+    context: &mut CommandContext<'_, 'i, '_>,
+    key: &'i [u8],
+    consumed: usize,
+    cas: bool,
+) -> bool {
+    let reply = ReadReply::Value { cas, last: false };
+    let is_read =
+        context.batch_read(key, context.input_at + consumed, reply) && context.finish_reads();
+    if is_read {
+        context.pending_replies.end_keys(context.output);
+    }
+    is_read
 }
 
 /// Encodes the reply for a key of get or gets that waited for a write.
@@ -144,7 +164,12 @@ fn touch_one(
     last: bool,
 ) -> bool {
     if context.is_served_elsewhere(KeyHash::of(key)) {
-        return context.forward_touch(key, expiry, cas, last);
+        let is_alone = last && !context.pending_replies.is_within_multi_get;
+        let is_sent = context.forward_touch(key, expiry, cas, is_alone);
+        if is_sent && last && !is_alone {
+            context.pending_replies.end_keys(context.output);
+        }
+        return is_sent;
     }
     if !context.finish_reads() {
         return false;
@@ -158,7 +183,7 @@ fn touch_one(
         }
     }
     if last {
-        context.sink().push(text::END);
+        context.pending_replies.end_keys(context.output);
     }
     true
 }

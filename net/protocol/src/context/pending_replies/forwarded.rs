@@ -1,8 +1,9 @@
 //! The pending replies to commands that were forwarded to another node.
 
 use ringcache_engine::send_buffer::SendBuffer;
-use ringcache_engine::{KeyHash, Outcome, PinnedValue, Reader, ShardId, Status};
+use ringcache_engine::{KeyHash, Outcome, PinnedValue, Reader, ShardId, Status, WriteRefusal};
 
+use super::line_end::REPORTED;
 use super::{Keys, PendingReplies, PendingReply};
 use crate::forward::ForwardError;
 use crate::limits::{
@@ -11,7 +12,7 @@ use crate::limits::{
 };
 use crate::reply::binary::push_miss;
 use crate::reply::text::END;
-use crate::reply::{KeyPlace, ReplyTemplate, Verb};
+use crate::reply::{KeyPlace, ReplyTemplate, Verb, refused};
 use crate::wire::frame::{self, RequestTag};
 
 /// The pending replies from other nodes that can contain a value.
@@ -47,6 +48,7 @@ impl PendingReplies {
         // With a hundred keys, the filters alone would often be wrong.
         backlog.queue.iter().any(|it| {
             !(may_follow && matches!(it.template.verb, Verb::Forwarded { .. }))
+                && it.template.verb != Verb::EndOfKeys
                 && it.slot.is_none_or(|slot| slot == hash.slot())
         })
     }
@@ -149,17 +151,26 @@ impl PendingReplies {
         let at = later.position(|pending| pending.request_number == Some(number));
         let at = skipped + at.expect("each forwarded command has one reply");
         let pending = &mut backlog.queue[at];
-        let Verb::Forwarded { place, .. } = pending.template.verb else {
+        let Verb::Forwarded { place, is_read, has_value } = pending.template.verb else {
             unreachable!("the number belongs to a forwarded command");
         };
         let returns_value = pending.template.verb.returns_value();
         let text_at = backlog.text.len();
         let is_text = pending.text.is_empty();
+        let is_reported = match (place, reply) {
+            (KeyPlace::InnerLock, _) => !reply.is_ok_and(|reply| reply.ends_with(END)),
+            _ if place != KeyPlace::Inner || is_read || !has_value => false,
+            (_, Ok(reply)) => reply == refused::line(WriteRefusal::InDoubt),
+            (_, Err(error)) => error == ForwardError::InDoubt,
+        };
+        let place = if is_reported { KeyPlace::Alone } else { place };
         match (reply, place) {
             (Ok(reply), _) => {
                 let reply = match place {
                     // More keys of the line follow, so `END` is removed. An error counts as a miss.
-                    KeyPlace::Inner => reply.strip_suffix(END).unwrap_or_default(),
+                    KeyPlace::Inner | KeyPlace::InnerLock => {
+                        reply.strip_suffix(END).unwrap_or_default()
+                    }
                     KeyPlace::Last if is_text && !reply.ends_with(END) => END,
                     KeyPlace::Last | KeyPlace::Alone => reply,
                 };
@@ -179,7 +190,7 @@ impl PendingReplies {
             }
         }
         pending.text = text_at..backlog.text.len();
-        backlog.finish_at(at, &Outcome::bare(Status::Stored));
+        backlog.finish_at(at, &Outcome::bare(if is_reported { REPORTED } else { Status::Stored }));
         if let (true, Ok(reply)) = (returns_value, reply) {
             self.update_estimate(reply.len());
         }
