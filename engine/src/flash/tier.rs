@@ -70,6 +70,8 @@ pub(crate) struct FlashTier {
     lateness: Lateness,
     /// A record has been refused with [`Admission::Later`], and nothing has changed since.
     is_blocked: bool,
+    /// Whether a record has asked for room. Until then, a full file keeps all that it has loaded.
+    needs_room: bool,
     /// The age of the oldest I/O that demotion depends on, without pauses of the process.
     waited: Duration,
     /// Something has happened that a write, a request or a cursor may have waited for.
@@ -91,6 +93,7 @@ impl FlashTier {
             lateness: Lateness::default(),
             log: FlashLog::new(flash, shard),
             is_blocked: false,
+            needs_room: false,
             waited: Duration::ZERO,
             has_advanced: false,
             checked: (Seconds(0), Version::ZERO),
@@ -178,6 +181,7 @@ impl FlashTier {
         {
             return Admission::Skipped;
         }
+        self.needs_room = true;
         // Cleaning needs the last free segment, and all of it.
         let is_cleaning = self.cleaner.is_running();
         let may_clean = self.may_clean || segments.opened() != self.opened;
@@ -360,7 +364,10 @@ impl FlashTier {
         {
             self.cleaner.start(log, segment);
             self.cleaner.step(log, flushed, turns, now);
-        } else if available(log) < reserve / 2 && (self.is_blocked || !has_time(log)) {
+        } else if self.needs_room
+            && available(log) < reserve / 2
+            && (self.is_blocked || !has_time(log))
+        {
             // One sweep serves several segments of a large file.
             while available(log) < (reserve - reserve / 4).min(reserve - 1)
                 && log.segments.drop_oldest()

@@ -160,6 +160,19 @@ fn a_restart_keeps_every_record_on_flash_and_a_pending_flush() {
 }
 
 #[test]
+fn a_restart_evicts_nothing_from_a_full_file() {
+    let mut node = filled(40_000);
+    for end in (40_100..41_000).step_by(100) {
+        fill(&mut node, end - 100..end, 1000);
+        node.demote_all();
+        let items = node.sum(|it| it.items);
+        node = node.restart(&setup());
+        (0..100).for_each(|_| node.turn());
+        assert_eq!(node.sum(|it| it.items), items);
+    }
+}
+
+#[test]
 fn the_segments_that_restarts_leave_nearly_empty_are_merged() {
     let mut node = filled(0);
     for number in 0..300 {
