@@ -22,8 +22,7 @@ use std::sync::atomic::{AtomicU64, compiler_fence};
 
 use crate::checksum::crc32c;
 use crate::limits::{DICTIONARIES_MAX, SHARDS_MAX, SLAB_BYTES_MIN, SLAB_RECORD_BYTES_MAX};
-use crate::memory::BackingFile;
-use crate::memory::FileWords;
+use crate::memory::{BackingFile, FileLong, FileWords};
 pub(crate) use reader::CatalogReader;
 
 const SHARD_FIELDS: usize = 16;
@@ -141,6 +140,7 @@ pub(crate) fn crash_point() {
 pub(crate) struct Catalog {
     table: Arc<FileWords>,
     shard: usize,
+    newest: FileLong,
 }
 
 impl Catalog {
@@ -148,13 +148,21 @@ impl Catalog {
     pub(crate) fn create(file: BackingFile, arena_bytes: u64, shards: u16) -> io::Result<Self> {
         let table = FileWords::append_to(file, arena_bytes, entry_at(arena_bytes) + ENTRY_BYTES)?;
         table.allocate(0..u64::from(shards) * SHARD_FIELDS as u64 * 8)?;
-        let catalog = Self { table: Arc::new(table), shard: 0 };
+        let catalog = Self::new(Arc::new(table), 0);
         catalog.set(Field::End, 1);
         Ok(catalog)
     }
 
     pub(crate) fn of_shard(&self, shard: u16) -> Self {
-        Self { shard: shard.into(), ..self.clone() }
+        Self::new(Arc::clone(&self.table), shard.into())
+    }
+
+    fn new(table: Arc<FileWords>, shard: usize) -> Self {
+        Self {
+            newest: FileLong::new(&table, shard * SHARD_FIELDS + Field::Newest as usize),
+            table,
+            shard,
+        }
     }
 
     pub(crate) fn file(&self) -> &BackingFile {
@@ -168,7 +176,11 @@ impl Catalog {
 
     #[inline]
     pub(crate) fn set(&self, field: Field, value: u64) {
-        in_order(|| self.field(self.shard, field).store(value, Relaxed));
+        let word = match field {
+            Field::Newest => self.newest.get(),
+            _ => self.field(self.shard, field),
+        };
+        in_order(|| word.store(value, Relaxed));
     }
 
     /// Any thread may call this.

@@ -26,7 +26,7 @@ use std::sync::atomic::{AtomicU8, AtomicU32, Ordering};
 
 use memmap2::{Advice, MmapOptions, MmapRaw};
 
-pub(crate) use atomics::{AtomicU32Array, CacheLine, CacheLines, FileWords, LINE_BYTES};
+pub(crate) use atomics::{AtomicU32Array, CacheLine, CacheLines, FileLong, FileWords, LINE_BYTES};
 pub(crate) use file::BackingFile;
 pub(crate) use mapping::address_space_max;
 use mapping::{Mapping, release_pages};

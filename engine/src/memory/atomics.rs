@@ -3,6 +3,7 @@
 
 use std::io;
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use memmap2::{Advice, MmapOptions, MmapRaw};
@@ -151,5 +152,25 @@ impl FileWords {
 
     pub(crate) fn file(&self) -> &BackingFile {
         &self.file
+    }
+}
+
+/// One of [`FileWords::longs`], which each write uses without a bounds check.
+#[derive(Clone)]
+pub(crate) struct FileLong {
+    words: Arc<FileWords>,
+    index: usize,
+}
+
+impl FileLong {
+    pub(crate) fn new(words: &Arc<FileWords>, index: usize) -> Self {
+        assert!(index < words.longs().len());
+        Self { words: Arc::clone(words), index }
+    }
+
+    #[inline]
+    pub(crate) fn get(&self) -> &AtomicU64 {
+        // SAFETY: `new` has checked the index, and the length of a mapping never changes.
+        unsafe { self.words.longs().get_unchecked(self.index) }
     }
 }
