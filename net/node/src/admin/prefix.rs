@@ -32,7 +32,7 @@ const BATCH_KEYS: usize = 32;
 const PATIENCE: Duration = Duration::from_secs(60);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 const OTHER_SITES: &str = "the bridge passes these deletes on, but other sites may have keys that \
-    this one lacked: run the command there too";
+    this one lacked: run the command with --this-site at each site";
 
 /// Deletes all keys with an escaped prefix that were stored before the call.
 pub(super) fn delete(

@@ -53,6 +53,9 @@ pub enum RecordCommand {
         /// Only count the keys with the prefix
         #[arg(long, conflicts_with = "key")]
         dry_run: bool,
+        /// At a site, succeed although other sites may still have keys with the prefix
+        #[arg(long, conflicts_with = "key")]
+        this_site: bool,
         /// On a terminal, do not ask before a prefix is deleted
         #[arg(long)]
         yes: bool,
@@ -116,8 +119,11 @@ impl RecordCommand {
             }
             Self::Get { .. } => None,
             Self::Set { .. } => Some("Stored.\n".to_owned()),
-            Self::Delete { dry_run, .. } => {
+            Self::Delete { dry_run, this_site, .. } => {
                 let Deletion { keys, warning } = Deletion::deserialize(&result)?;
+                if let Some(doubt) = warning.as_ref().filter(|_| !dry_run && !this_site) {
+                    return Err(RequestError::Failed(format!("deleted here: {keys}; {doubt}")));
+                }
                 warning.filter(|_| !is_json).inspect(|warning| printer.warning(warning));
                 let verb = if *dry_run { "Would delete" } else { "Deleted" };
                 Some(format!("{verb} {keys} {}.\n", if keys == 1 { "key" } else { "keys" }))

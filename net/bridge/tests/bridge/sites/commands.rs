@@ -72,3 +72,18 @@ fn repeat_a_write(workers: &str) {
         assert!(reply.starts_with("SERVER_ERROR"), "{reply}");
     }
 }
+
+#[test]
+fn a_deleted_prefix_is_no_success_while_another_site_may_have_keys() {
+    let (west, east) = (Site::start(1, &[]), Site::start(2, &[]));
+    let _bridges = west.connect_with(&east, "deletes");
+    west.store("user:", 10, "old");
+    east.store("user:", 15, "old");
+    let output = west.ringctl(&["delete", "--prefix", "user:"]);
+    assert_eq!(output.status.code(), Some(1));
+    assert!(String::from_utf8_lossy(&output.stderr).contains("--this-site"), "{output:?}");
+    west.wait_until_sent(&east);
+    assert_eq!([&west, &east].map(|site| site.count("user:", 15, "old")), [0, 5]);
+    assert!(east.ringctl(&["delete", "--prefix", "user:", "--this-site"]).status.success());
+    assert_eq!(east.count("user:", 15, "old"), 0);
+}
