@@ -79,7 +79,7 @@ impl Shard {
             shared.pending_flush.forget();
         }
         owner.authority = authority.number;
-        owner.log.invalidate_positions();
+        owner.note_full_copy();
     }
 
     /// Removes a mark from the records that still have it, so that it can be reused. This is needed
@@ -131,7 +131,7 @@ impl Shard {
             owner.marks = Marks::only(mark);
         }
         if cursor.0.is_done() {
-            owner.log.invalidate_positions();
+            owner.note_full_copy();
             owner.end_bulk_copy(mark);
         }
         cursor.0.is_done()

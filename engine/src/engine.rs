@@ -320,6 +320,7 @@ pub(crate) fn build(
         pending_flush: PendingFlush::new(catalog.clone()),
         cas_mask: AtomicU64::new(u64::MAX),
         untracked_before: AtomicU64::new(0),
+        dropped_before: Default::default(),
         incoming_bytes: AtomicU64::new(0),
         slab_bytes,
         medium_bytes_max,

@@ -41,7 +41,7 @@ use crate::log::filter::RecordFilter;
 use crate::log::progress::{Backlog, OpenSlab, Tail};
 use crate::log::reading::{ReadStep, SCANNED_PER_RETURNED};
 use crate::log::stragglers::Stragglers;
-use crate::record::{Draft, RecordView, SourceLosses};
+use crate::record::{Draft, RecordView};
 use crate::send_buffer::SendBuffer;
 use crate::shard::{LogEnd, Shard, SlotClear, UsageCursor, UsageNotes};
 use crate::time::Now;
@@ -142,7 +142,8 @@ impl LogCursor {
     }
 
     /// If the shard belongs to a site, also returns deletes that a newer record has replaced, in
-    /// any order. [`Shard::install`] only logs them. A full copy then includes [`SourceLosses`].
+    /// any order. [`Shard::install`] only logs them. A full copy then includes
+    /// [`SourceLosses`](crate::SourceLosses).
     pub fn with_replaced_deletes(self) -> Self {
         Self { filter: RecordFilter { has_replaced_deletes: true, ..self.filter }, ..self }
     }
@@ -304,7 +305,7 @@ impl LogCursor {
         let is_full_copy = self.filter.is_full_copy();
         let is_for_site = self.filter.has_replaced_deletes && shard.owner.writers.are_sites();
         if is_for_site && is_full_copy && !mem::replace(&mut self.has_announced_losses, true) {
-            losses_of(shard, self.forgotten(shard)).append_to(&mut out.bytes);
+            shard.owner.append_losses(&shard.shared, self.needs_only_deletes, &mut out.bytes);
         }
         let filter = RecordFilter { has_replaced_deletes: is_for_site, pins_values, ..self.filter };
         let mut reading = ReadStep::new(shard, filter, now, before, bytes, out);
@@ -339,7 +340,7 @@ impl LogCursor {
         }
         let Some(step) = step else {
             if is_for_site && is_full_copy {
-                losses_of(shard, self.forgotten(shard)).append_to(&mut out.bytes);
+                shard.owner.append_losses(&shard.shared, self.needs_only_deletes, &mut out.bytes);
             }
             (self.filter.above, self.filter.is_own_position) = (self.filter.reached, true);
             return LogStep::CaughtUp(self.filter.above);
@@ -441,9 +442,4 @@ impl LogCursor {
         shard.rise_above(flushed);
         Draft::append_flush(flushed, out);
     }
-}
-
-fn losses_of(shard: &Shard, forgotten: Version) -> SourceLosses {
-    let untracked = shard.owner.untracked_with_sources(&shard.shared);
-    SourceLosses { untracked, forgotten }
 }

@@ -121,6 +121,9 @@ pub(crate) struct Shared {
     pub(crate) cas_mask: AtomicU64,
     /// The highest `Shard::untracked` of the nodes and processes that the records have come from.
     pub(crate) untracked_before: AtomicU64,
+    /// The highest `SourceLosses::forgotten` of the copies that this node has received: for
+    /// values, and for deletes.
+    pub(crate) dropped_before: [AtomicU64; 2],
     /// Bytes of records whose values are still being received.
     pub(crate) incoming_bytes: AtomicU64,
     pub(crate) slab_bytes: u64,

@@ -1,9 +1,11 @@
 //! Two or three sites that exchange their changes, while networks split, bridges crash, primaries
-//! fail and slots move. When the faults have stopped:
+//! fail, groups are lost and slots move. When the faults have stopped:
 //!
 //! - With `deletes`, no site has a value from before an acknowledged delete.
 //! - Otherwise, no site has a value older than an acknowledged write. With `values` they all have
 //!   the same one, unless memory is short.
+//! - Only a reported gap excuses an old value, and a lost group or a failover excuses only the
+//!   writes before it. A site that has lost nothing causes no gap.
 //! - No change is sent any more, and each replica equals its primary.
 
 mod bridge;
@@ -59,7 +61,7 @@ struct World {
     mode: SendMode,
     /// Whether the first site, and perhaps the second, has too little memory for all records.
     evicts: bool,
-    is_semi_sync: bool,
+    loses_groups: bool,
     unanswered: HashMap<u32, ClientWrite>,
     keys: HashMap<Vec<u8>, KeyHistory>,
 }
@@ -79,6 +81,7 @@ pub fn run(seed: u64) {
         }
     }
     world.heal();
+    world.check_gaps();
     world.check();
 }
 
@@ -119,7 +122,16 @@ impl World {
             Bridge::new(count * NODES_PER_SITE + at, [from, to], rules)
         });
         let (bridges, unanswered, keys) = (bridges.collect(), HashMap::new(), HashMap::new());
-        Self { machines, sites, bridges, mode, evicts, is_semi_sync, unanswered, keys }
+        Self {
+            machines,
+            sites,
+            bridges,
+            mode,
+            evicts,
+            loses_groups: seed % 7 < 2,
+            unanswered,
+            keys,
+        }
     }
 
     fn step(&mut self, pause: Duration) {
@@ -139,11 +151,15 @@ impl World {
         let site = random.below(self.sites.len() as u64) as usize;
         let bridge = random.below(self.bridges.len() as u64) as usize;
         let (until, choice) = (*at + Duration::from_millis(random.below(2_000)), random.below(12));
+        let last_doubt = self.sites[site].last_doubt();
         match choice {
             0 | 1 => self.bridges[bridge].unreachable_until = until,
             2 | 3 => self.bridges[bridge].crash(until, &mut self.machines),
             4 | 5 => {
-                self.sites[site].fail_over(&mut self.machines);
+                match self.loses_groups && random.one_in(2) {
+                    true => self.sites[site].lose_group(&mut self.machines),
+                    false => self.sites[site].fail_over(&mut self.machines),
+                }
                 // Half of the machines that fail also run the bridges of their site.
                 let local = self.bridges.iter_mut().filter(|it| choice == 5 && it.sites[0] == site);
                 local.for_each(|bridge| bridge.crash(until, &mut self.machines));
@@ -156,6 +172,11 @@ impl World {
                 let fault = [Fault::Cut, Fault::Delay, Fault::Flip][random.below(3) as usize];
                 network.apply_fault(fault, *at);
             }
+        }
+        if self.sites[site].last_doubt() != last_doubt {
+            // `check_gaps` requires that this loss is reported.
+            self.keys.values_mut().for_each(|history| *history = KeyHistory::default());
+            self.unanswered.clear();
         }
     }
 
@@ -201,7 +222,7 @@ impl World {
     fn handle_reply(&mut self, number: u32, outcome: &Outcome) {
         let Some(write) = self.unanswered.remove(&number) else { return };
         let is_delete = write.is_delete && outcome.status == Status::NotFound;
-        if self.is_semi_sync && (outcome.status.is_change() || is_delete) {
+        if outcome.status.is_change() || is_delete {
             let history = self.keys.entry(write.key).or_default();
             history.version = history.version.max(write.version);
             history.deleted = history.deleted.max(if write.is_delete { number } else { 0 });
@@ -229,19 +250,32 @@ impl World {
         panic!("the sites never stop sending");
     }
 
+    fn check_gaps(&self) {
+        for bridge in &self.bridges {
+            let (doubt, reported) =
+                (self.sites[bridge.sites[0]].last_doubt(), bridge.reported_loss);
+            assert!(reported >= doubt, "a loss without a gap");
+            // The third site evicts nothing, but large values can expire before they are read.
+            let may_drop = self.evicts && (bridge.sites[0] < 2 || self.mode != SendMode::Deletes);
+            let has_gap = reported.is_some() || bridge.has_gap_in_log && !may_drop;
+            assert!(doubt.is_some() || !has_gap, "a gap without a loss: {:?}", self.mode);
+        }
+    }
+
     fn check(&self) {
         let (nodes, now) = (&self.machines.nodes, Now::from_unix_millis(self.machines.wall()));
         for [primary, replica] in self.sites.iter().flat_map(|site| site.groups()) {
             verify::assert_equal(&nodes[primary], &nodes[replica], now.plus(20));
         }
         // Without evictions, the copy after a gap has every change.
-        if self.evicts && self.bridges.iter().any(|bridge| bridge.gaps > 0) {
+        if self.evicts && self.bridges.iter().any(|bridge| bridge.has_gap_in_log) {
             return;
         }
         // By then, all values with an expiry have expired.
         let (now, serving) = (now.plus(20), self.sites.iter().filter_map(Site::serving));
         let sites: Vec<_> =
             serving.map(|index| (&nodes[index], nodes[index].digests(now))).collect();
+        let has_lost_group = self.sites.iter().any(|site| site.loss.is_some());
         for (key, history) in &self.keys {
             let found = sites.iter().map(|(node, records)| {
                 let record = records.iter().find(|record| record.hash == KeyHash::of(key))?;
@@ -257,12 +291,12 @@ impl World {
                         assert!(write.is_none_or(is_later), "a deleted value: {case}");
                     }
                     _ => assert!(
-                        Some(*version) == newest && *version >= history.version,
+                        (Some(*version) == newest || has_lost_group) && *version >= history.version,
                         "old: {case}"
                     ),
                 }
             }
-            if self.mode == SendMode::Values && !self.evicts {
+            if self.mode == SendMode::Values && !self.evicts && !has_lost_group {
                 assert!(found.iter().all(|it| *it == found[0]), "a missing value: {case}");
             }
         }

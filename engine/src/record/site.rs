@@ -8,12 +8,16 @@ use crate::version::Version;
 /// The client flags of a tombstone that a follower must log, but not install.
 const REPLACED_FLAGS: u32 = 1;
 
-/// What the source of a full copy has lost. The copy begins and ends with this record.
+/// The client flags of [`SourceLosses`] that include no delete.
+const VALUES_FLAGS: u32 = 1;
+
+/// What the source of a full copy has lost. The copy begins and ends with one such record for its
+/// values and one for its deletes. Nodes of 0.4.0 send one for both.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SourceLosses {
     /// A key that the copy lacks may have had a write or delete up to this version.
     pub untracked: Version,
-    /// See [`Shard::forgotten`](crate::Shard::forgotten).
+    /// The copy has every change above this version, or a newer one of its key.
     pub forgotten: Version,
 }
 
@@ -51,13 +55,20 @@ impl SourceLosses {
     }
 
     /// Appends the record in wire format.
-    pub(crate) fn append_to(self, out: &mut Vec<u8>) {
+    pub(crate) fn append_to(self, has_deletes: bool, out: &mut Vec<u8>) {
         let value = [self.untracked, self.forgotten].map(|version| version.0.to_le_bytes());
-        Draft::flush(Version::ZERO, Expiry::NEVER, value.as_flattened()).append_to(out);
+        let flags = if has_deletes { 0 } else { VALUES_FLAGS };
+        Draft { flags, ..Draft::flush(Version::ZERO, Expiry::NEVER, value.as_flattened()) }
+            .append_to(out);
     }
 }
 
 impl Draft<'_> {
+    /// Whether these [`SourceLosses`] may include deletes.
+    pub(crate) fn has_lost_deletes(&self) -> bool {
+        self.flags != VALUES_FLAGS
+    }
+
     /// Whether this comes from [`RecordView::copy_replaced_to`].
     #[inline]
     pub(crate) fn is_replaced_delete(&self) -> bool {

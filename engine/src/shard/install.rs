@@ -384,6 +384,8 @@ impl Owner {
     ) -> Result<InstallOutcome, RecordError> {
         if let Some(losses) = SourceLosses::of(draft) {
             shared.untracked_before.fetch_max(losses.untracked.0, Relaxed);
+            shared.dropped_before[usize::from(draft.has_lost_deletes())]
+                .fetch_max(losses.forgotten.0, Relaxed);
             return Ok(InstallOutcome::Older);
         }
         let bytes: &[u8; 8] =

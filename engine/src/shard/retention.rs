@@ -284,6 +284,10 @@ impl Owner {
             }
             None => self.log.needed_until(view.version(), view.explicit_cas(), token),
         };
+        // A full copy has no removed records, except for the deletes of a site.
+        if self.writers.are_sites() && !view.is_delete() {
+            self.log.dropped.0 = self.log.dropped.0.max(needed);
+        }
         self.keep_until(shared, view, needed);
         if let Some(head) = view.packed_head() {
             self.records.packed.keep_for_followers(head, needed);

@@ -33,6 +33,8 @@ pub(crate) struct ShardLog {
     pub(super) forgotten: Version,
     /// See `Shard::forgotten_delete`.
     pub(super) forgotten_delete: Version,
+    /// The same two versions, for a follower of a site that reads a full copy.
+    pub(crate) dropped: (Version, Version),
     /// See `Shard::abridged`.
     pub(super) abridged: Version,
     /// See `Shard::extent_bytes_written`.
@@ -57,6 +59,7 @@ impl ShardLog {
             followers: FollowerNeeds::default(),
             forgotten: Version::ZERO,
             forgotten_delete: Version::ZERO,
+            dropped: (Version::ZERO, Version::ZERO),
             abridged: Version::ZERO,
             extent_bytes: 0,
             untracked: Version::ZERO,
@@ -74,6 +77,7 @@ impl ShardLog {
     pub(super) fn forget_both(&mut self, version: Version, delete: Version) {
         self.forgotten = self.forgotten.max(version);
         self.forgotten_delete = self.forgotten_delete.max(delete);
+        self.dropped = (self.dropped.0.max(version), self.dropped.1.max(delete));
     }
 
     /// Records that the index has no trace of a change of this version.

@@ -11,8 +11,8 @@ use crate::flash::Purpose;
 use crate::limits::SITE_AHEAD_MILLIS_MAX;
 use crate::reader::{RecordState, state};
 use crate::record::{
-    DEAD_MARK, Draft, RecordKind, RecordView, TOKEN_DELETED, TOKEN_DISCARDED, TOKEN_LATE,
-    TOKEN_REPLACED, is_delete,
+    DEAD_MARK, Draft, RecordKind, RecordView, SourceLosses, TOKEN_DELETED, TOKEN_DISCARDED,
+    TOKEN_LATE, TOKEN_REPLACED, is_delete,
 };
 use crate::shard::store::draft;
 use crate::shard::writers::Writers;
@@ -214,6 +214,35 @@ impl Owner {
         match self.replace(shared, write.hash, &tombstone, found, now) {
             InstallOutcome::TryAgain => Status::TryAgain,
             _ => status,
+        }
+    }
+
+    /// After a full copy, followers need one too. At a site they still get every change, because
+    /// a copy has the deletes, and says which changes its source has dropped.
+    pub(crate) fn note_full_copy(&mut self) {
+        let dropped = self.log.dropped;
+        self.log.invalidate_positions();
+        if self.writers.are_sites() {
+            self.log.dropped = dropped;
+        }
+    }
+
+    /// Appends the records that say what a full copy of this shard lacks.
+    pub(crate) fn append_losses(
+        &self,
+        shared: &Shared,
+        needs_only_deletes: bool,
+        out: &mut Vec<u8>,
+    ) {
+        let (untracked, (changes, deletes)) =
+            (self.untracked_with_sources(shared), self.log.dropped);
+        for (has_deletes, own) in [(false, changes), (true, deletes)] {
+            if has_deletes || !needs_only_deletes {
+                let before =
+                    shared.dropped_before[usize::from(has_deletes)].load(Ordering::Relaxed);
+                SourceLosses { untracked, forgotten: own.max(Version(before)) }
+                    .append_to(has_deletes, out);
+            }
         }
     }
 

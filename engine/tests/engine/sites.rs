@@ -2,7 +2,7 @@
 
 use ringcache_engine::{
     Delete, EngineOptions, Expiry, KeyHash, LogCursor, LogStep, Now, Op, RecordContent, Seconds,
-    SiteOrigin, Status, Store, Version, Write,
+    SiteOrigin, SiteRecord, Status, Store, Version, Write,
 };
 
 use crate::harness::{Node, START};
@@ -189,4 +189,25 @@ fn a_miss_after_an_eviction_ends_the_value_of_a_replica() {
     assert!(matches!(RecordContent::read(&bytes), Ok((_, RecordContent::Touched))));
     replica.shards[0].install(&bytes, replica.now).expect("it is intact");
     assert_eq!(replica.apply(b"key", touch).status, Status::NotFound);
+}
+
+#[test]
+fn a_copy_names_the_values_that_it_lacks_and_so_does_a_copy_of_it() {
+    let begin_copy = |node: &mut Node| {
+        let (mut cursor, mut bytes) =
+            (LogCursor::new(Version::ZERO).with_replaced_deletes(), vec![]);
+        cursor.read(&mut node.shards[0], node.now, 1, &mut bytes);
+        (SiteRecord::read(&bytes).unwrap().losses.unwrap().forgotten, bytes)
+    };
+    let [mut primary, mut replica] = [site(), site()];
+    let position = follow(&mut primary);
+    assert!(begin_copy(&mut primary).0 <= position);
+    let expiry = Expiry::at(primary.now.plus(1).seconds);
+    primary.apply(b"key", Op::Store(Store::set(&[7; 5000], 0, expiry)));
+    (0..100).for_each(|_| advance(&mut primary, 1));
+    assert!(primary.shards[0].forgotten() <= position, "a follower that resumes lacks nothing");
+    let (lacking, bytes) = begin_copy(&mut primary);
+    assert!(lacking > position);
+    replica.shards[0].install(&bytes, replica.now).expect("it is intact");
+    assert_eq!(begin_copy(&mut replica).0, lacking);
 }

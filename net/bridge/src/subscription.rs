@@ -8,7 +8,6 @@
 //!
 //! docs/decisions/0055-subscribers.md explains why the changes of a key stay in order.
 
-mod bookmark;
 mod connection;
 mod consumer;
 mod lag;
@@ -23,6 +22,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use ringcache_replication::bookmark::Bookmark;
 use ringcache_replication::site::SiteRules;
 use serde::Deserialize;
 use serde_json::Value;
@@ -34,7 +34,7 @@ use crate::change::{Action, Batch, Change, Condition};
 use crate::error::{Error, ErrorContext, Result};
 use crate::gap::{Gap, OnGap, Repair};
 use crate::pipeline::{LaterStep, PipelineContext, Source};
-use bookmark::Bookmark;
+
 pub(crate) use connection::{NodeConnection, NodeDialler};
 pub(crate) use consumer::Consumer;
 use lag::LinkLag;
@@ -272,22 +272,18 @@ impl CacheSource {
         if layout.cluster == self.layout.cluster && layout.epoch < self.layout.epoch {
             return;
         }
-        let known = self.bookmarks.values().find_map(|bookmark| bookmark.reviewed.clone());
-        if let Some(rules) = self.rules {
-            self.review_site(rules, &layout);
+        if self.rules.is_some_and(|rules| layout.site != Some(rules.site)) {
+            self.gap = Some(Error::transient("the cluster is no longer the same site"));
         }
+        let groups = layout.groups.keys().copied();
+        let loss = layout.epochs().review(&mut self.bookmarks, groups, self.rules.is_some());
         self.subscriptions.retain(|group, links| layout.groups.get(group) == Some(&links.primary));
-        self.bookmarks.retain(|group, _| layout.groups.contains_key(group));
         self.lag.retain(|group| layout.groups.contains_key(group));
         for (group, primary) in &layout.groups {
             if !self.subscriptions.contains_key(group) {
                 self.subscribe(*group, primary.clone(), 0);
             }
         }
-        let loss = known.as_ref().and_then(|known| layout.loss_since(known));
-        let reviewed =
-            known.filter(|_| loss.is_none()).or(layout.cluster.clone().zip(Some(layout.epoch)));
-        self.bookmarks.values_mut().for_each(|bookmark| bookmark.reviewed.clone_from(&reviewed));
         self.layout = layout;
         match loss {
             Some(cause) if self.rules.is_some() => {
@@ -296,17 +292,6 @@ impl CacheSource {
             // Its target may now have the only copy of the lost records.
             Some(cause) => Gap::in_source(cause).report(&self.cx.name, &self.cx.progress),
             None => {}
-        }
-    }
-
-    /// Checks the number of the site, and notes from when on new groups must have all changes.
-    fn review_site(&mut self, rules: SiteRules, layout: &Layout) {
-        if layout.site != Some(rules.site) {
-            self.gap = Some(Error::transient("the cluster is no longer the same site"));
-        }
-        let since = self.bookmarks.values().filter_map(Bookmark::read_up_to).min();
-        for group in layout.groups.keys() {
-            self.bookmarks.entry(*group).or_insert_with(|| Bookmark::after(since));
         }
     }
 
@@ -379,7 +364,7 @@ impl CacheSource {
         match event {
             LinkEvent::Welcomed { shard, shards, welcome } => {
                 links.caught_up.resize(usize::from(shards), false);
-                let has_gap = welcome.copy != 0 && bookmark.has_position(shard);
+                let has_gap = bookmark.has_gap(shard, &welcome);
                 let node = links.primary.addresses.join(" or ");
                 bookmark.switch_history(&welcome, shards);
                 if has_gap {
@@ -407,7 +392,7 @@ impl CacheSource {
                 }
                 let has_gap = frame
                     .forgotten
-                    .is_some_and(|it| bookmark.begin_copy(frame.shard, it, links.is_first));
+                    .is_some_and(|it| bookmark.review_copy(frame.shard, it, links.is_first));
                 // The link of another shard may have delivered a later flush already.
                 let changes = frame.changes.into_iter();
                 let flushed = bookmark.flushed().filter(|_| self.consumer == Consumer::Mirror);

@@ -32,6 +32,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod bookmark;
 pub mod counters;
 pub mod credential_text;
 pub mod guarantee;

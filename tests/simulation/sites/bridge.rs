@@ -1,5 +1,5 @@
-//! A simulated pipeline between two sites. It has the subscriber and the rules of the real one, and
-//! a spool in memory.
+//! A simulated pipeline between two sites. It has the subscriber, the bookmarks and the rules of
+//! the real one, and a spool in memory.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
@@ -8,7 +8,8 @@ use ringcache_engine::{
     Delete, Expiry, KeyHash, Op, Outcome, RecordContent, SiteOrigin, SiteRecord, Status, Store,
     Version, Write,
 };
-use ringcache_replication::history::{ReplicationState, ShardOffset};
+use ringcache_replication::bookmark::Bookmark;
+use ringcache_replication::history::HistoryId;
 use ringcache_replication::links::{GreetedLink, LinkEnd};
 use ringcache_replication::site::SendMode;
 use ringcache_replication::site::{SiteAction, SiteChange, SiteRules};
@@ -32,7 +33,7 @@ pub struct Bridge {
     rules: SiteRules,
     links: Vec<Link>,
     /// The source's epoch and owner when the links were opened.
-    layout: (u64, usize),
+    layout: (u64, u64),
     /// By group and shard: the request with which a link resumes. `saved` survives a crash.
     bookmarks: Bookmarks,
     saved: Bookmarks,
@@ -43,22 +44,21 @@ pub struct Bridge {
     target_epoch: u64,
     down_until: Duration,
     pub unreachable_until: Duration,
-    pub gaps: u32,
+    /// Whether the source has dropped changes that were not read.
+    pub has_gap_in_log: bool,
+    /// The last epoch of the source whose loss was reported.
+    pub reported_loss: Option<u64>,
 }
 
-type Bookmarks = BTreeMap<usize, Bookmark>;
-
-/// The positions in a group's history, and in the former one until all shards have a position.
-#[derive(Clone, Default)]
-struct Bookmark {
-    current: ReplicationState,
-    former: Option<ReplicationState>,
-}
+type Bookmarks = BTreeMap<u64, Bookmark>;
 
 struct Link {
-    group: usize,
-    shard: usize,
-    shards: usize,
+    group: u64,
+    shard: u16,
+    shards: u16,
+    history: HistoryId,
+    is_first: bool,
+
     end: Endpoint,
     reader: FrameReader,
     subscriber: LogSubscriber,
@@ -71,17 +71,6 @@ struct Entry {
     key: Vec<u8>,
     change: SiteChange,
     value: Option<(Vec<u8>, u32, Expiry)>,
-}
-
-impl Bookmark {
-    fn state_for(&self, shard: usize) -> Option<&ReplicationState> {
-        let has_current = self.current.offsets.get(shard).is_some_and(|it| it.position.0 != 0);
-        if has_current || self.current.is_complete() {
-            Some(&self.current)
-        } else {
-            self.former.as_ref()
-        }
-    }
 }
 
 impl Bridge {
@@ -100,7 +89,8 @@ impl Bridge {
             target_epoch: 0,
             down_until: Duration::ZERO,
             unreachable_until: Duration::ZERO,
-            gaps: 0,
+            has_gap_in_log: false,
+            reported_loss: None,
         }
     }
 
@@ -162,13 +152,21 @@ impl Bridge {
     }
 
     fn open_links(&mut self, source: &Site, machines: &mut Machines) {
-        self.layout = (source.epoch, source.owner);
-        for (group, [primary, _]) in source.groups().into_iter().enumerate() {
+        let ids = source.group_ids();
+        self.layout = (source.epoch, ids[source.owner]);
+        if self.bookmarks.is_empty() {
+            self.bookmarks = ids.map(|id| (id, Bookmark::new(true, true))).into();
+        }
+        if source.epochs().review(&mut self.bookmarks, ids.into_iter(), true).is_some() {
+            self.reported_loss = Some(source.epoch);
+        }
+        for (group, [primary, _]) in ids.into_iter().zip(source.groups()) {
+            let bookmark = &self.bookmarks[&group];
             let (wall, node) = (machines.wall(), &mut machines.nodes[primary]);
-            let (moment, shards) = (node.moment(wall, machines.at), node.workers.len());
-            for (shard, worker) in node.workers.iter_mut().enumerate() {
+            let (moment, shards) = (node.moment(wall, machines.at), node.config.shards);
+            for (shard, worker) in (0..).zip(&mut node.workers) {
                 let (end, far) = machines.network.connect([self.index, primary]);
-                let peer = hello(self.index as u128 + 1, Purpose::Subscription, [shard as u16, 1]);
+                let peer = hello(self.index as u128 + 1, Purpose::Subscription, [shard, 1]);
                 let link = GreetedLink {
                     peer,
                     address: "bridge".into(),
@@ -176,13 +174,10 @@ impl Bridge {
                     early: Vec::new(),
                 };
                 worker.open_link(far, link, moment, &node.replication);
-                let state = self.bookmarks.entry(group).or_default().state_for(shard).cloned();
-                let state = state.unwrap_or_default();
                 let request = FollowRequest {
-                    state,
                     wants_replaced_deletes: true,
                     needs_only_deletes: self.rules.mode == SendMode::Deletes,
-                    ..Default::default()
+                    ..bookmark.request(shard)
                 };
                 let (reader, subscriber) = (FrameReader::default(), LogSubscriber::new(&request));
                 let (has_skipped, is_caught_up) = (false, false);
@@ -190,6 +185,9 @@ impl Bridge {
                     group,
                     shard,
                     shards,
+                    history: HistoryId(0),
+                    is_first: bookmark.is_unused(),
+
                     end,
                     reader,
                     subscriber,
@@ -208,30 +206,23 @@ impl Bridge {
         while let Some(frame) = link.reader.front(u32::MAX).ok()? {
             match link.subscriber.handle_frame(&frame).ok()? {
                 SubscriberEvent::Welcomed(welcome) => {
-                    self.gaps +=
-                        u32::from(welcome.copy != 0 && bookmark.state_for(link.shard).is_some());
-                    if bookmark.current.history != welcome.history {
-                        let offsets = vec![ShardOffset::default(); link.shards];
-                        let new = ReplicationState {
-                            history: welcome.history,
-                            offsets,
-                            ..Default::default()
-                        };
-                        let old = std::mem::replace(&mut bookmark.current, new);
-                        bookmark.former = (old.highest() != Version::ZERO)
-                            .then_some(old)
-                            .or(bookmark.former.take());
-                    }
+                    self.has_gap_in_log |= bookmark.has_gap(link.shard, &welcome);
+                    bookmark.switch_history(&welcome, link.shards);
+                    link.history = welcome.history;
                 }
                 SubscriberEvent::Records { records, position, .. } => {
                     let is_owner = link.group == self.layout.1;
-                    let has_keys = decode(&records, &self.rules, |it| {
+                    let (has_keys, forgotten) = decode(&records, &self.rules, |it| {
                         self.spool.extend(Some(it).filter(|_| is_owner))
                     })?;
+                    if let Some(forgotten) = forgotten {
+                        self.has_gap_in_log |=
+                            bookmark.review_copy(link.shard, forgotten, link.is_first);
+                    }
                     link.has_skipped |= has_keys && !is_owner;
                     link.is_caught_up = position.is_some();
                     if let Some(position) = position.filter(|_| !link.has_skipped) {
-                        bookmark.current.offsets[link.shard] = ShardOffset::up_to(position);
+                        bookmark.advance(link.shard, position);
                     }
                 }
                 SubscriberEvent::Cleared(_) => link.has_skipped = false,
@@ -239,10 +230,8 @@ impl Bridge {
             }
             link.reader.advance(frame.header.frame_bytes());
         }
-        let saved = self.saved.get(&link.group).map(|saved| &saved.current);
-        let saved = saved.filter(|saved| saved.history == bookmark.current.history);
-        let durable = saved.and_then(|saved| saved.offsets.get(link.shard));
-        link.subscriber.acknowledge(durable.map_or(Version::ZERO, |offset| offset.position));
+        let durable = self.saved.get(&link.group).map(|it| it.position(link.history, link.shard));
+        link.subscriber.acknowledge(durable.unwrap_or_default());
         machines.network.send(link.end, &link.subscriber.take_unsent(), machines.at);
         Some(())
     }
@@ -286,16 +275,21 @@ impl Bridge {
     }
 }
 
-/// Passes on the changes that `rules` select. Returns whether there was a record with a key, or
-/// `None` after a damaged one.
-fn decode(mut records: &[u8], rules: &SiteRules, mut take: impl FnMut(Entry)) -> Option<bool> {
-    let mut has_keys = false;
+/// Passes on the changes that `rules` select. Returns whether there was a record with a key, and
+/// the version up to which a copy lacks changes. Returns `None` after a damaged record.
+fn decode(
+    mut records: &[u8],
+    rules: &SiteRules,
+    mut take: impl FnMut(Entry),
+) -> Option<(bool, Option<Version>)> {
+    let (mut has_keys, mut forgotten) = (false, None);
     while !records.is_empty() {
         let of_site = SiteRecord::read(records).expect("a whole record");
         let (record, rest) =
             records.split_at(ringcache_engine::record_bytes(records).expect("whole"));
         records = rest;
-        if of_site.losses.is_some() {
+        if let Some(losses) = of_site.losses {
+            forgotten = forgotten.max(Some(losses.forgotten));
             continue;
         }
         let (head, content) = RecordContent::read(record).ok()?;
@@ -307,5 +301,5 @@ fn decode(mut records: &[u8], rules: &SiteRules, mut take: impl FnMut(Entry)) ->
         };
         take(Entry { key: head.key.to_vec(), change, value });
     }
-    Some(has_keys)
+    Some((has_keys, forgotten))
 }

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use ringcache_engine::{ClearCursor, KeyHash, Op, SlotSpan, Version, Write};
+use ringcache_replication::bookmark::SourceEpochs;
 use ringcache_replication::guarantee::AckMode;
 use ringcache_replication::history::OnNewHistory;
 use ringcache_replication::links::{GreetedLink, LinkEnd};
@@ -23,12 +24,15 @@ pub struct Site {
     groups: [Group; 2],
     /// The index of the group that owns the slots.
     pub owner: usize,
-    /// Counts failovers and moves.
+    /// Counts failovers, moves and losses.
     pub epoch: u64,
+    takeover: Option<u64>,
+    pub loss: Option<u64>,
     moving: Option<Move>,
 }
 
 struct Group {
+    id: u64,
     primary: usize,
     replica: usize,
     state: ReplicaState,
@@ -96,13 +100,44 @@ impl Site {
             let source = (index % 2 == 1).then(|| index - 1);
             machines.nodes.push(Node::start(config, source, &mut machines.random));
         }
-        let group = |primary| Group { primary, replica: primary + 1, state: ReplicaState::Waiting };
-        Self { number, groups: [group(first), group(first + 2)], owner: 0, epoch: 0, moving: None }
+        let group = |primary| Group {
+            id: primary as u64,
+            primary,
+            replica: primary + 1,
+            state: ReplicaState::Waiting,
+        };
+        Self {
+            number,
+            groups: [group(first), group(first + 2)],
+            owner: 0,
+            epoch: 0,
+            takeover: None,
+            loss: None,
+            moving: None,
+        }
     }
 
     /// The primary and the replica of each group.
     pub fn groups(&self) -> [[usize; 2]; 2] {
         self.groups.each_ref().map(|group| [group.primary, group.replica])
+    }
+
+    pub fn group_ids(&self) -> [u64; 2] {
+        self.groups.each_ref().map(|group| group.id)
+    }
+
+    pub fn epochs(&self) -> SourceEpochs<'static> {
+        SourceEpochs {
+            cluster: Some("site"),
+            epoch: self.epoch,
+            takeover: self.takeover,
+            loss: self.loss,
+        }
+    }
+
+    /// The last epoch in which acknowledged writes may have been lost.
+    pub fn last_doubt(&self) -> Option<u64> {
+        self.loss.max(self.takeover)
     }
 
     /// The node that accepts writes.
@@ -137,8 +172,32 @@ impl Site {
         let config = machines.nodes[failed].config;
         machines.nodes[failed] = Node::start(config, Some(successor), &mut machines.random);
         machines.nodes[successor].command(RoleCommand::TakeOver, machines.at);
-        *group = Group { primary: successor, replica: failed, state: ReplicaState::Waiting };
+        *group =
+            Group { primary: successor, replica: failed, state: ReplicaState::Waiting, ..*group };
         self.epoch += 1;
+        if config.ack_mode == AckMode::Async {
+            self.takeover = Some(self.epoch);
+        }
+    }
+
+    /// Both nodes of the owner fail, and return as a new group. The other group gets the slots.
+    pub fn lose_group(&mut self, machines: &mut Machines) {
+        if !self.is_settled() {
+            return;
+        }
+        let id = self.group_ids().into_iter().max().expect("there are two") + 1;
+        let group = &mut self.groups[self.owner];
+        for (node, source) in [(group.primary, None), (group.replica, Some(group.primary))] {
+            machines.network.cut_all(node);
+            machines.nodes[node] =
+                Node::start(machines.nodes[node].config, source, &mut machines.random);
+        }
+        *group = Group { id, state: ReplicaState::Waiting, ..*group };
+        (self.owner, self.epoch, self.loss) =
+            (self.owner ^ 1, self.epoch + 1, Some(self.epoch + 1));
+        for node in self.groups().as_flattened() {
+            machines.nodes[*node].replication.note_site_loss(machines.wall());
+        }
     }
 
     pub fn set_skew(&self, machines: &mut Machines) {

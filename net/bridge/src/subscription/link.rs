@@ -11,6 +11,7 @@ use futures_util::future::try_join_all;
 use ringcache_engine::{
     KeyHasher, Now, RecordContent, RecordHead, RecordKind, SiteRecord, Slot, Version,
 };
+use ringcache_replication::bookmark::Bookmark;
 use ringcache_replication::history::HistoryId;
 use ringcache_replication::site::{SendMode, SiteRules};
 use ringcache_replication::subscriber::{LogSubscriber, SubscriberEvent};
@@ -21,7 +22,6 @@ use tokio::io::AsyncBufReadExt;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::time::{sleep, timeout};
 
-use super::bookmark::Bookmark;
 use super::connection::{NodeConnection, NodeDialler};
 use super::site::{self, LogPart};
 use super::topology::Primary;
@@ -57,7 +57,7 @@ pub(super) struct DecodedFrame {
     pub shard: u16,
     /// The version of a flush that precedes the changes, or zero.
     pub flushed: u64,
-    /// At the start of a copy for another site: the log lacks changes up to this version.
+    /// At both ends of a copy for another site: it lacks changes up to this version.
     pub forgotten: Option<Version>,
     pub changes: Vec<Change>,
     pub rejected: Vec<Rejection>,
@@ -105,7 +105,6 @@ struct Decoder<'g> {
     /// The last record, if it was a touch.
     touch: Option<Touch>,
     part: LogPart,
-    has_seen_losses: bool,
 }
 
 /// A touch, which its record follows unless that is gone, or the node is of an earlier release.
@@ -290,16 +289,7 @@ impl<'g> Decoder<'g> {
             (_, true) => LogPart::FirstCopy(unix_time().as_millis() as u64),
             (_, false) => LogPart::LaterCopy,
         };
-        Self {
-            group,
-            shard,
-            history,
-            hasher,
-            skipped: BTreeSet::new(),
-            touch: None,
-            part,
-            has_seen_losses: false,
-        }
+        Self { group, shard, history, hasher, skipped: BTreeSet::new(), touch: None, part }
     }
 
     fn handle(&mut self, event: SubscriberEvent<'_>, shards: u16) -> Result<Option<LinkEvent>> {
@@ -368,8 +358,7 @@ impl<'g> Decoder<'g> {
             let SiteRecord { losses, visited } =
                 SiteRecord::read(records).or_retry("invalid record")?;
             if let Some(losses) = losses {
-                let is_start = !std::mem::replace(&mut self.has_seen_losses, true);
-                frame.forgotten = frame.forgotten.or(is_start.then_some(losses.forgotten));
+                frame.forgotten = frame.forgotten.max(Some(losses.forgotten));
             } else if head.key.is_empty() || self.selects(head.key) {
                 // A corrupted value must at least remove the older one.
                 let content =

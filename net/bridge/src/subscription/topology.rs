@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use ringcache_cluster::status::{ClusterStatus, GroupStatus};
 use ringcache_monitor::admin::{AdminQuery, AdminRequest, FailureCode, ReplyError, ReplyLine};
+use ringcache_replication::bookmark::SourceEpochs;
 use ringcache_replication::wire::greeting::Purpose;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
@@ -27,10 +28,8 @@ pub(super) struct Layout {
     pub epoch: u64,
     pub groups: BTreeMap<u64, Primary>,
     pub site: Option<u8>,
-    /// The last epoch of a failover that may have lost writes.
-    pub takeover: Option<u64>,
-    /// The last one in which a group has lost its records.
-    pub loss: Option<u64>,
+    takeover: Option<u64>,
+    loss: Option<u64>,
     members: Vec<String>,
 }
 
@@ -48,14 +47,9 @@ impl Layout {
         self.cluster.is_some()
     }
 
-    /// Why the log may lack changes that clients have made since this epoch of this cluster.
-    pub fn loss_since(&self, (cluster, epoch): &(String, u64)) -> Option<&'static str> {
-        match self.cluster.as_ref() == Some(cluster) {
-            false => Some("the source is another cluster than before"),
-            true if self.loss > Some(*epoch) => Some("the source has lost a group"),
-            true => (self.takeover > Some(*epoch))
-                .then_some("the source has had a failover without semi-sync"),
-        }
+    pub fn epochs(&self) -> SourceEpochs<'_> {
+        let Self { epoch, takeover, loss, .. } = *self;
+        SourceEpochs { cluster: self.cluster.as_deref(), epoch, takeover, loss }
     }
 
     fn of(status: ClusterStatus) -> Result<Self> {

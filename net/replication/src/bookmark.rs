@@ -1,13 +1,64 @@
-//! The saved read position in the log of one group. A checkpoint has one bookmark per group.
+//! A subscriber's saved position in the log of each group, and the gaps that it reveals.
+
+use std::collections::BTreeMap;
 
 use ringcache_engine::Version;
-use ringcache_replication::history::{HistoryId, ReplicationState, ShardOffset};
-use ringcache_replication::wire::message::{FollowRequest, Welcome};
 use serde::{Deserialize, Serialize};
+
+use crate::history::{HistoryId, ReplicationState, ShardOffset};
+use crate::wire::message::{FollowRequest, Welcome};
+
+/// The epochs in the topology of a subscriber's source.
+#[derive(Clone, Copy, Debug)]
+pub struct SourceEpochs<'a> {
+    /// The ID of the cluster, if the nodes form one.
+    pub cluster: Option<&'a str>,
+    /// The current epoch.
+    pub epoch: u64,
+    /// The last epoch of a failover that may have lost writes.
+    pub takeover: Option<u64>,
+    /// The last one in which a group has lost its records.
+    pub loss: Option<u64>,
+}
+
+impl SourceEpochs<'_> {
+    /// Leaves one bookmark for each of `groups`. Returns the cause of a gap, if the cluster may
+    /// have lost changes since the bookmarks were last reviewed.
+    pub fn review(
+        self,
+        bookmarks: &mut BTreeMap<u64, Bookmark>,
+        groups: impl Iterator<Item = u64>,
+        is_for_site: bool,
+    ) -> Option<&'static str> {
+        let known = bookmarks.values().find_map(|bookmark| bookmark.reviewed.clone());
+        let loss = known.as_ref().and_then(|known| self.loss_since(known));
+        let trusts_copies = is_for_site && known.is_some();
+        let reviewed =
+            known.filter(|_| loss.is_none()).or(self.cluster.map(|id| (id.to_owned(), self.epoch)));
+        let since =
+            bookmarks.values().filter_map(Bookmark::read_up_to).min().filter(|_| is_for_site);
+        let mut former = std::mem::take(bookmarks);
+        for group in groups {
+            let bookmark = former.remove(&group).unwrap_or_else(|| Bookmark::after(since));
+            bookmarks
+                .insert(group, Bookmark { reviewed: reviewed.clone(), trusts_copies, ..bookmark });
+        }
+        loss
+    }
+
+    fn loss_since(self, (cluster, epoch): &(String, u64)) -> Option<&'static str> {
+        match self.cluster == Some(cluster) {
+            false => Some("the source is another cluster than before"),
+            true if self.loss > Some(*epoch) => Some("the source has lost a group"),
+            true => (self.takeover > Some(*epoch))
+                .then_some("the source has had a failover without semi-sync"),
+        }
+    }
+}
 
 /// The positions in the log of a group. The default requests a full copy.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
-pub(super) struct Bookmark {
+pub struct Bookmark {
     current: Positions,
     /// The positions in the previous primary's history, kept until each shard of the new primary
     /// has one.
@@ -23,7 +74,9 @@ pub(super) struct Bookmark {
     since: Option<u64>,
     /// The cluster, and the epoch up to which its losses were handled as gaps.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub reviewed: Option<(String, u64)>,
+    reviewed: Option<(String, u64)>,
+    #[serde(skip)]
+    trusts_copies: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
@@ -41,15 +94,16 @@ impl Bookmark {
     }
 
     /// The bookmark of a new group, whose slots were read elsewhere up to `since`.
-    pub fn after(since: Option<u64>) -> Self {
+    fn after(since: Option<u64>) -> Self {
         Self { since, ..Self::default() }
     }
 
     /// The latest version that was read in the group.
-    pub fn read_up_to(&self) -> Option<u64> {
+    fn read_up_to(&self) -> Option<u64> {
         self.current.shards.iter().copied().filter(|position| *position != 0).max().or(self.since)
     }
 
+    /// Whether another site has never received a whole copy of the group.
     pub fn is_first_copy(&self) -> bool {
         self.is_first_copy
     }
@@ -59,14 +113,22 @@ impl Bookmark {
         self.is_first_copy && self.current.shards.is_empty()
     }
 
-    /// Notes that a shard is copied, whose log lacks changes up to `forgotten`. Returns whether
-    /// that is a gap which no position shows. `is_first`: the bookmark was unused for this link.
-    pub fn begin_copy(&mut self, shard: u16, forgotten: Version, is_first: bool) -> bool {
+    /// Notes that the copy of a shard lacks changes up to `forgotten`, as it says at its start and
+    /// its end. Returns whether that is a gap. `is_first`: the bookmark was unused for this link.
+    pub fn review_copy(&mut self, shard: u16, forgotten: Version, is_first: bool) -> bool {
         if is_first {
             self.since = self.since.max(Some(forgotten.0));
             return false;
         }
-        !self.has_position(shard) && self.since.take_if(|since| forgotten.0 > *since).is_some()
+        match self.positions_for(shard) {
+            None => self.since.take_if(|since| forgotten.0 > *since).is_some(),
+            Some(_) if !self.trusts_copies => false,
+            Some(read) if read.shards.len() == self.current.shards.len() => {
+                forgotten.0 > read.of(shard)
+            }
+            // With another number of shards, its keys were in any of them.
+            Some(read) => read.shards.iter().any(|position| forgotten.0 > *position),
+        }
     }
 
     /// The position of a shard in a history; zero if there is none.
@@ -75,9 +137,11 @@ impl Bookmark {
         if is_current { Version(self.current.of(shard)) } else { Version::ZERO }
     }
 
-    /// Whether the link of this shard asks to resume.
-    pub fn has_position(&self, shard: u16) -> bool {
-        self.positions_for(shard).is_some()
+    /// Whether the link of this shard has asked to resume, but gets a copy. Call this before
+    /// [`Bookmark::switch_history`]. A copy for a site has deletes too, so
+    /// [`Bookmark::review_copy`] decides instead, if the cluster's losses are known.
+    pub fn has_gap(&self, shard: u16, welcome: &Welcome) -> bool {
+        welcome.copy != 0 && self.positions_for(shard).is_some() && !self.trusts_copies
     }
 
     fn positions_for(&self, shard: u16) -> Option<&Positions> {
