@@ -197,7 +197,7 @@ impl Worker {
             }
             self.links.iter_mut().for_each(|links| links.yield_core());
         } else {
-            let wait = self.next_timeout(needs_maintenance).map_or(Wait::Alarm, Wait::UpTo);
+            let wait = sleeping::wait_for(self.next_timeout(needs_maintenance));
             let Self { sleeper, local, links, inbox, driver, .. } = self;
             sleeper.sleep(wait, local, links.as_deref(), inbox, driver);
         }

@@ -145,3 +145,10 @@ impl Sleeper {
 pub(super) fn wake_at_next_second(now: Now, driver: &mut Driver) {
     driver.set_alarm(|| Duration::from_millis(1000 - now.unix_millis % 1000 + CLOCK_STEP_MILLIS));
 }
+
+/// A timeout costs a timer in the kernel, which is needless if the alarm comes first.
+#[inline]
+pub(super) fn wait_for(timeout: Option<Duration>) -> Wait {
+    let alarm_max = Duration::from_millis(1000 + CLOCK_STEP_MILLIS);
+    timeout.filter(|timeout| *timeout <= alarm_max).map_or(Wait::Alarm, Wait::UpTo)
+}
