@@ -32,8 +32,8 @@ pub struct CpuLoad {
     pub protocol: Protocol,
     /// The highest key number.
     pub keys: u64,
-    /// Whether keys are drawn from a normal distribution. Otherwise, all are equally likely.
-    pub is_skewed: bool,
+    /// memtier_benchmark's options for choosing keys. Without any, all keys are equally likely.
+    pub key_options: &'static str,
     /// Lengths of the values.
     pub sizes: ValueSizes,
     /// The shortest and the longest time to live of the load's sets, in seconds.
@@ -111,13 +111,21 @@ macro_rules! load {
     };
 }
 
+const SKEWED: &str = " --key-pattern G:G";
+/// Gets read only the keys that were filled last, which every policy of eviction keeps.
+const HOT_GETS: &str = " --key-pattern R:G --key-median 198500 --key-stddev 300";
+
 const LOADS: &[CpuLoad] = &[
     load!("web", 0.9, (1, 9), "1 SET per 9 GETs, 60 B to 200 KB, 15,000 requests/s, -t 2",
         threads: 2, placement: ServerPlacement::BothCpus, rate: Some(300), sizes: WEB,
-        keys: 60_000, is_skewed: true, ttl_seconds: Some((60, 3600)), warm_up: WARM_UP),
+        keys: 60_000, key_options: SKEWED, ttl_seconds: Some((60, 3600)), warm_up: WARM_UP),
     load!("web-full", 0.9, (1, 4), "1 SET per 4 GETs, as web, in a full cache with -m 128",
         threads: 2, placement: ServerPlacement::BothCpus, rate: Some(300), sizes: WEB,
-        keys: 200_000, is_skewed: true, ttl_seconds: Some((60, 3600)), warm_up: WARM_UP,
+        keys: 200_000, key_options: SKEWED, ttl_seconds: Some((60, 3600)), warm_up: WARM_UP,
+        memory_mib: 128, may_miss: true),
+    load!("web-hot", 0.9, (1, 4), "as web-full, but every server has the keys of the GETs",
+        threads: 2, placement: ServerPlacement::BothCpus, rate: Some(300), sizes: WEB,
+        keys: 200_000, key_options: HOT_GETS, ttl_seconds: Some((60, 3600)), warm_up: WARM_UP,
         memory_mib: 128, may_miss: true),
     load!("sessions", 0.9, (1, 1), "1 SET per GET, 1 to 9 KB",
         sizes: Range(1_000, 9_000), keys: 50_000, ttl_seconds: Some((1440, 1440)),
@@ -208,7 +216,7 @@ const BASE: CpuLoad = CpuLoad {
     rate: None,
     protocol: Protocol::Text,
     keys: 100_000,
-    is_skewed: false,
+    key_options: "",
     sizes: Fixed(100),
     ttl_seconds: None,
     may_miss: false,

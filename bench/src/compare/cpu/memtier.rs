@@ -101,7 +101,7 @@ fn options(load: &CpuLoad, kind: PeerKind, port: u16, seconds: u64) -> String {
     let rate = load.rate.map(|rate| format!(" --rate-limiting {rate}")).unwrap_or_default();
     let ttl = load.ttl_seconds.map(|(least, most)| format!(" --expiry-range {least}-{most}"));
     let (ttl, sizes) = (ttl.unwrap_or_default(), load.sizes.memtier_option());
-    let pattern = if load.is_skewed { " --key-pattern G:G" } else { "" };
+    let pattern = load.key_options;
     let multi = (load.keys_per_get > 1).then(|| format!(" --multi-key-get {}", load.keys_per_get));
     let multi = multi.unwrap_or_default();
     format!(
