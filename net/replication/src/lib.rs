@@ -9,7 +9,7 @@
 //! wire                              handshake, frames, messages, heartbeat
 //! counters                          counters of a link
 //! log_sender log_receiver roles     the two ends of a link; who follows whom
-//! subscriber                        the receiving end in a program that is not a node
+//! subscriber bookmark               the receiving end in another program; its saved position
 //! site                              the changes that such a program sends to another site
 //! state                             shared by a node's threads: role, open links, control
 //! links                             all links of a worker, and the replies that wait for replicas
