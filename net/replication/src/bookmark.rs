@@ -99,7 +99,7 @@ impl Bookmark {
     }
 
     /// The latest version that was read in the group.
-    fn read_up_to(&self) -> Option<u64> {
+    pub fn read_up_to(&self) -> Option<u64> {
         self.current.shards.iter().copied().filter(|position| *position != 0).max().or(self.since)
     }
 
