@@ -183,6 +183,15 @@ impl Catalog {
         in_order(|| word.store(value, Relaxed));
     }
 
+    /// Sets several fields in this order, with one bounds check.
+    #[inline]
+    pub(crate) fn set_all<const N: usize>(&self, values: [(Field, u64); N]) {
+        let words = &self.table.longs().as_chunks::<SHARD_FIELDS>().0[self.shard];
+        for (field, value) in values {
+            in_order(|| words[field as usize].store(value, Relaxed));
+        }
+    }
+
     /// Any thread may call this.
     pub(crate) fn raise(&self, shard: usize, field: Field, value: u64) {
         in_order(|| _ = self.field(shard, field).fetch_max(value, Relaxed));
@@ -207,10 +216,11 @@ impl Catalog {
 
     /// Adds or updates an entry.
     pub(crate) fn list(&self, listing: Listing) {
-        let entry = Self::entry(listing.start);
-        self.store(entry + 2, listing.filled);
-        self.store(entry + 1, listing.order);
-        self.store(entry, listing.head(self.shard));
+        let (entry, head) =
+            (&self.table.words()[Self::entry(listing.start)..][..3], listing.head(self.shard));
+        in_order(|| entry[2].store(listing.filled, Relaxed));
+        in_order(|| entry[1].store(listing.order, Relaxed));
+        in_order(|| entry[0].store(head, Relaxed));
     }
 
     pub(crate) fn unlist(&self, start: u64) {

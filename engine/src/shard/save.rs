@@ -31,13 +31,15 @@ impl Shard {
 impl Owner {
     #[inline(never)]
     pub(super) fn note_turn(&self, shared: &Shared, catalog: &Catalog, now: Now) {
-        catalog.set(Field::Position, self.log.clock.latest().0);
-        catalog.set(Field::Sequence, self.records.slabs.next_sequence());
-        catalog.set(Field::Packs, self.packer.is_some().into());
-        catalog.set(Field::Keys, self.records.index().keys());
-        catalog.set(Field::Prices, self.reclaimer.evictor.prices.to_word());
-        catalog.set(Field::Lost, self.part(shared).counters.snapshot().lost());
-        catalog.set(Field::Clocks, u64::from(shared.clock.tick()) << 32 | u64::from(now.seconds.0));
+        catalog.set_all([
+            (Field::Position, self.log.clock.latest().0),
+            (Field::Sequence, self.records.slabs.next_sequence()),
+            (Field::Packs, self.packer.is_some().into()),
+            (Field::Keys, self.records.index().keys()),
+            (Field::Prices, self.reclaimer.evictor.prices.to_word()),
+            (Field::Lost, self.part(shared).counters.snapshot().lost()),
+            (Field::Clocks, u64::from(shared.clock.tick()) << 32 | u64::from(now.seconds.0)),
+        ]);
     }
 
     /// Errors: a record of this slab or extent has a corrupted length.
