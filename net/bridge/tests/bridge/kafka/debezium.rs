@@ -1,12 +1,15 @@
 //! The messages of the real Debezium, from Kafka Connect with its connector for PostgreSQL.
 
+use std::net::TcpStream;
+use std::path::Path;
+use std::sync::Mutex;
+
 use ringcache_test_support::ports::free_port;
 use ringcache_test_support::process::Process;
-use std::path::Path;
 
 use super::Case;
 use super::brokers::java;
-use crate::harness::{Database, example, peer};
+use crate::harness::{Database, example, peer, wait_for};
 
 const WORKER: &str = "key.converter=org.apache.kafka.connect.json.JsonConverter
 value.converter=org.apache.kafka.connect.json.JsonConverter
@@ -27,7 +30,12 @@ pub fn connect(case: &Case<'_>, jars: &Path, database: &Database, more: &str) ->
     case.folder.write("shop.properties", format!("{connector}\n{more}"));
     let program =
         "org.apache.kafka.connect.cli.ConnectStandalone worker.properties shop.properties";
-    Process::spawn(case.folder.path(), java(jars, program))
+    // A start keeps both cores of a small machine busy.
+    static STARTING: Mutex<()> = Mutex::new(());
+    let _alone = STARTING.lock();
+    let process = Process::spawn(case.folder.path(), java(jars, program));
+    wait_for("Kafka Connect", || TcpStream::connect(("127.0.0.1", port)).is_ok());
+    process
 }
 
 pub fn the_recipe_follows_postgres(case: &mut Case<'_>) {
