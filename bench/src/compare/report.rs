@@ -105,6 +105,7 @@ impl RowReport {
             );
         }
         let mut lines = vec![format!("{} of {goals} goals met", goals - missed.len())];
+        lines.extend((!missed.is_empty()).then(|| "lost, or without a verdict:".to_owned()));
         lines.extend(missed);
         lines.join("\n")
     }

@@ -54,7 +54,7 @@ pub enum RecordCommand {
         #[arg(long, conflicts_with = "key")]
         dry_run: bool,
         /// At a site, succeed although other sites may still have keys with the prefix
-        #[arg(long, conflicts_with = "key")]
+        #[arg(long, conflicts_with = "key", requires = "prefix")]
         this_site: bool,
         /// On a terminal, do not ask before a prefix is deleted
         #[arg(long)]
@@ -124,7 +124,9 @@ impl RecordCommand {
                 if let Some(doubt) = warning.as_ref().filter(|_| !dry_run && !this_site) {
                     return Err(RequestError::Failed(format!("deleted here: {keys}; {doubt}")));
                 }
-                warning.filter(|_| !is_json).inspect(|warning| printer.warning(warning));
+                warning
+                    .filter(|_| !is_json && !this_site)
+                    .inspect(|warning| printer.warning(warning));
                 let verb = if *dry_run { "Would delete" } else { "Deleted" };
                 Some(format!("{verb} {keys} {}.\n", if keys == 1 { "key" } else { "keys" }))
             }
