@@ -16,8 +16,8 @@ pub(super) const REPORTED: Status = Status::Refused(WriteRefusal::InDoubt);
 pub struct LineEnd {
     /// Whether the line that is being parsed has forwarded a lock.
     pub has_lock: bool,
-    /// Belongs to the line whose replies are being sent.
-    error: Option<Box<[u8]>>,
+    /// Belongs to the line whose replies are being sent. A thin pointer keeps a session small.
+    error: Option<Box<Box<[u8]>>>,
 }
 
 impl LineEnd {
@@ -28,16 +28,16 @@ impl LineEnd {
         match reply.template.verb {
             Verb::EndOfKeys => self.push(output),
             Verb::GetAndTouch { .. } if has_failed => {
-                self.error = Some(refused::line(WriteRefusal::InDoubt).into());
+                self.error = Some(Box::new(refused::line(WriteRefusal::InDoubt).into()));
             }
             Verb::Forwarded { .. } if has_failed => {
-                self.error = Some(texts[reply.text.clone()].into())
+                self.error = Some(Box::new(texts[reply.text.clone()].into()))
             }
             _ => {}
         }
     }
 
     pub(super) fn push(&mut self, output: &mut SendBuffer) {
-        output.push(self.error.take().as_deref().unwrap_or(END));
+        output.push(self.error.take().as_deref().map_or(END, |line| line));
     }
 }
