@@ -165,8 +165,9 @@ def single_node():
     release.helm(**larger, flash={"enabled": True, "size": "128Mi"})
     client = Client(release.address())
     client.fill(5_000)
+    has_first = lambda: list(client.exchange(b"mg %d\r\n", client.stored[:1]))
     release.helm(connectionLimit=200)
-    await_that("the Service has the new pod", lambda: list(client.exchange(b"mg %d\r\n", [0])))
+    await_that("the Service has the new pod", has_first)
     client.check("warm restart")
     (pod,) = release.get("pods")["items"]
     container = pod["status"]["containerStatuses"][0]["containerID"].split("//")[1]
@@ -175,7 +176,7 @@ def single_node():
         "wait pod/ringcache-0 --for jsonpath={.status.containerStatuses[0].restartCount}=1"
     )
     release.await_pods()
-    await_that("the Service has the pod again", lambda: list(client.exchange(b"mg %d\r\n", [0])))
+    await_that("the Service has the pod again", has_first)
     client.check("kill")
     copy = Release("copy", replicaCount=2)
     copy.helm()
