@@ -9,10 +9,13 @@ use ringcache_test_support::proxy::Proxy;
 use ringcache_test_support::records::{await_complete_copy, await_equal, records, write_some};
 use ringcache_test_support::text;
 
+use crate::frames::{Frame, code};
 use crate::ports::free_port;
 use crate::server::{Server, send_signal};
 use crate::wait::await_that;
 
+const DOUBT: &str =
+    "SERVER_ERROR write in doubt: done here, not confirmed by enough replicas in time";
 const REPLICA: &str = "SERVER_ERROR this node is a replica: write to its primary";
 
 /// A node's links of one kind: `replica` or `primary`.
@@ -66,6 +69,8 @@ fn a_replica_answers_reads_and_refuses_every_write() {
         "md k",
         "ma k",
         "mg k v T0",
+        "mg k v T-1",
+        "gat -1 k",
         "mg n N30",
     ] {
         assert_eq!(connection.ask(write), REPLICA, "{write}");
@@ -257,9 +262,9 @@ fn semi_synchronous_replies_wait_for_a_replica_or_report_doubt() {
     }
     assert_eq!(records(&primary), records(&replica), "acknowledged writes are on the replica");
     replica.signal("STOP");
-    let doubt = "SERVER_ERROR write in doubt: done here, not confirmed by enough replicas in time";
+
     connection.send("set k0 0 0 1\r\ny\r\ngat 99 k1\r\ngat 99 none k2 none\r\ngat 99 none\r\n");
-    for expected in [doubt, doubt, doubt, "END"] {
+    for expected in [DOUBT, DOUBT, DOUBT, "END"] {
         assert_eq!(connection.receive_line().trim_end(), expected);
     }
     assert_eq!(
@@ -270,6 +275,31 @@ fn semi_synchronous_replies_wait_for_a_replica_or_report_doubt() {
     replica.signal("CONT");
     await_that("writes are acknowledged again", || primary.ask("set k1 0 0 1\r\nz") == "STORED");
     await_equal(&primary, &replica);
+}
+
+/// Its reply is encoded before the outcome is known.
+#[test]
+fn a_read_with_a_touch_into_the_past_reports_doubt() {
+    let flags = ["--replication-mode", "semi-sync", "-t", "2", "--replication-timeout-ms", "60000"];
+    let primary = Server::primary(&flags);
+    let replica = Server::replica_of(primary.replication_port(), &flags);
+    let mut connection = primary.connect();
+    await_that("writes are acknowledged", || {
+        (0..8).all(|key| primary.ask(&format!("set n{key} 0 0 1\r\nx")) == "STORED")
+    });
+    assert_eq!(["mg n0 s T-1", "mg n0 s T-1"].map(|it| connection.ask(it)), ["HD s1", "EN"]);
+    replica.signal("STOP");
+    connection.send("gat -1 n1\r\nmn\r\nmg n2 v T-1\r\nmg n3\r\ngats -1 n4 n5\r\nmg n6 q T-1\r\n");
+    for expected in [DOUBT, "MN", DOUBT, "HD", DOUBT, DOUBT] {
+        assert_eq!(connection.receive_line().trim_end(), expected);
+    }
+    let (mut binary, past) = (primary.connect(), 1_000_000_000_u32.to_be_bytes());
+    binary.send(Frame::request(code::GAT).extras(past).key("n7").bytes());
+    binary.send(Frame::request(code::NOOP).bytes());
+    let error = Frame::error(code::GAT, (0x86, DOUBT.trim_start_matches("SERVER_ERROR ")));
+    for expected in [error.bytes(), Frame::response(code::NOOP).bytes()] {
+        assert_eq!(binary.receive(expected.len()), expected);
+    }
 }
 
 #[test]

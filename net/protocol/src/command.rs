@@ -115,7 +115,7 @@ pub fn encode_deferred_reply(
         Verb::Increment => text::arithmetic::encode_reply(outcome, false, silent, counters, output),
         Verb::Decrement => text::arithmetic::encode_reply(outcome, true, silent, counters, output),
         Verb::Flush if !silent => output.push(OK),
-        Verb::Flush | Verb::Internal | Verb::EndOfKeys => {}
+        Verb::Flush | Verb::Internal | Verb::Expire(_) | Verb::EndOfKeys => {}
         Verb::Get { cas, last } => {
             text::get::encode_deferred_read(command, cas, last, read_context, output)?
         }

@@ -14,7 +14,7 @@ pub mod template;
 pub mod text;
 
 pub use read_context::ReadContext;
-pub use template::{KeyPlace, ReplyTemplate, Verb};
+pub use template::{KeyPlace, ReplyTemplate, TouchSyntax, Verb};
 
 use crate::wire::frame::RESPONSE;
 pub use crate::wire::line::BAD_FORMAT;

@@ -320,7 +320,9 @@ impl<'i, 'r> CommandContext<'_, 'i, 'r> {
         // Observers see only writes of single keys that a client has requested.
         let (written, is_observed) = match write.op {
             Op::Flush { .. } => (Keys::All, false),
-            _ => (Keys::One(write.hash), template.verb != Verb::Internal),
+            _ => {
+                (Keys::One(write.hash), !matches!(template.verb, Verb::Internal | Verb::Expire(_)))
+            }
         };
         if !self.pending_replies.may_write(shard, written) {
             return WriteProgress::Wait;

@@ -255,17 +255,15 @@ impl PendingReplies {
     /// Ends a text read whose keys can report a failure, after their replies.
     pub fn end_keys(&mut self, output: &mut SendBuffer) {
         self.line_end.has_lock = false;
-        let Some(backlog) = &mut self.backlog else { return self.line_end.push(output) };
-        backlog.queue.push_back(PendingReply {
-            shard: ShardId(0),
-            slot: None,
-            template: ReplyTemplate { verb: Verb::EndOfKeys, silent: false },
-            bytes: 0,
-            text: 0..0,
-            outcome: Some(Outcome::bare(Status::NotFound)),
-            request_number: None,
-            side_at: backlog.side.bytes.len(),
-        });
+        match &mut self.backlog {
+            Some(backlog) => backlog.mark(Verb::EndOfKeys),
+            None => self.line_end.push(output),
+        }
+    }
+
+    /// Separates the reply of a pending [`Verb::Expire`] from those of later commands.
+    pub fn end_early_reply(&mut self) {
+        self.backlog.as_mut().expect("the touch is pending").mark(Verb::Internal);
     }
 
     /// Bytes buffered for pending replies and stored texts; 0 if they fit into the buffers that are
@@ -407,7 +405,12 @@ impl PendingReplies {
         backlog.release_read(&pending, output);
         self.line_end.pass(&pending, &backlog.text, output);
         let end = backlog.queue.front().map_or(backlog.side.bytes.len(), |next| next.side_at);
-        output.take(&mut backlog.side, backlog.side_moved..end);
+        match (pending.template.verb, pending.outcome.map(|it| it.status)) {
+            (Verb::Expire(_), Some(Status::Refused(_))) => {
+                SendBuffer::default().take(&mut backlog.side, backlog.side_moved..end)
+            }
+            _ => output.take(&mut backlog.side, backlog.side_moved..end),
+        }
         backlog.side_moved = end;
         if backlog.queue.is_empty() {
             let backlog = self.backlog.take().expect("checked above");
@@ -428,6 +431,20 @@ impl Backlog {
         let mut backlog = SPARE.with_borrow_mut(Vec::pop).unwrap_or_default();
         backlog.shards.resize(usize::from(shards), ShardState::default());
         backlog
+    }
+
+    /// Queues an entry that only waits for the earlier ones.
+    fn mark(&mut self, verb: Verb) {
+        self.queue.push_back(PendingReply {
+            shard: ShardId(0),
+            slot: None,
+            template: ReplyTemplate { verb, silent: false },
+            bytes: 0,
+            text: 0..0,
+            outcome: Some(Outcome::bare(Status::NotFound)),
+            request_number: None,
+            side_at: self.side.bytes.len(),
+        });
     }
 
     /// Records the outcome in the oldest unfinished reply that matches `matches`.

@@ -1,21 +1,12 @@
 //! Reads that set a new expiry: a touch by the worker that owns the key, then a read.
 
+use ringcache_engine::send_buffer::SendBuffer;
 use ringcache_engine::{Expiry, KeyHash, Lookup, Miss, Op, Outcome, Status, UnreadRecord, Write};
 
 use super::command::{CommandContext, WriteProgress};
 use super::fetching::FetchProgress;
 use crate::limits::PINNED_VALUE_BYTES_MIN;
-use crate::reply::{ReadContext, ReplyTemplate, Verb};
-
-/// The result of a read with a touch.
-pub enum TouchProgress<'r> {
-    /// The touch is done. Holds the result of the read.
-    Found(Lookup<'r>),
-    /// The touch was sent to another worker. Call [`read_after_touch`] when its outcome arrives.
-    Pending,
-    /// The touch could not be sent yet; the command must wait.
-    Wait,
-}
+use crate::reply::{ReadContext, ReplyTemplate, TouchSyntax, Verb};
 
 impl<'r> CommandContext<'_, '_, 'r> {
     /// Whether a read of `key` has to wait until other large values have been sent. It must be
@@ -39,57 +30,80 @@ impl<'r> CommandContext<'_, '_, 'r> {
         self.waits_for_sends
     }
 
-    /// Touches and reads `key`. If the outcome arrives later, `template` and `text` produce the
-    /// reply. The batch of reads must be empty.
+    /// Touches and reads `key`. `encode` writes the reply, unless the outcome arrives later: then
+    /// `template` and `text` produce it. Returns false if the command has to wait. The batch of
+    /// reads must be empty.
     pub fn read_and_touch(
         &mut self,
         key: &[u8],
         expiry: Expiry,
         template: ReplyTemplate,
         text: &[u8],
-    ) -> TouchProgress<'r> {
+        encode: impl FnOnce(Lookup<'r>, &mut SendBuffer),
+    ) -> bool {
         let hash = KeyHash::of(key);
         let write = Write { hash, key, op: Op::Touch { expiry, fetches: false } };
         let read_context = self.read_context();
         if self.has_to_wait(hash, key) || self.await_turn() {
-            return TouchProgress::Wait;
+            return false;
         }
         // The touch of a lock may be refused, and must not take effect in another way.
         let is_lock = self.session.is_lock(key);
         let fetch = (!is_lock).then(|| self.fetch_and_touch(key, expiry, template.verb, text));
         match fetch.unwrap_or(FetchProgress::Unneeded) {
             FetchProgress::Unneeded => {}
-            FetchProgress::Pending => return TouchProgress::Pending,
-            FetchProgress::Wait => return TouchProgress::Wait,
+            FetchProgress::Pending => return true,
+            FetchProgress::Wait => return false,
         }
         if is_lock || !expiry.is_past(read_context.now) {
             return match self.send(&write, template, text) {
-                WriteProgress::Wait => TouchProgress::Wait,
-                WriteProgress::Pending => TouchProgress::Pending,
+                WriteProgress::Wait => false,
+                WriteProgress::Pending => true,
                 WriteProgress::Done(outcome) => {
                     // The touch has left the record in the memory of this worker's shard.
                     let found = read_after_touch(key, &outcome, read_context);
-                    TouchProgress::Found(
-                        found.unwrap_or_else(|_| {
-                            read_context.reader.get(hash, key, read_context.now)
-                        }),
-                    )
+                    let found = found
+                        .unwrap_or_else(|_| read_context.reader.get(hash, key, read_context.now));
+                    encode(found, self.sink());
+                    true
                 }
             };
         }
         // An expiry in the past removes the record, but the reply must still contain it. So it is
         // read first.
         if !self.may_read(hash) {
-            return TouchProgress::Wait;
+            return false;
         }
-        let Some(record) = self.read_or_wait(hash, key, None) else { return TouchProgress::Wait };
-        match self.send(&write, ReplyTemplate { verb: Verb::Internal, silent: true }, &[]) {
-            WriteProgress::Wait => TouchProgress::Wait,
-            WriteProgress::Pending | WriteProgress::Done(_) => {
-                read_context.report_read(hash, key, &record);
-                TouchProgress::Found(record)
+        let Some(record) = self.read_or_wait(hash, key, None) else { return false };
+        let is_binary = template.verb == Verb::BinaryGetAndTouch;
+        let syntax = if is_binary { TouchSyntax::Binary } else { TouchSyntax::Text };
+        self.expire(&write, syntax, text, |output| {
+            read_context.report_read(hash, key, &record);
+            encode(record, output);
+        })
+    }
+
+    /// Sends a touch into the past. `encode` writes the reply from what was read before it. Returns
+    /// false if the command has to wait.
+    pub fn expire(
+        &mut self,
+        touch: &Write<'_>,
+        syntax: TouchSyntax,
+        text: &[u8],
+        encode: impl FnOnce(&mut SendBuffer),
+    ) -> bool {
+        let waiting = self.pending_replies.writes_waiting();
+        match self.send(touch, ReplyTemplate { verb: Verb::Expire(syntax), silent: false }, text) {
+            WriteProgress::Wait => return false,
+            WriteProgress::Done(_) => encode(self.sink()),
+            // It was refused at once, and the error is its reply.
+            WriteProgress::Pending if self.pending_replies.writes_waiting() == waiting => {}
+            WriteProgress::Pending => {
+                encode(self.sink());
+                self.pending_replies.end_early_reply();
             }
         }
+        true
     }
 }
 

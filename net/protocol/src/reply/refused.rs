@@ -4,7 +4,7 @@ use ringcache_engine::send_buffer::SendBuffer;
 use ringcache_engine::{Outcome, Status, WriteRefusal};
 
 use super::binary;
-use super::template::{ReplyTemplate, Verb};
+use super::template::{ReplyTemplate, TouchSyntax, Verb};
 use crate::lock::LockRefusal;
 
 const STALLED_LINE: &[u8] =
@@ -47,8 +47,13 @@ pub fn encode_reply(
     };
     match template.verb {
         // `Internal` has no reply. A key of a text read misses, or reports at the end of its line.
-        Verb::Internal | Verb::GetAndTouch { .. } | Verb::Forwarded { .. } => {}
-        Verb::Binary | Verb::BinaryGetAndTouch => binary::refuse_write(line, stored, output),
+        Verb::Internal
+        | Verb::Expire(TouchSyntax::Text)
+        | Verb::GetAndTouch { .. }
+        | Verb::Forwarded { .. } => {}
+        Verb::Binary | Verb::BinaryGetAndTouch | Verb::Expire(TouchSyntax::Binary) => {
+            binary::refuse_write(line, stored, output)
+        }
         _ if template.silent => {}
         _ => output.push(line),
     }

@@ -23,6 +23,9 @@ pub enum Verb {
     /// A write whose outcome is not reported, such as the removal of an old value when a new one is
     /// refused.
     Internal,
+    /// A read with a touch into the past. The touch removes the record, so the reply is encoded
+    /// before the outcome, and dropped if that is a refusal.
+    Expire(TouchSyntax),
     /// A key of gat or gats. The stored text is the key.
     GetAndTouch {
         /// Whether the command is gats.
@@ -66,6 +69,17 @@ pub enum Verb {
         /// Its place in a read of several keys.
         place: KeyPlace,
     },
+}
+
+/// The kind of command, which decides how a refusal is reported.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TouchSyntax {
+    /// The error replaces the `END` of the line.
+    Text,
+    /// The error replaces the reply.
+    Meta,
+    /// The stored text is that of [`Verb::Binary`].
+    Binary,
 }
 
 /// The place of a forwarded key in a read of several keys. Such a key counts as a miss if its node

@@ -11,7 +11,7 @@ use ringcache_engine::send_buffer::SendBuffer;
 use ringcache_engine::{Expiry, Lookup, Op, Outcome, Status, UnreadRecord};
 
 use super::BinaryRequest;
-use crate::context::touching::{TouchProgress, read_after_touch};
+use crate::context::touching::read_after_touch;
 use crate::context::{CommandContext, Flow};
 use crate::reply::binary::{push_miss, push_record};
 use crate::reply::{ReadContext, ReplyTemplate, Verb};
@@ -58,13 +58,12 @@ pub fn get_and_touch(
     key[..request.key.len()].copy_from_slice(request.key);
     let stored = &buffer[..TAG_BYTES + request.key.len()];
     let template = ReplyTemplate { verb: Verb::BinaryGetAndTouch, silent: false };
-    match context.read_and_touch(request.key, requested_expiry(context, request), template, stored)
-    {
-        TouchProgress::Wait => return Flow::Wait,
-        TouchProgress::Pending => {}
-        TouchProgress::Found(found) => {
-            encode_lookup(found, request.key, request.tag, context.read_context(), context.sink())
-        }
+    let (expiry, read_context) = (requested_expiry(context, request), context.read_context());
+    let encode = |found, output: &mut _| {
+        encode_lookup(found, request.key, request.tag, read_context, output)
+    };
+    if !context.read_and_touch(request.key, expiry, template, stored, encode) {
+        return Flow::Wait;
     }
     Flow::Consumed(request.head_bytes)
 }

@@ -6,18 +6,16 @@
 
 use ringcache_engine::limits::KEY_BYTES_MAX;
 use ringcache_engine::send_buffer::SendBuffer;
-use ringcache_engine::{
-    Expiry, KeyHash, Lookup, Miss, Op, Outcome, RecordRef, Status, UnreadRecord, Write,
-};
+use ringcache_engine::{Expiry, KeyHash, Lookup, Miss, Op, Outcome, Status, UnreadRecord, Write};
 
 use crate::context::fetching::FetchProgress;
 use crate::context::read_batch::ReadReply;
-use crate::context::{CommandContext, Flow, WriteProgress};
+use crate::context::{CommandContext, Flow};
 use crate::lock::{LockRefusal, asks_to_wait};
 use crate::reply::meta::{
     PlainGet, ShownRecord, encode_plain_get, push_miss, push_record, push_shown,
 };
-use crate::reply::{BAD_FORMAT, KeyPlace, ReadContext, ReplyTemplate, Verb};
+use crate::reply::{BAD_FORMAT, KeyPlace, ReadContext, ReplyTemplate, TouchSyntax, Verb};
 use crate::wire::exptime::expiry;
 use crate::wire::flags::{Flags, Key};
 use crate::wire::line::{CommandLine, Tokens};
@@ -134,10 +132,15 @@ fn get_with_write(
                 context.may_read(hash).then(|| context.read_or_wait(hash, key.bytes, Some(&plain)));
             let Some(found) = read.flatten() else { return Flow::Wait };
             match (found, touch, flags.vivify) {
-                (Lookup::Hit(record), Some(touch), _) if touch.is_past(read_context.now) => {
-                    return touch_into_past(context, command, &record, touch, key, flags);
+                // After a miss, replicas may still have the record.
+                (found @ Lookup::Hit(_), Some(touch), _) | (found, Some(touch), None)
+                    if touch.is_past(read_context.now) =>
+                {
+                    return touch_into_past(context, command, found, touch, key, flags);
                 }
-                (Lookup::Hit(_), Some(expiry), _) => Op::Touch { expiry, fetches: false },
+                (Lookup::Hit(_), Some(expiry), _) | (_, Some(expiry), None) => {
+                    Op::Touch { expiry, fetches: false }
+                }
                 (Lookup::Miss(_), touch, Some(exptime)) => {
                     let vivify = expiry(exptime, read_context.now);
                     // The later of T and N on the line sets the expiry.
@@ -146,15 +149,6 @@ fn get_with_write(
                         expiry: last.unwrap_or(vivify),
                         explicit_cas: read_context.settable_cas(flags.explicit_cas),
                     }
-                }
-                (miss @ Lookup::Miss(_), Some(touch), None) => {
-                    // Replicas may still have the record.
-                    if let WriteProgress::Wait = send_touch(context, key, touch) {
-                        return Flow::Wait;
-                    }
-                    read_context.sample(hash, key.bytes, &miss);
-                    encode_missed_touch(key, flags, read_context, context.sink());
-                    return Flow::Consumed(command.line_bytes);
                 }
                 (found, None, _) => {
                     read_context.report_read(hash, key.bytes, &found);
@@ -174,44 +168,33 @@ fn get_with_write(
     })
 }
 
-/// Sends a touch whose outcome is not part of the reply.
-fn send_touch(
-    context: &mut CommandContext<'_, '_, '_>,
-    key: &Key<'_>,
-    expiry: Expiry,
-) -> WriteProgress {
-    let op = Op::Touch { expiry, fetches: false };
-    let write = Write { hash: KeyHash::of(key.bytes), key: key.bytes, op };
-    context.send(&write, ReplyTemplate { verb: Verb::Internal, silent: true }, &[])
-}
-
 /// Executes a touch with an expiry in the past. It removes the record, but the reply must contain
 /// it, so the caller has already read it.
 fn touch_into_past(
     context: &mut CommandContext<'_, '_, '_>,
     command: CommandLine<'_>,
-    record: &RecordRef<'_>,
+    found: Lookup<'_>,
     touch: Expiry,
     key: &Key<'_>,
     flags: &Flags<'_>,
 ) -> Flow {
-    let expiry_before = record.expiry();
-    if let WriteProgress::Wait = send_touch(context, key, touch) {
-        return Flow::Wait;
-    }
-    let read_context = context.read_context();
-    read_context.report_read(KeyHash::of(key.bytes), key.bytes, &Lookup::Hit(*record));
-    count_hit(flags, read_context);
-    // The touch may not have reached the key's owner yet; then the record still has its old expiry.
-    push_record(
-        record,
-        &PlainGet::of(flags, read_context),
-        key,
-        [expiry_before, touch],
-        read_context,
-        context.sink(),
-    );
-    Flow::Consumed(command.line_bytes)
+    let (hash, read_context) = (KeyHash::of(key.bytes), context.read_context());
+    let write = Write { hash, key: key.bytes, op: Op::Touch { expiry: touch, fetches: false } };
+    let is_sent = match found {
+        Lookup::Hit(record) => {
+            let (plain, expiries) = (PlainGet::of(flags, read_context), [record.expiry(), touch]);
+            context.expire(&write, TouchSyntax::Meta, &[], |output| {
+                read_context.report_read(hash, key.bytes, &found);
+                count_hit(flags, read_context);
+                push_record(&record, &plain, key, expiries, read_context, output);
+            })
+        }
+        Lookup::Miss(_) => context.expire(&write, TouchSyntax::Meta, &[], |output| {
+            read_context.sample(hash, key.bytes, &found);
+            encode_missed_touch(key, flags, read_context, output);
+        }),
+    };
+    if is_sent { Flow::Consumed(command.line_bytes) } else { Flow::Wait }
 }
 
 /// Reads the record after the key's owner has executed a touch or a vivify.

@@ -10,7 +10,7 @@ use ringcache_engine::send_buffer::SendBuffer;
 use ringcache_engine::{Expiry, KeyHash, Lookup, Outcome, UnreadRecord};
 
 use crate::context::read_batch::ReadReply;
-use crate::context::touching::{TouchProgress, read_after_touch};
+use crate::context::touching::read_after_touch;
 use crate::context::{CommandContext, Flow, KeyList};
 use crate::lock::LockRefusal;
 use crate::reply::{BAD_FORMAT, ReadContext, ReplyTemplate, Verb, refused, text};
@@ -175,12 +175,10 @@ fn touch_one(
         return false;
     }
     let template = ReplyTemplate { verb: Verb::GetAndTouch { cas }, silent: false };
-    match context.read_and_touch(key, expiry, template, key) {
-        TouchProgress::Wait => return false,
-        TouchProgress::Pending => {}
-        TouchProgress::Found(found) => {
-            push_touched(found, cas, context.read_context(), context.sink())
-        }
+    let read_context = context.read_context();
+    let encode = |found, output: &mut _| push_touched(found, cas, read_context, output);
+    if !context.read_and_touch(key, expiry, template, key, encode) {
+        return false;
     }
     if last {
         context.pending_replies.end_keys(context.output);

@@ -6,7 +6,7 @@ use ringcache_engine::{Status, WriteRefusal};
 
 use super::PendingReply;
 use crate::reply::text::END;
-use crate::reply::{Verb, refused};
+use crate::reply::{TouchSyntax, Verb, refused};
 
 /// The status of a key whose failure must not look like a miss.
 pub(super) const REPORTED: Status = Status::Refused(WriteRefusal::InDoubt);
@@ -27,7 +27,7 @@ impl LineEnd {
         let has_failed = reply.outcome.is_some_and(|it| it.status == REPORTED);
         match reply.template.verb {
             Verb::EndOfKeys => self.push(output),
-            Verb::GetAndTouch { .. } if has_failed => {
+            Verb::GetAndTouch { .. } | Verb::Expire(TouchSyntax::Text) if has_failed => {
                 self.error = Some(Box::new(refused::line(WriteRefusal::InDoubt).into()));
             }
             Verb::Forwarded { .. } if has_failed => {
