@@ -230,6 +230,10 @@ impl Config {
     ) -> Result<Self, ConfigError> {
         let mut config = Self::default();
         config.process.port_file = env("MEMCACHED_PORT_FILENAME").map(PathBuf::from);
+        // memcached ignores them, so they cannot be refused.
+        config.warnings.extend(flags.texts("rest").map(|word| {
+            format!("ignoring the argument {word:?}: a node takes only flags, and no file of them")
+        }));
         config.read_switches(flags)?;
         config.read_addresses(flags)?;
         config.read_protocol(flags, env)?;

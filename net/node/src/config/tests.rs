@@ -210,6 +210,7 @@ fn flags_without_effect_are_reported() {
 #[test]
 fn doubtful_values_warn() {
     assert!(config("-t 65").warnings[0].contains("65 threads"));
+    assert!(config("-m 64 /etc/a.conf").warnings[0].contains(r#"argument "/etc/a.conf""#));
     assert!(config("-p 0").warnings[0].contains("clients cannot connect"));
     assert_eq!(config("-p 0 -s /tmp/x").warnings, Vec::<String>::new());
 }

@@ -88,7 +88,14 @@ impl From<ReplyError> for RequestError {
         match error {
             ReplyError::Closed => Self::Ended,
             ReplyError::Invalid(error) => Self::InvalidReply(error),
-            ReplyError::Failed(failure) => Self::Node(failure),
+            ReplyError::Failed(mut failure) => {
+                if failure.code == FailureCode::UnknownRequest {
+                    // The rest lists all requests that the node knows.
+                    let cause = failure.reason.split(", expected").next().unwrap_or_default();
+                    failure.reason = format!("the node may be too old for this command ({cause})");
+                }
+                Self::Node(failure)
+            }
         }
     }
 }
@@ -173,5 +180,20 @@ impl NodeConnection {
             }
             Ok(())
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_command_that_the_node_lacks_points_to_its_release() {
+        let reason = "not a request: unknown variant `get`, expected one of `status`".into();
+        let failure = AdminFailure { code: FailureCode::UnknownRequest, reason };
+        assert_eq!(
+            RequestError::from(ReplyError::Failed(failure)).to_string(),
+            "the node may be too old for this command (not a request: unknown variant `get`)"
+        );
     }
 }
