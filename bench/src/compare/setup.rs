@@ -226,6 +226,7 @@ fn version(program: Program, server: &Server) -> Result<String, BenchError> {
     let disconnected = |source| BenchError::Disconnected { source: Some(source) };
     let (request, prefix): (&[u8], _) = match program {
         Program::Redis => (b"INFO server\r\n", "redis_version:"),
+        Program::Ringcached => (b"stats\r\n", "STAT ringcache_version "),
         _ => (b"version\r\n", "VERSION "),
     };
     let mut stream = File::from(server.address().connect()?);
@@ -237,7 +238,7 @@ fn version(program: Program, server: &Server) -> Result<String, BenchError> {
             return Ok(format!("{} {version}", program.name()));
         }
         // A server without this command replies with a single line, `ERROR`.
-        if program != Program::Redis {
+        if program != Program::Redis && !line.starts_with("STAT ") {
             break;
         }
     }
@@ -263,8 +264,8 @@ pub fn find_program(path: &Path) -> Option<PathBuf> {
 /// Longer values may exceed memcached's default limit of one mebibyte per item.
 const LARGE_BYTES_MIN: usize = 500_000;
 /// Longest reply to `version` or `INFO server`.
-const REPLY_BYTES_MAX: u64 = 4096;
-const REPLY_LINES_MAX: usize = 10;
+const REPLY_BYTES_MAX: u64 = 64 << 10;
+const REPLY_LINES_MAX: usize = 1000;
 
 #[cfg(test)]
 mod tests {
