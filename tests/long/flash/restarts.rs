@@ -266,14 +266,40 @@ pub fn with_all_on_flash(file: &FlashFile) -> (Server, Ledger) {
     (server, ledger)
 }
 
-/// A folder of fixtures that does not exist is written first. So for a new format, add its name.
+/// Like [`with_all_on_flash`]. Further records start the compression, and small ones then take the
+/// memory.
+fn with_compressed_on_flash(file: &FlashFile) -> Server {
+    let server = file.start(&["--compress"]);
+    let (mut client, mut stored) = (server.connect(), 0);
+    while server.stat_number("ringcache_compressed_records") < 3 * FEW_RECORDS {
+        Ledger::default().fill(&server, stored..stored + 20);
+        stored += 20;
+        std::thread::sleep(std::time::Duration::from_millis(30));
+    }
+    (FEW_RECORDS..stored).for_each(|key| client.send(format!("delete key{key} noreply\r\n")));
+    for key in 0..200_000 {
+        client.send(format!("ms {key:0100} 0 q\r\n\r\ntouch {:0100} 0 noreply\r\n", key - 5_000));
+    }
+    assert_eq!(client.ask("mn"), "MN");
+    await_that("all are on flash", || server.stat_number("extstore_objects_used") == FEW_RECORDS);
+    server
+}
+
 #[test]
 fn the_files_of_each_format_open_with_all_records() {
+    open_fixture("format-1", |file| with_all_on_flash(file).0);
+    let server = open_fixture("compressed", with_compressed_on_flash);
+    assert!(server.stat_number("extstore_bytes_used") < 300 * FEW_RECORDS, "they are compressed");
+}
+
+/// Starts a node on the fixture, and checks its records. A missing one is written first, by the
+/// node that `fill` returns.
+fn open_fixture(name: &str, fill: fn(&FlashFile) -> Server) -> Server {
     const NAMES: [&str; 2] = ["flash", "flash.meta"];
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/long/flash/format-1");
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/long/flash").join(name);
     let (file, packed) = (FlashFile::of_size("8m"), |name| folder.join(format!("{name}.gz")));
     if fs::create_dir(&folder).is_ok() {
-        stop(with_all_on_flash(&file).0, "USR1");
+        stop(fill(&file), "USR1");
         for name in NAMES {
             let mut out = GzEncoder::new(File::create(packed(name)).unwrap(), Compression::best());
             out.write_all(&fs::read(file.beside(name)).unwrap()).unwrap();
@@ -285,5 +311,7 @@ fn the_files_of_each_format_open_with_all_records() {
         GzDecoder::new(File::open(packed(name)).unwrap()).read_to_end(&mut bytes).unwrap();
         fs::write(file.beside(name), bytes).unwrap();
     }
-    Ledger::of(0..FEW_RECORDS).check(&file.start(&[]));
+    let server = file.start(&[]);
+    Ledger::of(0..FEW_RECORDS).check(&server);
+    server
 }

@@ -145,6 +145,14 @@ mod tests {
     }
 
     #[test]
+    fn the_metadata_of_34908300_is_read_whole() {
+        let fixture = include_str!("../../../../../tests/released/34908300/kafka-offset.json");
+        let position: ReadPosition = serde_json::from_str(fixture).unwrap();
+        assert_eq!((position.reader, position.history.truncated), (8, 9));
+        assert_eq!(serde_json::json!(position), fixture.parse::<serde_json::Value>().unwrap());
+    }
+
+    #[test]
     fn offsets_that_are_gone_or_have_another_origin_are_lost() {
         let saved = ReadPosition { origin: 5, ..ReadPosition::default() };
         let with = |committed, origin: Option<u64>| {
