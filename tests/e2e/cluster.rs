@@ -9,7 +9,7 @@ use ringcache_test_support::writers::{WriterPlan, Writers};
 use serde_json::Value;
 
 use crate::server::{Connection, Server};
-use crate::wait::{holds_within, poll};
+use crate::wait::{await_that, holds_within, poll};
 
 #[test]
 fn nodes_form_one_cluster_and_remember_it() {
@@ -291,4 +291,20 @@ fn a_node_can_be_drained() {
         let refused = nodes.node(0).ringctl(command);
         assert!(text(&refused.stderr).contains(reason), "{}", text(&refused.stderr));
     }
+}
+
+#[test]
+fn a_waiting_write_is_in_doubt_when_the_group_falls_below_min_replicas() {
+    let flags = "--replicas 2 --min-replicas 2 --replication-mode semi-sync --sync-timeout-ms 5000";
+    let nodes = Cluster::formed(3, &Vec::from_iter(flags.split(' ')));
+    let primary = nodes.primary();
+    let write = || nodes.node(primary).ask("set k 0 0 1\r\nx");
+    await_that("writes are acknowledged", || write() == "STORED");
+    let replica = nodes.node((primary + 1) % 3);
+    replica.signal("STOP");
+    // On a busy machine, the replica may be out of sync already.
+    let reply = write();
+    assert!(reply.contains("in doubt") || reply.contains("not enough replicas"), "{reply}");
+    replica.signal("CONT");
+    await_that("writes are acknowledged again", || write() == "STORED");
 }

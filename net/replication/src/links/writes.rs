@@ -192,7 +192,13 @@ impl WorkerLinks {
             Control::Manual(manual) => replicas.acknowledged_version(senders(table), manual),
             // The mode has changed while replies were waiting.
             Control::Cluster(cluster) if !cluster.is_semi_sync() => Version(u64::MAX),
-            Control::Cluster(_) => self.replicated_version(),
+            Control::Cluster(_) => {
+                let version = self.replicated_version();
+                // A set below `min-replicas` confirms nothing. That flag is published before the set,
+                // so it is read after it.
+                let cluster = self.replication.control.cluster();
+                if cluster.is_some_and(|it| it.lacks_replicas()) { Version::ZERO } else { version }
+            }
         }
     }
 
