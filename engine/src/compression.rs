@@ -23,6 +23,8 @@ pub struct CompressionStats {
     pub input_bytes: u64,
     /// Values that readers have unpacked.
     pub reads: u64,
+    /// Shards whose packing is behind their writes, so that further ones may evict.
+    pub shards_behind: u64,
     /// The number of dictionaries.
     pub dictionaries: u64,
     /// Their memory, which the memory limit includes.
@@ -66,6 +68,9 @@ impl Engine {
             saved_bytes: shards().map(|it| it.packing.saved_bytes.value()).sum(),
             stored_bytes: shards().map(|it| it.counters.bytes.value()).sum(),
             input_bytes: shards().map(|it| it.packing.input_bytes.value()).sum(),
+            shards_behind: shards()
+                .filter(|it| it.packing.is_behind.load(Ordering::Relaxed))
+                .count() as u64,
             reads: shared.dictionaries.reads.load(Ordering::Relaxed),
             dictionaries,
             dictionary_bytes,

@@ -13,6 +13,7 @@ mod decoder;
 mod destination;
 mod nodes;
 mod options;
+mod pace;
 mod restore;
 mod room;
 mod saved;

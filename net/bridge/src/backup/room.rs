@@ -56,6 +56,10 @@ pub(super) fn check_memory(
              records: add --allow-evictions to accept that",
         ));
     }
+    // Only the restore can show how far the records shrink, and an empty cache has none to lose.
+    if cache.records == 0 && cache.compressing_bytes_min.is_some() {
+        return Ok(());
+    }
     let of_all_shares = |bytes: u64| (bytes as f64 * backup.scale) as u64;
     let (mut needed, mut free) = (of_all_shares(survey.live_bytes), cache.memory_bytes);
     if cache.records > 0 && needed <= free {

@@ -27,6 +27,10 @@ pub(crate) struct CacheInventory {
     pub(crate) evictions: u64,
     /// The smallest `-I`, for records with a CAS unique.
     pub(crate) item_bytes_max: u64,
+    /// The smallest `-m` of the nodes with `--compress`.
+    pub(crate) compressing_bytes_min: Option<u64>,
+    /// Whether one of them gets writes faster than it compresses them.
+    pub(crate) is_compression_behind: bool,
     /// Whether CAS uniques are versions, which say which of two records is newer.
     pub(crate) has_versions: bool,
     /// Whether these are the figures of only one node of a cluster. Memory then has no limit.
@@ -81,6 +85,11 @@ impl CacheInventory {
         self.records += number("curr_items");
         self.used_bytes += number("bytes") + number("extstore_bytes_used");
         self.evictions += number("evictions") + number("extstore_objects_evicted");
+        if let Some(workers) = stats.number("ringcache_compression_workers_behind") {
+            let former = self.compressing_bytes_min.unwrap_or(u64::MAX);
+            self.compressing_bytes_min = Some(former.min(number("limit_maxbytes")));
+            self.is_compression_behind |= workers > 0;
+        }
         // A proxy reports no limit.
         let memory_bytes = stats.number("limit_maxbytes").filter(|bytes| *bytes > 0);
         let memory_bytes =

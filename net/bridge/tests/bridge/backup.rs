@@ -15,6 +15,7 @@ use std::time::SystemTime;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use ringcache_test_support::documents::document;
 use ringcache_test_support::process::Process;
 use ringcache_test_support::server::{Connection, Directory};
 
@@ -316,4 +317,22 @@ fn large_records_are_in_memory_one_at_a_time() {
         assert!(bridge.wait().success() && peak < 110, "{line}: {peak} MiB");
     }
     assert_eq!(item_count(&new), 8);
+}
+
+#[test]
+fn a_compressing_cache_takes_a_backup_that_is_larger_than_its_memory() {
+    let folder = Directory::create();
+    let old = source_node(&folder, &[]);
+    let mut client = old.connect();
+    (0..20_000).for_each(|number| client.set(&format!("k{number}"), document(0, number, 1_200)));
+    expect(&folder, &backup_of(&old, "saved"), 0, "is complete");
+    let start = || Node::start(&folder, &["-m", "16", "-t", "2", "--compress"]);
+    let new = start();
+    expect(&folder, &format!("restore saved --to {}", new.address()), 0, "20000 records stored");
+    assert_eq!(item_count(&new), 20_000);
+
+    fill(&old, "noise", 2_000, 10_000);
+    expect(&folder, &backup_of(&old, "larger"), 0, "is complete");
+    let new = start();
+    expect(&folder, &format!("restore larger --to {}", new.address()), 1, "too small, and evicted");
 }

@@ -110,6 +110,8 @@ statistics! {
     /// Reads that had to decompress their value.
     compressed_reads: Total, Compression, |it| it.compression.reads
         => "ringcache_compressed_reads_total";
+    /// Workers that get writes faster than they compress them.
+    compression_workers_behind: Number, Compression, |it| it.compression.shards_behind;
     /// Dictionaries in use.
     dictionaries: Number, Compression, |it| it.compression.dictionaries => "ringcache_dictionaries";
     /// Their memory, which is part of -m.
