@@ -39,12 +39,13 @@ pub fn ringctl_path() -> PathBuf {
 }
 
 /// A program that Cargo has built for this test. Older versions of Cargo do not set the variable at
-/// run time; they put programs into the parent of the test's folder.
+/// run time; they put programs into the parent of the test's folder. ringbench is next to them.
 pub fn built(name: &str) -> PathBuf {
     let test = std::env::current_exe().expect("Linux has /proc/self/exe");
     let folder = test.parent().expect("a file is in a folder");
-    std::env::var_os(format!("CARGO_BIN_EXE_{name}"))
-        .map_or_else(|| folder.with_file_name(name), PathBuf::from)
+    let path =
+        if folder.ends_with("deps") { folder.with_file_name(name) } else { folder.join(name) };
+    std::env::var_os(format!("CARGO_BIN_EXE_{name}")).map_or(path, PathBuf::from)
 }
 
 /// Runs `ringcached` until it exits, for flags that it answers or refuses. Kills it if it starts to
