@@ -194,8 +194,8 @@ impl WorkerLinks {
             Control::Cluster(cluster) if !cluster.is_semi_sync() => Version(u64::MAX),
             Control::Cluster(_) => {
                 let version = self.replicated_version();
-                // A set below `min-replicas` confirms nothing. That flag is published before the set,
-                // so it is read after it.
+                // A set below `min-replicas` confirms nothing. That flag is published before the
+                // set, so it is read after it.
                 let cluster = self.replication.control.cluster();
                 if cluster.is_some_and(|it| it.lacks_replicas()) { Version::ZERO } else { version }
             }
