@@ -98,7 +98,7 @@ fn a_node_fills_its_memory_under_limits_of_the_address_space() {
 }
 
 /// A command that runs its arguments with the files of a cgroup that has this limit.
-fn in_container(mebibytes: u64) -> Option<Command> {
+pub fn in_container(mebibytes: u64) -> Option<Command> {
     let setup = format!(
         "mount -t tmpfs none /sys/fs/cgroup; cd /sys/fs/cgroup; mkdir memory; \
          echo {} | tee memory.max > memory/memory.max; echo sock 0 > memory.stat; \

@@ -40,6 +40,8 @@ mod operations;
 mod page;
 /// Manual moves of slots, and automatic balancing by load.
 mod placement;
+/// Clients that pause, read slowly or never read.
+mod pressure;
 /// Reads that copies, replicas and proxies answer.
 mod reads;
 /// Restarts under the file systems and folders of supervisors.

@@ -198,6 +198,12 @@ impl<'a> TlsSettings<'a> {
 /// One encrypted connection.
 pub struct TlsClient(BufReader<StreamOwned<ClientConnection, TcpStream>>);
 
+impl Read for TlsClient {
+    fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
+        self.0.read(buffer)
+    }
+}
+
 impl TlsClient {
     /// Sends one command and receives its reply line, without the line end. The error is a
     /// description.

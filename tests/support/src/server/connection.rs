@@ -19,6 +19,12 @@ pub struct Connection {
     stream: BufReader<File>,
 }
 
+impl Read for Connection {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.stream.read(buffer)
+    }
+}
+
 impl Connection {
     /// Connects to `address`.
     pub fn open(address: &ServerAddress) -> Result<Connection, KitError> {

@@ -21,8 +21,6 @@ use crate::socket_memory::SocketGauge;
 use crate::tls::ChannelError;
 use crate::worker::{Host, observing};
 
-const TOO_SLOW: &[u8] = b"SERVER_ERROR too slow while memory is short\r\n";
-
 /// Serves one connection at a time, with the state that all connections of a worker share. Call
 /// [`Service::settle`] after each step.
 #[derive(Default)]
@@ -390,17 +388,10 @@ impl Service {
         }
     }
 
-    /// Closes a silent client to free its memory. A client of the text protocol without TLS first
-    /// gets an error line, unless other replies are pending.
+    /// Closes a silent client to free its memory. It gets no error line, which it would take for
+    /// a part of a value, or for the reply to another request.
     #[cold]
     fn close_silent(&mut self, connection: &mut Connection, host: &mut Host<'_>) {
-        if connection.tls.is_none()
-            && connection.output.is_none()
-            && connection.session.speaks_text()
-        {
-            // Best effort: the client may be gone already.
-            let _ = sys::send_now(connection.socket.as_fd(), TOO_SLOW);
-        }
         if self.sockets.is_exceeded {
             // A closed socket would keep its unsent replies for minutes.
             let _ = sys::reset_on_close(connection.socket.as_fd());
@@ -442,6 +433,10 @@ impl Service {
         if std::mem::replace(&mut connection.phase, Phase::Closing) != Phase::Closing {
             if let Some(send) = connection.send_in_flight {
                 host.driver.stop_sending(connection.id, send);
+            }
+            if matches!(reason, CloseReason::Silent | CloseReason::Error) {
+                // A close notification could land inside a record that was sent in part.
+                connection.tls = None;
             }
             observing::note_close(host.local, &connection.socket, reason);
         }
