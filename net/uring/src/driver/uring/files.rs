@@ -7,7 +7,7 @@ use std::os::fd::AsRawFd;
 use std::sync::Arc;
 
 use io_uring::opcode;
-use io_uring::squeue::Entry;
+use io_uring::squeue::{Entry, Flags};
 use io_uring::types::Fd;
 use ringcache_engine::FlashIo;
 
@@ -34,7 +34,9 @@ impl FileRing {
                 opcode::Read::new(file, io.bytes_mut().as_mut_ptr(), length).offset(offset).build()
             }
         };
-        (index, entry)
+        // Otherwise the kernel begins the I/O on the worker, where a file system can wait for its
+        // disk: ext4 does to update the file's times, or to find a block.
+        (index, entry.flags(Flags::ASYNC))
     }
 
     #[inline(never)]
