@@ -179,8 +179,8 @@ fn a_primary_whose_replica_hangs_in_a_burst_exits_with_an_error() {
 }
 
 /// The name and the nice value of each thread of a node.
-fn threads_of(nodes: &Cluster, node: usize) -> Vec<(String, String)> {
-    let threads = std::fs::read_dir(format!("/proc/{}/task", nodes.node(node).pid()));
+fn threads_of(node: &Server) -> Vec<(String, String)> {
+    let threads = std::fs::read_dir(format!("/proc/{}/task", node.pid()));
     let stats = (threads.expect("the node is running").flatten())
         .filter_map(|thread| std::fs::read_to_string(thread.path().join("stat")).ok());
     // These are the fields 2 and 19: see proc_pid_stat(5).
@@ -192,7 +192,7 @@ fn threads_of(nodes: &Cluster, node: usize) -> Vec<(String, String)> {
 #[test]
 fn threads_that_detect_failures_keep_their_priority() {
     let nodes = Cluster::formed(2, &[]);
-    let nice = |name| threads_of(&nodes, 0).into_iter().find(|it| it.0 == name).map(|it| it.1);
+    let nice = |name| threads_of(nodes.node(0)).into_iter().find(|it| it.0 == name).map(|it| it.1);
     let normal = nice("(cluster)").expect("the node has a cluster thread");
     let _silent = std::net::TcpStream::connect(nodes.address(0)).expect("it listens");
     for name in ["(greeting)", "(replication)", "(roles)"] {
@@ -201,8 +201,22 @@ fn threads_that_detect_failures_keep_their_priority() {
 }
 
 #[test]
+fn only_the_scrubber_of_an_idle_node_has_a_lower_priority() {
+    let authority = crate::certificates::Authority::create();
+    let http = format!("127.0.0.1:{}", crate::ports::free_port());
+    let node = authority.server("", &["--compress", "--http", &http]);
+    assert_eq!(authority.client().connect(node.port()).ask("mn"), "MN");
+    node.status();
+    let lowered = || {
+        let threads = threads_of(&node);
+        Vec::from_iter(threads.iter().filter(|it| it.1 != threads[0].1).map(|it| it.0.clone()))
+    };
+    crate::wait::await_value(lowered, |names| names == &["(scrubber)"]);
+}
+
+#[test]
 fn more_nodes_need_no_more_threads() {
-    let count = |nodes: &Cluster| threads_of(nodes, 0).len();
+    let count = |nodes: &Cluster| threads_of(nodes.node(0)).len();
     let alone = count(&Cluster::formed(1, &[]));
     let nodes = Cluster::formed(7, &[]);
     // Handshakes have threads for a moment.

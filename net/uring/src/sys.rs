@@ -35,11 +35,12 @@ pub use process::{
 };
 pub use resources::{
     Limit, Resource, allowed_processors, limit, lock_all_memory, pin_thread, raise_limit,
-    set_idle_priority, set_nice, set_nice_with_short_slices,
+    run_in_background, use_short_slices,
 };
 pub use sockets::{
-    SocketEnd, acknowledge_now, bind_udp, limit_unsent, listen, listen_tcp, peer_user, receive_now,
-    send_now, socket_address, socket_path,
+    SocketEnd, acknowledge_now, arrived_bytes, bind_udp, limit_unsent, listen, listen_tcp,
+    peer_user, receive_now, send_buffer_bytes, send_now, socket_address, socket_path,
+    unacknowledged_bytes,
 };
 
 fn checked(result: libc::c_int) -> io::Result<libc::c_int> {

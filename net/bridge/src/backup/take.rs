@@ -280,7 +280,7 @@ impl BackupRun<'_> {
         let failed = || failures.lock().unwrap_or_else(PoisonError::into_inner);
         let parts = phase.run(transfer.parallel, async || {
             // The bridge often shares its machine with a node, whose clients come first.
-            sys::set_idle_priority();
+            sys::run_in_background();
             let (store, mut parts) = (self.location.connect(transfer.timeout())?, Vec::new());
             while let Some(job) = phase.next_job() {
                 if failed().contains_key(&job.address) {

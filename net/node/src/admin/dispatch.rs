@@ -118,7 +118,7 @@ fn run(
     use AdminRequest::*;
     if matches!(request, Restore { .. }) {
         // Restores are long and not urgent. Other commands must respond on an overloaded machine.
-        sys::set_idle_priority();
+        sys::run_in_background();
     }
     let (shared, asks_others) = (&context.shared, origin != Origin::Member);
     let (replication, member) = (|| context.replication_commands(), || context.cluster(who));

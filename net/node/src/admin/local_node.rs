@@ -73,7 +73,7 @@ impl ComparedNode for LocalNode {
     ) -> Result<SlotDigests, VerifyError> {
         // Digests take long and are not urgent. The priority is not lowered earlier, because urgent
         // commands use the functions above too.
-        sys::set_idle_priority();
+        sys::run_in_background();
         let cut = Arc::new(cut.clone());
         let mut all = SlotDigests::default();
         for shard in 0..self.tasks.workers() {

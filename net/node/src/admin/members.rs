@@ -12,7 +12,7 @@ use ringcache_monitor::admin::{AdminQuery, FailureCode, REPLY_BYTES_MAX};
 use ringcache_uring::sys;
 
 use super::client::AdminClient;
-use super::{AdminContext, AdminError, NICE, Origin, refuse, serve};
+use super::{AdminContext, AdminError, Origin, refuse, serve};
 use crate::cluster::peers::Dial;
 use crate::limits::ADMIN_IDLE_SECONDS;
 use crate::peer::PeerStream;
@@ -61,7 +61,7 @@ pub type MemberConnection = AdminClient<PeerStream>;
 /// Answers the requests of another node until it disconnects or has been silent for
 /// [`ADMIN_IDLE_SECONDS`]. `connections` counts the calls in progress.
 pub fn answer(mut stream: PeerStream, context: &AdminContext, connections: &AtomicUsize) {
-    sys::set_nice(NICE);
+    sys::use_short_slices();
     if connections.fetch_add(1, Ordering::Relaxed) >= CONNECTIONS_MAX {
         refuse(&mut stream, AdminError::new("too many nodes are connected"));
     } else if context.cluster.is_none() {

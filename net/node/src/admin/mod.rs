@@ -76,8 +76,6 @@ pub use backup::parts::RunningParts;
 use members::MemberDialler;
 use replication::ReplicationCommands;
 
-/// Nice value of the threads that serve operators, so that workers run first.
-const NICE: i32 = 10;
 /// A command that ends within this time does not say what it waits for.
 const SILENT_WAIT: Duration = Duration::from_millis(500);
 const NEEDS_CREDENTIALS: &str = "commands from other machines need a node with \
@@ -178,7 +176,7 @@ enum Origin {
 /// Starts the thread that accepts operators' connections. It runs until the process ends.
 pub fn start(listener: UnixListener, context: AdminContext) -> io::Result<()> {
     let run = move || {
-        sys::set_nice(NICE);
+        sys::use_short_slices();
         let clients = Arc::new(AtomicUsize::new(0));
         for stream in listener.incoming() {
             match stream {

@@ -31,7 +31,6 @@ use ringcache_worker::shared::WorkerShared;
 use ringcache_worker::tasks::TaskSender;
 
 use super::AdminError;
-use super::NICE;
 use super::members::{MemberConnection, MemberDialler};
 use crate::cluster::Cluster;
 use crate::health::{NodeHealth, ReadinessScope, Unready};
@@ -173,7 +172,7 @@ impl Monitor {
     }
 
     fn record(self: &Arc<Self>, tasks: &TaskSender) {
-        sys::set_nice(NICE);
+        sys::use_short_slices();
         let mut second = self.millis() / 1000;
         let (mut density, mut has_moves, mut unready) = (RecordDensity::default(), false, None);
         while !self.shared.stopping.load(Ordering::Relaxed) {

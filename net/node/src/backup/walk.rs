@@ -16,7 +16,7 @@ use crate::limits::BACKUP_STEP_BYTES;
 /// Writes the records of `walks`, which has one entry for each shard. Returns the position of each
 /// shard. An error of `after_step` ends the backup.
 ///
-/// The work is long and not urgent, so it runs on a thread with idle priority. `after_step` must
+/// The work is long and not urgent, so it runs on a background thread. `after_step` must
 /// therefore take no lock that a worker or the cluster thread needs.
 pub fn write_all<W: Write + Send>(
     tasks: &TaskSender,
@@ -25,7 +25,7 @@ pub fn write_all<W: Write + Send>(
     mut after_step: impl FnMut(&mut BackupWriter<W>) -> Result<(), BackupError> + Send,
 ) -> Result<Vec<Version>, BackupError> {
     let run = || {
-        sys::set_idle_priority();
+        sys::run_in_background();
         let mut backup = RunningBackup { tasks, writer, after_step: &mut after_step };
         let before = unreadable_on_flash(tasks)?;
         let walked = (0..).zip(walks).map(|(shard, walk)| backup.walk(shard, walk));

@@ -39,7 +39,7 @@ impl Background {
     }
 
     /// Asks the node for what the answer to `command` needs. Call this before the command: after a
-    /// backup, the node serves the connection at idle priority.
+    /// restore, the node serves the connection at a lower priority.
     pub fn fetch(
         &mut self,
         command: &Command,

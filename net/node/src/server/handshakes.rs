@@ -3,7 +3,7 @@
 //!
 //! The acceptor assigns a socket to a worker and submits it here. After the handshake, that worker
 //! receives the connection with its keys and the data that the client has already sent. The thread
-//! is not pinned to a core and has a lower priority than the workers. It limits the number and the
+//! is not pinned to a core and has the priority of the workers. It limits the number and the
 //! duration of handshakes: when there are too many, it closes the oldest one.
 
 use std::collections::BTreeMap;
@@ -37,8 +37,6 @@ use crate::limits::{HANDSHAKE_SECONDS_MAX, HANDSHAKES_MAX};
 const NEW_CLIENTS_KEY: u64 = 0;
 /// New handshakes that may start before those in progress get their next turn.
 const ADMITTED_PER_TURN: usize = 16;
-/// Nice value of the thread, so that workers run first.
-const NICE: i32 = 10;
 
 /// The state of the handshake thread. Create it with [`Handshakes::new`], then call
 /// [`Handshakes::start`].
@@ -109,7 +107,7 @@ impl Handshakes {
     /// Starts the thread. It runs until the process ends.
     pub fn start(mut self) -> Result<(), ServeError> {
         let run = move || {
-            sys::set_nice(NICE);
+            sys::use_short_slices();
             loop {
                 self.turn();
             }
@@ -270,6 +268,14 @@ impl PendingHandshake {
             let result = match sys::receive_now(self.client.socket.as_fd(), buffer) {
                 Ok(0) if !self.handshake.has_begun() => return HandshakeProgress::Disconnected,
                 Ok(0) => Err(HandshakeError::Closed),
+                // The first message costs a signature, which is wasted on a client that has given
+                // up.
+                Ok(_)
+                    if !self.handshake.has_begun()
+                        && sys::has_hung_up(self.client.socket.as_fd()) =>
+                {
+                    Err(HandshakeError::Closed)
+                }
                 Ok(count) => self.handshake.handle_bytes(&mut buffer[..count]),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     return HandshakeProgress::Pending;

@@ -11,10 +11,6 @@ use crate::config::HttpOptions;
 use crate::http::NodeSite;
 use crate::threads;
 
-/// Nice value of the thread, so that workers run first. With `SCHED_IDLE`, probes of a busy node
-/// would time out.
-const NICE: i32 = 15;
-
 /// Opens the listening sockets. There are none without `--http`.
 pub(super) fn listen(
     options: Option<&HttpOptions>,
@@ -32,7 +28,7 @@ pub(super) fn listen(
 pub(super) fn start(sockets: Vec<OwnedFd>, site: NodeSite) -> Result<(), ServeError> {
     let started = HttpServer::new(sockets).and_then(|server| {
         threads::spawn("http", move || {
-            sys::set_nice(NICE);
+            sys::use_short_slices();
             server.run(Box::new(site));
         })
     });

@@ -36,9 +36,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Rounds of maintenance without progress after which a start leaves the rest to the workers.
 const IDLE_ROUNDS_MAX: u32 = 10_000;
 
-/// Workers come first, but packing waits for a training, so it must not starve.
-const TRAINER_NICE: i32 = 5;
-
 /// Where the records are stored.
 pub(super) enum Records {
     /// In anonymous memory, which is lost when the process ends.
@@ -226,7 +223,7 @@ impl Records {
 fn start_trainer(engine: &Engine) -> Result<(), ServeError> {
     let trainer = engine.trainer();
     let train = move || {
-        sys::set_nice_with_short_slices(TRAINER_NICE);
+        sys::use_short_slices();
         loop {
             trainer.await_sample();
             trainer.train();

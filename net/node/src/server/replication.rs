@@ -50,9 +50,6 @@ use node_file::{random_u128, update_node_file};
 pub(super) use proxying::OpenedProxy;
 use refusal_log::RefusalLog;
 
-/// Nice value of these threads, so that workers run first.
-const NICE: i32 = 5;
-
 /// Replication resources that are opened before the process becomes a daemon.
 pub struct OpenedReplication {
     /// Replication state that all threads share.
@@ -271,10 +268,7 @@ impl OpenedReplication {
             let moves = context.move_context(joined.cluster());
             joined.start(context.connector().into_dial(), moves, self.loaded)?;
         }
-        start_thread("replication", move || {
-            lower_priority(context.cluster.is_some());
-            context.coordinate(&received);
-        })
+        start_thread("replication", move || context.coordinate(&received))
     }
 }
 
@@ -285,14 +279,6 @@ fn watch_credentials(dialler: &Dialler, reload: &Reload, is_proxy: bool) -> Resu
     let Some(certificates) = dialler.credentials.tls.clone() else { return Ok(()) };
     let files = Arc::clone(&certificates.watched);
     super::reload::watch(reload, files, move |cause| certificates.reload(cause))
-}
-
-/// Lowers the priority of this thread and of those that it starts, except in a cluster. There they
-/// handle heartbeats and failovers, and a delay makes a healthy node count as down.
-fn lower_priority(is_in_cluster: bool) {
-    if !is_in_cluster {
-        sys::set_nice(NICE);
-    }
 }
 
 impl ThreadContext {

@@ -27,8 +27,8 @@ use ringcache_replication::state::LinkInfo;
 use ringcache_uring::sys;
 use ringcache_worker::shared::WorkerShared;
 
-/// How long to wait for the replication thread to return its state. That thread may have a low
-/// priority, and without its state the next start needs a full copy.
+/// How long to wait for the replication thread to return its state. Without it, the next start
+/// needs a full copy.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(10);
 /// The magic and the version with which metadata of format 1 starts.
 pub(super) const FIRST_METADATA: &[u8] = b"RINGBOOK\x01\0\0\0";

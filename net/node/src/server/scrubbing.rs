@@ -56,7 +56,7 @@ pub(super) fn start(
         backoff: SCRUB_COLLECT_INTERVAL,
     };
     let run = move || {
-        sys::set_idle_priority();
+        sys::run_in_background();
         // The thread ends when the node stops.
         let Err(Stopped) = scrubber.run();
     };

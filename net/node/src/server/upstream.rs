@@ -7,7 +7,6 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use ringcache_cluster::{Address, ClusterId};
-use ringcache_uring::sys;
 use ringcache_worker::routing::Routing;
 use ringcache_worker::shared::WorkerShared;
 use ringcache_worker::upstream::redials::Redials;
@@ -19,8 +18,6 @@ use super::ServeError;
 use super::error::start_thread;
 use crate::upstream::{dial, leads_to};
 
-/// Nice value of the thread, so that workers run first.
-const NICE: i32 = 5;
 /// Longest wait without an event.
 const IDLE_PAUSE: Duration = Duration::from_secs(60);
 
@@ -35,10 +32,7 @@ pub(super) fn start(
     let (sender, lost) = mpsc::channel();
     upstream_state.listen(sender);
     let (fleet, routing) = (Fleet::new(servers.into(), None), shared.routing.clone());
-    let run = move || {
-        sys::set_nice(NICE);
-        keep_connected(fleet, routing.as_deref(), &lost, &requests);
-    };
+    let run = move || keep_connected(fleet, routing.as_deref(), &lost, &requests);
     start_thread("upstream", run)
 }
 

@@ -4,31 +4,30 @@
 use std::io;
 
 use rustix::mm::{MlockAllFlags, mlockall};
-use rustix::process::{self, Rlimit, getrlimit, setpriority_process, setrlimit};
+use rustix::process::{self, Rlimit, getpid, getpriority_process, getrlimit, setrlimit};
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
-/// Lowers the priority of this thread (`nice`, 0 to 19).
-pub fn set_nice(nice: i32) {
-    // On Linux this affects only the calling thread; a refusal changes nothing.
-    let _ = setpriority_process(None, nice);
+/// A background thread has a third of the weight of a worker, so it advances on a busy core too.
+const BACKGROUND_NICE: i32 = 5;
+
+/// Gives this thread a lower priority than the workers, and [short slices](use_short_slices). It is
+/// only for long work that no client waits for, and cannot be undone.
+pub fn run_in_background() {
+    set_scheduling(libc::SCHED_BATCH, BACKGROUND_NICE);
 }
 
-/// Runs this thread only when its core is otherwise idle (`SCHED_IDLE`). Any other thread that
-/// wakes up preempts it at once; a thread with only a high `nice` value may first finish its time
-/// slice.
-pub fn set_idle_priority() {
-    let parameters = libc::sched_param { sched_priority: 0 };
-    // SAFETY: the pointer is valid for reads of one sched_param; 0 is the calling thread. A refusal
-    // changes nothing.
-    unsafe { libc::sched_setscheduler(0, libc::SCHED_IDLE, &raw const parameters) };
+/// Gives this thread the priority of the workers and the shortest time slice, so that a worker on
+/// its core does not wait for milliseconds. Linux before 6.12 ignores the slice.
+pub fn use_short_slices() {
+    set_scheduling(libc::SCHED_OTHER, 0);
 }
 
-/// Like [`set_nice`], with the shortest time slice, so that a thread that wakes up does not wait
-/// for milliseconds. Linux before 6.12 ignores the slice.
-pub fn set_nice_with_short_slices(nice: i32) {
+fn set_scheduling(policy: i32, nice_step: i32) {
+    // The main thread has the value with which the process was started.
+    let nice = getpriority_process(Some(getpid())).unwrap_or(0) + nice_step;
     let attributes = libc::sched_attr {
         size: size_of::<libc::sched_attr>() as u32,
-        sched_policy: libc::SCHED_BATCH as u32,
+        sched_policy: policy as u32,
         sched_flags: 0,
         sched_nice: nice,
         sched_priority: 0,

@@ -109,6 +109,24 @@ pub fn limit_unsent(socket: BorrowedFd<'_>, bytes: u16) -> io::Result<()> {
     set_option(socket, libc::IPPROTO_TCP, libc::TCP_NOTSENT_LOWAT, bytes.into())
 }
 
+/// The present size of a socket's send buffer, which grows with the congestion window.
+pub fn send_buffer_bytes(socket: BorrowedFd<'_>) -> io::Result<usize> {
+    Ok(sockopt::socket_send_buffer_size(socket)?)
+}
+
+/// The bytes in a socket's send buffer that the other end has not acknowledged (`SIOCOUTQ`).
+pub fn unacknowledged_bytes(socket: BorrowedFd<'_>) -> io::Result<usize> {
+    let mut bytes: libc::c_int = 0;
+    // SAFETY: this request writes one `c_int`.
+    checked(unsafe { libc::ioctl(socket.as_raw_fd(), libc::TIOCOUTQ, &raw mut bytes) })?;
+    Ok(bytes.max(0) as usize)
+}
+
+/// The bytes that have arrived at a socket and have not been received.
+pub fn arrived_bytes(socket: BorrowedFd<'_>) -> io::Result<usize> {
+    Ok(rustix::io::ioctl_fionread(socket)? as usize)
+}
+
 /// An end of a connected socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SocketEnd {

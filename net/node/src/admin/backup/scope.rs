@@ -82,8 +82,8 @@ impl<'n> Scope<'n> {
         self.in_cluster.as_ref().map(|(_, holding)| &**holding)
     }
 
-    /// Errors: records may have been removed since the start. Takes no lock, so a thread with idle
-    /// priority may call it.
+    /// Errors: records may have been removed since the start. Takes no lock, so a background
+    /// thread may call it.
     pub fn check(&self) -> Result<(), BackupError> {
         self.holding().map_or(Ok(()), Holding::check)?;
         if self.history.is_some_and(|history| history != self.shared.backups.history()) {

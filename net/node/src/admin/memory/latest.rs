@@ -9,7 +9,7 @@ use ringcache_uring::sys;
 use serde_json::json;
 
 use super::MemorySurvey;
-use crate::admin::{AdminContext, NICE};
+use crate::admin::AdminContext;
 use crate::threads;
 
 /// An older report is renewed.
@@ -59,7 +59,7 @@ impl LatestMemoryReports {
 }
 
 fn renew(survey: &MemorySurvey, query: MemoryQuery, latest: &Mutex<Latest>) {
-    sys::set_nice(NICE);
+    sys::run_in_background();
     let report = survey.report(query).unwrap_or_else(|error| MemoryReport {
         errors: vec![error.0.reason],
         ..MemoryReport::default()

@@ -14,9 +14,9 @@ use ringcache_replication::wire::greeting::{Hello, Purpose};
 use ringcache_uring::sys;
 use ringcache_worker::forwarding::frame::TERMS_REVISION;
 
+use super::ThreadContext;
 use super::dialling::Dialler;
 use super::refusal_log::RefusalLog;
-use super::{NICE, ThreadContext, lower_priority};
 use crate::admin::local_node::LocalNode;
 use crate::admin::{members, remote};
 use crate::cluster::Cluster;
@@ -40,7 +40,6 @@ pub(super) struct PortAcceptor {
 impl PortAcceptor {
     /// Accepts connections of other nodes until the process ends.
     pub(super) fn accept(self: &Arc<Self>, listener: &TcpListener) {
-        lower_priority(self.cluster.is_some());
         for stream in listener.incoming() {
             let stream = match stream {
                 Ok(stream) => stream,
@@ -150,7 +149,7 @@ impl PortServices for ThreadContext {
     }
 
     fn serve_comparison(&self, AcceptedPeer { stream, address, .. }: AcceptedPeer) {
-        sys::set_nice(NICE);
+        sys::run_in_background();
         let (shared, replication) = (Arc::clone(&self.shared), Arc::clone(&self.replication));
         let mut local = LocalNode::new(shared, replication, self.tasks.clone());
         let is_within_limit = self.comparisons.fetch_add(1, Ordering::Relaxed) < VERIFY_PEERS_MAX;
@@ -170,7 +169,7 @@ impl PortServices for ThreadContext {
     }
 
     fn serve_operator(&self, AcceptedPeer { stream, address, .. }: AcceptedPeer) {
-        sys::set_nice(NICE);
+        sys::use_short_slices();
         tracing::info!(operator = address, "an operator has connected");
         let is_authenticated = self.dialler.credentials.requires_authentication();
         if let Err(refusal) =
