@@ -144,6 +144,11 @@ impl IncomingRecord {
         rest
     }
 
+    /// The length of the whole value.
+    pub fn value_bytes(&self) -> usize {
+        self.shape.value_len
+    }
+
     /// Number of bytes of the value that have not arrived.
     pub fn missing(&self) -> usize {
         self.shape.value_len - self.received

@@ -71,13 +71,15 @@ fn a_slow_upload_survives_while_silent_ones_are_closed() {
         std::thread::sleep(Duration::from_millis(10));
     };
     (0..600).for_each(|_| trickle(100));
-    let mut silent: Vec<Connection> = (0..20).map(|_| server.connect()).collect();
+    let mut silent: Vec<Connection> = (0..60).map(|_| server.connect()).collect();
     for (key, client) in silent.iter_mut().enumerate() {
-        trickle(1_100);
+        trickle(100);
         client.send(format!("set key{key} 0 0 {VALUE_BYTES}\r\nx"));
     }
     while server.stat_number("ringcache_silent_kicks") == 0 {
-        trickle(1_100);
+        (0..50).for_each(|_| trickle(100));
+        // This avoids the idle timeout, but is too little to count as progress.
+        silent.iter_mut().for_each(|client| _ = client.try_send("x"));
     }
     slow.send(rest);
     assert_eq!(slow.receive_line(), "STORED");

@@ -153,7 +153,7 @@ fn slow_readers_and_long_pipelines_hold_bounded_memory() {
     client.receive_until(b"MN\r\n");
     let mut slow: Vec<_> = (0..200).map(|_| node.connect()).collect();
     slow.iter_mut().for_each(|client| client.send(lines("v")));
-    await_value(|| node.stat_number("ringcache_silent_kicks"), |closed| *closed > 5);
+    crate::pressure::await_standstill(&node);
     assert!(node.peak_mib() < before + 24, "{before} MiB, and then {}", node.peak_mib());
 }
 

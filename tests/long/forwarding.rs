@@ -142,7 +142,7 @@ fn replies_for_clients_that_hang_stay_within_the_limit() {
     hanging.iter_mut().for_each(|client| client.send(&get));
     client.send(&get);
     assert!(client.receive_until(b"END\r\n").len() > keys.len() * value.len());
-    await_that("one is closed", || node.stat_number("ringcache_silent_kicks") > 0);
+    crate::pressure::await_standstill(node);
     assert!(node.peak_mib() < before + 48, "{before} MiB, then {}", node.peak_mib());
 }
 

@@ -110,6 +110,13 @@ impl Reader {
             })
     }
 
+    /// The length of the key's record once it is unpacked, or its length on flash. It reads no
+    /// value, and does not check whether the record is alive.
+    pub fn record_bytes(&self, hash: KeyHash, key: &[u8]) -> Option<usize> {
+        let in_memory = self.find(hash, key).map(|view| view.plain_total());
+        in_memory.or_else(|| Some(self.on_flash(hash)?.bytes()))
+    }
+
     /// The record that a key with this hash has on flash, for [`Reader::await_flash`].
     pub fn on_flash(&self, hash: KeyHash) -> Option<UnreadRecord> {
         let place = self.flash.as_ref()?.flash.find(hash.shard(self.shards()), hash)?;

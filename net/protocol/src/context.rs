@@ -27,12 +27,14 @@ pub mod locking;
 pub mod nearby;
 pub mod pending_replies;
 pub mod read_batch;
+mod room;
 pub mod stream;
 pub mod touching;
 pub mod upload;
 pub mod write_prefetch;
 
 pub use command::{CommandContext, Flow, KeyList, Login, WriteProgress};
+pub use room::{LargeValue, SessionRoom};
 
 /// The worker's state that is borrowed for one call into a session.
 pub struct SessionContext<'a> {
@@ -63,6 +65,8 @@ pub struct SessionContext<'a> {
     pub now: Now,
     /// Identifies the session to its worker. Outcomes are returned under this id.
     pub session_id: SessionId,
+    /// The memory that this call may use.
+    pub room: SessionRoom,
 }
 
 /// Sends writes to other workers. Implemented by the mesh, and by tests that have no other workers.

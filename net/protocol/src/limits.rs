@@ -10,6 +10,8 @@ pub const LINE_BYTES_MIN: usize = 4;
 /// A longer list of keys is answered piece by piece. A shorter one only while memory is short,
 /// because its client may not read before it has sent the whole line.
 pub const KEY_LINE_BYTES_WHOLE: usize = 4 << 20;
+/// The part of a long list of keys that is checked and executed at a time.
+pub const KEY_LINE_PIECE_BYTES: usize = 16 * 1024;
 /// Bytes that the reads of one batch fetch from flash at the same time.
 pub const FLASH_AHEAD_BYTES_MAX: usize = 4 << 20;
 /// Maximum number of spaces before a `get` that is longer than [`LINE_BYTES_MAX`].
@@ -46,8 +48,8 @@ pub const SESSION_READS_WAITING_MAX: usize = 64;
 pub const FORWARDED_READS_MAX: usize = 256;
 /// Expected total length of the replies to these reads.
 pub const FORWARDED_BYTES_MAX: usize = 4 << 20;
-/// Replaces [`FORWARDED_BYTES_MAX`] while memory for buffers is short.
-pub const FORWARDED_BYTES_SHORT: usize = 4 * 1024;
+/// The assumed length of a reply that waits for a write.
+pub const DEFERRED_REPLY_BYTES: usize = 4 * 1024;
 /// Initial estimate of the length of a forwarded reply that has a value.
 pub const FORWARDED_BYTES_INITIAL: u32 = 16 * 1024;
 /// Empty queues of pending replies that a worker keeps for reuse.

@@ -290,8 +290,9 @@ impl Session {
         let read_context = session.read_context();
         // A datagram is answered immediately or not at all.
         let fetchable = read_context.fetchable.filter(|_| !self.is_datagram);
+        let may_wait = !self.is_datagram && !session.room.is_admitted;
         let mut context = CommandContext {
-            read_context: ReadContext { fetchable, may_wait: !self.is_datagram, ..read_context },
+            read_context: ReadContext { fetchable, may_wait, ..read_context },
             session,
             output,
             pending_replies: &mut pending_replies,
@@ -396,6 +397,11 @@ impl Session {
         self.needed = 0;
         if self.dialect != Dialect::Text(Login::Done)
             && let Some(flow) = self.run_other_dialect(rest, context)
+        {
+            return flow;
+        }
+        if let Some(list) = self.keys
+            && let Some(flow) = long_line::run_piece(context, rest, list)
         {
             return flow;
         }

@@ -123,6 +123,12 @@ packing_micros: Total,
         held_buffers: Bytes, Node as "held_buffer_bytes";
         /// Large values that are being sent.
         held_pins: Bytes, Node as "held_value_bytes";
+        /// Long requests and copies of large values that have been admitted to these buffers.
+        admitted_values: Bytes, Node as "admitted_value_bytes";
+        /// Buffers of clients that make no progress.
+        stalled_buffers: Bytes, Node as "stalled_buffer_bytes";
+        /// Large values that such clients are sending or receiving.
+        stalled_values: Bytes, Node as "stalled_value_bytes";
         /// Clients that wait for memory.
         starving: Number, Node as "starving_connections" => "ringcache_starving_connections";
         /// Datagrams with requests (-U).

@@ -31,42 +31,48 @@ pub fn queue_bytes_max(memory_bytes: u64, workers: u16) -> usize {
     (memory_bytes as usize / 128 / usize::from(workers)).clamp(512 << 10, 4 << 20)
 }
 
-/// Pinned values that are being sent may use `-m` divided by this.
-pub const PINNED_SHARE: usize = 4;
-/// Maximum unsent replies of a connection, in bytes, while memory for buffers is short.
-pub const OUTPUT_BYTES_SHORT: usize = 4 * 1024;
-/// An unfinished request up to this length never waits for memory. Any short request can arrive in
-/// two parts.
-pub const UNFINISHED_BYTES_SHORT: usize = 1024;
+/// Stalled clients may hold this much beyond that limit, or as much again if that is more, as far
+/// as the host has the memory.
+pub const STALLED_RESERVE_BYTES: usize = 48 << 20;
+/// Replies that are built for a socket that seems full. Their send finds out when it has room.
+pub const OUTPUT_BYTES_MIN: usize = 8 * 1024;
+/// A request that lacks at most this many bytes never waits for memory.
+pub const MISSING_BYTES_SHORT: usize = 16 * 1024;
 /// Executing commands costs more than sending their replies: one received byte counts as this many
 /// sent ones, unless it belongs to a long value.
 pub const RECEIVED_BYTE_WORK: usize = 8;
-/// A client whose recent work is at most this many sent bytes is light: it never waits for others.
+/// A client whose recent work is below this many sent bytes is light: it never waits for others.
 pub const LIGHT_WORK_MAX: usize = 32 * 1024;
 /// Minimum work charged for resuming a session, in sent bytes: a short send costs as much.
 pub const RESUME_WORK_MIN: usize = 8 * 1024;
 /// Work that a worker does in one turn for all heavy clients, in sent bytes: about a millisecond.
 pub const TURN_WORK_MAX: usize = 512 * 1024;
+/// With more heavy clients waiting, that work shrinks to [`LIGHT_WORK_MAX`].
+pub const CROWD_SESSIONS: usize = 64;
 /// Connections that a worker accepts in one turn on each listener: about 0.2 ms.
 pub const ACCEPTS_PER_TURN: usize = 16;
-/// A client that transfers fewer bytes than this in `SILENT_TICKS` counts as silent.
+/// A client makes progress when it has sent this many bytes.
 pub const TRANSFERRED_BYTES_MIN: usize = 1024;
-/// How long a client may be silent while others need the memory that it uses, in ticks of 256 ms.
-pub const SILENT_TICKS: u32 = 4;
-/// Connections that are checked for silence in one turn.
+/// A client that makes no progress between two reviews is stalled. They are at least this far
+/// apart.
+pub const REVIEW_PAUSE: Duration = Duration::from_millis(100);
+/// After this time without progress, a client may be closed if others need its memory.
+pub const SILENCE_MAX: Duration = Duration::from_secs(30);
+/// Connections that are reviewed in one turn.
 pub const HOLDERS_PER_TURN: usize = 64;
-/// Longest pause between two such checks while memory is short.
-pub const HOLDERS_PAUSE: Duration = Duration::from_millis(10);
 /// Sessions waiting for memory that are retried in one turn.
-pub const STARVING_PER_TURN: usize = 16;
-/// After this many of them have found memory, the rest is left for the other workers.
-pub const STARVING_SERVED_PER_TURN: usize = 4;
+pub const STARVING_PER_TURN: usize = 4;
+/// With more of them than this, each turn checks the memory of their sockets.
+pub const STARVING_MANY: usize = 16;
 /// Longest pause before these sessions are retried.
 pub const STARVING_PAUSE: Duration = Duration::from_millis(1);
 /// Empty output buffers that a worker keeps for its connections.
 pub const SPARE_OUTPUTS_MAX: usize = 64;
 /// A session that has stopped parsing buffers at most this many more bytes before receiving stops.
 pub const HELD_BYTES_MAX: usize = 64 * 1024;
+/// The same for a client with a full socket, while memory is plentiful. It may be sending a whole
+/// batch before it reads.
+pub const BATCH_BYTES_MAX: usize = 1 << 20;
 /// A client that has sent more than this in one turn is a fast sender: its receives are then
 /// limited.
 pub const FAST_TURN_BYTES: usize = 32 * 1024;
@@ -74,7 +80,8 @@ pub const FAST_TURN_BYTES: usize = 32 * 1024;
 pub const FAST_RECEIVE_BYTES: u32 = 16 * 1024;
 /// The same while it sends long values, which are only copied.
 pub const FAST_VALUE_RECEIVE_BYTES: u32 = 64 * 1024;
-/// Bytes received from any client per turn while memory for buffers is short.
+/// The first receive of a client while memory for buffers is short. It doubles each time that the
+/// session has executed all of it.
 pub const SCARCE_RECEIVE_BYTES: u32 = 4 * 1024;
 /// Connections whose receive requests are shortened in one turn when memory for buffers gets short.
 pub const SHORTENED_PER_TURN: usize = 256;

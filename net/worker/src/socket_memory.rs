@@ -38,10 +38,12 @@ impl SocketShare {
         ))
     }
 
-    /// Whether sockets exceed their share, and as much again would reach the limit.
-    pub fn endangers_node(&self) -> bool {
-        self.usage()
-            .is_some_and(|(sockets, all)| sockets > self.bytes && all + sockets > self.limit)
+    /// If sockets exceed their share, and as much again would reach the limit: the bytes that they
+    /// must release.
+    pub fn dangerous_bytes(&self) -> Option<usize> {
+        let (sockets, all) = self.usage()?;
+        let above_limit = (all + sockets).checked_sub(self.limit)? / 2;
+        Some(sockets.checked_sub(self.bytes)?.min(above_limit) as usize)
     }
 }
 

@@ -195,6 +195,7 @@ impl World {
     pub fn turn<R>(&mut self, turn: impl FnOnce(&mut SessionContext<'_>) -> R) -> R {
         let (own, _) = self.shards.split_first_mut().expect("a node has a shard");
         let result = turn(&mut SessionContext {
+            room: Default::default(),
             locks: None,
             shard: own,
             reader: &self.reader,

@@ -11,7 +11,7 @@ use crate::context::pending_replies::{Keys, PendingReplies, RemoteWrite};
 use crate::context::read_batch::{BatchedRead, ReadBatch, ReadReply, ReplyDelay};
 use crate::context::stream::Stream;
 use crate::context::write_prefetch::WritePrefetch;
-use crate::context::{SessionContext, WriteDispatch};
+use crate::context::{LargeValue, SessionContext, WriteDispatch};
 use crate::dump;
 use crate::dump::{Crawl, Dump};
 use crate::observe::events::CloseReason;
@@ -162,7 +162,9 @@ impl<'i, 'r> CommandContext<'_, 'i, 'r> {
             if let ReplyDelay::NeedsFlash(_, unread) = delay {
                 self.await_reads(unread);
             }
-            self.waits_for_sends = matches!(delay, ReplyDelay::PinLimit(_));
+            if let ReplyDelay::PinLimit(read) = &delay {
+                self.await_sends(read.hash, read.key);
+            }
             let (ReplyDelay::OutputFull(read)
             | ReplyDelay::NeedsFetch(read)
             | ReplyDelay::NeedsFlash(read, _)
@@ -171,6 +173,14 @@ impl<'i, 'r> CommandContext<'_, 'i, 'r> {
             self.unanswered = Some(read);
             return false;
         }
+    }
+
+    /// Lets a read wait, because too many other large values are being sent.
+    #[cold]
+    pub(super) fn await_sends(&mut self, hash: KeyHash, key: &[u8]) {
+        self.waits_for_sends = true;
+        self.session.room.refused =
+            self.session.reader.record_bytes(hash, key).map(LargeValue::Reply);
     }
 
     /// Replies with `line`, which includes its `\r\n`, and consumes `consumed` bytes.
@@ -369,6 +379,7 @@ impl<'i, 'r> CommandContext<'_, 'i, 'r> {
                     template,
                     text,
                 );
+                self.pending_replies.limit_later_replies(self.session.room.ahead_bytes);
                 WriteProgress::Pending
             }
         }
@@ -434,7 +445,11 @@ impl<'i, 'r> CommandContext<'_, 'i, 'r> {
                 Some(Flow::Upload)
             }
             Receive::Small => Some(Flow::NeedInput(bytes)),
-            Receive::Later => Some(Flow::WaitForMemory),
+            Receive::Later if self.session.room.is_admitted => Some(Flow::NeedInput(bytes)),
+            Receive::Later => {
+                self.session.room.refused = Some(LargeValue::Request(bytes));
+                Some(Flow::WaitForMemory)
+            }
             Receive::Full => None,
         }
     }

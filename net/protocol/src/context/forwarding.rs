@@ -56,7 +56,7 @@ impl CommandContext<'_, '_, '_> {
         template: ReplyTemplate,
         stored: &[u8],
     ) -> bool {
-        self.pending_replies.may_forward(template.verb, self.output.reserved == 0)
+        self.pending_replies.may_forward(template.verb, self.session.room.ahead_bytes)
             && self.send_to_forwarder(Target::Slot(key.0.slot()), key, parts, template, stored)
     }
 
@@ -110,7 +110,7 @@ impl CommandContext<'_, '_, '_> {
             (hash.shard(self.session.reader.shards()), self.session.reader.shards());
         let earlier_values = template.verb.returns_value().then(|| self.pending_replies.values());
         let number = self.pending_replies.forward(shard, hash, shards, template, stored);
-        self.pending_replies.allow_later_replies(self.output.reserved == 0);
+        self.pending_replies.allow_later_replies(self.session.room.ahead_bytes);
         let is_read = matches!(template.verb, Verb::Forwarded { is_read: true, .. });
         let is_alone = matches!(template.verb, Verb::Forwarded { place: KeyPlace::Alone, .. });
         cluster.forwarder.forward(&ForwardedCommand {

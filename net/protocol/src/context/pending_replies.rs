@@ -281,7 +281,7 @@ impl PendingReplies {
     /// commands.
     pub fn is_full(&self) -> bool {
         self.backlog.as_ref().is_some_and(|backlog| {
-            let bytes = backlog.side.len() + backlog.text.len();
+            let bytes = backlog.side.len() + backlog.side.reserved + backlog.text.len();
             backlog.holds_input || bytes >= OUTPUT_BYTES_HIGH + backlog.side.extra
         })
     }

@@ -5,20 +5,24 @@ use ringcache_engine::{Expiry, KeyHash, Lookup, Miss, Op, Outcome, Status, Unrea
 
 use super::command::{CommandContext, WriteProgress};
 use super::fetching::FetchProgress;
-use crate::limits::PINNED_VALUE_BYTES_MIN;
+use crate::limits::{DEFERRED_REPLY_BYTES, PINNED_VALUE_BYTES_MIN};
 use crate::reply::{ReadContext, ReplyTemplate, TouchSyntax, Verb};
 
 impl<'r> CommandContext<'_, '_, 'r> {
-    /// Whether a read of `key` has to wait until other large values have been sent. It must be
+    /// Whether a read of `key` has to wait until other replies have been sent. It must be
     /// checked before the read is queued after a write: a queued reply cannot wait and would copy
     /// the value. Cost: one load, and a lookup while large values are being sent.
     pub fn has_to_wait(&mut self, hash: KeyHash, key: &[u8]) -> bool {
+        let pending_bytes = self.pending_replies.count() * DEFERRED_REPLY_BYTES;
+        if self.is_full() || pending_bytes > self.session.room.ahead_bytes {
+            return true;
+        }
         let read_context = self.read_context();
         if !read_context.may_wait || !read_context.reader.has_pinned() {
             return false;
         }
         let reader = read_context.reader;
-        self.waits_for_sends = match reader.get_plain(hash, key, read_context.now) {
+        let is_refused = match reader.get_plain(hash, key, read_context.now) {
             Lookup::Hit(record) => {
                 record.value().len() >= PINNED_VALUE_BYTES_MIN && record.is_pin_limit_reached()
             }
@@ -27,7 +31,10 @@ impl<'r> CommandContext<'_, '_, 'r> {
                     || reader.lacks_room_to_unpack(hash, key, read_context.now)
             }
         };
-        self.waits_for_sends
+        if is_refused {
+            self.await_sends(hash, key);
+        }
+        is_refused
     }
 
     /// Touches and reads `key`. `encode` writes the reply, unless the outcome arrives later: then

@@ -18,8 +18,9 @@ pub enum Upload {
     },
     /// The value is in its record, and further bytes are appended there.
     Receiving(Box<IncomingRecord>),
-    /// The worker has borrowed the record, so that the kernel can write into it.
-    Lent,
+    /// The worker has borrowed the record, so that the kernel can write into it. The number is
+    /// the length of the value.
+    Lent(usize),
 }
 
 impl Upload {
@@ -38,7 +39,7 @@ impl Upload {
         match self {
             Upload::None => false,
             Upload::Receiving(record) => record.missing() > 0,
-            Upload::Allocated { .. } | Upload::Lent => true,
+            Upload::Allocated { .. } | Upload::Lent(_) => true,
         }
     }
 
@@ -53,7 +54,7 @@ impl Upload {
 
     /// Frees the memory. If the worker has borrowed the record, it is freed on return.
     pub(crate) fn cancel(&mut self) {
-        if !matches!(self, Upload::Lent) {
+        if !matches!(self, Upload::Lent(_)) {
             *self = Upload::None;
         }
     }

@@ -1,11 +1,11 @@
 //! Lines that are still incomplete after `LINE_BYTES_MAX`. Only lists of keys may be that long.
 //! They are answered piece by piece if they would take too much memory.
 
-use memchr::memrchr;
+use memchr::{memchr, memrchr};
 
 use crate::command::text::get::{BAD_EXPTIME, execute_keys, touch_refusal};
 use crate::context::{CommandContext, Flow, KeyList};
-use crate::limits::{KEY_LINE_BYTES_WHOLE, LEADING_SPACES_MAX};
+use crate::limits::{KEY_LINE_BYTES_WHOLE, KEY_LINE_PIECE_BYTES, LEADING_SPACES_MAX};
 use crate::observe::events::CloseReason;
 use crate::reply::BAD_FORMAT;
 use crate::wire::exptime::expiry;
@@ -27,8 +27,7 @@ pub(super) fn run<'i>(
     }
     let is_too_long = input.len() > KEY_LINE_BYTES_WHOLE;
     let wait = Flow::NeedInput(input.len() + 1);
-    // Output is reserved only while memory for buffers is short.
-    if !is_too_long && context.output.reserved == 0 {
+    if !is_too_long && !context.session.room.is_short {
         return wait;
     }
     let exptime = verb.starts_with(b"gat").then(|| tokens.next().and_then(parse_i64));
@@ -57,6 +56,22 @@ pub(super) fn run<'i>(
     *list = Some(begun);
     let command = CommandLine { args: keys, input, line_bytes: last_at };
     execute_keys(context, command, keys, begun, false)
+}
+
+/// Continues a list of keys with its next piece, if much of it is left. Otherwise each full output
+/// would cost a pass over the whole rest of the line.
+#[cold]
+pub(super) fn run_piece<'i>(
+    context: &mut CommandContext<'_, 'i, '_>,
+    input: &'i [u8],
+    list: KeyList,
+) -> Option<Flow> {
+    let piece = input.get(..KEY_LINE_PIECE_BYTES).filter(|it| memchr(b'\n', it).is_none())?;
+    // The last key stays for the next piece, because its reply may end the command.
+    let keys = &piece[..=memrchr(b' ', piece.trim_ascii_end())?];
+    let is_plain = list.touch.is_none() && are_keys(keys);
+    let command = CommandLine { args: keys, input, line_bytes: keys.len() };
+    is_plain.then(|| execute_keys(context, command, keys, list, false))
 }
 
 /// Replies with an error and closes the connection: the rest of the line is no command.

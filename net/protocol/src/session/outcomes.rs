@@ -45,6 +45,11 @@ impl Session {
         self.resume(context, output)
     }
 
+    /// Whether a command waits for [`Session::handle_flash`].
+    pub fn waits_for_record(&self) -> bool {
+        self.pending_replies.flash_wait.is_some()
+    }
+
     /// Ends a wait for the flash tier, then resumes processing buffered input. Call this when the
     /// worker's reader has woken the session.
     pub fn handle_flash(

@@ -162,9 +162,10 @@ impl Session {
         self.pending_replies.handle_forwarded(number, reply, reader);
     }
 
-    /// Whether the reply to this forwarded command can be sent as soon as it arrives.
-    pub fn is_next_reply(&self, number: u32) -> bool {
-        self.pending_replies.is_next(number)
+    /// Roughly how many replies precede that of this forwarded command. Zero means that it can be
+    /// sent as soon as it arrives.
+    pub fn replies_before(&self, number: u32) -> usize {
+        self.pending_replies.count_before(number)
     }
 
     /// The length of the large replies from other nodes that wait for earlier ones.

@@ -124,6 +124,7 @@ pub struct World {
     pub node: TestNode,
     pub session: Session,
     pub output: SendBuffer,
+    pub room: crate::context::SessionRoom,
     pub now: Now,
     pub progress: SessionProgress,
     /// The bytes that the client has received.
@@ -161,6 +162,7 @@ impl World {
             session: Session::new(),
             output: SendBuffer::default(),
             now,
+            room: Default::default(),
             progress: SessionProgress::Receive,
             received: Vec::new(),
             mesh: TestMesh { writes: (0..shards).map(|_| VecDeque::new()).collect(), step: None },
@@ -349,6 +351,7 @@ impl World {
     pub fn context<R>(&mut self, turn: impl FnOnce(&mut SessionContext<'_>) -> R) -> R {
         let (own, _) = self.shards.split_first_mut().expect("a node has a shard");
         let result = turn(&mut SessionContext {
+            room: self.room,
             locks: None,
             shard: own,
             reader: &self.reader,

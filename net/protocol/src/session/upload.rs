@@ -33,13 +33,24 @@ impl Session {
         }
     }
 
+    /// The length of the large value that the session holds; 0 if there is none.
+    #[inline]
+    pub fn upload_bytes(&self) -> usize {
+        match &self.upload {
+            Upload::None => 0,
+            Upload::Allocated { record, .. } | Upload::Receiving(record) => record.value_bytes(),
+            Upload::Lent(bytes) => *bytes,
+        }
+    }
+
     /// Lends the record of an incomplete value to the caller, who receives into it and then calls
     /// [`Session::handle_upload`]. Until then, the session accepts no input.
     pub fn lend_upload(&mut self) -> Option<Box<IncomingRecord>> {
         if self.upload_missing() == 0 {
             return None;
         }
-        match std::mem::replace(&mut self.upload, Upload::Lent) {
+        let lent = Upload::Lent(self.upload_bytes());
+        match std::mem::replace(&mut self.upload, lent) {
             Upload::Receiving(record) => Some(record),
             _ => unreachable!("only a record held by the session can be incomplete"),
         }
@@ -64,14 +75,35 @@ impl Session {
         self.input.capacity() + self.pending_replies.buffered_bytes()
     }
 
-    /// Bytes by which the buffer has yet to grow for the request that has begun.
+    /// The bytes that the request in the input buffer is known to lack.
     #[inline]
-    pub fn announced_bytes(&self) -> usize {
+    pub fn missing_bytes(&self) -> usize {
         if self.input.is_empty() || self.upload.is_pending() {
             0
         } else {
-            self.needed.saturating_sub(self.input.capacity())
+            self.needed.saturating_sub(self.unread_bytes())
         }
+    }
+
+    /// Frees the unused parts of the input buffer, for a session that may wait for long.
+    pub fn compact(&mut self) {
+        // Moving the rest of a long line each time would take quadratic time.
+        if self.unread_bytes() <= INPUT_STEP_BYTES {
+            self.input.drain(..std::mem::take(&mut self.consumed));
+        }
+        self.input.shrink_to_fit();
+    }
+
+    /// Whether the session has begun to answer a list of keys whose end has not arrived. Most
+    /// clients read nothing before they have sent it.
+    pub fn awaits_line_end(&mut self) -> bool {
+        let unread = &self.input[self.consumed..];
+        let rest = unread.get(self.scanned..).unwrap_or_default();
+        let awaits = self.keys.is_some() && scan::find(b'\n', rest).is_none();
+        if awaits {
+            self.scanned = unread.len();
+        }
+        awaits
     }
 
     /// Bytes of buffered input that have not been executed.
@@ -90,8 +122,7 @@ impl Session {
         SessionProgress::Hold
     }
 
-    /// Whether the client uses the text protocol.
-    pub fn speaks_text(&self) -> bool {
+    fn speaks_text(&self) -> bool {
         matches!(self.dialect, Dialect::Text(_))
     }
 

@@ -133,6 +133,13 @@ impl Driver {
         either!(&mut self.0, driver => driver.send(connection_id, socket, outgoing, nonblocking))
     }
 
+    /// Makes the next submission return at once, so that the worker sees how much of the last
+    /// `nonblocking` send the socket has taken.
+    #[inline]
+    pub fn await_last_send(&mut self) {
+        either!(&mut self.0, driver => driver.await_last_send());
+    }
+
     /// As [`Driver::send`] without `nonblocking`, but zero-copy if io_uring and `state` allow it.
     /// The completion then returns a different buffer, because the kernel still reads `outgoing`.
     pub fn send_bulk(

@@ -149,6 +149,10 @@ impl EpollDriver {
         index_of(socket)
     }
 
+    pub fn await_last_send(&mut self) {
+        self.completed.is_urgent = true;
+    }
+
     pub fn stop_sending(&mut self, connection_id: ConnectionId, index: u32) {
         if let Some(stream) = find(&mut self.streams, index)
             && stream.connection_id == connection_id

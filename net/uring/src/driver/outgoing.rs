@@ -1,6 +1,6 @@
 //! The send buffer of a connection, which tracks partial sends.
 
-use ringcache_engine::send_buffer::SendBuffer;
+use ringcache_engine::send_buffer::{PinnedSegment, SendBuffer};
 
 use crate::limits::OUTPUT_BYTES_KEPT;
 
@@ -36,6 +36,24 @@ impl Outgoing {
         self.output.clear();
         self.output.bytes.shrink_to(OUTPUT_BYTES_KEPT);
         self.sent = 0;
+    }
+
+    /// Frees everything but the unsent bytes. Cost: a copy of those that are not pinned.
+    pub fn compact(&mut self) {
+        let Self { output: SendBuffer { bytes, pinned, .. }, mut sent } = std::mem::take(self);
+        let mut from = 0;
+        for PinnedSegment { at, value } in pinned {
+            self.output.push(&bytes[at.min(from + sent)..at]);
+            (sent, from) = (sent.saturating_sub(at - from), at);
+            if let Some(rest) = sent.checked_sub(value.bytes().len()) {
+                sent = rest;
+            } else {
+                self.sent += std::mem::take(&mut sent);
+                self.output.push_pinned(value);
+            }
+        }
+        self.output.push(&bytes[from + sent..]);
+        self.output.bytes.shrink_to_fit();
     }
 
     /// Empties the buffer but keeps its whole capacity.

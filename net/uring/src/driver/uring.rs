@@ -197,6 +197,10 @@ impl UringDriver {
         index
     }
 
+    pub fn await_last_send(&mut self) {
+        self.nonblocking_sends = self.nonblocking_sends.saturating_sub(1);
+    }
+
     pub fn send_zero_copy(
         &mut self,
         connection_id: ConnectionId,

@@ -322,11 +322,17 @@ impl Forwarding {
         for (index, origin) in self.relays.take_starving() {
             if self.refuse_if_outdated(origin) {
                 self.relays.discard(index);
-            } else if let Some((_, done)) =
-                self.relays.resume(index, host.local, RelayedCommand::resume)
-            {
-                self.finish_relay(origin, done, host);
+                continue;
             }
+            // Other nodes must not wait for this node's stalled clients. The link bounds the
+            // copies.
+            let link = origin.connection_id.and_then(|id| self.links.find(id));
+            let is_admitted =
+                host.clients.has_stalled_values() && link.is_some_and(|it| it.has_room());
+            self.resume_relay(index, host, |command, context| {
+                context.room.is_admitted = is_admitted;
+                command.resume(context)
+            });
         }
         self.has_more |= self.relays.has_starving();
     }

@@ -112,6 +112,7 @@ impl Local {
         let moment = self.moment();
         let (shared, counters) = (&*self.shared, &*self.shared.workers[usize::from(self.number)]);
         let context = SessionContext {
+            room: Default::default(),
             shard: &mut self.shard,
             reader: &self.reader,
             outbox: &mut self.outbox,

@@ -1,19 +1,24 @@
 //! The client connections of a worker: opens and removes them, and chooses which one is served
 //! next. [`Service`] does the work for the chosen connection.
 
+mod budget;
 mod connections;
 mod fairness;
+mod holding;
 mod latency;
 mod memory;
 mod pace;
+mod replies;
+mod room;
 mod service;
+mod spare;
+mod stalls;
 mod tls;
 
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::time::{Duration, Instant};
 
 use ringcache_engine::SlotSpan;
-use ringcache_engine::limits::OUTPUT_BYTES_HIGH;
 use ringcache_engine::send_buffer::SendBuffer;
 use ringcache_protocol::context::SessionContext;
 use ringcache_protocol::observe::events::CloseReason;
@@ -26,7 +31,7 @@ use super::handshakes::TlsConnection;
 use super::{Host, Local, observing};
 use crate::forwarding::room::{AwaitedReply, ReplyRoom};
 use crate::limits::{
-    RESUME_WORK_MIN, SHORTENED_PER_TURN, STARVING_PER_TURN, STARVING_SERVED_PER_TURN,
+    RESUME_WORK_MIN, REVIEW_PAUSE, SHORTENED_PER_TURN, STARVING_MANY, STARVING_PER_TURN,
     WATCH_PAUSE_MILLIS,
 };
 use crate::options::ListenerSettings;
@@ -34,6 +39,7 @@ use crate::socket_memory::SocketShare;
 pub(super) use connections::Receiving;
 use connections::{Connection, Connections, Phase};
 use service::Service;
+use stalls::Holder;
 use tls::ClientTls;
 
 /// All client connections of a worker.
@@ -41,6 +47,10 @@ use tls::ClientTls;
 pub(super) struct ClientServer {
     connections: Connections,
     service: Service,
+    /// While memory for buffers is short: the table index up to which receives have been limited.
+    shortened: usize,
+    /// When no client could be closed although the reserve was used up, in milliseconds.
+    shed_in_vain_at: u64,
 }
 
 impl ClientServer {
@@ -119,16 +129,12 @@ impl ClientServer {
 
     #[cold]
     fn remove(&mut self, connection_id: ConnectionId, Host { local, driver, .. }: &mut Host<'_>) {
-        let mut connection = self.connections.remove(connection_id).expect("it was just served");
-        self.service.memory.forget(&mut connection, local.counters());
-        if let Some(tls) = &mut connection.tls {
-            tls.send_close_notify(&connection.socket);
-        }
+        let connection = self.connections.remove(connection_id).expect("it was just served");
         let (worker, index) = (local.number, connection_id.connection);
         local.shared.clients.remove(worker, index);
         local.counters().curr_connections.sub(1);
         tracing::debug!(worker, connection = index, "connection closed");
-        driver.close(connection.socket);
+        connection.replies.close(connection.tls, driver);
     }
 
     fn close(&mut self, connection_id: ConnectionId, reason: CloseReason, host: &mut Host<'_>) {
@@ -191,43 +197,98 @@ impl ClientServer {
         (connection.phase != Phase::Closing).then_some(&mut connection.session)
     }
 
-    /// Checks which memory limits the node exceeds, and applies backpressure or closes silent
-    /// clients. Call it at the start of each turn.
+    /// Reviews the clients that hold memory, and closes some if it runs out. Call it at the start
+    /// of each turn.
     pub fn begin_turn(&mut self, host: &mut Host<'_>) {
-        self.service.schedule.turn_work = 0;
-        let Some(reviews) = self.service.memory.begin_turn(host.local) else { return };
-        for _ in 0..reviews {
-            if let Some(silent) = self.service.memory.review_holder(&mut self.connections) {
-                self.serve(silent, host, Service::probe_or_close);
-            }
+        self.service.schedule.begin_turn();
+        self.service.memory.begin_turn(host.local);
+        let reviews = self.service.memory.stalls.begin_turn(self.service.latency.turn_began);
+        if reviews > 0 {
+            self.review(reviews, host);
         }
-        if self.service.memory.has_many_waiting() {
+        if self.service.memory.starving.len() > STARVING_MANY {
             self.protect_from_sockets(host);
         }
-        let workers = host.local.shared.workers.len();
-        while let Some(suspended) = self.service.memory.next_to_resume(workers) {
-            self.serve(suspended, host, |service, connection, host| {
-                connection.waits_for_memory = false;
-                service.memory.account(connection, host.local.counters());
-                service.memory.reset_silence(connection);
-            });
-        }
-        for _ in 0..SHORTENED_PER_TURN {
-            let Some(next) = self.service.memory.next_to_shorten(&self.connections) else { break };
-            self.serve(next, host, |_, _, _| {});
+        if self.service.memory.budget().is_short() {
+            self.shed(host);
+            self.shorten_receives(host);
+        } else {
+            self.shortened = 0;
         }
     }
 
-    /// Closes the clients that wait for memory, if their sockets could get the node killed.
+    fn review(&mut self, count: usize, host: &mut Host<'_>) {
+        for _ in 0..count {
+            if let Some(stalled) = self.service.memory.stalls.review_next(&mut self.connections) {
+                self.serve(stalled, host, |_, _, _| {});
+            }
+        }
+        let memory = &self.service.memory;
+        let Some(review) = memory.stalls.finish(host.local.counters()) else { return };
+        let (lacks_buffers, lacks_values) = (memory.budget().is_short(), memory.has_waiting());
+        if review.is_thorough && (lacks_buffers || lacks_values) {
+            let overdue = memory.stalls.overdue(&mut self.connections, |it| {
+                let buffers = if lacks_buffers { it.memory.held.buffers } else { 0 };
+                buffers.max(if lacks_values { it.value_bytes() } else { 0 })
+            });
+            self.close_holders(overdue, "it has made no progress for too long", host);
+        }
+        self.protect_from_sockets(host);
+    }
+
+    /// Closes the largest holders if the reserve is used up. A worker with less than an equal part
+    /// leaves that to the others.
+    fn shed(&mut self, host: &mut Host<'_>) {
+        let (memory, now) = (&self.service.memory, host.local.now.unix_millis);
+        let Some(target) = memory.budget().shed_to().filter(|_| self.shed_in_vain_at != now) else {
+            return;
+        };
+        let own = host.local.counters().held_buffers.value() as usize;
+        let above_part = own.saturating_sub(target / host.local.shared.workers.len());
+        let excess = above_part.min(memory.budget().buffers - target);
+        let largest = memory.stalls.largest(&mut self.connections, excess, |it| {
+            let keeps_it = it.is_stalled() || it.replies.is_blocked() || it.waits_for_memory();
+            if keeps_it { it.memory.held.buffers } else { 0 }
+        });
+        if largest.is_empty() {
+            self.shed_in_vain_at = now;
+        }
+        self.close_holders(largest, "the memory for stalled clients is used up", host);
+    }
+
+    /// Closes the clients that wait or stall, if their sockets could get the node killed.
     #[cold]
     fn protect_from_sockets(&mut self, host: &mut Host<'_>) {
-        if host.local.shared.socket_share.as_ref().is_some_and(SocketShare::endangers_node) {
-            for waiting in self
-                .connections
-                .connection_ids(|it| it.waits_for_memory && it.phase < Phase::Closing)
-            {
-                self.serve(waiting, host, Service::probe_or_close);
+        let share = host.local.shared.socket_share.as_ref();
+        let Some(excess) = share.and_then(SocketShare::dangerous_bytes) else { return };
+        let own_part = excess.div_ceil(host.local.shared.workers.len());
+        let largest = self.service.memory.stalls.largest(&mut self.connections, own_part, |it| {
+            if !(it.waits_for_memory() || it.is_stalled() && it.replies.is_blocked()) {
+                return 0;
             }
+            let arrived = sys::arrived_bytes(it.replies.as_fd()).unwrap_or(0);
+            it.memory.held.buffers + it.replies.room().unacknowledged() + arrived
+        });
+        self.close_holders(largest, "socket buffers are close to the container's limit", host);
+    }
+
+    fn close_holders(&mut self, holders: Vec<Holder>, cause: &str, host: &mut Host<'_>) {
+        for (connection_id, bytes) in holders {
+            self.serve(connection_id, host, |service, connection, host| {
+                service.close_silent(connection, bytes, cause, host);
+            });
+        }
+    }
+
+    /// Replaces multishot receives, which return all that a socket holds, by limited ones.
+    fn shorten_receives(&mut self, host: &mut Host<'_>) {
+        for _ in 0..SHORTENED_PER_TURN {
+            let Some(next) = self.connections.next_from(self.shortened) else {
+                self.shortened = u32::MAX as usize;
+                return;
+            };
+            self.shortened = next.connection as usize + 1;
+            self.serve(next, host, |_, _, _| {});
         }
     }
 
@@ -239,6 +300,7 @@ impl ClientServer {
 
     /// Resumes sessions that waited for space in their output, for other clients or for memory.
     pub fn resume_waiting(&mut self, host: &mut Host<'_>) {
+        self.service.schedule.promote_lagging();
         if !self.service.schedule.resume.is_empty() {
             self.resume_queued(host);
         }
@@ -248,43 +310,38 @@ impl ClientServer {
     }
 
     fn resume_queued(&mut self, host: &mut Host<'_>) {
-        let mut queued = std::mem::take(&mut self.service.schedule.resume);
-        let mut at = 0;
-        // Resume at least one, because new requests alone could use up the output of every turn.
-        while at < queued.len() && (at == 0 || !self.service.has_worked_enough()) {
+        // Sessions that are queued in the meantime are resumed in the next turn.
+        for _ in 0..self.service.schedule.resume.len() {
+            let Some(next) = self.service.schedule.resume.pop_front() else { return };
             let work_min = self.service.schedule.turn_work + RESUME_WORK_MIN;
-            self.serve(queued[at], host, |service, connection, host| {
+            self.serve(next, host, |service, connection, host| {
                 connection.is_queued_to_resume = false;
-                service.resume_after_wait(connection, host);
+                service.resume(connection, host, Session::handle_resume);
             });
             self.service.schedule.turn_work = self.service.schedule.turn_work.max(work_min);
-            at += 1;
+            // Only now, because new requests alone could use up every turn.
+            if self.service.has_worked_enough() {
+                return;
+            }
         }
-        // Sessions that were queued in the meantime are resumed in the next turn.
-        queued.drain(..at);
-        queued.append(&mut self.service.schedule.resume);
-        self.service.schedule.resume = queued;
     }
 
-    /// Retries the newest session, and some others in turn. Hundreds of stalled uploads may be
-    /// queued, and each of them holds the memory that it gets until it counts as silent.
+    /// Retries the newest session, and some others in turn. The longer a client has waited, the
+    /// more likely it has stalled, and would keep the memory that it gets.
     fn resume_starving(&mut self, host: &mut Host<'_>) {
-        let mut served = 0;
         for attempt in 0..self.service.memory.starving.len().min(STARVING_PER_TURN) {
-            let (at, connection_id) = self.service.memory.next_starving(attempt == 0);
+            let at = self.service.memory.next_starving(attempt == 0);
             let mut still_waits = false;
-            self.serve(connection_id, host, |service, connection, host| {
-                connection.waits_for_memory = false;
-                service.resume_after_wait(connection, host);
-                still_waits = connection.waits_for_memory;
-                connection.is_queued_for_memory = still_waits;
+            self.serve(self.service.memory.starving[at], host, |service, connection, host| {
+                if connection.phase != Phase::Closing {
+                    service.memory.retry(connection, host.local);
+                    service.resume(connection, host, Session::handle_resume);
+                    still_waits = connection.waits_for_memory();
+                    connection.memory.is_queued = still_waits;
+                }
             });
             if !still_waits {
                 self.service.memory.starving.remove(at);
-                served += 1;
-            }
-            if served == STARVING_SERVED_PER_TURN {
-                break;
             }
         }
         self.service.memory.publish_starving(host.local.counters());
@@ -293,16 +350,24 @@ impl ClientServer {
     /// Whether a client can take a reply from another node now.
     pub fn room_for(&mut self, reply: AwaitedReply, local: &Local) -> ReplyRoom {
         let connection = self.connections.find(ConnectionId::from_bits(reply.session_id.0));
-        match connection.filter(|connection| connection.phase != Phase::Closing) {
-            Some(connection) => self.service.memory.room_for(connection, reply, local),
-            None => ReplyRoom::Gone,
+        let Some(open) = connection.filter(|it| it.phase != Phase::Closing) else {
+            return ReplyRoom::Gone;
+        };
+        match self.service.memory.has_room_for(open, reply, local) {
+            true => ReplyRoom::Free,
+            false => ReplyRoom::Later,
         }
     }
 
-    /// Records how many forwarded reads wait for memory. Silent clients are closed for them.
+    /// Whether stalled clients hold a part of the memory for large values.
+    pub fn has_stalled_values(&self) -> bool {
+        self.service.memory.budget().stalled_values > 0
+    }
+
+    /// Records how many forwarded reads wait for memory.
     #[inline]
     pub fn note_starved_replies(&mut self, count: usize, local: &Local) {
-        self.service.memory.note_starved_replies(count, local.counters());
+        self.service.memory.note_starved_replies(count, local);
     }
 
     /// Passes new events to watchers, and starts a send for every connection that has replies and
@@ -316,7 +381,7 @@ impl ClientServer {
                 self.connections.find(connection_id).filter(|it| it.may_await_ack())
             {
                 // It fails for a Unix socket, which needs none.
-                let _ = sys::acknowledge_now(connection.socket.as_fd());
+                let _ = sys::acknowledge_now(connection.replies.as_fd());
             }
         }
         let Local { shared, now, .. } = &*host.local;
@@ -335,7 +400,6 @@ impl ClientServer {
             }
         }
         self.service.schedule.unsent = unsent;
-        self.drop_blocked_resumes();
     }
 
     fn resume_watchers(&mut self, host: &mut Host<'_>) {
@@ -344,19 +408,6 @@ impl ClientServer {
         watching.iter().for_each(|watcher| self.resume(*watcher, host, Session::handle_resume));
         watching.append(&mut self.service.schedule.watching);
         self.service.schedule.watching = watching;
-    }
-
-    /// Removes sessions whose output is still full from the resume queue. The completion of their
-    /// send queues them again.
-    fn drop_blocked_resumes(&mut self) {
-        let lacks_buffers = self.service.memory.lacks_buffers();
-        self.service.schedule.resume.retain(|connection_id| {
-            let Some(connection) = self.connections.find(*connection_id) else { return false };
-            let waiting = connection.output.as_ref().map_or(0, |outgoing| outgoing.unsent_bytes());
-            connection.is_queued_to_resume = connection.send_in_flight.is_none()
-                || (waiting < OUTPUT_BYTES_HIGH && !lacks_buffers);
-            connection.is_queued_to_resume
-        });
     }
 
     /// Closes idle connections, and adapts the sampling of latencies. Call it once per second.
@@ -412,13 +463,14 @@ impl ClientServer {
 
     /// Whether there is work that does not wait for an event.
     pub fn has_work(&self) -> bool {
-        self.service.schedule.has_work()
+        self.service.schedule.has_work() || self.service.memory.stalls.has_work()
     }
 
     /// The time until the next check for memory or for events of watchers.
     pub fn next_timeout(&self) -> Option<Duration> {
         let has_watchers = !self.service.schedule.watching.is_empty();
         let watch_pause = has_watchers.then_some(Duration::from_millis(WATCH_PAUSE_MILLIS));
-        self.service.memory.pause().into_iter().chain(watch_pause).min()
+        let socket_pause = self.service.sockets.is_exceeded.then_some(REVIEW_PAUSE);
+        self.service.memory.pause().or(socket_pause).into_iter().chain(watch_pause).min()
     }
 }

@@ -1,7 +1,8 @@
 //! The flags of a proxy, and the memory for copies.
 
 use ringcache_cluster::FormatRange;
-use ringcache_worker::limits::{COPY_SHARE, COPY_WORKER_BYTES_MIN, PINNED_SHARE};
+use ringcache_engine::limits::PINNED_SHARE;
+use ringcache_worker::limits::{COPY_SHARE, COPY_WORKER_BYTES_MIN};
 
 use super::shared_name::{self, OwnHosts};
 use super::{Config, ConfigError, ETCD_SCHEME, Flags, Listen, cluster_flags, location, usage};
@@ -77,7 +78,7 @@ impl Config {
     pub(super) fn read_copy_memory(&mut self, flags: &Flags) -> Result<(), ConfigError> {
         let (all, least) = (self.memory.bytes, COPY_WORKER_BYTES_MIN * u64::from(self.workers));
         let default = match flags.has("proxy") {
-            true => all - all / PINNED_SHARE as u64,
+            true => all - all / PINNED_SHARE,
             false => least.max(all / COPY_SHARE),
         };
         let read = |text| {

@@ -7,8 +7,8 @@ use super::line_end::REPORTED;
 use super::{Keys, PendingReplies, PendingReply};
 use crate::forward::ForwardError;
 use crate::limits::{
-    FORWARDED_BYTES_MAX, FORWARDED_BYTES_SHORT, FORWARDED_READS_MAX, OUTPUT_BYTES_HIGH,
-    PINNED_VALUE_BYTES_MIN, SESSION_WRITE_BYTES_WAITING_MAX, SESSION_WRITES_WAITING_MAX,
+    FORWARDED_READS_MAX, OUTPUT_BYTES_HIGH, PINNED_VALUE_BYTES_MIN,
+    SESSION_WRITE_BYTES_WAITING_MAX, SESSION_WRITES_WAITING_MAX,
 };
 use crate::reply::binary::push_miss;
 use crate::reply::text::END;
@@ -54,22 +54,18 @@ impl PendingReplies {
     }
 
     /// Whether the replies would fit if one more command were forwarded. They are not counted as
-    /// output before they arrive, so their length is estimated. Reads get more room while the node
-    /// `has_memory`, because their replies can be dropped.
-    pub fn may_forward(&self, verb: Verb, has_memory: bool) -> bool {
+    /// output before they arrive, so their length is estimated. Only reads get more room than an
+    /// output has, because their replies can be dropped.
+    pub fn may_forward(&self, verb: Verb, ahead_bytes: usize) -> bool {
         let Some(backlog) = &self.backlog else { return true };
         let is_read = matches!(verb, Verb::Forwarded { is_read: true, .. });
-        let bytes_max = match (has_memory, is_read) {
-            (true, true) => FORWARDED_BYTES_MAX,
-            (true, false) => OUTPUT_BYTES_HIGH,
-            (false, _) => FORWARDED_BYTES_SHORT,
-        };
+        let bytes_max = if is_read { ahead_bytes } else { ahead_bytes.min(OUTPUT_BYTES_HIGH) };
         let values = backlog.forwarded.count;
         let fits = values < FORWARDED_READS_MAX
             && (values + 1) * self.forwarded_bytes as usize <= bytes_max;
         backlog.queue.len() < SESSION_WRITES_WAITING_MAX
             && backlog.in_flight_bytes < SESSION_WRITE_BYTES_WAITING_MAX
-            && (has_memory || self.buffered_bytes() == 0)
+            && self.buffered_bytes() <= ahead_bytes
             && (!verb.returns_value() || values == 0 || fits)
     }
 
@@ -90,17 +86,30 @@ impl PendingReplies {
         self.backlog.as_ref().map_or(0, |backlog| backlog.forwarded.large_bytes)
     }
 
-    /// Whether the command with this number has the oldest pending reply.
-    pub fn is_next(&self, number: u32) -> bool {
-        let oldest = self.backlog.as_ref().and_then(|backlog| backlog.queue.front());
-        oldest.is_some_and(|pending| pending.request_number == Some(number))
+    /// The number of pending replies.
+    pub fn count(&self) -> usize {
+        self.backlog.as_ref().map_or(0, |backlog| backlog.queue.len())
     }
 
-    /// Raises the limit for buffered local replies while the node `has_memory`, so that a multi-get
-    /// can forward all of its other keys at once. A reply must be pending.
-    pub fn allow_later_replies(&mut self, has_memory: bool) {
+    /// Roughly how many pending replies precede that of the command with this number. It is zero
+    /// only for the oldest one.
+    pub fn count_before(&self, number: u32) -> usize {
+        let oldest = self.backlog.as_ref().and_then(|it| it.queue.front()?.request_number);
+        oldest.map_or(1, |oldest| number.wrapping_sub(oldest) as usize)
+    }
+
+    /// Lowers the limit for the replies that are buffered behind a pending one.
+    #[inline]
+    pub fn limit_later_replies(&mut self, ahead_bytes: usize) {
         let backlog = self.backlog.as_mut().expect("a reply is pending");
-        backlog.side.extra = if has_memory { FORWARDED_BYTES_MAX - OUTPUT_BYTES_HIGH } else { 0 };
+        backlog.side.reserved = OUTPUT_BYTES_HIGH.saturating_sub(ahead_bytes);
+    }
+
+    /// Lowers or raises that limit. A multi-get can then forward all of its other keys at once.
+    pub fn allow_later_replies(&mut self, ahead_bytes: usize) {
+        self.limit_later_replies(ahead_bytes);
+        let backlog = self.backlog.as_mut().expect("a reply is pending");
+        backlog.side.extra = ahead_bytes.saturating_sub(OUTPUT_BYTES_HIGH);
     }
 
     /// Updates the estimate. It rises immediately with a longer reply, and falls by at most an

@@ -229,7 +229,7 @@ fn a_long_list_of_keys_is_answered_piece_by_piece() {
         let keys: Vec<_> = (0..count).map(|number| format!("{number:0200}")).collect();
         keys.iter().step_by(50).for_each(|key| _ = world.ask(format!("ms {key} 1\r\nx\r\n")));
         for piece in format!("{verb} {}  \r\nmn\r\n", keys.join(" ")).as_bytes().chunks(fragment) {
-            world.output.reserved = usize::from(is_short);
+            world.room.is_short = is_short;
             world.send_at_once(piece);
             world.complete_all();
             assert!(world.session.buffered_bytes() < if is_short { 10_000 } else { 5 << 20 });
@@ -245,7 +245,7 @@ fn a_long_list_of_keys_is_answered_piece_by_piece() {
 fn a_bad_key_late_in_a_long_list_gets_an_error() {
     for end in ["", "\r\n"] {
         let mut world = World::new(1);
-        world.output.reserved = 1;
+        world.room.is_short = true;
         world.send_at_once(format!("get {}", "key ".repeat(1000)).as_bytes());
         let reply = world.ask(format!("{}{end}", "k".repeat(3000)));
         assert_eq!(reply, b"CLIENT_ERROR bad command line format\r\n");

@@ -7,18 +7,16 @@ use std::sync::Arc;
 use ringcache_protocol::observe::events::CloseReason;
 use ringcache_protocol::session::{AwaitedInput, Session, SessionProgress};
 use ringcache_uring::connection::ConnectionId;
-use ringcache_uring::driver::Outgoing;
 
 use super::fairness::RecentWork;
+use super::holding::ConnectionMemory;
 use super::latency::Timing;
-use super::memory::ConnectionMemory;
 use super::pace::ReceivePace;
+use super::replies::ReplyStream;
 use super::tls::ClientTls;
 use crate::clients::{ClientInfo, ClientState};
 use crate::endpoint::Endpoint;
-use crate::limits::{
-    NONBLOCKING_SEND_BYTES_MAX, SEGMENT_BYTES_MAX, SPARE_OUTPUTS_MAX, UPLOAD_DIRECT_BYTES_MIN,
-};
+use crate::limits::{SEGMENT_BYTES_MAX, TRANSFERRED_BYTES_MIN, UPLOAD_DIRECT_BYTES_MIN};
 use crate::options::ListenerSettings;
 use crate::worker::table::Table;
 
@@ -26,40 +24,28 @@ use crate::worker::table::Table;
 pub struct Connection {
     /// Identifies it to the driver and to other workers.
     pub id: ConnectionId,
-    /// The socket. Closed through the driver.
-    pub socket: OwnedFd,
+    /// The socket and the unsent replies.
+    pub replies: ReplyStream,
     /// The protocol state.
     pub session: Session,
-    /// Replies that have not been passed to the kernel yet.
-    pub output: Option<Box<Outgoing>>,
     /// The TLS state of an encrypted connection.
     pub tls: Option<Box<ClientTls>>,
-    /// The ID of the send in flight.
-    pub send_in_flight: Option<u32>,
     /// The state of the receive request.
     pub receiving: Receiving,
     /// How far the connection has progressed towards being closed.
     pub phase: Phase,
     /// The session currently accepts no input.
     pub is_paused: bool,
-    /// Receiving is paused until there is memory for a large value or a long request.
-    pub waits_for_memory: bool,
-    /// Whether the connection is in `MemoryAccount::starving`.
-    pub is_queued_for_memory: bool,
     /// The memory that the connection holds.
     pub memory: ConnectionMemory,
     /// Limits the size of receives.
     pub pace: ReceivePace,
-    /// Whether the kernel takes only the replies that it can transmit: see `socket_memory`.
-    pub limits_unsent: bool,
     /// The work that the client's latest requests have caused.
     pub recent_work: RecentWork,
     /// The latency measurement in progress, if any.
     pub timing: Option<Timing>,
     /// Bytes passed to the session since it stopped accepting input.
     pub held_bytes: usize,
-    /// The last send did not fit into the socket buffer.
-    pub reads_slowly: bool,
     /// Whether the connection is in `Schedule::unsent`.
     pub is_queued_to_send: bool,
     /// Whether the connection is in `Schedule::resume` or `Schedule::watching`.
@@ -106,23 +92,17 @@ impl Connection {
     ) -> Self {
         Self {
             id,
-            socket,
+            replies: ReplyStream::new(id, socket),
             session: Session::with_binding(settings.binding),
-            output: None,
             tls: None,
-            send_in_flight: None,
             receiving: Receiving::Off,
             phase: Phase::Open,
             is_paused: false,
-            waits_for_memory: false,
-            is_queued_for_memory: false,
             memory: ConnectionMemory::default(),
             pace: ReceivePace::default(),
-            limits_unsent: false,
             recent_work: RecentWork::default(),
             timing: None,
             held_bytes: 0,
-            reads_slowly: false,
             is_queued_to_send: false,
             is_queued_to_resume: false,
             client,
@@ -149,7 +129,7 @@ impl Connection {
     /// Handles the end of the input: the session executes what it has buffered, its replies are
     /// sent, and then the connection is closed.
     pub fn end_input(&mut self) {
-        let resumes = (self.is_paused || self.is_queued_for_memory) && !self.session.is_watching();
+        let resumes = (self.is_paused || self.memory.is_queued) && !self.session.is_watching();
         self.phase = self.phase.max(if resumes { Phase::Ended } else { Phase::Draining });
     }
 
@@ -160,7 +140,7 @@ impl Connection {
             ClientState::Closing
         } else if self.session.is_streaming() {
             ClientState::Streaming
-        } else if self.is_paused || self.waits_for_memory {
+        } else if self.is_paused || self.waits_for_memory() {
             ClientState::Holding
         } else {
             match self.session.awaited_input() {
@@ -179,18 +159,41 @@ impl Connection {
 
     /// Whether there is data to send.
     pub fn has_unsent(&self) -> bool {
-        self.output.is_some() || self.tls.as_ref().is_some_and(|tls| tls.has_unsent())
+        self.replies.has_queued() || self.tls.as_ref().is_some_and(|tls| tls.has_unsent())
     }
 
-    /// Whether a send of `bytes` will complete as soon as it is handed to the kernel, and nothing
-    /// depends on its completion. The worker may then sleep without waiting for the completion.
-    pub fn sends_nonblocking(&self, bytes: usize) -> bool {
-        self.phase == Phase::Open && !self.reads_slowly && bytes <= NONBLOCKING_SEND_BYTES_MAX
+    /// Whether the worker has to act when the next send completes, because the connection ends.
+    #[inline]
+    pub fn awaits_send(&self) -> bool {
+        self.phase != Phase::Open
+    }
+
+    #[inline]
+    pub fn waits_for_memory(&self) -> bool {
+        self.memory.wait.is_some()
+    }
+
+    /// Whether the client has to read or send before the connection can release its memory.
+    pub fn awaits_client(&self) -> bool {
+        let awaits_node =
+            self.is_paused || self.waits_for_memory() || self.session.writes_waiting() > 0;
+        self.replies.is_blocked() || !awaits_node
+    }
+
+    /// Whether the client has made no progress since before the last review.
+    pub fn is_stalled(&self) -> bool {
+        !self.memory.silence.is_zero() && self.memory.transferred < TRANSFERRED_BYTES_MIN
+    }
+
+    /// The large values that it is sending or receiving.
+    pub fn value_bytes(&self) -> usize {
+        let Self { memory, session, .. } = self;
+        memory.held.pinned + memory.admitted + session.upload_bytes() + session.forwarded_bytes()
     }
 
     /// Whether all replies have been created and sent.
     pub fn is_drained(&self) -> bool {
-        self.send_in_flight.is_none() && !self.has_unsent() && self.session.writes_waiting() == 0
+        !self.replies.is_sending() && !self.has_unsent() && self.session.writes_waiting() == 0
     }
 
     /// Whether the connection is idle until the client sends a request: nothing is being executed,
@@ -198,7 +201,7 @@ impl Connection {
     pub fn awaits_request(&self) -> bool {
         self.is_drained()
             && !self.is_paused
-            && !self.waits_for_memory
+            && !self.waits_for_memory()
             && !self.session.is_streaming()
     }
 
@@ -225,7 +228,7 @@ impl Connection {
 
     /// Whether no send or receive is in flight.
     pub fn is_quiescent(&self) -> bool {
-        self.send_in_flight.is_none() && self.receiving == Receiving::Off
+        !self.replies.is_sending() && self.receiving == Receiving::Off
     }
 }
 
@@ -277,40 +280,17 @@ impl Connections {
     }
 }
 
-/// Empty output buffers for reuse. An idle connection holds none, and a busy one allocates none.
-#[derive(Default)]
-#[expect(clippy::vec_box, reason = "connections and the driver pass the boxes on")]
-pub struct SpareOutputs(Vec<Box<Outgoing>>);
-
-impl SpareOutputs {
-    /// Takes an empty buffer from the pool, or allocates one.
-    #[inline]
-    pub fn take(&mut self) -> Box<Outgoing> {
-        self.0.pop().unwrap_or_default()
-    }
-
-    /// Keeps a buffer for reuse, unless the pool is full.
-    #[inline]
-    pub fn put(&mut self, mut outgoing: Box<Outgoing>) {
-        if self.0.len() < SPARE_OUTPUTS_MAX {
-            outgoing.clear();
-            self.0.push(outgoing);
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::net::TcpListener;
 
     use super::{Connection, Connections, Phase};
     use crate::clients::Clients;
-    use crate::limits::NONBLOCKING_SEND_BYTES_MAX;
     use crate::options::ListenerSettings;
 
     /// Goal: no connection depends on a completion that the worker does not wait for.
     #[test]
-    fn only_small_sends_on_open_connections_are_nonblocking() {
+    fn the_last_send_of_a_connection_is_awaited() {
         let socket = TcpListener::bind("127.0.0.1:0").expect("loopback has free ports").into();
         let client = Clients::new(1).add(0, 0, 0, 0);
         let mut connection = Connection::new(
@@ -319,17 +299,10 @@ mod tests {
             ListenerSettings::default(),
             client,
         );
-        assert!(connection.sends_nonblocking(NONBLOCKING_SEND_BYTES_MAX));
-        assert!(
-            !connection.sends_nonblocking(NONBLOCKING_SEND_BYTES_MAX + 1),
-            "it may exceed the socket buffer"
-        );
-        connection.reads_slowly = true;
-        assert!(!connection.sends_nonblocking(1), "the socket buffer was full");
-        connection.reads_slowly = false;
+        assert!(!connection.awaits_send());
         for phase in [Phase::Ended, Phase::Draining, Phase::Closing] {
             connection.phase = phase;
-            assert!(!connection.sends_nonblocking(1), "the connection closes after this send");
+            assert!(connection.awaits_send(), "the connection closes after this send");
         }
     }
 

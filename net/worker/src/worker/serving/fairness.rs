@@ -4,14 +4,19 @@
 //! is *heavy* if its recent work exceeds `LIGHT_WORK_MAX`. One heavy client can occupy a worker for
 //! milliseconds, and many can occupy it for seconds. So a worker limits the work that it does for
 //! heavy clients in one turn. Beyond the limit, their sessions wait in `Schedule::resume`, in the
-//! order of their requests.
+//! order of their requests. While a crowd waits there, turns are short, or every request of a light
+//! client would wait for a whole one. Clients that have yet to read their earlier replies then wait
+//! in a queue of their own.
 
-use ringcache_protocol::session::Session;
+use std::collections::VecDeque;
+
+use ringcache_engine::limits::OUTPUT_BYTES_HIGH;
 use ringcache_uring::connection::ConnectionId;
-use ringcache_uring::driver::Outgoing;
 
 use super::connections::{Connection, Phase};
-use crate::limits::{LIGHT_WORK_MAX, RECEIVED_BYTE_WORK};
+use crate::limits::{
+    CROWD_SESSIONS, LIGHT_WORK_MAX, RECEIVED_BYTE_WORK, RESUME_WORK_MIN, TURN_WORK_MAX,
+};
 
 /// The connections that the worker serves without waiting for a completion.
 #[derive(Default)]
@@ -21,33 +26,92 @@ pub struct Schedule {
     /// Connections whose input is acknowledged at the end of this turn, unless more arrives.
     pub unfinished: Vec<ConnectionId>,
     /// Sessions to resume in the next turn.
-    pub resume: Vec<ConnectionId>,
+    pub resume: VecDeque<ConnectionId>,
+    /// In a crowd: the sessions whose sockets still have much to transmit.
+    lagging: VecDeque<ConnectionId>,
+    /// The turns since one of them was resumed.
+    lagged_turns: u8,
     /// Connections that stream events.
     pub watching: Vec<ConnectionId>,
     /// Work done in this turn for heavy clients, in sent bytes.
     pub turn_work: usize,
+    /// Its limit. A short turn grows with each light client, so that heavy ones keep their share.
+    turn_work_max: usize,
 }
 
 impl Schedule {
+    #[inline]
+    pub fn begin_turn(&mut self) {
+        self.turn_work = 0;
+        self.turn_work_max = if self.is_crowded() { LIGHT_WORK_MAX } else { TURN_WORK_MAX };
+    }
+
+    #[inline]
+    pub fn is_crowded(&self) -> bool {
+        self.resume.len() + self.lagging.len() > CROWD_SESSIONS
+    }
+
+    /// Lets a lagging session go next, if that delays no reply, or if it has not happened for long.
+    #[inline]
+    pub fn promote_lagging(&mut self) {
+        const LAGGED_TURNS_MAX: u8 = 4;
+        if self.lagging.is_empty() {
+            return;
+        }
+        self.lagged_turns += 1;
+        if self.resume.is_empty() && self.unsent.is_empty() || self.lagged_turns == LAGGED_TURNS_MAX
+        {
+            self.lagged_turns = 0;
+            self.resume.push_front(self.lagging.pop_front().expect("checked above"));
+        }
+    }
+
+    #[inline]
+    pub fn has_worked_enough(&self) -> bool {
+        self.turn_work >= self.turn_work_max
+    }
+
+    /// The replies that one session may build in this turn.
+    #[inline]
+    pub fn output_bytes(&self) -> usize {
+        self.turn_work_max.min(OUTPUT_BYTES_HIGH)
+    }
+
+    /// Call it for each receive that is executed at once.
+    #[inline]
+    pub fn note_served(&mut self, connection: &Connection) {
+        if self.turn_work_max < TURN_WORK_MAX && connection.recent_work.is_light() {
+            self.turn_work_max += RESUME_WORK_MIN;
+        }
+    }
+
     /// Whether the next turn must begin at once.
     pub fn has_work(&self) -> bool {
-        !self.resume.is_empty() || !self.unsent.is_empty() || !self.unfinished.is_empty()
+        !self.resume.is_empty()
+            || !self.lagging.is_empty()
+            || !self.unsent.is_empty()
+            || !self.unfinished.is_empty()
     }
 
     /// Queues a connection for whatever it needs next: a send, or to be resumed.
     #[inline]
     pub fn queue(&mut self, connection: &mut Connection) {
         self.queue_send(connection);
-        // A session that waits for an outcome is resumed by that outcome.
+        // A session that waits for an outcome or for its socket is resumed by that.
         if connection.is_paused
             && connection.phase <= Phase::Ended
             && !connection.is_queued_to_resume
             && connection.session.writes_waiting() == 0
+            && !connection.replies.is_blocked()
         {
             connection.is_queued_to_resume = true;
-            let is_watching = connection.session.is_watching();
-            let list = if is_watching { &mut self.watching } else { &mut self.resume };
-            list.push(connection.id);
+            let lags = connection.has_unsent()
+                && connection.replies.room().unacknowledged() >= LIGHT_WORK_MAX;
+            match connection.session.is_watching() {
+                true => self.watching.push(connection.id),
+                false if lags && self.is_crowded() => self.lagging.push_back(connection.id),
+                false => self.resume.push_back(connection.id),
+            }
         }
     }
 
@@ -71,13 +135,8 @@ impl Schedule {
     /// Counts the work that a session has done since `before`. Only that of heavy clients counts
     /// against the turn's limit.
     #[inline]
-    pub fn count_work(
-        &mut self,
-        connection: &mut Connection,
-        outgoing: &Outgoing,
-        before: &Backlog,
-    ) {
-        let work = before.done(&connection.session, outgoing);
+    pub fn count_work(&mut self, connection: &mut Connection, before: &Backlog) {
+        let work = before.done(connection);
         connection.recent_work = connection.recent_work.with(work);
         self.turn_work += if connection.recent_work.is_light() { 0 } else { work };
     }
@@ -94,9 +153,9 @@ pub struct Backlog {
 impl Backlog {
     /// Takes the snapshot before a call that passes `received_bytes` to the session.
     #[inline]
-    pub fn new(session: &Session, outgoing: &Outgoing, received_bytes: usize) -> Self {
+    pub fn new(Connection { session, replies, .. }: &Connection, received_bytes: usize) -> Self {
         let unread_bytes = session.unread_bytes() + received_bytes;
-        Self { unread_bytes, unsent_bytes: outgoing.unsent_bytes(), value_bytes: 0 }
+        Self { unread_bytes, unsent_bytes: replies.queued_bytes(), value_bytes: 0 }
     }
 
     /// Counts some of the unread bytes like sent ones, because they are only copied.
@@ -112,9 +171,9 @@ impl Backlog {
 
     /// The work since the snapshot, in sent bytes.
     #[inline]
-    fn done(&self, session: &Session, outgoing: &Outgoing) -> usize {
+    fn done(&self, Connection { session, replies, .. }: &Connection) -> usize {
         let read_bytes = self.unread_bytes.saturating_sub(session.unread_bytes());
-        let replied_bytes = outgoing.unsent_bytes() - self.unsent_bytes;
+        let replied_bytes = replies.queued_bytes() - self.unsent_bytes;
         let value_bytes = self.value_bytes.min(read_bytes);
         (read_bytes - value_bytes) * RECEIVED_BYTE_WORK + value_bytes + replied_bytes
     }
@@ -131,7 +190,7 @@ impl RecentWork {
     }
 
     fn is_light(self) -> bool {
-        self.0 <= LIGHT_WORK_MAX
+        self.0 < LIGHT_WORK_MAX
     }
 
     /// Whether the client is light, also after executing `request_bytes`.

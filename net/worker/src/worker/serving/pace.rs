@@ -22,6 +22,8 @@ pub struct ReceivePace {
     limit: Option<u32>,
     /// While `sends_fast`: consecutive receives that returned less than half of their limit.
     short_receives: u8,
+    /// How often [`SCARCE_RECEIVE_BYTES`] has doubled.
+    doublings: u8,
     /// The turn of the last receive, and the bytes received in it.
     received_in: (u32, usize),
 }
@@ -37,14 +39,23 @@ impl ReceivePace {
     pub fn next_limit(&mut self, lacks_buffers: bool) -> Option<u32> {
         self.limit = if std::mem::take(&mut self.had_upload) {
             Some(UPLOAD_HEAD_BYTES)
-        } else if lacks_buffers {
-            Some(SCARCE_RECEIVE_BYTES)
-        } else if self.sends_values {
-            self.sends_fast.then_some(FAST_VALUE_RECEIVE_BYTES)
         } else {
-            self.sends_fast.then_some(FAST_RECEIVE_BYTES)
+            let most =
+                if self.sends_values { FAST_VALUE_RECEIVE_BYTES } else { FAST_RECEIVE_BYTES };
+            let earned = lacks_buffers.then(|| most.min(SCARCE_RECEIVE_BYTES << self.doublings));
+            earned.or(self.sends_fast.then_some(most))
         };
         self.limit
+    }
+
+    /// Call it after each receive. Only a client whose input piles up keeps short receives.
+    #[inline]
+    pub fn note_executed(&mut self, bytes: usize, piles_up: bool) {
+        const DOUBLINGS_MAX: u8 = (FAST_VALUE_RECEIVE_BYTES / SCARCE_RECEIVE_BYTES).ilog2() as u8;
+        if let Some(limit) = self.limit {
+            let doublings = self.doublings + u8::from(bytes == limit as usize);
+            self.doublings = if piles_up { 0 } else { doublings.min(DOUBLINGS_MAX) };
+        }
     }
 
     /// Whether the multishot receive must be replaced by one with a byte limit, because the client
@@ -97,6 +108,18 @@ mod tests {
         assert_eq!(pace.next_limit(false), Some(FAST_VALUE_RECEIVE_BYTES));
         pace.note_received(2, 60_000, 30_000);
         assert_eq!(pace.next_limit(false), Some(FAST_RECEIVE_BYTES));
+    }
+
+    #[test]
+    fn short_memory_slows_only_a_client_whose_input_piles_up() {
+        let mut pace = ReceivePace::default();
+        for _ in 0..10 {
+            let limit = pace.next_limit(true).unwrap();
+            pace.note_executed(limit as usize, false);
+        }
+        assert_eq!(pace.next_limit(true), Some(FAST_RECEIVE_BYTES));
+        pace.note_executed(1, true);
+        assert_eq!(pace.next_limit(true), Some(SCARCE_RECEIVE_BYTES));
     }
 
     #[test]

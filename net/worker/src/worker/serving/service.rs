@@ -1,22 +1,26 @@
 //! The steps of serving one client connection: receive, execute, send, close. Received bytes enter
 //! the session here.
 
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, AsRawFd};
 
+use ringcache_engine::limits::OUTPUT_BYTES_HIGH;
 use ringcache_engine::send_buffer::SendBuffer;
-use ringcache_protocol::context::SessionContext;
+use ringcache_protocol::context::{LargeValue, SessionContext};
 use ringcache_protocol::observe::events::CloseReason;
 use ringcache_protocol::session::{Session, SessionProgress};
 use ringcache_uring::driver::{Chunk, Driver, Outgoing, Received, ReceivedValue};
-use ringcache_uring::sys;
+use ringcache_uring::sys::{self, SocketEnd};
 
-use super::connections::{Connection, Phase, Receiving, SpareOutputs};
+use super::budget::HeldMemory;
+use super::connections::{Connection, Phase, Receiving};
 use super::fairness::{Backlog, Schedule};
 use super::latency::LatencySampler;
-use super::memory::{HeldMemory, MemoryAccount};
+use super::memory::MemoryAccount;
+use super::replies::SendProgress;
+use super::spare::SpareOutputs;
 use super::tls;
 use crate::clients::ClientState;
-use crate::limits::{HELD_BYTES_MAX, OUTPUT_BYTES_SHORT, TURN_WORK_MAX};
+use crate::limits::{BATCH_BYTES_MAX, HELD_BYTES_MAX};
 use crate::socket_memory::SocketGauge;
 use crate::tls::ChannelError;
 use crate::worker::{Host, observing};
@@ -36,7 +40,7 @@ impl Service {
     /// Whether this turn has no more time for heavy clients.
     #[inline]
     pub fn has_worked_enough(&self) -> bool {
-        self.schedule.turn_work > TURN_WORK_MAX || self.memory.has_replied_enough()
+        self.schedule.has_worked_enough() || self.memory.has_replied_enough()
     }
 
     /// Whether a client's new requests must wait: it is heavy, and others are already waiting or
@@ -65,12 +69,17 @@ impl Service {
             Received::Bytes(chunk) => {
                 let bytes = host.driver.bytes(&chunk).len();
                 host.local.note_request_bytes(bytes);
-                self.memory.note_transferred(connection, bytes);
+                connection.memory.transferred += bytes;
                 match (connection.phase, &connection.tls) {
                     (Phase::Open, None) => self.execute(connection, &chunk, host),
                     (Phase::Open, Some(_)) => self.decrypt_and_execute(connection, &chunk, host),
                     _ => {}
                 }
+                connection.pace.note_executed(
+                    bytes,
+                    connection.is_paused && connection.has_unsent()
+                        || connection.replies.is_blocked(),
+                );
                 host.driver.release(chunk);
             }
             Received::End => connection.end_input(),
@@ -89,19 +98,26 @@ impl Service {
         let value_bytes = connection.session.value_bytes_in(bytes);
         connection.pace.note_received(counters.turns.value() as u32, bytes.len(), value_bytes);
         counters.bytes_read.add(bytes.len() as u64);
-        let mut outgoing = self.take_output(connection);
         // Postponing values would copy them, which is all that executing them costs.
-        let progress = if self.must_wait(connection, bytes.len()) && value_bytes < bytes.len() {
-            connection.session.postpone(bytes)
-        } else {
-            let before =
-                Backlog::new(&connection.session, &outgoing, bytes.len()).with_values(value_bytes);
-            let context = &mut host.local.context(connection.id, host.cluster.as_deref_mut());
-            let progress = connection.session.handle_bytes(bytes, context, &mut outgoing.output);
-            self.schedule.count_work(connection, &outgoing, &before);
-            progress
-        };
-        self.update(connection, outgoing, progress, host);
+        if self.must_wait(connection, bytes.len()) && value_bytes < bytes.len() {
+            let progress = connection.session.postpone(bytes);
+            return self.update(connection, progress, None, host);
+        }
+        let before = Backlog::new(connection, bytes.len()).with_values(value_bytes);
+        let context = &mut host.local.context(connection.id, host.cluster.as_deref_mut());
+        let reserved = self.prepare(connection, context);
+        let progress = connection.replies.append(&mut self.spare, |output| {
+            output.reserved = reserved;
+            connection.session.handle_bytes(bytes, context, output)
+        });
+        self.schedule.count_work(connection, &before);
+        self.schedule.note_served(connection);
+        self.update(
+            connection,
+            progress.unwrap_or(SessionProgress::Close),
+            context.room.refused,
+            host,
+        );
     }
 
     #[inline(never)]
@@ -112,31 +128,37 @@ impl Service {
         host: &mut Host<'_>,
     ) {
         let must_wait = self.must_wait(connection, host.driver.bytes(chunk).len());
-        let mut outgoing = self.take_output(connection);
-        let Connection { id, session, tls, timing, is_paused, .. } = connection;
+        let mut before = Backlog::new(connection, 0);
+        let context = &mut host.local.context(connection.id, host.cluster.as_deref_mut());
+        let reserved = self.prepare(connection, context);
+        let Connection { session, tls, replies, timing, is_paused, .. } = connection;
         let tls = tls.as_mut().expect("the caller has checked that it is encrypted");
-        let mut before = Backlog::new(session, &outgoing, 0);
-        let context = &mut host.local.context(*id, host.cluster.as_deref_mut());
         let mut progress =
             if *is_paused { SessionProgress::Hold } else { SessionProgress::Receive };
         // The limit on requests applies to all data of one receive, not to each TLS record.
         let joins_records = context.shared.options.requests_limit != u32::MAX;
         let (bytes, result) = tls.decrypt(host.driver.bytes_mut(chunk), joins_records, |plain| {
             self.latency.note_input(timing, session, plain);
-            progress = match must_wait {
-                true => session.postpone(plain),
-                false => session.handle_bytes(plain, context, &mut outgoing.output),
+            let execute = |output: &mut SendBuffer| {
+                output.reserved = reserved;
+                if must_wait {
+                    session.postpone(plain)
+                } else {
+                    session.handle_bytes(plain, context, output)
+                }
             };
+            progress = replies.append(&mut self.spare, execute).unwrap_or(SessionProgress::Close);
         });
-        let has_ended = tls.has_ended();
+        let (has_ended, refused) = (tls.has_ended(), context.room.refused);
         before.add_received(bytes);
         if !must_wait {
-            self.schedule.count_work(connection, &outgoing, &before);
+            self.schedule.count_work(connection, &before);
+            self.schedule.note_served(connection);
         }
         connection.held_bytes += bytes;
         connection.client.mark_active(host.local.now.seconds.0);
         host.local.counters().bytes_read.add(bytes as u64);
-        self.update(connection, outgoing, progress, host);
+        self.update(connection, progress, refused, host);
         match result {
             Err(error) => self.abort(connection, &error, host),
             Ok(()) if has_ended => connection.end_input(),
@@ -160,7 +182,7 @@ impl Service {
             self.latency.note_input(&mut connection.timing, &connection.session, &[]);
             host.local.note_request_bytes(bytes);
             host.local.counters().bytes_read.add(bytes as u64);
-            self.memory.note_transferred(connection, bytes);
+            connection.memory.transferred += bytes;
         }
         match result {
             Ok(0) => connection.end_input(),
@@ -180,27 +202,35 @@ impl Service {
         if connection.phase == Phase::Closing {
             return;
         }
-        let mut outgoing = self.take_output(connection);
-        let before = Backlog::new(&connection.session, &outgoing, 0);
+        let before = Backlog::new(connection, 0);
         let context = &mut host.context(connection.id);
-        let progress = call(&mut connection.session, context, &mut outgoing.output);
-        self.schedule.count_work(connection, &outgoing, &before);
-        self.update(connection, outgoing, progress, host);
+        let reserved = self.prepare(connection, context);
+        let progress = connection.replies.append(&mut self.spare, |output| {
+            output.reserved = reserved;
+            call(&mut connection.session, context, output)
+        });
+        self.schedule.count_work(connection, &before);
+        self.update(
+            connection,
+            progress.unwrap_or(SessionProgress::Close),
+            context.room.refused,
+            host,
+        );
     }
 
-    /// Resumes a session that has waited in a queue, which does not count as silence.
-    pub fn resume_after_wait(&mut self, connection: &mut Connection, host: &mut Host<'_>) {
-        self.resume(connection, host, Session::handle_resume);
-        self.memory.reset_silence(connection);
-    }
-
-    /// Prepares a call into the session, and returns the buffer for its replies.
+    /// Prepares a call into the session. Returns the bytes of its output that must stay free,
+    /// because the socket would not take them.
     #[inline]
-    fn take_output(&mut self, connection: &mut Connection) -> Box<Outgoing> {
+    fn prepare(&self, connection: &mut Connection, context: &mut SessionContext<'_>) -> usize {
         connection.client.mark(ClientState::Executing);
-        let mut outgoing = connection.output.take().unwrap_or_else(|| self.spare.take());
-        outgoing.output.reserved = self.memory.reserved_output();
-        outgoing
+        if !connection.replies.is_blocked() {
+            let (room, socket) = connection.replies.room_mut();
+            room.set_limited(socket, self.sockets.is_exceeded);
+            room.renew(socket);
+        }
+        let output_bytes;
+        (output_bytes, context.room) = self.memory.room_of(connection);
+        OUTPUT_BYTES_HIGH - output_bytes.min(self.schedule.output_bytes())
     }
 
     /// Updates the connection after a call into its session: its phase, queues and memory.
@@ -208,22 +238,22 @@ impl Service {
     fn update(
         &mut self,
         connection: &mut Connection,
-        outgoing: Box<Outgoing>,
         progress: SessionProgress,
+        refused: Option<LargeValue>,
         host: &Host<'_>,
     ) {
-        if outgoing.output.is_empty() {
-            self.spare.put(outgoing);
-        } else {
-            connection.output = Some(outgoing);
-        }
-        if progress == SessionProgress::WaitForMemory {
-            self.memory.add_starving(connection);
-        }
+        self.memory.note_progress(connection, progress, refused, host.local);
         connection.note_progress(progress);
+        let replies = &mut connection.replies;
+        // The socket may have more room by now. In a crowd, its contents also decide the order.
+        let is_used_up = || replies.queued_bytes() >= replies.room().free();
+        if connection.is_paused
+            && (is_used_up() || replies.has_queued() && self.schedule.is_crowded())
+        {
+            replies.room_mut().0.invalidate();
+        }
         self.schedule.queue(connection);
         self.schedule.queue_ack(connection);
-        self.memory.suspend_long_request(connection);
         self.memory.account(connection, host.local.counters());
     }
 
@@ -241,15 +271,29 @@ impl Service {
         connection.phase == Phase::Closing && connection.is_quiescent()
     }
 
-    /// Starts or stops receiving, depending on whether the session accepts input. A paused session
-    /// still receives up to `HELD_BYTES_MAX`, because stopping costs two requests and most pauses
-    /// are short.
+    /// Whether a paused session still receives. Most pauses are short, and stopping costs two
+    /// requests. A client with a full socket may not read before it has sent everything.
+    fn receives_ahead(&self, connection: &mut Connection) -> bool {
+        let (budget, is_blocked) = (self.memory.budget(), connection.replies.is_blocked());
+        let bytes_max = match is_blocked {
+            true if budget.is_plentiful() => BATCH_BYTES_MAX,
+            false if !budget.is_short() => HELD_BYTES_MAX,
+            _ => 1,
+        };
+        // Such a line is either answered, or closed as the largest holder when memory runs out.
+        connection.held_bytes < bytes_max
+            || is_blocked
+                && (!budget.is_short() || !connection.memory.silence.is_zero())
+                && connection.session.awaits_line_end()
+    }
+
+    /// Starts or stops receiving, depending on whether the session accepts input.
     #[inline]
     fn adjust_receiving(&self, connection: &mut Connection, driver: &mut Driver) {
-        let lacks_buffers = self.memory.lacks_buffers();
-        let held_bytes_max = if lacks_buffers { 1 } else { HELD_BYTES_MAX };
-        let is_full = connection.is_paused && connection.held_bytes >= held_bytes_max;
-        let is_wanted = connection.phase == Phase::Open && !is_full && !connection.waits_for_memory;
+        let lacks_buffers = self.memory.budget().is_short();
+        let is_wanted = connection.phase == Phase::Open
+            && !connection.waits_for_memory()
+            && (!connection.is_paused || self.receives_ahead(connection));
         match connection.receiving {
             Receiving::Off if is_wanted => start_receiving(connection, lacks_buffers, driver),
             Receiving::On
@@ -257,7 +301,7 @@ impl Service {
                     || connection.can_receive_directly()
                     || connection.pace.needs_limit(lacks_buffers) =>
             {
-                driver.stop_receiving(connection.id, connection.socket.as_fd());
+                driver.stop_receiving(connection.id, connection.replies.as_fd());
                 connection.receiving = Receiving::Stopping;
             }
             Receiving::Value(request) if !is_wanted => {
@@ -277,69 +321,29 @@ impl Service {
             let counters = host.local.counters();
             self.latency.note_output(&mut connection.timing, &connection.session, counters);
         }
-        if connection.send_in_flight.is_some() || connection.phase == Phase::Closing {
-            return;
-        }
-        if connection.tls.is_some() {
-            self.encrypt_and_send(connection, host);
-        } else if let Some(outgoing) = connection.output.take() {
-            let nonblocking = connection.sends_nonblocking(outgoing.unsent_bytes());
-            self.start_send(connection, outgoing, nonblocking, host);
-        }
-    }
-
-    fn encrypt_and_send(&mut self, connection: &mut Connection, host: &mut Host<'_>) {
-        let tls = connection.tls.as_mut().expect("the caller has checked that it is encrypted");
-        let (mut outgoing, bytes_max) =
-            (self.spare.take(), host.local.shared.options.tls_send_bytes);
-        let into = &mut outgoing.output.bytes;
-        let bytes = match tls.encrypt(&mut connection.output, bytes_max, into, &mut self.spare) {
-            Ok(bytes) => bytes,
-            Err(error) => {
-                tls::log_error(host.local, connection.id, &error);
-                return self.start_closing(connection, CloseReason::Error, host);
+        let is_awaited = connection.awaits_send();
+        if let Some(tls) = &mut connection.tls {
+            let (replies, bytes_max) =
+                (&mut connection.replies, host.local.shared.options.tls_send_bytes);
+            match replies.send_encrypted(tls, bytes_max, is_awaited, &mut self.spare, host.driver) {
+                Ok(bytes) => {
+                    host.local.counters().bytes_written.add(bytes as u64);
+                    if bytes > 0 && tls.is_exhausted() {
+                        connection.end_input();
+                    }
+                }
+                Err(error) => {
+                    tls::log_error(host.local, connection.id, &error);
+                    self.start_closing(connection, CloseReason::Error, host);
+                }
             }
-        };
-        host.local.counters().bytes_written.add(bytes as u64);
-        if outgoing.unsent_bytes() == 0 {
-            return self.spare.put(outgoing);
-        }
-        let is_exhausted = bytes > 0 && tls.is_exhausted();
-        // The worker must notice the end of this send if another one follows.
-        let nonblocking = !is_exhausted
-            && !connection.has_unsent()
-            && connection.sends_nonblocking(outgoing.unsent_bytes());
-        self.start_send(connection, outgoing, nonblocking, host);
-        if is_exhausted {
-            connection.end_input();
+            self.memory.account(connection, host.local.counters());
+        } else {
+            connection.replies.send(is_awaited, host.driver);
         }
     }
 
-    /// Starts a send. Unless it is `nonblocking`, it may wait for the client to read, so its memory
-    /// counts towards the limits of connections.
-    #[inline]
-    fn start_send(
-        &mut self,
-        connection: &mut Connection,
-        outgoing: Box<Outgoing>,
-        nonblocking: bool,
-        host: &mut Host<'_>,
-    ) {
-        let sending = if nonblocking { HeldMemory::default() } else { HeldMemory::of(&outgoing) };
-        let socket = connection.socket.as_fd();
-        if connection.limits_unsent != self.sockets.is_exceeded {
-            connection.limits_unsent = self.sockets.is_exceeded;
-            let bytes = if connection.limits_unsent { OUTPUT_BYTES_SHORT as u16 } else { 0 };
-            // It fails for a Unix socket, whose buffer is small.
-            let _ = sys::limit_unsent(socket, bytes);
-        }
-        connection.send_in_flight =
-            Some(host.driver.send(connection.id, socket, outgoing, nonblocking));
-        self.memory.note_sending(connection, sending, host.local.counters());
-    }
-
-    /// Handles the completion of a send. Data that did not fit into the socket buffer is sent again
-    /// when the kernel reports space.
+    /// Handles the completion of a send.
     #[inline]
     pub fn handle_sent(
         &mut self,
@@ -348,60 +352,54 @@ impl Service {
         result: Result<usize, i32>,
         host: &mut Host<'_>,
     ) {
-        connection.send_in_flight = None;
-        let (sent_bytes, is_complete) = (result.unwrap_or(0), outgoing.unsent_bytes() == 0);
+        let sent_bytes = result.unwrap_or(0);
         if connection.tls.is_none() {
             host.local.counters().bytes_written.add(sent_bytes as u64);
         }
-        self.memory.note_transferred(connection, sent_bytes);
-        let is_open = connection.phase < Phase::Closing;
-        if connection.memory.end_probe(sent_bytes) && is_open && !is_complete {
-            self.spare.put(outgoing);
-            return self.close_silent(connection, host);
-        }
-        if !is_open || !matches!(result, Ok(_) | Err(libc::EAGAIN | libc::EINTR)) {
-            self.spare.put(outgoing);
-            return self.start_closing(connection, CloseReason::Error, host);
-        }
-        connection.reads_slowly = !is_complete;
-        if !is_complete {
-            return self.start_send(connection, outgoing, false, host);
-        }
-        self.spare.put(outgoing);
-        self.memory.note_sending(connection, HeldMemory::default(), host.local.counters());
-        if self.memory.must_yield(connection) {
-            self.memory.add_starving(connection);
-            return self.schedule.queue_send(connection);
-        }
-        self.schedule.queue(connection);
-    }
-
-    /// Closes a client that seems silent. The kernel reports the bytes sent only when a send
-    /// completes, so a send in flight is canceled first to find out.
-    pub fn probe_or_close(&mut self, connection: &mut Connection, host: &mut Host<'_>) {
-        match connection.send_in_flight {
-            Some(send) if connection.memory.start_probe() => {
-                host.driver.stop_sending(connection.id, send);
+        connection.memory.transferred += sent_bytes;
+        match connection.replies.handle_sent(outgoing, result, &mut self.spare, host.driver) {
+            SendProgress::Failed => self.start_closing(connection, CloseReason::Error, host),
+            SendProgress::Blocked => {
+                connection.session.compact();
+                if let Some(tls) = &mut connection.tls {
+                    tls.compact();
+                }
             }
-            Some(_) => {}
-            None => self.close_silent(connection, host),
+            SendProgress::Complete if connection.memory.held == HeldMemory::default() => {
+                return self.schedule.queue(connection);
+            }
+            SendProgress::Complete if self.memory.takes_turns(connection) => {
+                self.schedule.queue_send(connection)
+            }
+            SendProgress::Complete => self.schedule.queue(connection),
         }
+        self.memory.account(connection, host.local.counters());
     }
 
-    /// Closes a silent client to free its memory. It gets no error line, which it would take for
-    /// a part of a value, or for the reply to another request.
+    /// Closes a client to free the `bytes` that it holds. It gets no error line, which it would
+    /// take for a part of a value, or for the reply to another request.
     #[cold]
-    fn close_silent(&mut self, connection: &mut Connection, host: &mut Host<'_>) {
-        if self.sockets.is_exceeded {
-            // A closed socket would keep its unsent replies for minutes.
-            let _ = sys::reset_on_close(connection.socket.as_fd());
-        }
+    pub fn close_silent(
+        &mut self,
+        connection: &mut Connection,
+        bytes: usize,
+        cause: &str,
+        host: &mut Host<'_>,
+    ) {
+        let socket = connection.replies.as_fd();
+        // A closed socket would keep its unsent replies for minutes.
+        let _ = sys::reset_on_close(socket);
         host.local.counters().silent_kicks.add(1);
         if let Some(unlogged) = host.local.shared.memory_warnings.admit(host.local.now.seconds) {
+            let client = sys::socket_address(socket.as_raw_fd(), SocketEnd::Peer);
             tracing::warn!(
                 connection = connection.id.connection,
+                client = client.map(tracing::field::display),
+                bytes,
+                silent_seconds = connection.memory.silence.as_secs(),
                 unlogged,
-                "closed a silent client to free memory that other clients need"
+                "closed a silent client to free memory that other clients need, the largest \
+                 holders first: {cause}"
             );
         }
         self.start_closing(connection, CloseReason::Silent, host);
@@ -411,9 +409,6 @@ impl Service {
     fn abort(&mut self, connection: &mut Connection, error: &ChannelError, host: &Host<'_>) {
         tls::log_error(host.local, connection.id, error);
         connection.phase = connection.phase.max(Phase::Draining);
-        let tls = connection.tls.as_mut().expect("only encrypted connections have TLS errors");
-        let unsent = [connection.output.take(), tls.take_plain()];
-        unsent.into_iter().flatten().for_each(|outgoing| self.spare.put(outgoing));
         self.schedule.queue_send(connection);
     }
 
@@ -431,24 +426,18 @@ impl Service {
         host: &mut Host<'_>,
     ) {
         if std::mem::replace(&mut connection.phase, Phase::Closing) != Phase::Closing {
-            if let Some(send) = connection.send_in_flight {
-                host.driver.stop_sending(connection.id, send);
+            if !connection.is_drained() || reason == CloseReason::Silent {
+                connection.replies.cut(host.driver);
             }
-            if matches!(reason, CloseReason::Silent | CloseReason::Error) {
-                // A close notification could land inside a record that was sent in part.
-                connection.tls = None;
-            }
-            observing::note_close(host.local, &connection.socket, reason);
-        }
-        if let Some(outgoing) = connection.output.take() {
-            self.spare.put(outgoing);
+            self.memory.forget(connection, host.local.counters());
+            observing::note_close(host.local, &connection.replies.as_fd(), reason);
         }
     }
 }
 
 /// Receives the rest of a large value into its record, and other data into the shared buffers.
 fn start_receiving(connection: &mut Connection, lacks_buffers: bool, driver: &mut Driver) {
-    let (id, socket) = (connection.id, connection.socket.as_fd());
+    let (id, socket) = (connection.id, connection.replies.as_fd());
     let is_long = connection.can_receive_directly();
     if connection.tls.is_none()
         && let Some(record) = connection.session.lend_upload()

@@ -3,15 +3,13 @@
 //! A connection arrives here after its handshake. Replies are encrypted when they are sent, one
 //! send at a time, so that a large value does not need twice its size in memory.
 
-use std::os::fd::{AsFd, OwnedFd};
-
 use ringcache_protocol::observe::Streams;
 use ringcache_protocol::observe::events::WatchEvent;
 use ringcache_uring::connection::ConnectionId;
 use ringcache_uring::driver::Outgoing;
-use ringcache_uring::sys;
 
-use super::connections::SpareOutputs;
+use super::budget::HeldMemory;
+use super::spare::SpareOutputs;
 use crate::tls::{Channel, ChannelError};
 use crate::worker::Local;
 
@@ -32,24 +30,27 @@ impl ClientTls {
         self.plain.is_some() || self.channel.has_unsent()
     }
 
-    /// Total size of its buffers in bytes.
-    pub fn buffered_bytes(&self) -> usize {
-        let plain = self.plain.as_ref().map_or(0, |plain| plain.output.bytes.capacity());
-        plain + self.channel.buffered_bytes()
+    pub fn memory(&self) -> HeldMemory {
+        let own = HeldMemory { buffers: self.channel.buffered_bytes(), pinned: 0 };
+        self.plain.as_deref().map_or(own, |plain| own + HeldMemory::of(plain))
     }
 
-    /// Bytes of values that are encrypted in parts, directly from the engine's memory.
-    pub fn pinned_bytes(&self) -> usize {
-        self.plain.as_ref().map_or(0, |plain| plain.output.pinned_bytes())
+    /// The bytes of earlier replies that have yet to be encrypted.
+    pub fn plain_bytes(&self) -> usize {
+        self.plain.as_deref().map_or(0, Outgoing::unsent_bytes)
     }
 
-    /// Sends the TLS close notification, if that is possible without waiting.
-    pub fn send_close_notify(&mut self, socket: &OwnedFd) {
-        let mut last = Vec::new();
-        if self.plain.is_none() && self.channel.send_close_notify(&mut last).is_ok() {
-            // Best effort: the peer may be gone already.
-            let _ = sys::send_now(socket.as_fd(), &last);
+    /// Frees the replies that have been encrypted.
+    pub fn compact(&mut self) {
+        if let Some(plain) = &mut self.plain {
+            plain.compact();
         }
+    }
+
+    /// The last bytes of a connection whose replies have all been encrypted.
+    pub fn close_notification(mut self) -> Option<Vec<u8>> {
+        let mut last = Vec::new();
+        (self.plain.is_none() && self.channel.send_close_notify(&mut last).is_ok()).then_some(last)
     }
 
     /// Whether the connection has had a TLS error.
@@ -69,11 +70,6 @@ impl ClientTls {
     /// Whether the keys must not encrypt many more records.
     pub fn is_exhausted(&self) -> bool {
         self.channel.is_exhausted()
-    }
-
-    /// Removes the replies that are only partly encrypted.
-    pub fn take_plain(&mut self) -> Option<Box<Outgoing>> {
-        self.plain.take()
     }
 
     /// Decrypts `received` in place, and passes each record to `take`, or all of them at once with
@@ -107,6 +103,7 @@ impl ClientTls {
         let plain = self.plain.take().or_else(|| output.take());
         // After an error, only the alert is sent: later replies cannot be encrypted.
         let Some(mut plain) = plain.filter(|_| !self.channel.is_broken()) else {
+            *output = None;
             into.append(&mut self.channel.take_unsent());
             return Ok(0);
         };

@@ -1,0 +1,37 @@
+//! The memory that a worker grants to one call into a session.
+
+use crate::limits::FORWARDED_BYTES_MAX;
+
+/// What a session may use in addition to its output. The default is for a node with free memory.
+#[derive(Clone, Copy, Debug)]
+pub struct SessionRoom {
+    /// The limit for replies that are requested or built while an earlier one is pending.
+    pub ahead_bytes: usize,
+    /// Memory for buffers is short, so a long list of keys is answered before its end arrives.
+    pub is_short: bool,
+    /// If the engine refuses the next large value, it is copied to a buffer of the connection.
+    pub is_admitted: bool,
+    /// Set by the session: the large value that the engine has refused.
+    pub refused: Option<LargeValue>,
+}
+
+/// A large value, with the length of its request or reply.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LargeValue {
+    /// The client sends it.
+    Request(usize),
+    /// The client has asked for it.
+    Reply(usize),
+}
+
+impl Default for SessionRoom {
+    #[inline]
+    fn default() -> Self {
+        Self {
+            ahead_bytes: FORWARDED_BYTES_MAX,
+            is_short: false,
+            is_admitted: false,
+            refused: None,
+        }
+    }
+}

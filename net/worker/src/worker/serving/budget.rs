@@ -1,0 +1,170 @@
+//! The rules for the memory that all connections of a node hold together. Decision 0030 has the
+//! reasons.
+//!
+//! Clients that make progress share the *limit*, and take turns at it. What stalled clients hold
+//! counts against a separate *reserve*, so that they keep nobody waiting.
+
+use std::ops::Add;
+
+use ringcache_engine::limits::OUTPUT_BYTES_HIGH;
+use ringcache_protocol::limits::FORWARDED_BYTES_MAX;
+use ringcache_uring::driver::Outgoing;
+
+use crate::limits::{OUTPUT_BYTES_MIN, STALLED_RESERVE_BYTES, buffer_bytes_max};
+
+/// Memory that a connection holds, in bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct HeldMemory {
+    /// Unfinished requests and unsent replies.
+    pub buffers: usize,
+    /// Large values that are being sent, which the engine counts and limits.
+    pub pinned: usize,
+}
+
+impl HeldMemory {
+    /// The memory of unsent replies.
+    pub fn of(outgoing: &Outgoing) -> Self {
+        Self { buffers: outgoing.output.bytes.capacity(), pinned: outgoing.output.pinned_bytes() }
+    }
+}
+
+impl Add for HeldMemory {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        Self { buffers: self.buffers + other.buffers, pinned: self.pinned + other.pinned }
+    }
+}
+
+/// Whether a client could stall while it holds a large value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Readiness {
+    /// It has not received its earlier replies.
+    Behind,
+    Unknown,
+    /// Its socket has the whole request, or room for the whole reply.
+    Certain,
+}
+
+/// The limits of a node and its use of them, in bytes.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ClientBudget {
+    limit: usize,
+    reserve: usize,
+    /// Values that can be admitted although each exceeds the limit.
+    oversize: usize,
+    pub buffers: usize,
+    /// The part of `buffers` that has passed [`ClientBudget::admits`].
+    pub admitted: usize,
+    pub stalled_buffers: usize,
+    pub stalled_values: usize,
+}
+
+impl ClientBudget {
+    /// The unused budget of a node with this `-m`, whose host has `spare_bytes` left.
+    pub fn new(memory_bytes: u64, spare_bytes: usize, oversize: usize) -> Self {
+        let limit = buffer_bytes_max(memory_bytes);
+        let reserve = spare_bytes.min(STALLED_RESERVE_BYTES.max(limit));
+        Self { limit, reserve, oversize, ..Self::default() }
+    }
+
+    /// Whether connections may buffer more than their sockets take.
+    #[inline]
+    pub fn is_plentiful(&self) -> bool {
+        self.buffers <= self.limit / 2
+    }
+
+    #[inline]
+    pub fn is_short(&self) -> bool {
+        self.buffers > self.limit
+    }
+
+    /// Whether a reply from another node is worth keeping until its turn.
+    pub fn keeps_early_replies(&self) -> bool {
+        self.buffers <= self.limit + self.reserve / 3
+    }
+
+    /// If the reserve is used up: the size to which closing clients must bring the buffers.
+    pub fn shed_to(&self) -> Option<usize> {
+        let ceiling = self.limit + self.reserve + self.oversize;
+        (self.buffers > ceiling).then(|| ceiling - self.reserve / 16)
+    }
+
+    /// The replies that may be built for a socket with `free_bytes`.
+    #[inline]
+    pub fn output_bytes(&self, free_bytes: usize) -> usize {
+        self.share(free_bytes).min(OUTPUT_BYTES_HIGH)
+    }
+
+    /// The replies that may be under way for such a socket.
+    #[inline]
+    pub fn ahead_bytes(&self, free_bytes: usize) -> usize {
+        if self.is_plentiful() { FORWARDED_BYTES_MAX } else { self.share(free_bytes) }
+    }
+
+    /// Each client gets a quarter of what the others have left, so there is always room for one
+    /// more.
+    #[inline]
+    fn share(&self, free_bytes: usize) -> usize {
+        let left = (self.limit + self.stalled_buffers).saturating_sub(self.buffers);
+        free_bytes.min(left / 4).max(OUTPUT_BYTES_MIN)
+    }
+
+    /// Whether a long request, or a large value that the engine has refused, gets a buffer.
+    pub fn admits(&self, bytes: usize, readiness: Readiness) -> bool {
+        self.admitted <= self.limit / 4 && readiness != Readiness::Behind
+            || self.fits(self.admitted, bytes, readiness)
+    }
+
+    /// Whether a large value fits beside `used` bytes of others. One that may stall leaves room for
+    /// smaller ones, and for those that cannot stall.
+    pub fn fits(&self, used: usize, bytes: usize, readiness: Readiness) -> bool {
+        let room = self.limit + self.stalled_values.min(self.reserve / 3);
+        match readiness {
+            Readiness::Behind => false,
+            Readiness::Unknown => used + bytes + bytes.min(self.limit / 4) <= room,
+            Readiness::Certain => used <= room,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MB: usize = 1_000_000;
+
+    fn budget(spare_bytes: usize) -> ClientBudget {
+        ClientBudget::new(64 << 20, spare_bytes, 1 << 20)
+    }
+
+    #[test]
+    fn stalled_values_leave_room_for_smaller_ones_and_get_nobody_closed() {
+        for spare_bytes in [2 << 20, 20 << 20, usize::MAX] {
+            let mut budget = budget(spare_bytes);
+            while budget.admits(MB, Readiness::Unknown) {
+                budget.admitted += MB;
+                (budget.buffers, budget.stalled_values) = (budget.admitted, budget.admitted);
+                assert_eq!(budget.shed_to(), None);
+            }
+            assert!(budget.admits(MB / 2, Readiness::Unknown));
+            assert!(budget.admits(MB, Readiness::Certain));
+            assert!(!budget.admits(1, Readiness::Behind));
+        }
+    }
+
+    #[test]
+    fn only_active_clients_shorten_the_replies_of_others() {
+        let active = ClientBudget { buffers: 30 * MB, ..budget(usize::MAX) };
+        assert_eq!(active.output_bytes(MB), OUTPUT_BYTES_MIN);
+        let stalled = ClientBudget { stalled_buffers: 30 * MB, ..active };
+        assert_eq!(stalled.output_bytes(MB), OUTPUT_BYTES_HIGH);
+        assert_eq!(stalled.output_bytes(50_000), 50_000);
+    }
+
+    #[test]
+    fn the_reserve_is_bounded_on_any_host_and_fits_a_small_one() {
+        let sheds = |buffers, spare| ClientBudget { buffers, ..budget(spare) }.shed_to().is_some();
+        assert!(sheds(8 * MB, 2 * MB) && !sheds(50 * MB, usize::MAX) && sheds(60 * MB, usize::MAX));
+    }
+}
