@@ -153,12 +153,14 @@ fn replies_to_malformed_requests_match_memcached() {
         let server = Server::ringcached(&["-t", workers]);
         compare(&server, &requests, &recorded, true);
     }
+}
+
+#[test]
+#[ignore = "it tests the recording, and needs a newer memcached than Debian has"]
+fn the_recorded_replies_are_those_of_memcached() {
     let Some(peer) = Server::memcached(&[]) else { return };
-    if is_before_1_6_40(&peer.connect().ask("version")) {
-        // CI has Debian's memcached. The replies above were recorded from a newer one.
-        return ringcache_test_support::report_skipped("memcached is older than 1.6.40");
-    }
-    compare(&peer, &requests, &recorded, false);
+    assert!(!is_before_1_6_40(&peer.connect().ask("version")), "memcached is older than 1.6.40");
+    compare(&peer, &requests(), &recorded(), false);
 }
 
 fn compare(server: &Server, requests: &[Vec<u8>], recorded: &[Vec<u8>], deviates: bool) {

@@ -322,7 +322,7 @@ fn a_port_of_another_process_is_not_shared() {
 #[test]
 fn both_families_are_served() {
     if UdpSocket::bind("[::1]:0").is_err() {
-        return ringcache_test_support::report_skipped("this machine has no IPv6");
+        return crate::server::skip("this machine has no IPv6");
     }
     let server = Server::ringcached(&[&FLAGS[..], &["-l", "::1"]].concat());
     let mut client = Client::at("::1", server.launch.listed_ports("UDP INET6: ")[0]);

@@ -2,9 +2,10 @@
 
 use std::fs;
 use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
-use crate::server::{in_namespace, peer_program, ringcached_path, run_within};
+use crate::server::{in_namespace, peer_program, ringcached_path, run, run_within};
 
 /// Gives a page the default ports and sockets, and an empty folder. It starts in the folder of the
 /// programs, which the new `/tmp` might hide.
@@ -18,8 +19,18 @@ fn repository() -> &'static Path {
     Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."))
 }
 
+fn git(arguments: &[&str]) -> String {
+    let output = run(Command::new("git").args(arguments).current_dir(repository()));
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8(output.stdout).expect("pages are text")
+}
+
+/// `page` is a path, or `COMMIT:PATH`.
 fn blocks(page: &str, language: &str) -> Vec<String> {
-    let text = fs::read_to_string(repository().join(page)).expect("the page exists");
+    let text = match page.contains(':') {
+        true => git(&["show", page]),
+        false => fs::read_to_string(repository().join(page)).expect("the page exists"),
+    };
     let start = format!("\n```{language}\n");
     text.split(&start)
         .skip(1)
@@ -32,7 +43,7 @@ fn script(page: &str) -> String {
 }
 
 /// Every command must succeed. Servers that remain end with their namespace of processes.
-fn run_page(page: &str) {
+fn run_page(page: &str, prelude: &str) {
     let script = script(page);
     assert!(script.contains("ringcached"), "{page} has no recipe");
     if ["ip", "curl", "openssl"].into_iter().any(|name| peer_program(name).is_none()) {
@@ -43,7 +54,7 @@ fn run_page(page: &str) {
     shell.current_dir(programs.parent().expect("a program is in a folder"));
     shell.args(["unshare", "--mount-proc", "--pid", "--kill-child"]);
     shell.args(["bash", "-exo", "pipefail", "-c"]);
-    let output = run_within(TIME_MAX, shell.arg(format!("{OWN_MACHINE}\n{script}")));
+    let output = run_within(TIME_MAX, shell.arg(format!("{OWN_MACHINE}\n{prelude}\n{script}")));
     assert!(output.status.success(), "{page}:\n{}", String::from_utf8_lossy(&output.stderr));
     if page == "docs/start.md" {
         check_outputs(page, &String::from_utf8_lossy(&output.stdout));
@@ -68,7 +79,7 @@ macro_rules! guides {
         const PAGES: &[&str] = &[$($page),*];
         $(#[test]
         fn $test() {
-            run_page($page);
+            run_page($page, "");
         })*
     };
 }
@@ -96,4 +107,33 @@ fn every_guide_with_a_recipe_is_run() {
         let has_recipe = page.ends_with(".md") && !script(&page).is_empty();
         assert!(!has_recipe || PAGES.contains(&page.as_str()), "{page} is not listed");
     }
+}
+
+/// Runs the guides of 0.4.0 and 0.5.0 with today's programs.
+fn run_released_pages(prelude: &str) {
+    let pages = git(&[
+        "grep",
+        "-l",
+        "^```sh$",
+        "b9031d4c",
+        "c07891a6",
+        "--",
+        "README.md",
+        ":(glob)docs/*.md",
+    ]);
+    let fails = |page: &&str| std::panic::catch_unwind(|| run_page(page, prelude)).is_err();
+    let failed = Vec::from_iter(pages.lines().filter(fails));
+    assert!(failed.is_empty(), "{failed:?}");
+}
+
+#[test]
+#[ignore = "`.ci/run deep` runs it"]
+fn released_guides_work() {
+    run_released_pages("");
+}
+
+#[test]
+#[ignore = "`.ci/run deep` runs it"]
+fn released_guides_work_on_full_caches() {
+    run_released_pages(include_str!("fill_caches.bash"));
 }

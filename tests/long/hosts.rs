@@ -7,7 +7,6 @@ use std::net::TcpStream;
 use std::process::Command;
 
 use ringcache_test_support::network::VirtualNetwork;
-use ringcache_test_support::report_skipped;
 
 use crate::server::{Server, in_namespace, peer_program, ringcached_path, run, run_ringcached};
 use crate::wait::await_that;
@@ -33,7 +32,7 @@ fn stores_with_nagles_algorithm_wait_for_no_delayed_ack() {
     const WRITE_BYTES: usize = 8196;
     const STORES: u64 = 300;
     if let Err(error) = VirtualNetwork::check() {
-        return report_skipped(&error.to_string());
+        return crate::server::skip(&error.to_string());
     }
     for mtu in ["1500", "9001"] {
         let network = VirtualNetwork::new(1).expect("a network");

@@ -267,10 +267,9 @@ impl World {
         for [primary, replica] in self.sites.iter().flat_map(|site| site.groups()) {
             verify::assert_equal(&nodes[primary], &nodes[replica], now.plus(20));
         }
-        // Without evictions, the copy after a gap has every change.
-        if self.evicts && self.bridges.iter().any(|bridge| bridge.has_gap_in_log) {
-            return;
-        }
+        // The copy after a gap has every change, except for those that its site has evicted.
+        let has_lost_changes =
+            self.evicts && self.bridges.iter().any(|bridge| bridge.has_gap_in_log);
         // By then, all values with an expiry have expired.
         let (now, serving) = (now.plus(20), self.sites.iter().filter_map(Site::serving));
         let sites: Vec<_> =
@@ -283,6 +282,8 @@ impl World {
             });
             let found: Vec<_> = found.collect();
             let case = format!("{:?} {}: {found:?} {history:?}", self.mode, key.escape_ascii());
+            let excused = KeyHistory::default();
+            let history = if has_lost_changes { &excused } else { history };
             let newest = found.iter().flatten().map(|(version, _)| *version).max();
             for (version, write) in found.iter().flatten() {
                 match self.mode {

@@ -201,6 +201,9 @@ fn roll(setup: &UpgradeSetup, nodes: &mut Cluster) -> Result<Tally, BenchError> 
             print_status(&step);
             restart(nodes, index, program, flags)?;
             let expected = if done + 1 == count { final_format } else { format };
+            if expected != format {
+                await_condition(|| nodes.command("upgrade").err())?;
+            }
             await_format(nodes, expected, &step)?;
         }
     }

@@ -98,7 +98,7 @@ fn a_sleeping_worker_does_not_count_as_waiting_for_io() {
     let release = fs::read_to_string("/proc/sys/kernel/osrelease").expect("Linux has it");
     let version: Vec<u32> = release.split(['.', '-']).map_while(|part| part.parse().ok()).collect();
     if version < vec![6, 15] {
-        return ringcache_test_support::report_skipped("the flag needs Linux 6.15");
+        return crate::server::skip("the flag needs Linux 6.15");
     }
     let Some(strace) = peer_program("strace") else { return };
     let mut strace = Command::new(strace);

@@ -233,7 +233,7 @@ fn flash_restarts_on_each_file_system() {
     for (kind, disk_mib, size) in [("ext4", 64, "40m"), ("xfs", 320, "180m"), ("btrfs", 200, "80m")]
     {
         if !is_root() || !known.contains(kind) || !Path::new("/dev/loop-control").exists() {
-            ringcache_test_support::report_skipped(&format!("this machine cannot mount {kind}"));
+            crate::server::skip(&format!("this machine cannot mount {kind}"));
             continue;
         }
         let (file, mkfs) = (FlashFile::of_size(size), format!("mkfs.{kind}"));

@@ -17,7 +17,7 @@ impl Disk {
     /// Mounts an empty disk at `folder`. Returns `None` if this machine does not allow that.
     pub fn mount(folder: &Directory, mib: u64) -> Option<Disk> {
         if !is_root() || !Path::new("/dev/loop-control").exists() {
-            crate::report_skipped("this machine cannot mount a loop device");
+            crate::server::skip("this machine cannot mount a loop device");
             return None;
         }
         let mkfs = peer_program("mkfs.ext4")?;

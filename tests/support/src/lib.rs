@@ -39,15 +39,6 @@ pub mod terminal;
 pub mod wait;
 pub mod writers;
 
-/// Prints that a part of the tests is skipped. Use [`server::skip`] unless CI lacks the requirement
-/// too.
-pub fn report_skipped(reason: &str) {
-    use std::io::Write;
-
-    // The test harness would hide the output of `eprintln!` for a test that passes.
-    let _ = writeln!(std::io::stderr(), "skipped: {reason}");
-}
-
 /// The output of a program as text.
 pub fn text(bytes: &[u8]) -> String {
     String::from_utf8(bytes.to_vec()).expect("text")

@@ -2,6 +2,7 @@
 
 use std::fmt::Display;
 use std::fs;
+use std::io::Write;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
@@ -128,7 +129,8 @@ pub fn peer_program(name: &str) -> Option<PathBuf> {
 /// in CI.
 pub fn skip(reason: &str) {
     assert!(std::env::var_os("CI").is_none(), "{reason}, and CI must have it");
-    crate::report_skipped(reason);
+    // The test harness would hide the output of `eprintln!` for a test that passes.
+    let _ = writeln!(std::io::stderr(), "skipped: {reason}");
 }
 
 /// Whether the tests run as root. If so, memcached requires a user name.
