@@ -236,7 +236,7 @@ fn no_lock_is_read_from_an_old_fleet() {
     for key in ["lock:old", "value"] {
         assert_eq!(old.connect().ask(&format!("set {key} 0 0 1\r\nx")), "STORED");
     }
-    let nodes = formed(1, &["--warm-anyway", "--warm-from", &format!("127.0.0.1:{}", old.port())]);
+    let nodes = formed(1, &["--warm-from", &format!("127.0.0.1:{}", old.port())]);
     let mut client = nodes.node(0).connect();
     await_that("values are fetched", || client.ask("mg value") == "HD");
     assert_eq!(client.ask("mg lock:old"), "EN");

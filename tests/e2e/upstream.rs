@@ -24,7 +24,10 @@ fn start_with_upstream(port: u16, flags: &[&str]) -> Server {
 }
 
 fn start_on_fixed_port(flags: &[&str]) -> Server {
-    Server::start(Launch { listen: Listen::Port(free_port()), ..Launch::ringcached(flags) })
+    Server::start(Launch {
+        listen: Listen::Port(free_port()),
+        ..Launch::ringcached(flags).with_durable_state()
+    })
 }
 
 fn await_stat(server: &Server, name: &str, value: u64) {
@@ -209,15 +212,8 @@ fn a_node_that_nobody_has_written_to_warms_again() {
     let upstream = Server::ringcached(&["-t", "1"]);
     assert_eq!(upstream.ask("set key 0 0 3\r\nold"), "STORED");
     let address = format!("127.0.0.1:{}", upstream.port());
-    let mut node = start_on_fixed_port(&[
-        "-t",
-        "1",
-        "--warm-anyway",
-        "--warm-from",
-        &address,
-        "--warm-timeout-ms",
-        "20000",
-    ]);
+    let mut node =
+        start_on_fixed_port(&["-t", "1", "--warm-from", &address, "--warm-timeout-ms", "20000"]);
     for _ in 0..2 {
         await_stat(&node, "ringcache_warm_open", 1);
         assert_eq!(node.ask("get key"), "VALUE key 0 3");
@@ -233,17 +229,8 @@ fn a_delete_after_a_warm_restart_outlasts_the_memory_file() {
     assert_eq!(upstream.ask("set key 0 0 3\r\nold"), "STORED");
     let (address, folder) = (format!("127.0.0.1:{}", upstream.port()), Directory::create());
     let memory = folder.path().join("memory").display().to_string();
-    let mut node = start_on_fixed_port(&[
-        "-t",
-        "1",
-        "-m",
-        "16",
-        "-e",
-        &memory,
-        "--warm-anyway",
-        "--warm-from",
-        &address,
-    ]);
+    let mut node =
+        start_on_fixed_port(&["-t", "1", "-m", "16", "-e", &memory, "--warm-from", &address]);
     node.signal("USR1");
     node.wait();
     node.restart();

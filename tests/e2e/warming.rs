@@ -251,7 +251,7 @@ fn no_old_value_returns_after_moves_and_kills() {
         let mut random = Random(seed);
         let (count, replicas) = if seed % 2 == 1 { (4, "1") } else { (3, "0") };
         let mode = ["--replication-mode", "semi-sync"];
-        let own = ["--replicas", replicas, "--warm-anyway", "--warm-from", &list];
+        let own = ["--replicas", replicas, "--warm-from", &list];
         let mut nodes = Cluster::formed(count, &[&FLAGS[..], &mode, &own].concat());
         await_warmed(&nodes, 16384, 0);
         let (mut ledger, mut fetched) = (vec![LedgerEntry::default(); KEYS], 0);
@@ -286,9 +286,9 @@ fn no_old_value_returns_after_moves_and_kills() {
 #[test]
 fn a_cluster_that_forms_again_fetches_no_deleted_key() {
     let Some((_fleet, list)) = old_fleet(3) else { return };
-    let launch =
-        Launch::ringcached(&[&FLAGS[..], &["--warm-anyway", "--warm-from", &list]].concat());
-    let mut nodes = Cluster::of(2, Launch { listen: Listen::Port(0), ..launch });
+    let launch = Launch::ringcached(&[&FLAGS[..], &["--warm-from", &list]].concat());
+    let mut nodes =
+        Cluster::of(2, Launch { listen: Listen::Port(0), ..launch.with_durable_state() });
     nodes.form();
     await_warmed(&nodes, 16384, 0);
     assert_eq!(nodes.node(0).connect().get("k0").as_deref(), Some("old"));

@@ -106,11 +106,12 @@ fn leave_evicts_only_if_it_may_and_then_says_so() {
     let nodes = Cluster::formed(2, &["-m", "8", "-t", "1"]);
     store(nodes.node(0), 600, 20_000);
     await_reports(&nodes, 12_000_000);
-    let refused = nodes.node(0).ringctl(&["cluster", "leave"]);
+    let refused = nodes.node(0).ringctl(&["cluster", "leave", "--no-evict"]);
     assert!(!refused.status.success() && text(&refused.stderr).contains("--evict"), "{refused:?}");
     assert_eq!(present(nodes.node(1), 600), 600);
-    let said = nodes.node(0).control(&["cluster", "leave", "--evict"]);
-    assert!(said.contains("Records may have been evicted"), "{said}");
+    let said = nodes.node(0).control(&["cluster", "leave"]);
+    let lost = 600 - present(nodes.node(1), 600);
+    assert!(said.contains(&format!("have evicted meanwhile: {lost}.")), "{lost}: {said}");
 }
 
 #[test]

@@ -7,11 +7,8 @@ use std::path::Path;
 use std::process::Command;
 
 use ringcache_test_support::process::Signal;
-use ringcache_test_support::text;
 
-use crate::server::{
-    Directory, Launch, Listen, Server, in_namespace, ringcached_path, run, run_ringcached,
-};
+use crate::server::{Directory, Launch, Listen, Server, in_namespace};
 
 fn chmod(path: impl AsRef<Path>, mode: u32) {
     fs::set_permissions(path, Permissions::from_mode(mode)).unwrap();
@@ -31,11 +28,41 @@ fn saved_records_survive_a_volumes_group_and_are_never_deleted() {
     node.connect().set("key", "value");
     node.stop_with(Signal::USR1).unwrap();
     chmod(&memory, 0o660);
-    let refused = run_ringcached(&["-l", "127.0.0.1", "-p", "-1", "-e", &memory]);
-    assert!(text(&refused.stderr).contains("chmod 600"), "{refused:?}");
     chmod(volume.path(), 0o2770);
     node.restart();
     assert_eq!(node.connect().get("key").as_deref(), Some("value"));
+}
+
+#[test]
+fn a_file_that_others_can_open_is_left_alone_and_never_returns_old_values() {
+    let volume = Directory::create();
+    let memory = volume.path().join("memory").display().to_string();
+    let mut node = Server::ringcached(&["-e", &memory, "--keep", "always"]);
+    node.connect().set("key", "old");
+    node.stop_with(Signal::USR1).unwrap();
+    chmod(&memory, 0o640);
+    let files = || {
+        (
+            fs::metadata(&memory).unwrap().modified().unwrap(),
+            fs::read(format!("{memory}.meta")).unwrap(),
+        )
+    };
+    let before = files();
+    node.restart();
+    assert_eq!(node.ask("delete key"), "NOT_FOUND");
+    assert!(
+        node.stderr().contains("chmod 600") && node.control(&["status"]).contains("-e is ignored")
+    );
+    node.stop_with(Signal::TERM).unwrap();
+    assert!(files() == before);
+    chmod(&memory, 0o600);
+    node.restart();
+    assert_eq!(node.connect().get("key"), None);
+    assert!(node.control(&["status"]).contains("The saved records were not loaded"));
+    node.connect().set("key", "new");
+    node.stop_with(Signal::TERM).unwrap();
+    node.restart();
+    assert_eq!(node.connect().get("key").as_deref(), Some("new"));
 }
 
 #[test]
@@ -61,19 +88,18 @@ fn a_volume_notes_a_run_without_the_memory_file() {
 
 #[test]
 fn warming_needs_a_place_for_its_note() {
-    let Some(mut service) = in_namespace("--mount", "mount -t tmpfs none /var/tmp") else { return };
+    let Some(service) = in_namespace("--mount", "mount -t tmpfs none /var/tmp") else { return };
     let upstream = Server::ringcached(&[]);
     let port = crate::ports::free_port();
     let flags = ["--warm-from", &format!("127.0.0.1:{}", upstream.port())];
-    drop(start_at(port, &service, &[&flags[..], &["--warm-anyway"]].concat()));
-    let refused = run(service
-        .arg(ringcached_path())
-        .args(["-l", "127.0.0.1", "-p", &port.to_string()])
-        .args(flags));
-    assert!(
-        !refused.status.success() && text(&refused.stderr).contains("--warm-anyway"),
-        "{refused:?}"
-    );
+    upstream.connect().set("key", "old");
+    let node = start_at(port, &service, &[&flags[..], &["--warm-anyway"]].concat());
+    crate::wait::await_that("it warms", || node.connect().get("key").is_some());
+    drop(node);
+    let node = start_at(port, &service, &flags);
+    assert_eq!((node.connect().get("key"), node.stat_number("ringcache_warm_open")), (None, 0));
+    assert!(node.stderr().contains("--warm-anyway"), "{}", node.stderr());
+    assert!(node.control(&["status"]).contains("--warm-from is ignored"));
 }
 
 #[test]

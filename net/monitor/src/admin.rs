@@ -19,7 +19,7 @@ use crate::overview::ChartQuery;
 pub use backup::{BackupExtent, BackupResult, RestoreResult};
 pub use exchange::{
     AdminFailure, AdminQuery, FailureCode, HotQuery, LayoutQuery, MissQuery, REPLY_BYTES_MAX,
-    ReplyError, ReplyLine, ReportQuery, SaveQuery,
+    ReplyError, ReplyLine, ReportQuery, SaveQuery, StatusQuery,
 };
 pub use part::{
     BackupLayout, DATA_BYTES_MAX, PartOrigin, PartOutcome, PartOwner, PartSummary, Piece,
@@ -251,9 +251,9 @@ pub enum AdminRequest {
         /// The name and the wanted size of the node's StatefulSet.
         #[serde(default)]
         stateful_set: Option<(String, u16)>,
-        /// Whether other nodes may evict records to make room. In a StatefulSet they always may.
-        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-        evict: bool,
+        /// Whether other nodes may evict records to make room. By default they may.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        evict: Option<bool>,
     },
     /// Makes all nodes save their records and exit, and returns a [`StopSummary`].
     ClusterStop {

@@ -100,6 +100,8 @@ pub struct Config {
     pub upstream: UpstreamOptions,
     /// Whether the start has removed the servers of `--warm-from`, because old values could return.
     pub ignores_upstream: bool,
+    /// What the start has left out, with the reasons, for the status.
+    pub omissions: Vec<String>,
     /// `--warm-anyway`.
     pub accepts_lost_note: bool,
     /// Other `-o` settings, for `stats settings`.
@@ -138,6 +140,7 @@ impl Default for Config {
             copy_bytes: 0,
             upstream: UpstreamOptions::default(),
             ignores_upstream: false,
+            omissions: Vec::new(),
             accepts_lost_note: false,
             tuning: Tuning::default(),
             auth_file: None,
@@ -160,6 +163,13 @@ pub enum StartMode {
 }
 
 impl Config {
+    /// Says in the log and in the status that the node runs without something that its flags ask
+    /// for.
+    pub fn omit(&mut self, text: String) {
+        tracing::warn!("{text}");
+        self.omissions.push(text);
+    }
+
     /// Returns the options that workers need.
     pub fn worker_options(&self) -> WorkerOptions {
         WorkerOptions {

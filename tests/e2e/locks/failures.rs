@@ -121,7 +121,7 @@ fn a_running_cluster_gets_locks_when_no_node_holds_its_format_back() {
     (0..3).for_each(|at| nodes.kill(at));
     (0..3).for_each(|at| nodes.start(at));
     nodes.await_that("it announces the rise", |it| it.to_string().contains("2 to 4 in about 24 h"));
-    await_that("all nodes accept the format", || nodes.command("upgrade").is_ok());
+    await_that("all nodes accept the format", || nodes.command("set read-lag 100ms").is_ok());
     nodes.await_that("the format has risen", |it| {
         it["format"] == 4 && it["slots_without_group"] == 0
     });

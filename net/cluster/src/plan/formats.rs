@@ -78,11 +78,12 @@ pub struct FormatTooOld {
 impl FormatTooOld {
     /// Whether neither a node nor the delay is known to hold the format back.
     pub fn is_about_to_rise(&self) -> bool {
-        self.delay.is_zero()
-            && self
-                .nodes
-                .as_ref()
-                .is_some_and(|nodes| nodes.values().all(|it| *it >= Some(self.needed)))
+        self.delay.is_zero() && self.is_accepted_by_all()
+    }
+
+    /// Whether all nodes are known to accept the format.
+    pub fn is_accepted_by_all(&self) -> bool {
+        self.nodes.as_ref().is_some_and(|nodes| nodes.values().all(|it| *it >= Some(self.needed)))
     }
 }
 

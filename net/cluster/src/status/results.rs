@@ -347,6 +347,12 @@ pub struct DepartureStatus {
     /// Which node has too little room for the records, so that it evicts.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub evicts: Option<String>,
+    /// Before and after a drain: the `evictions` of each other primary that has answered.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub evictions: BTreeMap<String, u64>,
+    /// The records that they have evicted during the drain. `ringctl` computes it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub evicted: Option<u64>,
 }
 
 /// The result of `cluster explain`.

@@ -5,7 +5,9 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::{AdminReply, AdminRequest, BackupLayout, HotReport, MissExplanation, SaveOutcome};
+use super::{
+    AdminReply, AdminRequest, BackupLayout, HotReport, MissExplanation, NodeStatus, SaveOutcome,
+};
 use crate::memory::{MemoryQuery, MemoryReport};
 use crate::report::MonitorReport;
 
@@ -128,6 +130,17 @@ impl AdminQuery for MissQuery<'_> {
 
     fn request(&self) -> AdminRequest {
         AdminRequest::ExplainMiss { key: self.0.to_owned() }
+    }
+}
+
+/// [`AdminRequest::Status`].
+pub struct StatusQuery;
+
+impl AdminQuery for StatusQuery {
+    type Result = NodeStatus;
+
+    fn request(&self) -> AdminRequest {
+        AdminRequest::Status {}
     }
 }
 

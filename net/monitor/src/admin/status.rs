@@ -55,6 +55,9 @@ pub struct NodeStatus {
     pub last_backup: Option<BackupResult>,
     /// Whether the log keeps what an incremental backup needs.
     pub logs_changes: bool,
+    /// The flags and saved records that the start has left out, each with its reason.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub omissions: Vec<String>,
     /// Whether the node is stopping.
     pub stopping: bool,
     /// `replicating` if there is a `replication`, `proxy`, or else `standalone`.

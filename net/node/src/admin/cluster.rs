@@ -152,7 +152,7 @@ fn change(
         // this node time to catch up.
         std::thread::sleep(timing::HEARTBEAT_INTERVAL);
     }
-    let mut requested = None;
+    let (mut requested, mut orders_rise) = (None, false);
     let changed = await_topology(cluster, sink, || {
         let (topology, observations) = snapshot(cluster)?;
         let mut wanted = topology.clone();
@@ -173,11 +173,19 @@ fn change(
                 Ok(()) => {}
                 // A new cluster begins in the oldest format.
                 Err(refusal) if refusal.is_about_to_rise() => requested = None,
+                // Earlier releases could not run with this setting, so it ends the way back.
+                Err(refusal) if refusal.is_accepted_by_all() => {
+                    cluster.call(|node, _| node.order_rise(true))?;
+                    (requested, orders_rise) = (None, true);
+                }
                 Err(refusal) => return Err(AdminError::new(refusal.to_string())),
             }
         }
         Ok(None)
     });
+    if orders_rise {
+        cluster.call(|node, _| node.order_rise(false))?;
+    }
     if changed.is_err() && requested.is_some() {
         // A command that has failed must not take effect hours later, when the voters return.
         cluster.call(|node, now| node.withdraw_settings(now))?;

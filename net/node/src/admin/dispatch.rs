@@ -236,6 +236,7 @@ impl AdminContext {
             self.logs_changes,
             &self.budget,
             self.credentials.secrets().fingerprints(),
+            self.omissions.clone(),
         )
     }
 

@@ -5,6 +5,7 @@
 //! `--admin-socket off`. Their connections do not count towards the limit for operators.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::thread;
 use std::time::Duration;
 
 use ringcache_cluster::limits::FOUNDERS_MAX;
@@ -53,6 +54,21 @@ impl MemberDialler {
     ) -> Result<Q::Result, AdminError> {
         self.connect(address, timeout)?.ask(query, |_| Ok(()))
     }
+}
+
+/// Calls `ask` for all `nodes` at the same time, so that their timeouts do not add up.
+pub fn ask_each<'n, T: Send>(
+    nodes: impl Iterator<Item = &'n str>,
+    ask: impl Fn(&'n str) -> Result<T, AdminError> + Copy + Send,
+) -> Vec<(&'n str, Result<T, AdminError>)> {
+    thread::scope(|scope| {
+        let start = |node| (node, thread::Builder::new().spawn_scoped(scope, move || ask(node)));
+        let results = Vec::from_iter(nodes.map(start)).into_iter().map(|(node, thread)| {
+            let thread = thread.map_err(AdminError::new);
+            (node, thread.and_then(|thread| thread.join().expect("a request does not panic")))
+        });
+        results.collect()
+    })
 }
 
 /// A blocking connection to another node of the cluster.

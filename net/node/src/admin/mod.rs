@@ -133,6 +133,8 @@ pub struct AdminContext {
     pub logs_changes: bool,
     /// The flags that decide how much memory the node needs.
     pub budget: MemoryBudget,
+    /// What the start has left out.
+    pub omissions: Vec<String>,
     /// The kernel's interface that the node uses.
     pub io: IoInterface,
     /// Sends tasks to the workers.

@@ -21,6 +21,7 @@ pub fn report(
     logs_changes: bool,
     budget: &MemoryBudget,
     secrets: Vec<String>,
+    omissions: Vec<String>,
 ) -> NodeStatus {
     let workers = shared.workers.len() as u16;
     let stats = shared.engine.node_stats();
@@ -62,6 +63,7 @@ pub fn report(
         }),
         last_backup: shared.backups.last(),
         logs_changes,
+        omissions,
         stopping: shared.stopping.load(Ordering::Relaxed),
         role: role.to_owned(),
         proxy: proxy

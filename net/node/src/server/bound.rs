@@ -28,6 +28,7 @@ use crate::machine::Capacity;
 use crate::node::{Node, NodeParts};
 use crate::peer::credentials::{Credentials, CredentialsError, FOR_PROXIES};
 
+use super::memory_file::exposed::ExposedFile;
 use super::serving::{Loaded, Membership};
 use super::worker_parts::WorkerParts;
 use super::{
@@ -47,6 +48,7 @@ pub(super) struct Bound {
     start_report: StartReport,
     stop: Arc<StopRequest>,
     warming: WarmingNote,
+    exposed: Option<ExposedFile>,
 }
 
 impl Bound {
@@ -68,7 +70,8 @@ impl Bound {
         let http_access = HttpAccess::read(http_options, &credentials, auth, tls)?;
         let (sockets, admin_listener) = open_sockets(&config)?;
         let trace = sockets.trace(&config);
-        let warming = WarmingNote::write(&mut config, &trace)?;
+        let warming = WarmingNote::write(&mut config, &trace);
+        let exposed = ExposedFile::set_aside(&mut config);
         // Request the seed before the replication port is open: two nodes that start at the same
         // time must not wait for each other.
         config.replication.hash_seed = choose_seed(&config, &credentials);
@@ -113,6 +116,7 @@ impl Bound {
             start_report,
             stop,
             warming,
+            exposed,
         })
     }
 
@@ -128,8 +132,13 @@ impl Bound {
             }
         }
         let has_replicas = parts.cluster.as_ref().is_some_and(|cluster| cluster.has_replicas());
-        let (InitialState { engine, shards, replication_state, loaded, memory_file }, continuity) =
+        let (state, continuity) =
             records.open((&mut sources, &parts.clock), &config.tuning, has_replicas)?;
+        let InitialState { engine, shards, replication_state, loaded, discarded, memory_file } =
+            state;
+        config
+            .omissions
+            .extend(discarded.map(|why| format!("The saved records were not loaded: {why}")));
         let emptied_at = replication_state.emptied_at_start(continuity.lacks_records);
         if continuity.ends_warming {
             warming::end_for_saved_records(&mut config);
@@ -141,6 +150,7 @@ impl Bound {
         let node = Arc::new(Node::from_parts(parts, config, engine, started, emptied_at));
         let Self { worker_parts, admin_listener, start_report, mut warming, .. } = self;
         let files = SavingFiles::new(&node, memory_file, sources)?;
+        self.exposed.map(ExposedFile::outdate).transpose()?;
         warming.keep();
         Ok(Some(Loaded {
             node,

@@ -81,13 +81,6 @@ pub enum ServeError {
         /// The problem with the file.
         source: FlashFileError,
     },
-    /// `--warm-from` has no place for its note.
-    #[error(
-        "--warm-from must remember that it was used, or deleted keys return after a restart, and \
-         /var/tmp is not a durable place here: set STATE_DIRECTORY to a folder that outlasts this \
-         process (StateDirectory=, a volume), or accept the risk with --warm-anyway"
-    )]
-    NoWarmingNote,
     /// A node was asked to keep its records, and has failed.
     #[error("-e: the records were not saved, so the next start may lack them: {0}")]
     Save(String),
@@ -135,10 +128,9 @@ impl ServeError {
                 crate::config::EXIT_FAILURE
             }
             ServeError::Credentials(CredentialsError::Secret { .. }) => crate::config::EXIT_SYSTEM,
-            ServeError::Tls(_)
-            | ServeError::Credentials(_)
-            | ServeError::Unprotected { .. }
-            | ServeError::NoWarmingNote => crate::config::EXIT_USAGE,
+            ServeError::Tls(_) | ServeError::Credentials(_) | ServeError::Unprotected { .. } => {
+                crate::config::EXIT_USAGE
+            }
             _ => crate::config::EXIT_SYSTEM,
         }
     }

@@ -6,12 +6,14 @@
 //! FILE.meta      replication state, claim and engine metadata; exists only between a graceful stop
 //!                and the next start
 //! FILE.meta.new  space for the next metadata, while a process runs
+//! FILE.outdated  a process has served without these records, because the file was `exposed`
 //! ```
 //!
 //! A start reads the metadata and deletes it durably before it touches the first record. After a
 //! crash, the note in the file takes its place (`run_note`). Files of a newer or unknown format,
 //! and those of another owner, prevent the start and are not changed.
 
+pub(super) mod exposed;
 mod formats;
 mod loading;
 mod owner;
@@ -46,8 +48,6 @@ use saved_stop::SavedStop;
 
 /// The metadata has the name of the memory file, followed by this.
 const METADATA_SUFFIX: &str = ".meta";
-/// A folder that its group can write, and whose files get that group.
-const GROUP_FOLDER_MODE: u32 = 0o2020;
 /// Size of the blocks that `st_blocks` counts.
 const STAT_BLOCK_BYTES: u64 = 512;
 
@@ -137,6 +137,8 @@ pub(super) struct InitialState {
     pub replication_state: saved_state::SavedState,
     /// The records of an earlier process, if they were loaded.
     pub loaded: Option<LoadSummary>,
+    /// Why they were not.
+    pub discarded: Option<Discard>,
     /// The memory file of the records; `None` without `-e`.
     pub memory_file: Option<OpenMemoryFile>,
 }
@@ -207,7 +209,8 @@ impl LockedMemoryFile {
             };
             let used_at = files::changed_at(&file.metadata()?);
             let found = TierFiles { stop, used_at, is_loadable: may_load && !bytes.is_empty() };
-            let (path, discards) = (path.to_owned(), None);
+            let discards = exposed::outdated_marker(&absolute).exists().then_some(Discard::Served);
+            let path = path.to_owned();
             Ok(Self {
                 path,
                 metadata,
@@ -255,11 +258,13 @@ impl LockedMemoryFile {
             let saved = take_metadata(&metadata, &file)?;
             let saved = recovers.then_some(note.stop).or(saved);
             RunNote::begin(&file)?;
+            files::remove(&exposed::outdated_marker(&absolute))?;
             Ok((saved, MemoryFile { file: file.try_clone()?.into(), identity: random_identity() }))
         };
         let failed = |source| ServeError::MemoryFile { path: path.display().to_string(), source };
         let (saved, memory) = take().map_err(failed)?;
-        if let (Some(reason), Some(_)) = (discards, &saved) {
+        let discarded = discards.filter(|_| saved.is_some());
+        if let Some(reason) = discarded {
             tracing::warn!(file = %path.display(), "its records are not loaded: {reason}");
         }
         let saved = saved.filter(|_| discards.is_none());
@@ -294,6 +299,7 @@ impl LockedMemoryFile {
             shards,
             replication_state,
             loaded,
+            discarded,
             memory_file: Some(OpenMemoryFile {
                 path: absolute,
                 metadata,
@@ -348,11 +354,7 @@ fn refusal(file: &Path, reason: impl ToString) -> MemoryFileError {
 /// its folder.
 fn open_private(path: &Path) -> Result<File, MemoryFileError> {
     let file = files::open_private(path)?;
-    let (own, folder) = (file.metadata()?, fs::metadata(path.parent().unwrap_or(path))?);
-    // Kubernetes gives a volume to the pod's `fsGroup` in this way before each start.
-    let is_of_group =
-        folder.mode() & GROUP_FOLDER_MODE == GROUP_FOLDER_MODE && folder.gid() == own.gid();
-    if own.mode() & if is_of_group { 0o007 } else { 0o077 } == 0 {
+    if !exposed::is_exposed(path, &file)? {
         return Ok(file);
     }
     files::lock(&file)?;

@@ -173,10 +173,11 @@ impl Records {
                 shards,
                 replication_state: SavedState::default(),
                 loaded: None,
+                discarded: None,
                 memory_file: None,
             },
             Records::File(mut file) => {
-                file.discards = plan.discards_memory;
+                file.discards = file.discards.or(plan.discards_memory);
                 let mut state =
                     file.open(options, (*seed, flash.as_ref().map(FlashFiles::seed)), clock)?;
                 memory

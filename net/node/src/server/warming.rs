@@ -4,7 +4,6 @@
 
 use std::path::PathBuf;
 
-use super::ServeError;
 use super::restart::trace::AddressState;
 use crate::config::Config;
 use crate::files;
@@ -12,6 +11,9 @@ use crate::node::Node;
 
 /// The note contains the list of servers, which is always shorter than this.
 const NOTE_BYTES_MAX: u64 = 64 << 10;
+const NO_PLACE: &str = "a restart must know that it was used, and /var/tmp is not a durable place \
+                        here. Set STATE_DIRECTORY to a folder that outlasts this process \
+                        (StateDirectory=, a volume), or accept the risk with --warm-anyway";
 
 /// A file that records that this process has used `--warm-from`. Dropping the value removes the
 /// file, so a start that fails leaves none.
@@ -23,27 +25,25 @@ pub(super) struct WarmingNote {
 
 impl WarmingNote {
     /// Writes the note. If an earlier process has left one, removes the upstream from `config`.
-    pub fn write(config: &mut Config, trace: &AddressState) -> Result<Self, ServeError> {
+    pub fn write(config: &mut Config, trace: &AddressState) -> Self {
         let servers = match &config.cluster {
             Some(cluster) => cluster.settings.fields.warm_from().join(","),
             None => config.upstream.servers.join(","),
         };
         if !servers.is_empty() && !config.accepts_lost_note && trace.may_lose_notes() {
-            // A member must still start, and its cluster can begin to warm by a command.
-            config.cluster.as_ref().ok_or(ServeError::NoWarmingNote)?;
-            end(config, &ServeError::NoWarmingNote.to_string());
-            return Ok(Self::default());
+            end(config, NO_PLACE);
+            return Self::default();
         }
         // A supervisor's folder belongs to one node, whose address can change.
         let state = config.process.service.state_directory.as_ref();
         let own = state.map(|it| it.join(format!("warmed-{}", config.sockets.port.unwrap_or(0))));
         let is_own = own.is_some();
         let Some(path) = own.or_else(|| trace.note_path("warmed", !servers.is_empty())) else {
-            return Ok(Self::default());
+            return Self::default();
         };
         if servers.is_empty() {
             _ = files::remove(&path);
-            return Ok(Self::default());
+            return Self::default();
         }
         // In `/var/tmp`, a note with other servers belongs to an unrelated use of the address.
         let is_same =
@@ -51,12 +51,12 @@ impl WarmingNote {
         if is_own && path.exists() || is_same() {
             let path = path.display();
             end(config, &format!("an earlier process has used it. To warm anyway, remove {path}"));
-            return Ok(Self::default());
+            return Self::default();
         }
         if let Err(error) = files::replace(&path, &servers) {
             end(config, &format!("cannot write {}: {error}", path.display()));
         }
-        Ok(Self { path: Some(path), is_kept: false })
+        Self { path: Some(path), is_kept: false }
     }
 
     /// Call this before clients can write.
@@ -86,7 +86,7 @@ pub(super) fn end_for_saved_records(config: &mut Config) {
 }
 
 fn end(config: &mut Config, reason: &str) {
-    tracing::warn!("--warm-from is ignored, because old values could return: {reason}");
+    config.omit(format!("--warm-from is ignored, because old values could return: {reason}"));
     config.upstream.servers = Default::default();
     config.ignores_upstream = true;
     config.cluster.iter_mut().for_each(|cluster| cluster.has_warmed = true);

@@ -98,6 +98,16 @@ impl Launch {
         }
     }
 
+    /// Gives the node a state folder if `/var/tmp` is temporary, as the manual advises for
+    /// containers.
+    pub fn with_durable_state(mut self) -> Launch {
+        let kind = super::run(Command::new("stat").args(["-fc%T", "/var/tmp"])).stdout;
+        if ["tmpfs", "ramfs", "overlay", "fuse"].iter().any(|it| kind.starts_with(it.as_bytes())) {
+            self.environment.push(("STATE_DIRECTORY".into(), self.directory.path().into()));
+        }
+        self
+    }
+
     /// The path of the server's file with this extension.
     pub fn file(&self, extension: &str) -> PathBuf {
         self.directory.path().join(&self.name).with_extension(extension)

@@ -1,7 +1,6 @@
 //! `ringctl cluster hot`: the busiest slots and keys of all nodes, and where reads come from.
 
 use std::cmp::Reverse;
-use std::thread;
 use std::time::Duration;
 
 use ringcache_cluster::{RequestRate, status};
@@ -12,6 +11,7 @@ use ringcache_monitor::report::ReadOrigins;
 
 use super::{ClusterContext, snapshot};
 use crate::admin::AdminError;
+use crate::admin::members::ask_each;
 
 /// Length of each list.
 const LIMIT: usize = 10;
@@ -32,17 +32,12 @@ pub(in crate::admin) fn hot(
         false => members.ask(node, &HotQuery(LIMIT), REPLY_TIME_MAX),
     };
     let (mut reports, mut errors) = (Vec::new(), Vec::new());
-    thread::scope(|scope| {
-        let start =
-            |node| (node, thread::Builder::new().spawn_scoped(scope, move || report_of(node)));
-        for (node, thread) in nodes.map(start).collect::<Vec<_>>() {
-            let thread = thread.map_err(AdminError::new);
-            match thread.and_then(|thread| thread.join().expect("a request does not panic")) {
-                Ok(report) => reports.push((node, report)),
-                Err(reason) => errors.push(format!("{node}: {reason}")),
-            }
+    for (node, result) in ask_each(nodes, report_of) {
+        match result {
+            Ok(report) => reports.push((node, report)),
+            Err(reason) => errors.push(format!("{node}: {reason}")),
         }
-    });
+    }
     let groups = topology.groups.len();
     Ok(ClusterHotReport {
         reads: reports.iter().filter_map(|(_, report)| report.reads).reduce(ReadOrigins::plus),

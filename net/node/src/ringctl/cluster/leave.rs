@@ -1,11 +1,12 @@
 //! `ringctl cluster leave`. It repeats its request until nothing has blocked the stop for 1.5 s.
 
+use std::collections::BTreeMap;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use ringcache_cluster::status::DepartureStatus;
 use ringcache_cluster::verdict::NOTICE_TIME;
-use ringcache_monitor::admin::AdminRequest;
+use ringcache_monitor::admin::{AdminRequest, FailureCode};
 use serde::Deserialize;
 
 use super::stateful_set::StatefulSet;
@@ -25,9 +26,12 @@ pub struct LeaveArgs {
     /// In a pod: ask Kubernetes for the size of this StatefulSet, and drain the pods beyond it
     #[arg(long, value_name = "NAME")]
     stateful_set: Option<String>,
-    /// Continue even if a node must evict records to make room; implied by --stateful-set
+    /// Continue even if a node must evict records to make room; this is the default
     #[arg(long)]
     evict: bool,
+    /// Fail if a node would have to evict records, and keep them on this node
+    #[arg(long, conflicts_with_all = ["evict", "stateful_set"])]
+    no_evict: bool,
 }
 
 impl LeaveArgs {
@@ -36,15 +40,18 @@ impl LeaveArgs {
         let mut set = self.stateful_set.as_deref().map(StatefulSet::of_this_pod).transpose()?;
         let shortest = if set.is_some() { ENDPOINT_TIME } else { Duration::ZERO };
         let (began, mut calm_since, mut evicts) = (Instant::now(), None, None);
+        let mut evictions_before = BTreeMap::new();
         loop {
             let size = set.as_mut().map(StatefulSet::size).transpose()?;
             let status = match size {
                 Some(Err(reason)) => {
                     DepartureStatus { waits_for: Some(reason), ..Default::default() }
                 }
-                size => {
-                    ask(node, self.stateful_set.clone().zip(size.and_then(Result::ok)), self.evict)?
-                }
+                size => ask(
+                    node,
+                    self.stateful_set.clone().zip(size.and_then(Result::ok)),
+                    !self.no_evict,
+                )?,
             };
             evicts = evicts.or(status.evicts.clone());
             match &status.waits_for {
@@ -54,6 +61,9 @@ impl LeaveArgs {
                 }
                 Some(reason) => {
                     calm_since = None;
+                    if evictions_before.is_empty() {
+                        evictions_before.clone_from(&status.evictions);
+                    }
                     printer.waiting(reason);
                 }
                 // The leader may have planned a change before it has heard of the departure.
@@ -66,13 +76,10 @@ impl LeaveArgs {
                     return Err(RequestError::Failed(text.to_owned()));
                 }
                 None => {
-                    let loss = evicts.as_ref().map(|excess| {
-                        format!(
-                            "Records may have been evicted: {excess}. Its log has their number.\n"
-                        )
-                    });
-                    let text = loss.unwrap_or_default() + "The node may be stopped.\n";
-                    let status = DepartureStatus { evicts, ..status };
+                    let evicted = growth(&evictions_before, &status.evictions);
+                    let status =
+                        DepartureStatus { evicts, evicted, evictions: BTreeMap::new(), ..status };
+                    let text = loss_of(&status) + "The node may be stopped.\n";
                     printer.text_or_result(Some(text), &serde_json::to_value(&status)?);
                     return Ok(());
                 }
@@ -82,12 +89,37 @@ impl LeaveArgs {
     }
 }
 
+/// `None` unless each of the earlier counters is known, and has continued.
+fn growth(before: &BTreeMap<String, u64>, after: &BTreeMap<String, u64>) -> Option<u64> {
+    let parts = before.iter().map(|(node, count)| after.get(node)?.checked_sub(*count));
+    parts.sum::<Option<u64>>().filter(|_| !before.is_empty())
+}
+
+fn loss_of(status: &DepartureStatus) -> String {
+    match (status.evicted, &status.evicts) {
+        (Some(0), _) | (None, None) => String::new(),
+        (Some(count), _) => {
+            format!("Records that the other nodes have evicted meanwhile: {count}.\n")
+        }
+        (None, Some(excess)) => {
+            format!("Records may have been evicted: {excess}. Its log has their number.\n")
+        }
+    }
+}
+
 fn ask(
     node: &mut NodeConnection,
     stateful_set: Option<(String, u16)>,
     evict: bool,
 ) -> Result<DepartureStatus, RequestError> {
-    let result =
-        node.execute(&AdminRequest::ClusterLeave { stateful_set, evict }, &Printer::new(true))?;
+    let mut send = |evict| {
+        let request = AdminRequest::ClusterLeave { stateful_set: stateful_set.clone(), evict };
+        node.execute(&request, &Printer::new(true))
+    };
+    // A node of 0.5.0 evicts only with this field. One of 0.4.0 refuses it, and always evicts.
+    let result = match send(Some(evict)) {
+        Err(error) if evict && error.code() == Some(FailureCode::UnknownRequest) => send(None)?,
+        result => result?,
+    };
     Ok(DepartureStatus::deserialize(result)?)
 }

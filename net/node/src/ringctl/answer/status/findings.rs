@@ -180,7 +180,10 @@ fn of_source(
 
 /// Counters since the start, which do not tell whether the cause still exists.
 fn remarks(status: &NodeStatus, background: &Background) -> Vec<Finding> {
-    let mut remarks = Vec::new();
+    let omitted = |text: &String| {
+        finding(Healthy, sentence(text), "see docs/reference/memory-files.md before the next start")
+    };
+    let mut remarks = Vec::from_iter(status.omissions.iter().map(omitted));
     if status.damaged_records > 0 {
         let text = format!("Corruption has cost {}.", records(status.damaged_records));
         remarks.push(finding(Healthy, text, "test the memory of this machine"));

@@ -1,0 +1,63 @@
+//! A memory file that other users can open. They may have changed its records, and a process that
+//! has opened it keeps its access even if the mode changes.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use super::formats;
+use crate::config::Config;
+use crate::files::{self, with_suffix};
+use crate::server::ServeError;
+
+/// A folder that its group can write, and whose files get that group.
+const GROUP_FOLDER_MODE: u32 = 0o2020;
+
+/// Whether other users have access, except for a group that shares the file's folder.
+pub(super) fn is_exposed(path: &Path, file: &File) -> io::Result<bool> {
+    let (own, folder) = (file.metadata()?, fs::metadata(path.parent().unwrap_or(path))?);
+    // Kubernetes gives a volume to the pod's `fsGroup` in this way before each start.
+    let is_of_group =
+        folder.mode() & GROUP_FOLDER_MODE == GROUP_FOLDER_MODE && folder.gid() == own.gid();
+    Ok(own.mode() & if is_of_group { 0o007 } else { 0o077 } != 0)
+}
+
+/// The file that exists if a node has served without the records of this memory file.
+pub(super) fn outdated_marker(path: &Path) -> PathBuf {
+    with_suffix(path, ".outdated")
+}
+
+/// An exposed file with saved records. The node neither loads nor changes it.
+pub(in crate::server) struct ExposedFile(PathBuf);
+
+impl ExposedFile {
+    /// Removes `-e` from `config` if it names such a file. The lock reports all other problems.
+    pub fn set_aside(config: &mut Config) -> Option<Self> {
+        let path =
+            std::path::absolute(config.memory.file.as_ref()?).ok().filter(|it| it.exists())?;
+        let file =
+            files::open_private(&path).ok().filter(|it| is_exposed(&path, it).unwrap_or(false))?;
+        files::lock(&file).ok()?;
+        formats::check(&path, &file).ok().filter(|_| formats::has_saved_records(&path, &file))?;
+        config.omit(format!(
+            "-e is ignored, because other users can open {}: the cache has started empty, and a \
+             stop will not save it. Delete that file, or run `chmod 600` on it if you trust them",
+            path.display()
+        ));
+        (config.memory.file, config.memory.keeps_always) = (None, false);
+        if let Some(cluster) = &mut config.cluster {
+            cluster.location.survives_crashes = false;
+        }
+        Some(Self(path))
+    }
+
+    /// Keeps later starts from loading its records. Call this before clients can write.
+    pub fn outdate(self) -> Result<(), ServeError> {
+        let marker = outdated_marker(&self.0);
+        files::replace(&marker, "").map_err(|error| ServeError::MemoryFile {
+            path: marker.display().to_string(),
+            source: error.into(),
+        })
+    }
+}
