@@ -205,14 +205,19 @@ fn paused_clients_keep_their_connections_and_block_no_neighbour() {
     assert_pauses_are_harmless(&Server::ringcached_on(Transport::Unix, &["-m", "64", "-t", "2"]));
 }
 
+fn cluster_on_unix_sockets(count: usize, flags: &[&str]) -> Cluster {
+    let mut launch = Launch { listen: Listen::Socket, ..Launch::ringcached(flags) };
+    let secret = launch.directory.write_secret("secret", &"secret ".repeat(6));
+    launch.flags.extend(["--replication-secret".to_owned(), secret.display().to_string()]);
+    let mut nodes = Cluster::of(count, launch);
+    nodes.form();
+    nodes
+}
+
 #[test]
 fn paused_clients_of_a_cluster_keep_their_connections_and_block_no_neighbour() {
-    let flags = ["-m", "64", "-t", "2", "-l", "127.0.0.1", "--replicas", "1", "--compress"];
-    let directory = Directory::create();
-    let secret = directory.write_secret("secret", &"secret ".repeat(6)).display().to_string();
-    let flags = [&flags[..], &["--replication-secret", &secret]].concat();
-    let mut nodes = Cluster::of(4, Launch { listen: Listen::Socket, ..Launch::ringcached(&flags) });
-    nodes.form();
+    let nodes =
+        cluster_on_unix_sockets(4, &["-m", "64", "-t", "2", "--replicas", "1", "--compress"]);
     assert_pauses_are_harmless(nodes.node(nodes.primary()));
 }
 
@@ -297,4 +302,23 @@ fn no_worker_begins_io_on_the_flash_disk() {
     assert!((0..2_000).all(|key| client.get_bytes(&format!("k{key}")) == Some(value(key, 10_000))));
     // A worker may have to read pages of the program.
     assert!(bytes() - before < 5_000_000, "{} bytes", bytes() - before);
+}
+
+#[test]
+fn small_values_of_another_node_pass_while_stalled_clients_hold_all_large_ones() {
+    let nodes = cluster_on_unix_sockets(2, &["-m", "256", "-t", "1"]);
+    let (node, mut neighbour) = (nodes.node(0), nodes.node(0).connect());
+    (0..150).for_each(|key| neighbour.set(&format!("k{key}"), value(key, MEGABYTE)));
+    let mut stalled = [(); 150].map(|()| [node.connect(), node.connect()]);
+    for (key, [reader, writer]) in (0..).zip(&mut stalled) {
+        reader.send(format!("get k{key}\r\n"));
+        writer.send(format!("set other{key} 0 0 {MEGABYTE}\r\n"));
+    }
+    await_standstill(node);
+    // The first keys are in slots whose last reply was large.
+    for (key, bytes) in (0..200).zip([100, 30_000].repeat(100)) {
+        neighbour.set(&format!("k{key}"), value(key, bytes));
+        assert!(neighbour.get_bytes(&format!("k{key}")) == Some(value(key, bytes)));
+    }
+    assert_eq!(node.stat_number("ringcache_silent_kicks"), 0);
 }

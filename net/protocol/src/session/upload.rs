@@ -92,18 +92,24 @@ impl Session {
             self.input.drain(..std::mem::take(&mut self.consumed));
         }
         self.input.shrink_to_fit();
+        self.pending_replies.compact();
     }
 
     /// Whether the session has begun to answer a list of keys whose end has not arrived. Most
     /// clients read nothing before they have sent it.
     pub fn awaits_line_end(&mut self) -> bool {
-        let unread = &self.input[self.consumed..];
-        let rest = unread.get(self.scanned..).unwrap_or_default();
-        let awaits = self.keys.is_some() && scan::find(b'\n', rest).is_none();
-        if awaits {
-            self.scanned = unread.len();
+        if self.keys.is_none() {
+            return false;
         }
-        awaits
+        let rest = self.input.get(self.consumed + self.scanned..).unwrap_or_default();
+        let end = scan::find(b'\n', rest);
+        self.scanned += end.unwrap_or(rest.len());
+        end.is_none()
+    }
+
+    /// The memory of the pending replies that [`Session::buffered_bytes`] leaves out.
+    pub fn pending_state_bytes(&self) -> usize {
+        self.pending_replies.state_bytes()
     }
 
     /// Bytes of buffered input that have not been executed.

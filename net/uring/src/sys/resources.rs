@@ -7,8 +7,8 @@ use rustix::mm::{MlockAllFlags, mlockall};
 use rustix::process::{self, Rlimit, getpid, getpriority_process, getrlimit, setrlimit};
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
-/// A background thread has a third of the weight of a worker, so it advances on a busy core too.
-const BACKGROUND_NICE: i32 = 5;
+/// A background thread has a ninth of the weight of a worker, so it advances on a busy core too.
+const BACKGROUND_NICE: i32 = 10;
 
 /// Gives this thread a lower priority than the workers, and [short slices](use_short_slices). It is
 /// only for long work that no client waits for, and cannot be undone.

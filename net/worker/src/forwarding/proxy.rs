@@ -263,7 +263,7 @@ impl Proxy {
             let bytes = self.lanes.expected_bytes(request.slot());
             let lane = self.lanes.of_slot(&self.routes, request.slot());
             let ahead = self.lanes[lane].requested_bytes + woken_bytes;
-            match room(AwaitedReply::of(request.id(), bytes, ahead)) {
+            match room(request.expected_reply(bytes, ahead)) {
                 ReplyRoom::Later => return false,
                 ReplyRoom::Free => woken_bytes += bytes,
                 ReplyRoom::Gone => {}
@@ -294,6 +294,7 @@ impl Proxy {
         if !is_sent || bytes <= request.kept_bytes as usize || room(reply) != ReplyRoom::Later {
             return false;
         }
+        request.was_dropped = true;
         self.lanes.note_reply(request.slot(), bytes);
         self.starve(number);
         true

@@ -15,11 +15,21 @@ pub struct AwaitedReply {
     pub bytes_ahead: usize,
     /// Whether it has been received. Refusing it then wastes its transfer.
     pub has_arrived: bool,
+    /// Its length is only that of another reply from its slot, and it can be dropped if it is
+    /// large.
+    pub is_guess: bool,
 }
 
 impl AwaitedReply {
     pub(super) fn of(command: (SessionId, u32), bytes: usize, bytes_ahead: usize) -> Self {
-        Self { session_id: command.0, number: command.1, bytes, bytes_ahead, has_arrived: false }
+        Self {
+            session_id: command.0,
+            number: command.1,
+            bytes,
+            bytes_ahead,
+            has_arrived: false,
+            is_guess: false,
+        }
     }
 }
 

@@ -411,6 +411,7 @@ impl Router {
             } else if bytes > REPLY_BYTES_KEPT
                 && room(AwaitedReply { has_arrived: true, ..reply }) == ReplyRoom::Later
             {
+                request.was_dropped = true;
                 self.proxy.lanes.note_reply(hash.slot(), bytes);
                 self.proxy.starve(number);
             } else {

@@ -86,6 +86,25 @@ impl PendingReplies {
         self.backlog.as_ref().map_or(0, |backlog| backlog.forwarded.large_bytes)
     }
 
+    /// Frees the unused parts of the buffers.
+    pub fn compact(&mut self) {
+        if let Some(backlog) = &mut self.backlog {
+            backlog.side.bytes.shrink_to_fit();
+            backlog.text.shrink_to_fit();
+            backlog.queue.shrink_to_fit();
+        }
+    }
+
+    /// The memory that [`PendingReplies::buffered_bytes`] leaves out, with an estimate for the
+    /// forwarder's state of each command.
+    pub fn state_bytes(&self) -> usize {
+        const COMMAND_BYTES: usize = 512;
+        self.backlog.as_ref().map_or(0, |backlog| {
+            let buffers = backlog.side.bytes.capacity() + backlog.text.capacity();
+            buffers - self.buffered_bytes() + backlog.queue.len() * COMMAND_BYTES
+        })
+    }
+
     /// The number of pending replies.
     pub fn count(&self) -> usize {
         self.backlog.as_ref().map_or(0, |backlog| backlog.queue.len())

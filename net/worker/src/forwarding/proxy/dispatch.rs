@@ -125,7 +125,7 @@ where
         if !lane.has_window_for(bytes) {
             return false;
         }
-        let reply = AwaitedReply::of(request.id(), bytes, lane.requested_bytes);
+        let reply = request.expected_reply(bytes, lane.requested_bytes);
         match if request.check_time().is_some() { ReplyRoom::Free } else { (self.room)(reply) } {
             ReplyRoom::Gone if request.is_read => proxy.requests.release(number, &mut proxy.lanes),
             ReplyRoom::Later => proxy.starve(number),

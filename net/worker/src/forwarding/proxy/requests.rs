@@ -14,6 +14,7 @@ use ringcache_protocol::{forward::PrimaryNeed, lock};
 use super::Errand;
 use super::lanes::BEHIND;
 use super::lanes::{Lane, LaneId, Lanes, STARVED};
+use crate::forwarding::room::AwaitedReply;
 use crate::forwarding::terms::SequenceId;
 use crate::limits::{FORWARD_REQUESTS_MAX, FORWARD_TIME_MAX};
 use crate::routes::{Destination, Routes};
@@ -38,6 +39,8 @@ pub struct Request {
     /// See [`ForwardedCommand::earlier_values`].
     pub earlier_values: Option<u16>,
     pub is_repeated: bool,
+    /// Whether its reply has arrived before, and has found no memory.
+    pub was_dropped: bool,
     pub errand: Errand,
     /// The pending commands of its key and session directly before and after it.
     pub earlier: Option<u64>,
@@ -91,6 +94,12 @@ pub enum RequestState {
 }
 
 impl Request {
+    /// Its reply before it is requested, with an estimated length.
+    pub fn expected_reply(&self, bytes: usize, bytes_ahead: usize) -> AwaitedReply {
+        let is_guess = self.is_read && !self.was_dropped;
+        AwaitedReply { is_guess, ..AwaitedReply::of(self.id(), bytes, bytes_ahead) }
+    }
+
     /// Identifies the client's command. All parts of a flush have the same ID.
     pub fn id(&self) -> (SessionId, u32) {
         (SessionId(self.session_id), self.session_number)
@@ -272,6 +281,7 @@ impl Requests {
         (request.session_id, request.session_number) = (command.session_id.0, command.number);
         (request.slot, request.hash, request.errand) = (slot.0, command.hash.0, errand);
         (request.is_read, request.may_miss) = (command.is_read, command.may_miss);
+        request.was_dropped = false;
         (request.is_repeated, request.refused_by, request.arrived_at) = (false, None, at);
         (request.earlier_values, request.added_at, request.served_at) =
             (command.earlier_values, at, at);

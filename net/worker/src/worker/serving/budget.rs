@@ -12,6 +12,9 @@ use ringcache_uring::driver::Outgoing;
 
 use crate::limits::{OUTPUT_BYTES_MIN, STALLED_RESERVE_BYTES, buffer_bytes_max};
 
+/// Enough for the short replies to a pipeline of writes.
+const AHEAD_BYTES_MIN: usize = 1024;
+
 /// Memory that a connection holds, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HeldMemory {
@@ -79,8 +82,8 @@ impl ClientBudget {
         self.buffers > self.limit
     }
 
-    /// Whether a reply from another node is worth keeping until its turn.
-    pub fn keeps_early_replies(&self) -> bool {
+    /// Whether most of the reserve is free.
+    pub fn has_leeway(&self) -> bool {
         self.buffers <= self.limit + self.reserve / 3
     }
 
@@ -93,13 +96,17 @@ impl ClientBudget {
     /// The replies that may be built for a socket with `free_bytes`.
     #[inline]
     pub fn output_bytes(&self, free_bytes: usize) -> usize {
-        self.share(free_bytes).min(OUTPUT_BYTES_HIGH)
+        self.share(free_bytes).clamp(OUTPUT_BYTES_MIN, OUTPUT_BYTES_HIGH)
     }
 
     /// The replies that may be under way for such a socket.
     #[inline]
     pub fn ahead_bytes(&self, free_bytes: usize) -> usize {
-        if self.is_plentiful() { FORWARDED_BYTES_MAX } else { self.share(free_bytes) }
+        if self.is_plentiful() {
+            FORWARDED_BYTES_MAX
+        } else {
+            self.share(free_bytes).max(AHEAD_BYTES_MIN)
+        }
     }
 
     /// Each client gets a quarter of what the others have left, so there is always room for one
@@ -107,23 +114,20 @@ impl ClientBudget {
     #[inline]
     fn share(&self, free_bytes: usize) -> usize {
         let left = (self.limit + self.stalled_buffers).saturating_sub(self.buffers);
-        free_bytes.min(left / 4).max(OUTPUT_BYTES_MIN)
+        free_bytes.min(left / 4)
     }
 
-    /// Whether a long request, or a large value that the engine has refused, gets a buffer.
+    /// Whether a long request, or a large value that the engine has refused, gets a buffer. One
+    /// that may stall leaves room for smaller ones, and for those that cannot stall.
     pub fn admits(&self, bytes: usize, readiness: Readiness) -> bool {
-        self.admitted <= self.limit / 4 && readiness != Readiness::Behind
-            || self.fits(self.admitted, bytes, readiness)
-    }
-
-    /// Whether a large value fits beside `used` bytes of others. One that may stall leaves room for
-    /// smaller ones, and for those that cannot stall.
-    pub fn fits(&self, used: usize, bytes: usize, readiness: Readiness) -> bool {
-        let room = self.limit + self.stalled_values.min(self.reserve / 3);
+        let (room, quarter) =
+            (self.limit + self.stalled_values.min(self.reserve / 3), self.limit / 4);
         match readiness {
             Readiness::Behind => false,
-            Readiness::Unknown => used + bytes + bytes.min(self.limit / 4) <= room,
-            Readiness::Certain => used <= room,
+            Readiness::Unknown => {
+                self.admitted <= quarter || self.admitted + bytes + bytes.min(quarter) <= room
+            }
+            Readiness::Certain => self.admitted <= room,
         }
     }
 }

@@ -188,7 +188,7 @@ impl Connection {
     /// The large values that it is sending or receiving.
     pub fn value_bytes(&self) -> usize {
         let Self { memory, session, .. } = self;
-        memory.held.pinned + memory.admitted + session.upload_bytes() + session.forwarded_bytes()
+        memory.admitted.max(memory.held.pinned + session.forwarded_bytes()) + session.upload_bytes()
     }
 
     /// Whether all replies have been created and sent.

@@ -42,6 +42,8 @@ pub struct MemoryAccount {
     /// for one, in milliseconds.
     starved_replies: usize,
     starved_at: u64,
+    /// See [`MemoryAccount::takes_long_line`].
+    long_line: Option<ConnectionId>,
     /// Bytes of long replies created in this turn.
     replied_bytes: usize,
     replied_bytes_max: usize,
@@ -175,6 +177,7 @@ impl MemoryAccount {
 
     fn set_admitted(&mut self, connection: &mut Connection, bytes: usize, counters: &Counters) {
         let before = std::mem::replace(&mut connection.memory.admitted, bytes);
+        self.budget.admitted = self.budget.admitted + bytes - before;
         replace_part(&counters.admitted_values, before, bytes);
     }
 
@@ -185,6 +188,9 @@ impl MemoryAccount {
         let mut held =
             tls.as_ref().map_or_else(|| replies.memory(), |it| replies.memory() + it.memory());
         held.buffers += session.buffered_bytes();
+        if self.budget.is_short() || replies.is_blocked() {
+            held.buffers += session.pending_state_bytes();
+        }
         if held != memory.held || memory.admitted > 0 || session.upload_bytes() > 0 {
             self.note_held(connection, held, counters);
         }
@@ -209,8 +215,10 @@ impl MemoryAccount {
             (memory.transferred, memory.silence) = (TRANSFERRED_BYTES_MIN, Duration::ZERO);
             self.stalls.add(connection.id);
         }
+        self.long_line.take_if(|id| *id == connection.id && !(is_open && connection.is_paused));
         if !is_open || !memory.has_pass {
-            let left = if is_open { memory.admitted.min(held.buffers + memory.missing) } else { 0 };
+            let values = held.pinned + connection.session.forwarded_bytes() + memory.missing;
+            let left = if is_open { memory.admitted.min(held.buffers + values) } else { 0 };
             self.set_admitted(connection, left, counters);
         }
     }
@@ -282,7 +290,7 @@ impl MemoryAccount {
         if is_small {
             return is_awaited
                 || own_bytes <= budget.ahead_bytes(replies.room().free())
-                || reply.has_arrived && budget.keeps_early_replies();
+                || reply.has_arrived && budget.has_leeway();
         }
         let (limit, needed) = (local.shared.options.reply_bytes, reply.bytes_ahead + reply.bytes);
         let pinned = local.reader.pinned_copy_bytes() as usize + needed;
@@ -297,26 +305,41 @@ impl MemoryAccount {
             return true;
         }
         self.starved_at = if is_awaited { local.now.unix_millis } else { self.starved_at };
+        if budget.stalled_values == 0 {
+            return false;
+        }
         // Stalled clients may hold that memory for long, so the others continue in the reserve.
-        let used = budget.admitted + (pinned - reply.bytes).saturating_sub(limit);
-        budget.stalled_values > 0
-            && match is_awaited {
-                true => budget.fits(
-                    used,
-                    reply.bytes,
-                    readiness_for_reply(connection, reply.bytes, local),
-                ),
-                false => {
-                    own_bytes <= budget.output_bytes(replies.room().free())
-                        && budget.fits(used, own_bytes, Readiness::Unknown)
-                }
-            }
+        let readiness = match is_awaited {
+            true if reply.is_guess => return true,
+            true => readiness_for_reply(connection, reply.bytes, local),
+            false if own_bytes <= budget.output_bytes(replies.room().free()) => Readiness::Unknown,
+            false => return false,
+        };
+        let is_admitted = budget.admits(reply.bytes, readiness);
+        if is_admitted && reply.has_arrived {
+            self.set_admitted(
+                connection,
+                connection.memory.admitted + reply.bytes,
+                local.counters(),
+            );
+        }
+        is_admitted
+    }
+
+    /// Whether a client that reads nothing may send more of a long list of keys. When much of the
+    /// reserve is in use, only one may at a time, so that they do not get each other closed.
+    pub fn takes_long_line(&mut self, connection: &Connection) -> bool {
+        !self.budget.is_short()
+            || !connection.memory.silence.is_zero()
+                && (self.budget.has_leeway()
+                    || *self.long_line.get_or_insert(connection.id) == connection.id)
     }
 
     /// The longest time that the worker may sleep while memory is short; `None` if it is not.
     pub fn pause(&self) -> Option<Duration> {
         if !self.starving.is_empty() {
-            return Some(STARVING_PAUSE);
+            // Memory that stalled clients hold is unlikely to be free within a millisecond.
+            return Some(STARVING_PAUSE * if self.budget.stalled_values > 0 { 5 } else { 1 });
         }
         (self.budget.is_short() || self.has_waiting).then_some(REVIEW_PAUSE)
     }

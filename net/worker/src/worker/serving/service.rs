@@ -244,6 +244,9 @@ impl Service {
     ) {
         self.memory.note_progress(connection, progress, refused, host.local);
         connection.note_progress(progress);
+        if connection.is_paused && self.memory.budget().is_short() {
+            connection.session.compact();
+        }
         let replies = &mut connection.replies;
         // The socket may have more room by now. In a crowd, its contents also decide the order.
         let is_used_up = || replies.queued_bytes() >= replies.room().free();
@@ -273,23 +276,23 @@ impl Service {
 
     /// Whether a paused session still receives. Most pauses are short, and stopping costs two
     /// requests. A client with a full socket may not read before it has sent everything.
-    fn receives_ahead(&self, connection: &mut Connection) -> bool {
+    fn receives_ahead(&mut self, connection: &mut Connection) -> bool {
         let (budget, is_blocked) = (self.memory.budget(), connection.replies.is_blocked());
         let bytes_max = match is_blocked {
             true if budget.is_plentiful() => BATCH_BYTES_MAX,
             false if !budget.is_short() => HELD_BYTES_MAX,
             _ => 1,
         };
-        // Such a line is either answered, or closed as the largest holder when memory runs out.
+        // A list of keys is either answered, or closed as the largest holder when memory runs out.
         connection.held_bytes < bytes_max
             || is_blocked
-                && (!budget.is_short() || !connection.memory.silence.is_zero())
                 && connection.session.awaits_line_end()
+                && self.memory.takes_long_line(connection)
     }
 
     /// Starts or stops receiving, depending on whether the session accepts input.
     #[inline]
-    fn adjust_receiving(&self, connection: &mut Connection, driver: &mut Driver) {
+    fn adjust_receiving(&mut self, connection: &mut Connection, driver: &mut Driver) {
         let lacks_buffers = self.memory.budget().is_short();
         let is_wanted = connection.phase == Phase::Open
             && !connection.waits_for_memory()

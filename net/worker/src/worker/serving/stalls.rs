@@ -65,7 +65,7 @@ impl StallWatch {
         self.review.left.min(HOLDERS_PER_TURN)
     }
 
-    /// Reviews the next holder, and returns it if it has just stalled.
+    /// Reviews the next holder, and returns it if it is stalled.
     pub fn review_next(&mut self, connections: &mut Connections) -> Option<ConnectionId> {
         self.review.left -= 1;
         let connection = connections.find(self.holders.pop_front()?)?;
@@ -92,7 +92,7 @@ impl StallWatch {
         memory.silence += self.review.elapsed;
         self.review.buffers += buffers;
         self.review.values += values;
-        silence.is_zero().then_some(connection.id)
+        Some(connection.id)
     }
 
     /// Publishes and returns the review, if it is complete.
