@@ -2,13 +2,15 @@
 # Precedes the commands of a guide. When ringctl has found a node or a cluster ready, it is filled
 # until it evicts. Nodes that have had records are left alone, because the guide may read those.
 ringctl() {
+    # The guides ask for this flag in a full cache.
+    case "$*" in *"cluster drain"* | *"cluster move"*) set -- "$@" --evict ;; esac
     command ringctl "$@" || return
     case "$*" in *status* | *"cluster wait"*) (set +ex; fill_cache "$@") >/dev/null 2>&1 || true ;; esac
 }
 
 stat_of_node() {
     printf 'stats\r\n' >&3
-    timeout 5 sed -n "s/^STAT $1 \([0-9]*\).*/\1/p; /^STAT/!q" <&3
+    timeout 5 sed -n "/^STAT/!q; s/^STAT $1 \([0-9]*\).*/\1/p" <&3
 }
 
 fill_cache() {
@@ -25,4 +27,8 @@ fill_cache() {
         read -r reply <&3
         [[ $reply == MN* ]] || return
     done
+    [ "$(stat_of_node evictions)" -gt 0 ] && touch /tmp/has-evicted
 }
+
+# Otherwise a fault of this file would make the test pass on empty clusters.
+trap '[ ! -d /tmp/filled-cluster ] || [ -e /tmp/has-evicted ] || exit 1' EXIT
