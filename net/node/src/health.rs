@@ -65,6 +65,8 @@ pub struct NodeHealth {
     cluster: Option<Arc<Cluster>>,
     proxy: Option<Arc<ClusterProxy>>,
     has_blocked_worker: AtomicBool,
+    /// Whether a check has seen it as a replica with a complete copy.
+    has_followed: AtomicBool,
 }
 
 impl NodeHealth {
@@ -74,7 +76,13 @@ impl NodeHealth {
         cluster: Option<Arc<Cluster>>,
         proxy: Option<Arc<ClusterProxy>>,
     ) -> Self {
-        Self { shared, cluster, proxy, has_blocked_worker: AtomicBool::new(false) }
+        Self {
+            shared,
+            cluster,
+            proxy,
+            has_blocked_worker: AtomicBool::new(false),
+            has_followed: AtomicBool::new(false),
+        }
     }
 
     /// Records whether the watchdog currently sees a blocked worker.
@@ -94,12 +102,18 @@ impl NodeHealth {
         self.check_alive()?;
         require(!self.shared.stopping.load(Ordering::Relaxed), Unready::Stopping)?;
         match (&self.cluster, &self.shared.replication) {
-            (Some(cluster), _) => check_member(cluster, scope),
+            (Some(cluster), _) => check_member(cluster, scope, self.has_followed()),
             (None, Some(replication)) => {
                 require(has_caught_up(replication, self.shared.began.elapsed()), Unready::NotInSync)
             }
             (None, None) => self.proxy.as_ref().map_or(Ok(()), |proxy| check_proxy(proxy, scope)),
         }
+    }
+
+    fn has_followed(&self) -> bool {
+        let mut sources = self.shared.replication.iter().flat_map(|it| it.sources.all());
+        let follows = sources.any(|source| source.connection == SourceConnection::Up);
+        self.has_followed.fetch_or(follows, Ordering::Relaxed) || follows
     }
 }
 
@@ -128,7 +142,11 @@ fn check_proxy(proxy: &ClusterProxy, scope: ReadinessScope) -> Result<(), Unread
     require(!proxy.has_failed_commands(), Unready::CommandsFail)
 }
 
-fn check_member(cluster: &Cluster, scope: ReadinessScope) -> Result<(), Unready> {
+fn check_member(
+    cluster: &Cluster,
+    scope: ReadinessScope,
+    has_followed: bool,
+) -> Result<(), Unready> {
     require(cluster.stuck_for().is_none(), Unready::Stuck)?;
     let state = cluster.call(|node, now| {
         Some((Arc::clone(node.topology()?), node.id(), LocalVerdict::of(node, now)?))
@@ -138,6 +156,10 @@ fn check_member(cluster: &Cluster, scope: ReadinessScope) -> Result<(), Unready>
     require(!verdict.is_blocked, Unready::Blocked)?;
     require(!topology.is_drained(id), Unready::Leaving)?;
     check_role(&topology, id)?;
+    // The first topology lists all replicas as in sync. One that connects only after the first
+    // write needs a full copy, and cannot take over meanwhile.
+    let is_founder = topology.group_of(id).is_some_and(|it| it.term == 1 && it.primary != id);
+    require(has_followed || !is_founder, Unready::NotInSync)?;
     require(topology.led_by(id).is_none() || cluster.routing.has_lease(), Unready::NoLease)?;
     require(!verdict.is_cut_off, Unready::CutOff)?;
     let failing = verdict.failing_slots;
