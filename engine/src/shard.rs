@@ -7,10 +7,10 @@
 //! apply -> store | delete | arithmetic | touch | flush   one operation per write
 //!            \--> append                                 reserve -> fill -> publish
 //!                   \--> room                            when memory is reclaimed
-//!                          \--> reclaim | compaction     expiry, cleaning and eviction, in steps
+//!                          \--> eviction | compaction    expiry, cleaning and eviction, in steps
 //! ```
 //!
-//! `evictor` chooses what is evicted, and `hole_policy` how many holes the heaps keep.
+//! `reclaim` chooses what is freed, and `hole_policy` how many holes the heaps keep.
 
 mod append;
 mod arithmetic;
@@ -293,7 +293,7 @@ impl Shard {
             owner.note_turn(shared, catalog, now);
         }
         owner.publish_sizes(shared);
-        let swept = owner.reclaimer.search.swept().min(owner.records.extents.swept());
+        let swept = owner.reclaimer.swept(&owner.records);
         owner.part(shared).swept.store(swept.0, Ordering::Relaxed);
         let is_sweeping = swept < owner.log.flushed(shared);
         // A few retired extents are no reason to wake up: the next write recycles them.

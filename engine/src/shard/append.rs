@@ -13,7 +13,7 @@ use crate::home::Home;
 use crate::horizon::overwrite_bytes;
 use crate::index::Place;
 use crate::index::scan::IndexEntry;
-use crate::limits::{GROW_HOMES_PER_INSERT, SLAB_RECORD_BYTES_MAX, TOMBSTONE_PERCENT};
+use crate::limits::{GROW_HOMES_PER_INSERT, SLAB_RECORD_BYTES_MAX};
 use crate::memory::Reservation;
 use crate::record::{
     CREDIT_OF_A_STORE, CREDIT_OF_AN_ACCESS, Draft, Location, RecordKind, RecordView, TOKEN_EVICTED,
@@ -303,7 +303,7 @@ impl Owner {
         bytes: usize,
         now: Now,
     ) -> Option<Location> {
-        let avoided = (self.reclaimer.job.as_ref().map(|job| job.id), self.log.flushed(shared));
+        let avoided = (self.reclaimer.walked_slab(), self.log.flushed(shared));
         let wanted = (self.class(shared, draft.expiry, now), bytes);
         let (id, at) = self.records.vacancies.take(&self.records.slabs, wanted, avoided)?;
         let slab = self.records.slabs.get(id);
@@ -425,7 +425,7 @@ impl Owner {
                 explicit_cas: self.log.clock.stamp_of(view.version(), view.explicit_cas()),
                 ..Draft::tombstone(view.version(), view.key(), now)
             };
-            if self.has_room_for_tombstones(shared, tombstone.shape().total())
+            if self.records.has_room_for_tombstones(shared, tombstone.shape().total())
                 && let Some(location) =
                     self.append(shared, &tombstone, Queue::Small, now, shared.pool.hard_limit())
             {
@@ -434,22 +434,6 @@ impl Owner {
             }
         }
         self.remove_key(shared, place);
-    }
-
-    /// Whether tombstones of evicted records may use `bytes` more. While another node is
-    /// disconnected, every removed record would leave one, until nothing else was left. `forgotten`
-    /// covers those that are removed without a tombstone.
-    fn has_room_for_tombstones(&self, shared: &Shared, bytes: usize) -> bool {
-        let count = self.part(shared).counters.tombstones.value();
-        count * bytes as u64 <= shared.share_bytes() * TOMBSTONE_PERCENT / 100
-    }
-
-    /// Whether a tombstone may still be needed to reject an older record from another node that
-    /// accepts writes.
-    pub(super) fn is_tombstone_needed(&self, shared: &Shared, view: RecordView<'_>) -> bool {
-        view.kind() == RecordKind::Tombstone
-            && self.writers.may_restore(view)
-            && self.has_room_for_tombstones(shared, view.total())
     }
 
     /// Removes a key without a tombstone and marks its record as dead.
@@ -481,7 +465,7 @@ impl Owner {
     #[inline]
     pub(super) fn retire_if_dead(&mut self, shared: &Shared, id: SlabId) {
         let slab = self.records.slabs.get(id);
-        let in_job = self.reclaimer.job.as_ref().is_some_and(|job| job.id == id);
+        let in_job = self.reclaimer.walked_slab() == Some(id);
         if slab.state != SlabState::Sealed || slab.records != 0 || in_job {
             return;
         }

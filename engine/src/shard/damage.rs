@@ -88,7 +88,7 @@ impl Owner {
                 state => state == ExtentState::Held,
             },
         };
-        self.reclaimer.job.take_if(|job| Home::Slab(job.id) == home);
+        self.reclaimer.abandon(home);
         self.part(shared).counters.damaged_slabs.add(1);
         self.note_damage(CorruptionReport { offset, lost: None });
         match home {

@@ -363,7 +363,8 @@ impl Owner {
             return InstallOutcome::Older;
         }
         view.set_expiry(expiry);
-        self.widen_expiry(self.records.home_of(shared, view.location()), expiry);
+        let home = self.records.home_of(shared, view.location());
+        self.reclaimer.widen_expiry(&mut self.records, home, expiry);
         self.forward_touch(shared, key, change, now);
         InstallOutcome::Applied
     }

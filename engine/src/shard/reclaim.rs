@@ -1,5 +1,5 @@
-//! Reclaims records by expiry, cleaning and eviction. Each job walks one slab, in steps of a
-//! limited number of records. An extent needs no job, because it has only one.
+//! Decides about expiry, cleaning and eviction; `eviction` carries the decisions out. Each job
+//! walks one slab, in steps of a limited number of records. An extent needs no job.
 //!
 //! They are chosen in this order: expired extents; a slab whose records have all expired; one that
 //! is mostly dead, whose live records are copied; one with some expired records; the oldest one
@@ -9,16 +9,17 @@ use crate::expiry::ExpirySpan;
 use crate::extent::ExtentId;
 use crate::hash::KeyHash;
 use crate::home::Home;
-use crate::index::Place;
 use crate::limits::TOMBSTONE_PERCENT;
-use crate::reader::{RecordState, state};
 use crate::record::{Location, RecordKind, RecordView};
+use crate::shard::GroupRole;
 use crate::shard::compaction::Compactor;
 use crate::shard::evictor::{Evictor, Tally};
+use crate::shard::records::Records;
 use crate::shard::search::SlabSearch;
-use crate::shard::{GroupRole, Owner};
+use crate::shard::shard_log::ShardLog;
+use crate::shard::writers::Writers;
 use crate::shared::{ShardShared, Shared};
-use crate::slab::{Queue, SlabId, SlabState, Slabs};
+use crate::slab::{Queue, SlabId, Slabs};
 use crate::time::{Expiry, Now};
 use crate::version::Version;
 
@@ -28,15 +29,25 @@ const CLEAN_PERCENT_MIN: u64 = 12;
 const CLEAN_PERCENT_MIN_OF_REPLICA: u64 = 6;
 /// The minimum percentage without evictions, when nearly every gain is worth the copy.
 const CLEAN_PERCENT_MIN_NO_EVICTIONS: u64 = 2;
-/// Bytes that take as long to write to flash as a small record takes to evict. Work is counted in
-/// small records: with a value of 1 MB, a record counts as 245.
-const BYTES_PER_RECORD: u64 = 4096;
 /// Records whose index buckets are prefetched together.
 const BATCH: usize = 16;
 
-/// The records of a slab cannot be walked because a length is corrupted.
+/// The records of a slab cannot be walked, because the one at this offset is corrupted.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct CorruptSlab;
+pub(super) struct CorruptSlab(pub u64);
+
+/// The next live records of a slab.
+pub(super) type JobBatch = [Option<(Location, KeyHash)>; BATCH];
+
+/// What happens to a live record that a job has reached.
+pub(super) enum RecordFate {
+    Keep,
+    /// It is a tombstone that is no longer needed.
+    Purge,
+    Evict(Queue),
+    /// It is copied to the end of this queue.
+    Move(Queue),
+}
 
 /// The purpose of a walk over a slab.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,8 +66,8 @@ enum Purpose {
 
 /// A walk over one slab.
 #[derive(Debug)]
-pub(crate) struct Job {
-    pub(crate) id: SlabId,
+struct Job {
+    id: SlabId,
     purpose: Purpose,
     /// Offset of the next record.
     offset: u64,
@@ -65,12 +76,13 @@ pub(crate) struct Job {
     tally: Tally,
 }
 
-/// Chooses the jobs that free memory without an eviction, and keeps the progress of all jobs.
+/// Chooses the jobs that free memory, walks their slabs, and decides about each record. It changes
+/// the queues, but neither the index nor the log.
 #[derive(Default)]
 pub(super) struct Reclaimer {
     /// The slab that is currently swept, cleaned or evicted.
-    pub job: Option<Job>,
-    pub search: SlabSearch,
+    job: Option<Job>,
+    search: SlabSearch,
     pub evictor: Evictor,
     pub compactor: Compactor,
     /// The rounds that writes have run in `make_room` in this turn.
@@ -82,12 +94,71 @@ pub(super) struct Reclaimer {
 }
 
 impl Reclaimer {
-    fn find_expired(&mut self, slabs: &mut Slabs, flushed: Version, now: Now) -> Option<Job> {
-        Some(Job::new(self.search.next_expired(slabs, flushed, now)?, Purpose::Sweep))
+    /// The slab of the present job.
+    #[inline]
+    pub fn walked_slab(&self) -> Option<SlabId> {
+        self.job.as_ref().map(|job| job.id)
     }
 
-    fn find_sparse(slabs: &Slabs, live_bytes: u64) -> Option<Job> {
-        Some(Job::new(SlabSearch::next_sparse(slabs, live_bytes)?, Purpose::Clean))
+    /// That slab, if the job copies its records.
+    pub fn cleaned_slab(&self) -> Option<SlabId> {
+        let job = self.job.as_ref()?;
+        matches!(job.purpose, Purpose::Clean | Purpose::Promote).then_some(job.id)
+    }
+
+    pub fn is_evicting(&self) -> bool {
+        self.job.as_ref().is_some_and(|job| job.purpose == Purpose::Evict)
+    }
+
+    /// Ends the job if it walks this slab.
+    pub fn abandon(&mut self, home: Home) {
+        self.job.take_if(|job| Home::Slab(job.id) == home);
+    }
+
+    /// The latest flushed version whose records have all been found.
+    #[inline]
+    pub fn swept(&self, records: &Records) -> Version {
+        self.search.swept().min(records.extents.swept())
+    }
+
+    /// Without a job, starts one that is worthwhile although memory is not short.
+    #[inline]
+    pub fn tidy(&mut self, shared: &Shared, records: &mut Records, flushed: Version, now: Now) {
+        if self.job.is_none() {
+            self.job = self.find_expired(&mut records.slabs, flushed, now).or_else(|| {
+                let id = SlabSearch::next_sparse(&records.slabs, records.live_in_slabs(shared))?;
+                Some(Job::new(id, Purpose::Clean))
+            });
+        }
+    }
+
+    /// Chooses what frees memory next. For a slab, it starts a job.
+    #[inline]
+    pub fn choose(
+        &mut self,
+        shared: &Shared,
+        records: &mut Records,
+        log: &ShardLog,
+        now: Now,
+    ) -> Option<Home> {
+        let (part, slabs) = (records.part(shared), &mut records.slabs);
+        let expired = self.find_expired(slabs, log.flushed(shared), now);
+        self.job =
+            expired.or_else(|| self.find_dead((shared, part), slabs, log.followers.role, now));
+        if self.job.is_some() || !shared.options.evictions {
+            return self.walked_slab().map(Home::Slab);
+        }
+        let home = self.evictor.choose(shared, records)?;
+        if let Home::Slab(id) = home {
+            // It is freed or queued again, so its rank need not follow each eviction.
+            records.slabs.get_mut(id).live_min = 0;
+            self.job = Some(Job::new(id, Purpose::Evict));
+        }
+        Some(home)
+    }
+
+    fn find_expired(&mut self, slabs: &mut Slabs, flushed: Version, now: Now) -> Option<Job> {
+        Some(Job::new(self.search.next_expired(slabs, flushed, now)?, Purpose::Sweep))
     }
 
     /// Chooses a slab that has memory to free without an eviction.
@@ -119,313 +190,180 @@ impl Reclaimer {
         let id = slabs.take_oldest_tombstones(shared.share_bytes() * percent / 100)?;
         Some(Job::new(id, Purpose::Purge))
     }
-}
 
-impl Owner {
-    /// Removes expired records and cleans sparse slabs although memory is not short. Returns true
-    /// if there is more to do now.
-    pub(super) fn tidy(&mut self, shared: &Shared, now: Now, records: usize) -> bool {
-        let mut swept = 0;
-        while swept < records
-            && let count @ 1.. = self.sweep_extents(shared, now)
-        {
-            swept += count;
-        }
-        if self.reclaimer.job.is_none() {
-            let flushed = self.log.flushed(shared);
-            let expired = self.reclaimer.find_expired(&mut self.records.slabs, flushed, now);
-            self.reclaimer.job = expired.or_else(|| {
-                Reclaimer::find_sparse(&self.records.slabs, self.records.live_in_slabs(shared))
-            });
-        }
-        if self.reclaimer.job.is_some() {
-            self.step(shared, now, records);
-        }
-        self.reclaimer.job.is_some() || swept >= records
-    }
-
-    /// Continues the current job for up to `records`, starts one, or reclaims an extent. Returns
-    /// the work in small records, or `None` if nothing can be reclaimed.
-    pub(super) fn reclaim(&mut self, shared: &Shared, now: Now, records: usize) -> Option<usize> {
-        if self.reclaimer.job.is_none() {
-            if let count @ 1.. = self.sweep_extents(shared, now) {
-                return Some(count);
-            }
-            let (part, flushed) = (self.part(shared), self.log.flushed(shared));
-            let Self { reclaimer, records: all, .. } = self;
-            let slabs = &mut all.slabs;
-            let expired = reclaimer.find_expired(slabs, flushed, now);
-            let job = expired.or_else(|| {
-                reclaimer.find_dead((shared, part), slabs, self.log.followers.role, now)
-            });
-            self.reclaimer.job = match job {
-                Some(job) => Some(job),
-                None if !shared.options.evictions => return None,
-                None => match reclaimer.evictor.choose(shared, all)? {
-                    Home::Slab(id) => {
-                        // It is freed or queued again, so its rank need not follow each eviction.
-                        all.slabs.get_mut(id).live_min = 0;
-                        Some(Job::new(id, Purpose::Evict))
-                    }
-                    Home::Extent(id) => return Some(self.reclaim_extent(shared, id, now)),
-                },
-            };
-        }
-        let cleaned = self
-            .reclaimer
-            .job
-            .as_ref()
-            .filter(|job| matches!(job.purpose, Purpose::Clean | Purpose::Promote))
-            .map(|job| job.id);
-        self.step(shared, now, records);
-        // If cleaning found no memory, it has left a slab with live records: nothing can be freed.
-        let has_failed = |id| {
-            let slab = self.records.slabs.get(id);
-            self.reclaimer.job.is_none() && slab.state == SlabState::Sealed && slab.records > 0
-        };
-        (!cleaned.is_some_and(has_failed)).then_some(records)
-    }
-
-    /// Evicts or keeps the record of an extent, unless it has to wait for flash. Returns the work.
-    fn reclaim_extent(&mut self, shared: &Shared, id: ExtentId, now: Now) -> usize {
-        let (location, bytes) =
-            (self.records.extents.get(id).location(), self.records.extents.get(id).bytes());
-        if self.flash.is_some()
-            && self.plausible_record(shared, location).is_some()
-            && self.awaits_flash(shared, location, now)
-        {
-            return usize::MAX;
-        }
-        self.reclaimer.steps += 1;
-        self.evict_extent(shared, id, now, false);
-        1 + if self.flash.is_some() { (bytes / BYTES_PER_RECORD) as usize } else { 0 }
-    }
-
-    /// The record of a live extent and its index entry. If they do not match, marks it as
-    /// corrupted.
-    pub(super) fn find_extent<'s>(
-        &mut self,
-        shared: &'s Shared,
-        id: ExtentId,
-    ) -> Option<(RecordView<'s>, Place)> {
-        let (location, bytes) =
-            (self.records.extents.get(id).location(), self.records.extents.get(id).bytes());
-        let view = RecordView::at(&shared.arena, location);
-        let is_whole = |(total, _): &_| *total == bytes && view.draft().shape() == view.shape();
-        let place = view
-            .measure(bytes)
-            .filter(is_whole)
-            .and_then(|(_, hash)| self.records.place_of(shared, hash, location));
-        if place.is_none() {
-            self.mark_corrupt(shared, Home::Extent(id), location.offset());
-        }
-        Some((view, place?))
-    }
-
-    /// Removes some expired or flushed extents. Returns the number that it has checked.
+    /// Continues the search for extents that may be expired or flushed. Returns how many
+    /// [`Reclaimer::next_expired_extent`] has.
     #[inline]
-    fn sweep_extents(&mut self, shared: &Shared, now: Now) -> usize {
-        if self.records.extents.is_new_flush(self.log.flushed(shared)) {
-            self.records.heaps.forget_writes(shared, now.seconds);
-        }
-        self.records.extents.find_expired(
-            self.log.flushed(shared),
-            now,
-            &mut self.reclaimer.expired,
-        );
-        let count = self.reclaimer.expired.len();
-        while let Some(id) = self.reclaimer.expired.pop() {
-            self.reclaimer.steps += 1;
-            if let Some((view, place)) = self.find_extent(shared, id)
-                && !self.remove_if_expired(shared, view.hash(), place, now)
-            {
-                self.records.extents.set_expiry(id, view.expiry());
-            }
-        }
-        count
-    }
-
-    /// Removes a record if it is expired or flushed.
-    #[inline]
-    pub(super) fn remove_if_expired(
+    pub fn find_expired_extents(
         &mut self,
         shared: &Shared,
-        hash: KeyHash,
-        place: Place,
+        records: &mut Records,
+        flushed: Version,
         now: Now,
-    ) -> bool {
-        let view = RecordView::at(&shared.arena, place.location);
-        let state = state(view, self.log.flushed(shared), now);
-        let is_expired = matches!(state, RecordState::Expired | RecordState::Flushed);
-        if is_expired {
-            self.count_reclaimed(shared, view);
-            self.remember_removal(shared, hash, view, now);
-            self.remove_or_tombstone(shared, place, now);
+    ) -> usize {
+        if records.extents.is_new_flush(flushed) {
+            records.heaps.forget_writes(shared, now.seconds);
         }
-        is_expired
+        records.extents.find_expired(flushed, now, &mut self.expired);
+        self.expired.len()
     }
 
-    /// Walks over up to `records` records of the job's slab. After the last record, the same step
-    /// ends the job.
-    fn step(&mut self, shared: &Shared, now: Now, records: usize) {
-        self.reclaimer.steps += 1;
-        let mut left = records;
-        while let Some(job) = &self.reclaimer.job {
-            let (id, from) = (job.id, job.offset);
-            let slab = self.records.slabs.get(id);
-            if from >= slab.filled || slab.records == 0 {
-                return self.end_job(shared);
-            }
-            if left == 0 {
-                return;
-            }
-            let start = slab.start(shared.slab_bytes);
-            let mut batch = [None; BATCH];
-            let Ok(to) = self.load_batch(shared, start, from, slab.filled, &mut batch) else {
-                return self.mark_corrupt(shared, Home::Slab(id), start + from);
-            };
-            for &(location, hash) in batch.iter().flatten() {
-                if self.reclaimer.job.is_none()
-                    || self.flash.is_some() && self.waits_for_flash(shared, location, now)
-                    || !self.decide(shared, (location, hash), now)
-                {
-                    return self
-                        .reclaimer
-                        .job
-                        .iter_mut()
-                        .for_each(|job| job.offset = location.offset() - start);
-                }
-                left = left.saturating_sub(1);
-            }
-            left = left.saturating_sub(((to - from) / BYTES_PER_RECORD) as usize);
-            if let Some(job) = &mut self.reclaimer.job {
-                job.offset = to;
-            }
-        }
+    #[inline]
+    pub fn next_expired_extent(&mut self) -> Option<ExtentId> {
+        self.expired.pop().inspect(|_| self.steps += 1)
     }
 
-    /// Whether the job may have to demote a record for which flash has no room yet.
-    fn waits_for_flash(&mut self, shared: &Shared, location: Location, now: Now) -> bool {
-        self.reclaimer.job.as_ref().is_some_and(|job| job.purpose == Purpose::Evict)
-            && self.awaits_flash(shared, location, now)
+    /// Whether the job has passed all live records of its slab.
+    #[inline]
+    pub fn is_at_end(&self, slabs: &Slabs) -> bool {
+        self.job.as_ref().is_some_and(|job| {
+            let slab = slabs.get(job.id);
+            job.offset >= slab.filled || slab.records == 0
+        })
     }
 
-    /// Collects the next records of a slab and prefetches their index buckets. Skips dead ones.
-    /// Returns the offset of the next batch.
-    ///
-    /// Errors: the bytes there are not a valid record.
-    fn load_batch(
-        &self,
+    /// Collects the job's next live records, and prefetches their index buckets. Returns the bytes
+    /// that it has passed.
+    #[inline]
+    pub fn next_batch(
+        &mut self,
         shared: &Shared,
-        start: u64,
-        from: u64,
-        filled: u64,
-        batch: &mut [Option<(Location, KeyHash)>; BATCH],
+        records: &Records,
+        batch: &mut JobBatch,
     ) -> Result<u64, CorruptSlab> {
-        let (mut at, mut count) = (from, 0);
+        let job = self.job.as_mut().expect("records are only walked during a job");
+        let (slab, index) = (records.slabs.get(job.id), &records.part(shared).index);
+        let (start, filled) = (slab.start(shared.slab_bytes), slab.filled);
+        let (mut at, mut count, corrupt) = (job.offset, 0, CorruptSlab(start + job.offset));
         while at < filled && count < BATCH {
             let location = Location::from_offset(start + at);
             let view = RecordView::at(&shared.arena, location);
             shared.arena.prefetch_ahead(start + at);
             if view.is_dead() {
-                at += view.plausible_shape(filled - at).ok_or(CorruptSlab)?.total() as u64;
+                at += view.plausible_shape(filled - at).ok_or(corrupt)?.total() as u64;
                 continue;
             }
-            let (total, hash) = view.measure(filled - at).ok_or(CorruptSlab)?;
-            self.part(shared).index.prefetch(hash);
+            let (total, hash) = view.measure(filled - at).ok_or(corrupt)?;
+            index.prefetch(hash);
             at += total;
             batch[count] = Some((location, hash));
             count += 1;
         }
-        Ok(at)
+        Ok(at - std::mem::replace(&mut job.offset, at))
+    }
+
+    /// Lets the next batch begin with this record of the last one.
+    pub fn repeat_from(&mut self, shared: &Shared, location: Location) {
+        if let Some(job) = &mut self.job {
+            job.offset = location.offset() % shared.slab_bytes;
+        }
     }
 
     /// Accounts for a record's new expiry in its slab or extent, and in a sweep of that slab.
-    pub(crate) fn widen_expiry(&mut self, home: Home, expiry: Expiry) {
+    pub fn widen_expiry(&mut self, records: &mut Records, home: Home, expiry: Expiry) {
         let id = match home {
             Home::Slab(id) => id,
-            Home::Extent(id) => return self.records.extents.set_expiry(id, expiry),
+            Home::Extent(id) => return records.extents.set_expiry(id, expiry),
         };
-        let span = &mut self.records.slabs.get_mut(id).expiry;
+        let span = &mut records.slabs.get_mut(id).expiry;
         let earliest = span.earliest();
         span.include(expiry);
         if span.earliest() != earliest {
-            self.records.slabs.rerank(id);
+            records.slabs.rerank(id);
         }
-        if let Some(job) = self.reclaimer.job.as_mut().filter(|job| job.id == id) {
+        if let Some(job) = self.job.as_mut().filter(|job| job.id == id) {
             job.remaining_expiry.include(expiry);
         }
     }
 
-    /// Removes, moves or keeps one record of the job's slab. Returns false if that has to wait.
-    fn decide(&mut self, shared: &Shared, (location, hash): (Location, KeyHash), now: Now) -> bool {
-        let view = RecordView::at(&shared.arena, location);
-        let Some(place) = self.records.place_of(shared, hash, location) else { return true };
-        if self.remove_if_expired(shared, hash, place, now) {
-            return true;
-        }
-        let is_purgeable = |owner: &Self| {
-            view.kind() != RecordKind::Value
-                && !(owner.writers.are_peers() && owner.writers.may_restore(view))
+    /// Decides about a record of the job's slab. If it stays there, call [`Reclaimer::note_kept`].
+    #[inline(always)]
+    pub fn decide(
+        &mut self,
+        shared: &Shared,
+        records: &Records,
+        writers: &Writers,
+        view: RecordView<'_>,
+    ) -> RecordFate {
+        let job = self.job.as_ref().expect("records are only checked during a job");
+        let queue = records.slabs.get(job.id).queue;
+        let is_purgeable = || {
+            view.kind() != RecordKind::Value && !(writers.are_peers() && writers.may_restore(view))
         };
-        let job = self.reclaimer.job.as_ref().expect("records are only checked during a job");
-        let queue = self.records.slabs.get(job.id).queue;
         match job.purpose {
-            Purpose::Purge if is_purgeable(self) => self.evict_record(shared, hash, place, now),
-            Purpose::Sweep | Purpose::Purge => {
-                self.reclaimer
-                    .job
-                    .iter_mut()
-                    .for_each(|it| it.remaining_expiry.include(view.expiry()));
-            }
-            Purpose::Clean => {
-                return self.relocate(shared, (job.id, place), queue.when_cleaned(), now);
-            }
+            Purpose::Purge if is_purgeable() => RecordFate::Purge,
+            Purpose::Sweep | Purpose::Purge => RecordFate::Keep,
+            Purpose::Clean => RecordFate::Move(queue.when_cleaned()),
             Purpose::Promote => {
-                let next = self.reclaimer.evictor.appraise(shared, view, queue.base()).queue();
-                return self.relocate(shared, (job.id, place), next, now);
+                RecordFate::Move(self.evictor.appraise(shared, view, queue.base()).queue())
             }
-            Purpose::Evict => {
-                let (bytes, queue) = (view.total() as u64, queue.base());
-                if self.keeps(shared, (view, bytes), queue)
-                    || !self.evict_or_demote(shared, (hash, place), queue, now)
-                {
-                    let next = self.reclaimer.evictor.appraise(shared, view, queue).queue();
-                    self.reclaimer.job.iter_mut().for_each(|job| job.tally.keep(bytes, next));
-                }
-            }
+            Purpose::Evict => match self.keeps(shared, records, writers, view, queue.base()) {
+                true => RecordFate::Keep,
+                false => RecordFate::Evict(queue.base()),
+            },
         }
-        true
     }
 
-    fn end_job(&mut self, shared: &Shared) {
-        let Some(job) = self.reclaimer.job.take() else { return };
-        let slab = self.records.slabs.get_mut(job.id);
+    /// Whether a record at the end of a queue stays. A tombstone may still have to reject an older
+    /// record from another node that accepts writes.
+    #[inline(always)]
+    pub fn keeps(
+        &mut self,
+        shared: &Shared,
+        records: &Records,
+        writers: &Writers,
+        view: RecordView<'_>,
+        queue: Queue,
+    ) -> bool {
+        let is_needed = view.kind() == RecordKind::Tombstone
+            && writers.may_restore(view)
+            && records.has_room_for_tombstones(shared, view.total())
+            && !self.evictor.is_desperate();
+        view.is_held_lock()
+            || is_needed
+            || self.evictor.keeps(shared, (view, view.total() as u64), queue)
+    }
+
+    #[inline]
+    pub fn note_kept(&mut self, shared: &Shared, slabs: &Slabs, view: RecordView<'_>) {
+        match &mut self.job {
+            Some(job) if job.purpose == Purpose::Evict => {
+                let next = self.evictor.appraise(shared, view, slabs.get(job.id).queue.base());
+                job.tally.keep(view.total() as u64, next.queue());
+            }
+            Some(job) => job.remaining_expiry.include(view.expiry()),
+            None => {}
+        }
+    }
+
+    /// Ends the job. The records that an eviction has kept may need another one.
+    pub fn end_job(&mut self, shared: &Shared, records: &mut Records) -> Result<(), CorruptSlab> {
+        let Some(job) = self.job.take() else { return Ok(()) };
+        let slab = records.slabs.get_mut(job.id);
         let expects_records = job.tally.kept > 0 || !job.remaining_expiry.is_empty();
         if slab.records > 0 && !expects_records {
             // The index refers to a record that the walk did not find, or whose key has changed.
-            let start = slab.start(shared.slab_bytes);
-            return self.mark_corrupt(shared, Home::Slab(job.id), start);
+            return Err(CorruptSlab(slab.start(shared.slab_bytes)));
         }
         let (filled, queue, is_empty) = (slab.filled, slab.queue.base(), slab.records == 0);
         match job.purpose {
             Purpose::Sweep | Purpose::Purge => {
                 slab.expiry = job.remaining_expiry;
-                self.records.slabs.rerank(job.id);
+                records.slabs.rerank(job.id);
             }
             Purpose::Evict => {
                 let tally = Tally { bytes: filled, ..job.tally };
                 let next = if 2 * tally.spared > filled { Queue::Spared } else { Queue::Main };
-                match self.reclaimer.evictor.count_slab(shared, queue, tally) {
+                match self.evictor.count_slab(shared, queue, tally) {
                     _ if is_empty => {}
-                    true => self.reclaimer.job = Some(Job::new(job.id, Purpose::Promote)),
-                    false => self.records.slabs.requeue(job.id, next),
+                    true => self.job = Some(Job::new(job.id, Purpose::Promote)),
+                    false => records.slabs.requeue(job.id, next),
                 }
             }
             Purpose::Promote => {}
-            Purpose::Clean => self.part(shared).counters.slabs_cleaned.add(1),
+            Purpose::Clean => records.part(shared).counters.slabs_cleaned.add(1),
         }
-        self.retire_if_dead(shared, job.id);
+        Ok(())
     }
 }
 

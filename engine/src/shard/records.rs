@@ -12,6 +12,7 @@ use crate::hash::{KeyHash, ShardId};
 use crate::home::{Home, LogOrder};
 use crate::index::scan::IndexEntry;
 use crate::index::{Index, Place};
+use crate::limits::TOMBSTONE_PERCENT;
 use crate::lock::LockLedger;
 use crate::memory::Reservation;
 use crate::pool::SlabNumber;
@@ -95,6 +96,14 @@ impl Records {
             .bytes
             .value()
             .saturating_sub(self.extents.queue_bytes().iter().sum())
+    }
+
+    /// Whether tombstones of evicted records may use `bytes` more. While another node is
+    /// disconnected, every removed record would leave one, until nothing else was left. `forgotten`
+    /// covers those that are removed without a tombstone.
+    pub(super) fn has_room_for_tombstones(&self, shared: &Shared, bytes: usize) -> bool {
+        let count = self.part(shared).counters.tombstones.value();
+        count * bytes as u64 <= shared.share_bytes() * TOMBSTONE_PERCENT / 100
     }
 
     /// Finds the record of a key, whatever its state.

@@ -35,7 +35,7 @@ impl Owner {
             now,
         ) {
             if !shared.options.evictions || !shared.is_short() || view.is_held_lock() {
-                self.reclaimer.job = None;
+                self.reclaimer.abandon(Home::Slab(id));
                 return false;
             }
             if shared.pool.has_retired() && !shared.pool.is_restricted() {

@@ -77,7 +77,8 @@ impl Owner {
         if view.token() & TOKEN_RESTORED != 0 {
             view.clear_restored();
         }
-        self.widen_expiry(self.records.home_of(shared, place.location), expiry);
+        let home = self.records.home_of(shared, place.location);
+        self.reclaimer.widen_expiry(&mut self.records, home, expiry);
         self.log_touch(shared, write.key, change, now);
     }
 
