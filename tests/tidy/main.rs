@@ -3,6 +3,7 @@
 //! Limits with a list of exceptions are ratchets: an exception may be removed or lowered, and a new
 //! one needs a reason in the list.
 
+mod ci;
 mod dependencies;
 mod layers;
 mod names;

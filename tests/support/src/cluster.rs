@@ -2,6 +2,7 @@
 //! `--cluster`.
 
 pub mod health;
+mod permit;
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -44,13 +45,15 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Chooses the ports of `count` nodes with these flags, and starts none of them.
+    /// Chooses the ports of `count` nodes with these flags, and starts none of them. Waits while
+    /// too many other tests run clusters.
     pub fn new(count: usize, flags: &[&str]) -> Self {
+        permit::await_permit();
         Self::of(count, Launch::ringcached(flags))
     }
 
     /// Like [`Cluster::new`], for nodes that are started like `template`. If that has a fixed port,
-    /// each node gets its own.
+    /// each node gets its own. It does not wait, because campaigns choose their number of clusters.
     pub fn of(count: usize, template: Launch) -> Self {
         let (nodes, ports, proxies) = (Vec::new(), Vec::new(), Vec::new());
         let flags = template.flags.clone();

@@ -1,0 +1,50 @@
+//! The result of `.ci/run`, in a repository whose tools only print their commands.
+
+use std::process::Command;
+
+use ringcache_test_support::server::{Directory, peer_program, run};
+use ringcache_test_support::text;
+
+use crate::root;
+
+const SETUP: &str = r#"
+    mkdir -p .ci bin tests/mutants passed; PATH="$PWD/bin:$PATH"; git init -q
+    for script in .ci/run tests/mutants/run; do cp "$0/$script" $script; done
+    for stub in bin/{cargo,rustc,patch} .ci/peers; do
+        printf '#!/bin/sh\necho "${0##*/} $*"; [ "$*" != "$FAILING" ]' >$stub; chmod +x $stub
+    done
+    export CI=true
+"#;
+
+/// Runs a script that must fail, and must print these lines apart from their spacing.
+fn assert_fails(script: &str, lines: &[&str]) {
+    let (Some(_), Some(bash)) = (peer_program("git"), peer_program("bash")) else { return };
+    let (folder, mut shell) = (Directory::create(), Command::new(bash));
+    shell.env_clear().env("PATH", std::env::var_os("PATH").unwrap()).current_dir(folder.path());
+    let output = run(shell.arg("-ec").arg(format!("{SETUP}{script}")).arg(root()));
+    let printed = Vec::from_iter(text(&output.stdout).split_whitespace()).join(" ");
+    assert!(!output.status.success(), "{output:?}");
+    assert!(lines.iter().all(|line| printed.contains(line)), "{output:?}");
+}
+
+#[test]
+fn any_failed_command_fails_its_part_and_the_others_still_run() {
+    let run = |failing| format!("FAILING='{failing}' .ci/run format tests docs");
+    assert_fails(&run("fmt --all --check"), &["format FAILED", "tests passed"]);
+    assert_fails(&run("test --no-fail-fast"), &["tests FAILED", "docs passed"]);
+    assert_fails(&run("core format tests docs"), &["peers FAILED", "docs passed"]);
+}
+
+#[test]
+fn a_resumed_run_repeats_the_parts_that_have_not_passed() {
+    let script = "export RINGCACHE_PASSED=passed FAILING='test --no-fail-fast'
+        .ci/run format tests >/dev/null || .ci/run format tests";
+    assert_fails(script, &["format passed earlier", "tests FAILED"]);
+}
+
+#[test]
+fn a_mutant_that_does_not_compile_is_not_found() {
+    let script = "echo 'Test: --lib' >tests/mutants/typo.patch
+        FAILING='test --lib' .ci/run mutants";
+    assert_fails(script, &["typo NOT FOUND", "mutants FAILED"]);
+}
