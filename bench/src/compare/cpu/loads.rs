@@ -245,8 +245,8 @@ mod tests {
     fn rows_are_selected_by_name_and_by_group() {
         let count = |name: &str| choose(&[name.to_string()]).map(|loads| loads.len()).ok();
         assert!(LOADS.iter().all(|load| count(load.name) == Some(1)));
-        assert_eq!((count("main"), count("all"), count("get2")), (Some(26), Some(44), None));
-        assert_eq!(count("applications"), Some(8));
-        assert_eq!(choose(&[]).unwrap().len(), 40);
+        assert_eq!((count("main"), count("all"), count("get2")), (Some(27), Some(45), None));
+        assert_eq!(count("applications"), Some(9));
+        assert_eq!(choose(&[]).unwrap().len(), 41);
     }
 }
