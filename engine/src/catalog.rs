@@ -56,6 +56,7 @@ pub(crate) enum Field {
     Position,
     Sequence,
     Keys,
+    /// Earlier releases take zero for an unknown mean size of the records.
     Prices,
     Lost,
     /// Whether it may have packed records.

@@ -5,9 +5,9 @@ use std::sync::{Arc, Mutex, OnceLock};
 
 use crossbeam_utils::CachePadded;
 
+use crate::aging::WriteClock;
 use crate::catalog::Catalog;
 use crate::hash::ShardId;
-use crate::horizon::WriteClock;
 use crate::index::{IndexShared, buckets_for, table_bytes};
 use crate::limits::{
     ARENA_BYTES_MAX, BUCKETS_MIN, MEDIUM_RECORD_BYTES_MAX, SHARDS_MAX, SLAB_BYTES_MAX,
@@ -20,7 +20,7 @@ use crate::pending_flush::PendingFlush;
 use crate::pool::{FreeSpace, Pool};
 use crate::reader::Reader;
 use crate::shard::Shard;
-use crate::shared::{EngineOptions, GhostMisses, ShardShared, Shared, small_table_bytes};
+use crate::shared::{EngineOptions, ShardShared, Shared, small_table_bytes};
 use crate::stats::{EvictionAges, ShardCounters, ShardStats};
 use crate::turn::Turns;
 use crate::version::Version;
@@ -296,9 +296,8 @@ pub(crate) fn build(
             is_drained: AtomicBool::new(true),
             has_surplus: AtomicBool::new(false),
             shared_heap: CachePadded::default(),
-            saturated_in: AtomicU64::new(u64::MAX),
+            horizon_tick: 0.into(),
             swept: AtomicU64::new(u64::MAX),
-            ghost_misses: GhostMisses::default(),
             packing: CachePadded::default(),
         })
     };

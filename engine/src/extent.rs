@@ -106,7 +106,7 @@ impl Extent {
             start: self.offset,
             is_extent: true,
             flag: self.heap == HeapKind::Shared,
-            queue: self.queue as u8,
+            queue: self.queue.number(),
             detail: self.rest,
             order: self.queued,
             filled: self.bytes,
@@ -145,7 +145,7 @@ pub(crate) struct Extents {
     log: List,
     groups: BTreeMap<u64, Group>,
     /// Live extents by [`Queue`], oldest first, and their bytes.
-    queues: [List; 3],
+    queues: [List; 2],
     queue_bytes: [u64; 2],
     pass: SweepPass,
     catalog: Option<Catalog>,
@@ -247,7 +247,7 @@ impl Extents {
     fn enqueue(&mut self, id: u32, queue: Queue, sequence: u64) {
         let extent = &mut self.table[id];
         (extent.queue, extent.queued) = (queue.base(), sequence as u32);
-        self.queue_bytes[queue.side() as usize] += extent.bytes();
+        self.queue_bytes[queue.base() as usize] += extent.bytes();
         self.queues[queue.base() as usize].push_back(&mut self.table, id, in_queue);
     }
 
@@ -256,7 +256,7 @@ impl Extents {
         let extent = &self.table[id];
         if extent.state == ExtentState::Live {
             let queue = extent.queue as usize;
-            self.queue_bytes[extent.queue.side() as usize] -= extent.bytes();
+            self.queue_bytes[queue] -= extent.bytes();
             self.queues[queue].remove(&mut self.table, id, in_queue);
         }
     }
@@ -353,12 +353,6 @@ impl Extents {
     #[inline]
     pub(crate) fn oldest(&self, queue: Queue) -> Option<ExtentId> {
         self.queues[queue as usize].first().map(ExtentId)
-    }
-
-    /// For each queue, the age halfway between its oldest record and the end of the log.
-    pub(crate) fn middle_ages(&self, next_sequence: u64) -> [u64; 3] {
-        let oldest = self.queues.map(|queue| queue.first().map(|id| &self.table[id]));
-        oldest.map(|it| it.map_or(0, |it| it.age(next_sequence).midpoint(next_sequence - 1)))
     }
 
     /// The log, starting at a sequence. Cost: O(log n).

@@ -1,64 +1,190 @@
-//! The clock by which records age. It counts the bytes that were written to the node, because
-//! seconds say nothing about a cache's need for room (docs/decisions/0005-eviction.md).
+//! The rule of eviction (docs/decisions/0005-eviction.md): the oldest records go first, with two
+//! exceptions. The youngest popular records age more slowly, and a reserve keeps the old records
+//! that cost far less per read than the others.
+//!
+//! A sample of the records turns this rule into a [`Horizon`]. A walk over a queue can then decide
+//! about each record alone, in any order.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use crate::record::{AGE_MAX, CREDIT_OF_ONE_READ};
+use crate::slab::Queue;
 
-use crossbeam_utils::CachePadded;
+/// One part in this many of the bytes is beyond the horizon. So a walk passes about this many bytes
+/// at most for each that it frees.
+pub(crate) const DUE_SHARE: u64 = 8;
+/// The records that age slowly, in percent of all bytes. memcached's warm segment has 40.
+const WARM_PERCENT: u64 = 34;
+/// They stay this many times as long as others, but only up to [`AGE_MAX`].
+const WARM_FACTOR: u8 = 5;
+/// The reserve in percent of all bytes: about what memcached's chunks waste on average.
+const RESERVE_PERCENT: u64 = 10;
+/// Steps of [`Standing::cost`] from the typical old record down to the reserve: a factor of 3.4.
+const RESERVE_DISCOUNT: u8 = 14;
 
-use crate::record::{ACCESS_OF_A_HIT, with_tick};
-
-/// Ticks in which the memory limit is written once.
-pub(crate) const TICKS_PER_TURNOVER: u64 = 47;
-/// A record is inside the horizon up to this age in ticks. That is a third of a turnover, and a
-/// third of a tick for the bytes that shards have not added to the clock yet.
-pub(crate) const HORIZON_TICKS: u8 = 16;
-const _: () = assert!(3 * HORIZON_TICKS as u64 == TICKS_PER_TURNOVER + 1);
-const FRACTION_BITS: u32 = 24;
-
-/// The bytes by which an overwrite advances the clock. It needs room only for its `growth`, so a
-/// busy counter should not shorten the life of other records. An eighth counts in any case, or all
-/// records would have the same age.
-#[inline]
-pub(crate) fn overwrite_bytes(bytes: u64, growth: u64) -> u64 {
-    growth.max(bytes / 8)
+/// What eviction knows about a record.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Standing {
+    /// In ticks of the node's clock.
+    pub age: u8,
+    pub credit: u8,
+    pub bytes: u32,
+    /// A fixed random number. Reads take no room, so very many records can have the same age.
+    pub lot: u8,
 }
 
-/// The clock of a node. Every shard advances it, and every hit reads it.
-pub(crate) struct WriteClock {
-    /// In fractions of a tick.
-    progress: CachePadded<AtomicU64>,
-    /// The tick, and in the lower half the bits that a hit sets in an access word.
-    stamp: AtomicU64,
-}
-
-impl Default for WriteClock {
-    fn default() -> Self {
-        Self { progress: CachePadded::default(), stamp: AtomicU64::new(ACCESS_OF_A_HIT.into()) }
-    }
-}
-
-impl WriteClock {
-    #[inline]
-    pub(crate) fn tick(&self) -> u32 {
-        (self.stamp.load(Ordering::Relaxed) >> 32) as u32
-    }
+impl Standing {
+    /// Of a record that goes before all others.
+    pub const WORTHLESS: Self = Self { age: AGE_MAX, credit: 0, bytes: u32::MAX, lot: 0 };
 
     #[inline]
-    pub(crate) fn hit_stamp(&self) -> u32 {
-        self.stamp.load(Ordering::Relaxed) as u32
+    fn is_popular(self) -> bool {
+        u32::from(self.credit) > CREDIT_OF_ONE_READ && self.age < AGE_MAX
     }
 
-    /// Counts `bytes` that were written to a node with this memory `limit`.
-    pub(crate) fn advance(&self, bytes: u64, limit: u64) {
-        let step =
-            ((u128::from(bytes * TICKS_PER_TURNOVER) << FRACTION_BITS) / u128::from(limit)) as u64;
-        let before = self.progress.fetch_add(step, Ordering::Relaxed);
-        let fraction = before % (1 << FRACTION_BITS);
-        if let ticks @ 1.. = ((fraction + step) >> FRACTION_BITS) as u32 {
-            _ = self.stamp.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |stamp| {
-                let tick = ((stamp >> 32) as u32).wrapping_add(ticks);
-                Some(u64::from(tick) << 32 | u64::from(with_tick(ACCESS_OF_A_HIT, tick)))
-            });
+    /// Bytes times age per credit, on a logarithmic scale with eight steps for a factor of two.
+    #[inline]
+    fn cost(self) -> u8 {
+        let cost = self.bytes as f32 * f32::from(self.age + 1) / f32::from(self.credit);
+        // The exponent, and three bits of the mantissa.
+        let steps = cost.to_bits().saturating_sub(1_f32.to_bits()) >> 20;
+        steps.min(u8::MAX.into()) as u8
+    }
+}
+
+/// A record that represents `weight` bytes of the small or the main queue.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SampledRecord {
+    pub standing: Standing,
+    pub queue: Queue,
+    pub weight: u64,
+}
+
+/// Separates the records that may be evicted from those that stay. The default keeps none.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Horizon {
+    /// Popular records below this age and lot are warm.
+    warm_below: (u8, u8),
+    /// A record is evicted if it reaches both.
+    rank_min: u8,
+    cost_min: u8,
+    /// By queue: the bytes beyond the horizon that are still there.
+    due: [u64; 2],
+    /// The bytes that walks may pass until a new sample is needed.
+    walk_left: u64,
+}
+
+impl Horizon {
+    /// Leaves only the records beyond the horizon in `sample`.
+    pub fn of(sample: &mut Vec<SampledRecord>) -> Self {
+        let all: u64 = sample.iter().map(|it| it.weight).sum();
+        let (due, reserve) = (all / DUE_SHARE, all * RESERVE_PERCENT / 100);
+        let popular = Weights::by(sample, |it| it.is_popular().then_some(it.age));
+        let warm_below = popular.split(all * WARM_PERCENT / 100);
+        let mut new = Self { warm_below, walk_left: due * 3 / 4, ..Self::default() };
+
+        let old = Weights::by(sample, |it| Some(new.rank(it))).highest(due + reserve);
+        sample.retain(|it| new.rank(it.standing) >= old);
+        let costs = Weights::by(sample, |it| Some(it.cost()));
+        let typical = costs.highest(due / 2);
+        new.cost_min = costs.lowest(reserve).min(typical.saturating_sub(RESERVE_DISCOUNT));
+
+        sample.retain(|it| it.standing.cost() >= new.cost_min);
+        new.rank_min = Weights::by(sample, |it| Some(new.rank(it))).highest(due).max(old);
+        sample.retain(|it| new.rank(it.standing) >= new.rank_min);
+        for record in sample {
+            new.due[record.queue as usize] += record.weight;
+        }
+        new
+    }
+
+    /// The order of eviction, in half ticks. At equal ages, popular records stay.
+    #[inline]
+    fn rank(&self, record: Standing) -> u8 {
+        match record.is_popular() {
+            true if (record.age, record.lot) < self.warm_below => 2 * record.age / WARM_FACTOR,
+            true => 2 * record.age,
+            false => 2 * record.age + 1,
         }
     }
+
+    #[inline]
+    pub fn evicts(&self, record: Standing) -> bool {
+        self.rank(record) >= self.rank_min && record.cost() >= self.cost_min
+    }
+
+    /// All younger records stay.
+    pub fn age(&self) -> u8 {
+        self.rank_min / 2
+    }
+
+    /// The queue in which a walk frees more, given the `bytes` of both.
+    #[inline]
+    pub fn richer_queue(&self, [small, main]: [u64; 2]) -> Queue {
+        let [due_small, due_main] = self.due.map(u128::from);
+        match small == 0 || main > 0 && due_main * u128::from(small) > due_small * u128::from(main)
+        {
+            true => Queue::Main,
+            false => Queue::Small,
+        }
+    }
+
+    pub fn has_due(&self, queue: Queue) -> bool {
+        self.due[queue as usize] > 0
+    }
+
+    #[inline]
+    pub fn count_walk(&mut self, queue: Queue, passed: u64, freed: u64) {
+        self.due[queue as usize] = self.due[queue as usize].saturating_sub(freed);
+        self.walk_left = self.walk_left.saturating_sub(passed);
+    }
+
+    pub fn use_up(&mut self) {
+        self.walk_left = 0;
+    }
+
+    #[inline]
+    pub fn is_used_up(&self) -> bool {
+        self.walk_left == 0
+    }
+}
+
+/// The bytes of a sample for each value of a property.
+struct Weights([u64; 256]);
+
+impl Weights {
+    #[inline(always)]
+    fn by(sample: &[SampledRecord], property: impl Fn(Standing) -> Option<u8>) -> Self {
+        let mut weights = Self([0; 256]);
+        for record in sample {
+            if let Some(value) = property(record.standing) {
+                weights.0[usize::from(value)] += record.weight;
+            }
+        }
+        weights
+    }
+
+    /// The value at which the lowest ones exceed `bytes`.
+    fn lowest(&self, bytes: u64) -> u8 {
+        exceeds_at(self.0.iter(), bytes)
+    }
+
+    /// That value, and the part of its bytes that still fits, in 256ths.
+    fn split(&self, bytes: u64) -> (u8, u8) {
+        let value = self.lowest(bytes);
+        let left = bytes - self.0[..value.into()].iter().sum::<u64>();
+        (value, (left * 256).checked_div(self.0[usize::from(value)]).unwrap_or(0) as u8)
+    }
+
+    /// The value at which the highest ones exceed `bytes`.
+    fn highest(&self, bytes: u64) -> u8 {
+        u8::MAX - exceeds_at(self.0.iter().rev(), bytes)
+    }
+}
+
+fn exceeds_at<'a>(mut weights: impl Iterator<Item = &'a u64>, bytes: u64) -> u8 {
+    let mut sum = 0;
+    let position = weights.position(|weight| {
+        sum += weight;
+        sum > bytes
+    });
+    position.map_or(u8::MAX, |at| at as u8)
 }

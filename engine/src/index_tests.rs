@@ -9,7 +9,6 @@ use crate::limits::{
     TABLES_MAX,
 };
 use crate::record::Location;
-use crate::slab::Queue;
 
 /// Places per bucket.
 const BUCKET_PLACES: u64 = 7;
@@ -21,12 +20,12 @@ fn a_bucket_remembers_its_three_newest_ghosts() {
     let shared = IndexShared::new(BUCKETS_MIN).expect("memory");
     let mut index = Index::new(&shared);
     index.insert(&shared, KeyHash(9), Location::from_offset(8), |_| KeyHash(9)).expect("room");
-    (1..=4).for_each(|n| index.remember_ghost(&shared, KeyHash(n), Queue::Small));
-    assert_eq!(index.take_ghost(&shared, KeyHash(1)), None, "the oldest of four is forgotten");
+    (1..=4).for_each(|n| index.remember_ghost(&shared, KeyHash(n)));
+    assert!(!index.take_ghost(&shared, KeyHash(1)), "the oldest of four is forgotten");
     for n in 2..=4 {
-        assert_eq!(shared.find_ghost(KeyHash(n)), Some(Queue::Small), "ghost {n}");
-        assert_eq!(index.take_ghost(&shared, KeyHash(n)), Some(Queue::Small), "ghost {n}");
-        assert_eq!(index.take_ghost(&shared, KeyHash(n)), None, "ghost {n} was taken");
+        assert!(shared.has_ghost(KeyHash(n)), "ghost {n}");
+        assert!(index.take_ghost(&shared, KeyHash(n)), "ghost {n}");
+        assert!(!index.take_ghost(&shared, KeyHash(n)), "ghost {n} was taken");
     }
     assert!(index.find(&shared, KeyHash(9), |_| true).is_some(), "ghosts do not affect keys");
 }

@@ -23,7 +23,7 @@
 //! memory checksum lock                             raw memory; CRC32C; the expiry of locks
 //! catalog pool table heap                          the limit of the memory, and its allocators
 //! record slab extent home index metadata           record format and record locations
-//! marks horizon                                    the marks of full copies; the age of records
+//! marks aging horizon                              the marks of full copies; what may be evicted
 //! packing                                          zstd, and its dictionaries
 //! flash                                            the log on disk and its index, without I/O
 //! pending_flush shared                             the state that all workers use
@@ -64,6 +64,7 @@ pub mod turn;
 pub mod version;
 pub mod write;
 
+mod aging;
 mod catalog;
 mod clear;
 mod compression;

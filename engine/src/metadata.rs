@@ -79,7 +79,7 @@ pub(crate) struct ShardMetadata {
     pub(crate) position: Version,
     pub(crate) flushed: Version,
     pub(crate) flush_at: Option<Seconds>,
-    /// The state of the eviction prices, an unused word, and [`HAS_AGES`].
+    /// Two words that only earlier releases use, and [`HAS_AGES`].
     pub(crate) prices: [u64; 3],
     /// In the order in which they must be added again.
     pub(crate) slabs: Vec<SlabMetadata>,

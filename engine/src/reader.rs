@@ -195,17 +195,17 @@ impl Reader {
         key: &[u8],
         now: Now,
     ) -> Lookup<'r> {
-        let Some(location) = candidate.location else { return self.miss(hash) };
+        let Some(location) = candidate.location else { return Lookup::Miss(Miss::Absent) };
         let view = RecordView::at(&self.shared.arena, location);
         let view = if view.has_key(key) { Some(view) } else { self.find(hash, key) };
-        view.map_or_else(|| self.miss(hash), |view| self.classify(hash, view, now))
+        view.map_or(Lookup::Miss(Miss::Absent), |view| self.classify(hash, view, now))
     }
 
     /// Looks up a single key without prefetching. Cost: two or three cache lines. The value of a
     /// packed record is unpacked, and takes memory until the turn ends.
     #[inline]
     pub fn get(&self, hash: KeyHash, key: &[u8], now: Now) -> Lookup<'_> {
-        let Some(view) = self.find(hash, key) else { return self.miss(hash) };
+        let Some(view) = self.find(hash, key) else { return Lookup::Miss(Miss::Absent) };
         self.classify_with(hash, view, now, || {
             self.shared.has_plausible_length(view).then(|| self.unpack(hash, view))?
         })
@@ -214,7 +214,8 @@ impl Reader {
     /// Like [`Reader::get`], but misses packed records: see [`Reader::needs_second_look`].
     #[inline]
     pub fn get_plain(&self, hash: KeyHash, key: &[u8], now: Now) -> Lookup<'_> {
-        self.find(hash, key).map_or_else(|| self.miss(hash), |view| self.classify(hash, view, now))
+        self.find(hash, key)
+            .map_or(Lookup::Miss(Miss::Absent), |view| self.classify(hash, view, now))
     }
 
     /// Whether a miss may have been a record that is packed or on flash. Repeat it with
@@ -258,17 +259,6 @@ impl Reader {
         let same_key =
             |location| Some(RecordView::at(arena, location)).filter(|view| view.has_key(key));
         self.shard(hash).index.find(hash, same_key)
-    }
-
-    /// Counts a miss of a recently evicted key, which tunes the eviction queues. The bucket is
-    /// already in the cache.
-    #[inline(always)]
-    fn miss(&self, hash: KeyHash) -> Lookup<'_> {
-        let shard = self.shard(hash);
-        if let Some(queue) = shard.index.find_ghost(hash) {
-            shard.ghost_misses.add(queue);
-        }
-        Lookup::Miss(Miss::Absent)
     }
 
     #[inline(always)]

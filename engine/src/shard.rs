@@ -14,7 +14,6 @@
 
 mod append;
 mod arithmetic;
-mod balance;
 mod bulk_load;
 mod census;
 mod clears;
@@ -39,7 +38,6 @@ mod packed;
 mod packer;
 mod packing;
 mod patrol;
-mod price;
 mod receive;
 mod reclaim;
 mod records;
@@ -65,7 +63,6 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-pub(crate) use balance::QueueBalance;
 pub(crate) use clears::LogEnd;
 pub use clears::SlotClear;
 pub use damage::{CorruptionReport, LostRecord};
@@ -75,7 +72,6 @@ pub use install::{BackupTimes, ClockGap, InstallMode, InstallOutcome};
 pub(crate) use load::SavedClock;
 use packer::Packer;
 pub(crate) use packing::load_dictionaries;
-pub(crate) use price::{Prices, Worth};
 pub use receive::Receive;
 pub use removals::{EvictedRecord, KeyHistory, RemovalCause, RemovalReason};
 pub use scrub::{ScrubCursor, ScrubProgress};
@@ -91,6 +87,7 @@ use crate::packing::Unpacker;
 use crate::reader::{RecordState, state};
 use crate::record::RecordView;
 use crate::shard::bulk_load::BulkLoad;
+use crate::shard::census::Census;
 use crate::shard::damage::Damage;
 use crate::shard::heaps::SHRINK_ENTRIES;
 use crate::shard::patrol::Patrol;
@@ -147,6 +144,7 @@ pub(crate) struct Owner {
     pub(crate) records: Records,
     pub(crate) log: ShardLog,
     reclaimer: Reclaimer,
+    census: Census,
     patrol: Patrol,
     usage: Usage,
     removals: Removals,
@@ -180,6 +178,7 @@ impl Shard {
             records: Records::new(&shared, id),
             log: ShardLog::new(&shared, id),
             reclaimer: Reclaimer::default(),
+            census: Census::default(),
             patrol: Patrol::default(),
             usage: Usage::default(),
             removals: Removals::new(&shared.options),

@@ -6,10 +6,10 @@ use std::sync::{Arc, Mutex, OnceLock};
 
 use crossbeam_utils::CachePadded;
 
+use crate::aging::{TICKS_PER_TURNOVER, WriteClock};
 use crate::flash::FlashShared;
 use crate::hash::ShardId;
 use crate::heap::{SharedHeap, Span};
-use crate::horizon::WriteClock;
 use crate::index::IndexShared;
 use crate::limits::{PINNED_SHARE, pinned_copies_max};
 use crate::memory::{Arena, AtomicU32Array, page_bytes, whole_pages};
@@ -17,7 +17,6 @@ use crate::packing::{Dictionaries, PackingStatus};
 use crate::pending_flush::PendingFlush;
 use crate::pool::Pool;
 use crate::record::{AGE_MAX, ExportClocks, RecordView};
-use crate::slab::Queue;
 use crate::stats::{ShardCounters, ShardStats};
 use crate::time::Now;
 use crate::turn::Turns;
@@ -77,8 +76,8 @@ pub(crate) struct ShardShared {
     pub(crate) counters: ShardCounters,
     /// The shard has nothing left to evict or, without evictions, to free; or no thread runs it.
     pub(crate) is_drained: AtomicBool,
-    /// The tick in which the shard has found too few records outside the horizon, or `u64::MAX`.
-    pub(crate) saturated_in: AtomicU64,
+    /// The tick up to which the shard has last evicted records.
+    pub(crate) horizon_tick: AtomicU32,
     /// The shard will free memory without evicting: it has retired extents or, without evictions,
     /// holes that it returns to the pool if that is short.
     pub(crate) has_surplus: AtomicBool,
@@ -86,7 +85,6 @@ pub(crate) struct ShardShared {
     /// The flushed version up to which the shard has removed its records; `u64::MAX` while no
     /// thread runs the shard.
     pub(crate) swept: AtomicU64,
-    pub(crate) ghost_misses: GhostMisses,
     pub(crate) packing: CachePadded<PackingStatus>,
 }
 
@@ -264,14 +262,16 @@ impl Shared {
         over_share.all(|shard| shard.is_drained.load(Ordering::Relaxed) || self.is_spared(shard))
     }
 
-    /// Whether other shards must evict for this one, because only they have records outside the
-    /// horizon.
+    /// Whether other shards must evict for this one, because it has only young records, and theirs
+    /// are clearly older.
     pub(crate) fn is_spared(&self, shard: &ShardShared) -> bool {
-        let tick = u64::from(self.clock.tick());
-        let is_saturated = |it: &ShardShared| it.saturated_in.load(Ordering::Relaxed) == tick;
-        let can_evict =
-            |it: &ShardShared| !is_saturated(it) && !it.is_drained.load(Ordering::Relaxed);
-        is_saturated(shard) && self.shards.iter().any(can_evict)
+        let tick = self.clock.tick();
+        // It is negative if another thread has seen a later tick.
+        let age =
+            |it: &ShardShared| tick.wrapping_sub(it.horizon_tick.load(Ordering::Relaxed)) as i32;
+        let own = age(shard).max(0);
+        let has_older = |it| age(it) > own + own / 4 + 1 && !it.is_drained.load(Ordering::Relaxed);
+        own < TICKS_PER_TURNOVER as i32 / 2 && self.shards.iter().any(has_older)
     }
 
     /// The clocks for a record that keeps its age when it is copied. One on flash is old: it is
@@ -433,25 +433,6 @@ impl Shared {
             self.pool.drop_demand();
         }
         is_temporary
-    }
-}
-
-/// Misses on ghosts, counted by readers on any thread. The upper half counts the small queue.
-#[derive(Default)]
-pub(crate) struct GhostMisses(CachePadded<AtomicU64>);
-
-impl GhostMisses {
-    /// Counts a miss on a key that was evicted from `queue`. Costs one atomic addition.
-    pub(crate) fn add(&self, queue: Queue) {
-        let one = if queue == Queue::Small { 1 << 32 } else { 1 };
-        self.0.fetch_add(one, Ordering::Relaxed);
-    }
-
-    /// Misses by queue, modulo 2^32. An overflow of the main queue's count adds one to the other,
-    /// which is harmless.
-    pub(crate) fn counts(&self) -> [u32; 2] {
-        let both = self.0.load(Ordering::Relaxed);
-        [(both >> 32) as u32, both as u32]
     }
 }
 

@@ -25,17 +25,15 @@ use rankings::{Rank, Rankings};
 /// would be copied again whenever their neighbours are packed.
 pub(crate) const SETTLED: usize = TTL_CLASSES;
 
-/// The two queues of S3-FIFO, of which the small one has two parts, and a third for the horizon.
+/// The two queues of eviction, of which the small one has two parts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Queue {
     /// For new records.
     Small = 0,
-    /// For records that were accessed again.
+    /// For records that an eviction has kept.
     Main = 1,
-    /// For records that would have been evicted, but were used too recently.
-    Spared = 2,
     /// The part of the small queue for records that the cleaner has moved. They keep their age.
-    Moved = 3,
+    Moved = 2,
 }
 
 impl Queue {
@@ -44,10 +42,9 @@ impl Queue {
         if self == Queue::Moved { Queue::Small } else { self }
     }
 
-    /// The queue of S3-FIFO that this one counts as. Spared records were read.
-    #[inline]
-    pub(crate) fn side(self) -> Queue {
-        if matches!(self, Queue::Small | Queue::Moved) { Queue::Small } else { Queue::Main }
+    /// Its number in a memory file. In those of 0.5.0, 2 is a part of the main queue.
+    pub(crate) fn number(self) -> u8 {
+        if self == Queue::Moved { 3 } else { self as u8 }
     }
 
     /// The queue to which the cleaner moves records from this queue.
@@ -129,15 +126,15 @@ impl Slab {
 pub(crate) struct Slabs {
     slabs: Vec<Option<Slab>>,
     free: Vec<u32>,
-    open: [[Option<SlabId>; SETTLED + TTL_CLASSES]; 4],
+    open: [[Option<SlabId>; SETTLED + TTL_CLASSES]; 3],
     /// Sealed slabs in the order in which they were sealed.
-    queues: [BTreeMap<u64, SlabId>; 4],
+    queues: [BTreeMap<u64, SlabId>; 3],
     next_queued: u64,
     rankings: Rankings,
     /// All slabs that are not retired, in log order.
     log: BTreeMap<u64, SlabId>,
     /// Number of slabs in each queue, including open ones.
-    queue_slabs: [u64; 4],
+    queue_slabs: [u64; 3],
     next_sequence: u64,
     slab_bytes: u64,
     used: u64,
@@ -150,12 +147,12 @@ impl Slabs {
             catalog,
             slabs: Vec::new(),
             free: Vec::new(),
-            open: [[None; SETTLED + TTL_CLASSES]; 4],
-            queues: [const { BTreeMap::new() }; 4],
+            open: [[None; SETTLED + TTL_CLASSES]; 3],
+            queues: [const { BTreeMap::new() }; 3],
             next_queued: 0,
             rankings: Rankings::default(),
             log: BTreeMap::new(),
-            queue_slabs: [0; 4],
+            queue_slabs: [0; 3],
             next_sequence: 0,
             slab_bytes,
             used: 0,
@@ -242,7 +239,7 @@ impl Slabs {
             start: slab.start(self.slab_bytes),
             is_extent: false,
             flag: is_open,
-            queue: slab.queue as u8,
+            queue: slab.queue.number(),
             detail: slab.class as u8,
             order: if is_open { slab.sequence } else { slab.age } as u32,
             filled: slab.filled as u32,
@@ -340,8 +337,8 @@ impl Slabs {
 
     /// Bytes of the small and of the main queue.
     pub(crate) fn queue_bytes(&self) -> [u64; 2] {
-        let [small, main, spared, moved] = self.queue_slabs;
-        [(small + moved) * self.slab_bytes, (main + spared) * self.slab_bytes]
+        let [small, main, moved] = self.queue_slabs;
+        [(small + moved) * self.slab_bytes, main * self.slab_bytes]
     }
 
     /// Removes a dead slab from its queue because followers still need it. Its bytes stay charged.

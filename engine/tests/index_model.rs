@@ -58,15 +58,6 @@ mod memory {
 }
 
 #[allow(dead_code)]
-mod slab {
-    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-    pub enum Queue {
-        Small = 0,
-        Main = 1,
-    }
-}
-
-#[allow(dead_code)]
 mod record {
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub struct Location(pub u64);

@@ -1,7 +1,8 @@
 //! Nodes of equal size that have turned over ten times under skewed reads. Broken links and
-//! failovers must not remove a record that was used within the last third of a turnover.
+//! failovers must not remove a record that was stored or read again within the last third of a
+//! turnover.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use ringcache_engine::{Expiry, KeyHash, Op, Status, Store, Write};
@@ -18,6 +19,7 @@ struct FullCache {
     written: u64,
     /// The written bytes at the last use of each key.
     used: BTreeMap<String, u64>,
+    unread: BTreeSet<String>,
 }
 
 impl FullCache {
@@ -29,7 +31,7 @@ impl FullCache {
             world.nodes[index] = Node::start(config, (index > 0).then_some(0), &mut world.random);
         }
         world.oracle.evicts = true;
-        Self { world, written: 0, used: BTreeMap::new() }
+        Self { world, written: 0, used: BTreeMap::new(), unread: BTreeSet::new() }
     }
 
     /// Lets some time pass, and waits for the replicas.
@@ -42,7 +44,7 @@ impl FullCache {
     }
 
     fn request(&mut self) {
-        let Self { world, written, used } = self;
+        let Self { world, written, used, unread } = self;
         let rank =
             ((world.random.below(1 << 20) as f64 / f64::from(1 << 20)).powi(5) * 1e4) as usize;
         let (name, moment) =
@@ -63,6 +65,9 @@ impl FullCache {
                 return;
             }
             *written += value.len() as u64 + 40;
+            unread.insert(name.clone());
+        } else if unread.remove(&name) {
+            return;
         }
         used.insert(name, *written);
     }

@@ -40,6 +40,8 @@ struct Phase {
     is_mixed: bool,
     /// The values of new records and of the hot set, in multiples of the mean length.
     sizes: [u32; 2],
+    /// Records that a neighbour stores and deletes at once, for each new one.
+    jobs: u32,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,6 +65,7 @@ const ONCE: Phase = Phase {
     is_aside: false,
     is_mixed: false,
     sizes: [1, 1],
+    jobs: 0,
 };
 const HOT: Phase = Phase { hot: 20, hot_gets: 4, ..ONCE };
 
@@ -76,6 +79,26 @@ pub const PATTERNS: &[Pattern] = &[
     Pattern { name: "once-20-hot", phases: &[Phase { delay: 20, ..HOT }] },
     Pattern { name: "once-40-hot", phases: &[Phase { delay: 40, ..HOT }] },
     Pattern { name: "once-60-hot", phases: &[Phase { delay: 60, ..HOT }] },
+    Pattern { name: "once-40-hot45", phases: &[Phase { delay: 40, hot: 45, ..HOT }] },
+    Pattern {
+        name: "neighbour",
+        phases: &[Phase { length: 200, delay: 8, hot: 200, hot_gets: 8, jobs: 12, ..ONCE }],
+    },
+    Pattern {
+        name: "import",
+        phases: &[
+            Phase { length: 50, hot: 100, hot_gets: 16, ..ONCE },
+            Phase { length: 100, delay: 55, ..ONCE },
+        ],
+    },
+    Pattern {
+        name: "burst",
+        phases: &[
+            Phase { length: 1, hot: 6, hot_gets: 20, ..ONCE },
+            Phase { length: 4, sizes: [50, 1], ..ONCE },
+            Phase { length: 1, hot: 6, hot_gets: 20, ..ONCE },
+        ],
+    },
     Pattern { name: "once-60-ttl", phases: &[Phase { delay: 60, has_ttls: true, ..ONCE }] },
     Pattern { name: "once-60-mixed", phases: &[Phase { delay: 60, is_mixed: true, ..ONCE }] },
     Pattern { name: "aside-20", phases: &[Phase { delay: 20, is_aside: true, ..ONCE }] },
@@ -192,6 +215,10 @@ impl Sequence {
             }
             if phase.rewrite_every > 0 && step.is_multiple_of(phase.rewrite_every) {
                 self.push(phase, TraceAction::Set, step / phase.rewrite_every % hot);
+            }
+            for _ in 0..phase.jobs {
+                self.push(phase, TraceAction::Set, HOT_KEYS_MAX - 1);
+                self.push(phase, TraceAction::Delete, HOT_KEYS_MAX - 1);
             }
             for _ in 0..phase.hot_gets {
                 // The lower of two random numbers, so that some keys are requested far more often.

@@ -9,8 +9,8 @@
 //! ```
 //!
 //! `overflow` is the number of keys that are stored in later buckets because this one was full. Its
-//! highest bit marks a crowded home. A ghost identifies a recently evicted key by 15 bits of its
-//! hash, and one bit for its queue; ghost 0 is the newest. In a leaf of the spill tree, the control
+//! highest bit marks a crowded home. A ghost identifies a recently evicted key by 16 bits of its
+//! hash; ghost 0 is the newest. In a leaf of the spill tree, the control
 //! word is the middle of the leaf's range instead.
 //!
 //! Only the owner writes. Places are stored with release ordering and loaded with acquire ordering,
@@ -21,7 +21,6 @@ use std::sync::atomic::Ordering;
 use crate::hash::KeyHash;
 use crate::memory::CacheLine;
 use crate::record::Location;
-use crate::slab::Queue;
 
 /// Places per bucket.
 pub(crate) const BUCKET_PLACES: usize = 7;
@@ -181,37 +180,32 @@ impl Bucket<'_> {
         self.0.0[CONTROL].store(control - 1, Ordering::Release);
     }
 
-    /// Remembers a key that was evicted from `queue`, and forgets the oldest of the three ghosts.
-    pub(super) fn push_ghost(self, hash: KeyHash, queue: Queue) {
+    /// Remembers an evicted key, and forgets the oldest of the three ghosts.
+    pub(super) fn push_ghost(self, hash: KeyHash) {
         let control = self.0.0[CONTROL].load(Ordering::Relaxed);
-        let ghosts = (control >> GHOST_BITS) << GHOST_BITS | fingerprint(hash, queue);
+        let ghosts = (control >> GHOST_BITS) << GHOST_BITS | fingerprint(hash);
         self.0.0[CONTROL].store(ghosts << GHOST_BITS | control & FIELD_MASK, Ordering::Release);
     }
 
-    /// The queue from which the key was evicted, if the bucket remembers it.
-    pub(super) fn find_ghost(self, hash: KeyHash) -> Option<Queue> {
-        self.position_of_ghost(hash).map(|(_, queue)| queue)
+    pub(super) fn has_ghost(self, hash: KeyHash) -> bool {
+        self.position_of_ghost(hash).is_some()
     }
 
-    /// Like [`Bucket::find_ghost`], but also removes the ghost.
-    pub(super) fn take_ghost(self, hash: KeyHash) -> Option<Queue> {
-        let (shift, queue) = self.position_of_ghost(hash)?;
+    /// Like [`Bucket::has_ghost`], but also removes the ghost.
+    pub(super) fn take_ghost(self, hash: KeyHash) -> bool {
+        let Some(shift) = self.position_of_ghost(hash) else { return false };
         let control = self.0.0[CONTROL].load(Ordering::Relaxed);
         self.0.0[CONTROL].store(control & !(FIELD_MASK << shift), Ordering::Release);
-        Some(queue)
+        true
     }
 
-    fn position_of_ghost(self, hash: KeyHash) -> Option<(u32, Queue)> {
+    fn position_of_ghost(self, hash: KeyHash) -> Option<u32> {
         let control = self.0.0[CONTROL].load(Ordering::Relaxed);
         if control & !FIELD_MASK == 0 {
             return None;
         }
-        let shifts = (1..=GHOSTS).map(|ghost| ghost * GHOST_BITS);
-        let queue_at = |shift: u32| {
-            let ghost = control >> shift & FIELD_MASK;
-            [Queue::Small, Queue::Main].into_iter().find(|&queue| ghost == fingerprint(hash, queue))
-        };
-        shifts.into_iter().find_map(|shift| Some((shift, queue_at(shift)?)))
+        let mut shifts = (0..GHOSTS).map(|ghost| (ghost + 1) * GHOST_BITS);
+        shifts.find(|shift| control >> shift & FIELD_MASK == fingerprint(hash))
     }
 
     /// Copies the ghosts to the bucket that takes over this bucket's hashes.
@@ -222,8 +216,7 @@ impl Bucket<'_> {
     }
 }
 
-/// 15 bits of the tag, which does not determine the bucket, and one bit for the queue; never zero.
-fn fingerprint(hash: KeyHash, queue: Queue) -> u64 {
-    let tag = u64::from(hash.tag()) & FIELD_MASK >> 1;
-    tag.max(1) << 1 | queue as u64
+/// 16 bits of the tag, which does not determine the bucket; never zero.
+fn fingerprint(hash: KeyHash) -> u64 {
+    (u64::from(hash.tag()) & FIELD_MASK).max(1)
 }

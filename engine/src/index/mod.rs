@@ -46,7 +46,6 @@ use crate::index::table::{ALL_MOVED, Table};
 use crate::limits::{BUCKETS_MIN, LOAD_PER_BUCKET, PROBE_BUCKETS, TABLES_MAX};
 use crate::memory::{CacheLine, prefetch};
 use crate::record::Location;
-use crate::slab::Queue;
 use crate::sync::{AtomicU64, Ordering};
 
 /// The part of the index that readers share with the owner.
@@ -133,11 +132,11 @@ impl IndexShared {
         let _ = self.prefetch_home(hash);
     }
 
-    /// The queue from which a key with this hash was recently evicted. May miss a key while the
+    /// Whether a key with this hash was recently evicted. May miss a key while the
     /// index grows.
-    pub(crate) fn find_ghost(&self, hash: KeyHash) -> Option<Queue> {
+    pub(crate) fn has_ghost(&self, hash: KeyHash) -> bool {
         let (table, home) = self.home(hash);
-        table.bucket(home).find_ghost(hash)
+        table.bucket(home).has_ghost(hash)
     }
 
     /// Calls `accept` for the locations whose tag matches, until it returns a result. Reads one
@@ -360,14 +359,14 @@ impl Index {
         self.keys -= 1;
     }
 
-    /// Remembers that a key with this hash was evicted from `queue`.
-    pub(crate) fn remember_ghost(&self, shared: &IndexShared, hash: KeyHash, queue: Queue) {
+    /// Remembers that a key with this hash was evicted.
+    pub(crate) fn remember_ghost(&self, shared: &IndexShared, hash: KeyHash) {
         let (_, table, home) = self.home(shared, hash.order());
-        table.bucket(home).push_ghost(hash, queue);
+        table.bucket(home).push_ghost(hash);
     }
 
-    /// Like [`IndexShared::find_ghost`], but also removes the ghost.
-    pub(crate) fn take_ghost(&self, shared: &IndexShared, hash: KeyHash) -> Option<Queue> {
+    /// Like [`IndexShared::has_ghost`], but also removes the ghost.
+    pub(crate) fn take_ghost(&self, shared: &IndexShared, hash: KeyHash) -> bool {
         let (_, table, home) = self.home(shared, hash.order());
         table.bucket(home).take_ghost(hash)
     }

@@ -17,7 +17,7 @@ use crate::version::Version;
 
 /// More slabs and extents than a shard adds in one turn.
 const TURN_SEQUENCES: u32 = 1 << 26;
-const QUEUES: [Queue; 4] = [Queue::Small, Queue::Main, Queue::Spared, Queue::Moved];
+const QUEUES: [Queue; 4] = [Queue::Small, Queue::Main, Queue::Main, Queue::Moved];
 
 /// What only a catalog says about a shard.
 #[derive(Debug, PartialEq, Eq)]
@@ -64,7 +64,7 @@ impl Metadata {
             (shard.position, shard.flushed) = (Version(field(Field::Position)), Version(flushed));
             shard.flush_at =
                 Some(Seconds(catalog.field(0, Field::FlushAt) as u32)).filter(|at| at.0 != 0);
-            shard.prices = [field(Field::Prices), 0, HAS_AGES];
+            shard.prices = [0, 0, HAS_AGES];
             let room = shard.slabs.iter().map(|it| it.filled / HEADER_BYTES as u64).sum();
             shard.listed = Some(ListedShard {
                 keys: field(Field::Keys).min(room),
@@ -85,7 +85,7 @@ fn describe(listing: Listing, crc: u32, slab_bytes: u64) -> SlabMetadata {
     let (queue, class) = (QUEUES[usize::from(listing.queue)], detail % TTL_CLASSES as u8);
     let (form, class, rest) = match is_extent {
         true => (SlabForm::Extent, u8::from(flag), detail.max(TAG_BYTES as u8)),
-        false if flag && queue == queue.side() && class == detail => (SlabForm::Open, class, 0),
+        false if flag && queue == queue.base() && class == detail => (SlabForm::Open, class, 0),
         false => (SlabForm::Sealed, class, 0),
     };
     let (number, at) = (
@@ -112,14 +112,13 @@ fn sort(slabs: &mut Vec<SlabMetadata>, sequence: u32) {
     slabs.sort_unstable_by_key(|it| {
         (
             it.form == SlabForm::Open,
-            it.queue.side() == Queue::Main,
             it.queue == Queue::Main,
             Reverse(end.wrapping_sub(it.records)),
             it.is_extent(),
         )
     });
     for slab in slabs.iter_mut() {
-        (slab.queue, slab.records) = (slab.queue.side(), slab.is_extent().into());
+        (slab.queue, slab.records) = (slab.queue.base(), slab.is_extent().into());
     }
     slabs.shrink_to_fit();
 }

@@ -34,13 +34,15 @@ pub(crate) const FINE_SECONDS: u32 = COARSE / 2;
 const SECONDS_AHEAD_MAX: u32 = 256;
 const TICKS_AHEAD_MAX: u8 = 3;
 /// Higher ages are not told apart. Ticks wrap, which at worst spares an old record once more.
-pub(crate) const AGE_MAX: u8 = 31;
+pub(crate) const AGE_MAX: u8 = 127;
 /// Highest credit; the field has four bits.
 pub(crate) const CREDIT_MAX: u32 = u32::MAX >> CREDIT_SHIFT;
 /// Credit of a new record.
 pub(crate) const CREDIT_OF_A_STORE: u32 = 2;
 /// Credit added by each access (docs/decisions/0005-eviction.md).
 pub(crate) const CREDIT_OF_AN_ACCESS: u32 = 3;
+/// A record with more credit is *popular*.
+pub(crate) const CREDIT_OF_ONE_READ: u32 = CREDIT_OF_A_STORE + CREDIT_OF_AN_ACCESS;
 
 /// The age of a copied record in ticks, plus one. A new write has none.
 pub(crate) type CopiedAge = Option<NonZeroU8>;
@@ -68,11 +70,19 @@ pub(crate) fn stored_access(now: Seconds) -> u32 {
 }
 
 /// The word after an access, unless it stays the same. `stamp` is [`ACCESS_OF_A_HIT`] with a tick.
+/// The first read leaves the tick alone, because for many records it is also the last.
 #[inline]
 pub(super) fn accessed(before: u32, stamp: u32, now: Seconds) -> Option<u32> {
     let hottest = stamp | now.0 & TIME_MASK;
-    let credit = || before.saturating_add(CREDIT_OF_AN_ACCESS << CREDIT_SHIFT) | !CREDIT_MASK;
-    (before != hottest).then(|| hottest & credit())
+    if before == hottest {
+        return None;
+    }
+    let Some(raised) = before.checked_add(CREDIT_OF_AN_ACCESS << CREDIT_SHIFT) else {
+        return Some(hottest);
+    };
+    let is_first = credit_of(before) <= CREDIT_OF_A_STORE;
+    let kept = if is_first { CREDIT_MASK | TICK_MASK } else { CREDIT_MASK };
+    Some(hottest & !kept | raised & kept)
 }
 
 #[inline]
@@ -95,7 +105,7 @@ pub(crate) fn with_age(access: u32, age: u8, tick: u32) -> u32 {
     with_tick(access, tick.wrapping_sub(age.min(AGE_MAX).into()))
 }
 
-/// Ticks since the last use, at most [`AGE_MAX`].
+/// Ticks since the store or the last repeated read, at most [`AGE_MAX`].
 #[inline]
 pub(crate) fn age_of(access: u32, tick: u32) -> u8 {
     let age = tick.wrapping_sub(access >> TICK_SHIFT) as u8;

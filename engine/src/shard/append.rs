@@ -10,14 +10,13 @@ use crate::expiry::ttl_class;
 use crate::hash::KeyHash;
 use crate::heap::HeapKind;
 use crate::home::Home;
-use crate::horizon::overwrite_bytes;
 use crate::index::Place;
 use crate::index::scan::IndexEntry;
 use crate::limits::{GROW_HOMES_PER_INSERT, SLAB_RECORD_BYTES_MAX};
 use crate::memory::Reservation;
 use crate::record::{
-    CREDIT_OF_A_STORE, CREDIT_OF_AN_ACCESS, Draft, Location, RecordKind, RecordView, TOKEN_EVICTED,
-    TOKEN_EXPIRED, TOKEN_LATE, TOKEN_LOCK, credit_of, publish, with_age, with_credit, with_tick,
+    CREDIT_OF_ONE_READ, Draft, Location, RecordKind, RecordView, TOKEN_EVICTED, TOKEN_EXPIRED,
+    TOKEN_LATE, TOKEN_LOCK, credit_of, publish, with_age, with_credit, with_tick,
 };
 use crate::shard::records::{DeadRecord, NewRecord};
 use crate::shard::{Owner, RemovalReason};
@@ -92,19 +91,30 @@ impl Owner {
         bytes_max: u64,
         now: Now,
     ) -> Result<Location, Shortage> {
-        let (queue, access) = self.initial_queue(shared, hash, draft.access, present);
         let bytes = draft.shape().total();
+        if let Some(place) = present
+            && bytes as u64 > SLAB_RECORD_BYTES_MAX
+            && let Home::Extent(id) = self.records.home_of(shared, place.location)
+        {
+            self.records.extents.prefetch_neighbours(&shared.arena, id);
+        }
         let reuses = present.is_some()
             && self.records.vacancies.is_active()
             && bytes as u64 <= SLAB_RECORD_BYTES_MAX;
         let reused = if reuses { self.fill_vacancy(shared, draft, bytes, now) } else { None };
-        let location = reused.or_else(|| self.append(shared, draft, queue, now, bytes_max));
+        let location = reused.or_else(|| self.append(shared, draft, Queue::Small, now, bytes_max));
         let location = location.ok_or_else(|| shared.shortage(bytes as u64))?;
         self.log.changes += 1;
         self.part(shared).counters.total_items.add(1);
         let new = NewRecord { location, bytes: bytes as u64, kind: draft.kind };
-        let replaced = present.map(|place| RecordView::at(&shared.arena, place.location));
-        let access = self.count_write(shared, (hash, draft), replaced, access);
+        // If a key returns soon after its eviction, the miss was its first read.
+        let returns =
+            present.is_none() && self.records.index().take_ghost(&self.part(shared).index, hash);
+        let access = match returns {
+            true => with_credit(draft.access, credit_of(draft.access).max(CREDIT_OF_ONE_READ)),
+            false => draft.access,
+        };
+        let access = self.count_write(shared, (hash, draft), present.is_some(), access);
         RecordView::at(&shared.arena, location).set_access(access);
         match present {
             Some(place) => {
@@ -126,58 +136,19 @@ impl Owner {
         &mut self,
         shared: &Shared,
         (hash, draft): (KeyHash, &Draft<'_>),
-        replaced: Option<RecordView<'_>>,
+        replaces: bool,
         access: u32,
     ) -> u32 {
-        let (shape, census) = (draft.shape(), &mut self.reclaimer.evictor.census);
-        let (bytes, record) = (shape.total() as u64, (hash, draft.version));
-        match draft.age {
-            _ if draft.kind != RecordKind::Value => access,
-            None => {
-                let growth =
-                    |old: RecordView<'_>| (shape.value_len as u64).saturating_sub(old.stored_len());
-                let aging = replaced.map_or(bytes, |old| overwrite_bytes(bytes, growth(old)));
-                census.count((shared, &self.records), record, bytes, aging);
-                with_tick(access, shared.clock.tick())
-            }
-            Some(age) => {
-                census.count((shared, &self.records), record, bytes, 0);
-                census.copied_until = self.records.slabs.next_sequence() + 1;
-                with_age(access, age.get() - 1, shared.clock.tick())
-            }
+        if draft.kind != RecordKind::Value {
+            return access;
         }
-    }
-
-    /// Returns the initial queue and access word of a record. An overwrite keeps the queue and the
-    /// credit of its key. A key that was evicted recently belongs in the main queue (S3-FIFO,
-    /// section 4.2), and its return counts as an access. So does one with credit from another node.
-    #[inline(always)]
-    fn initial_queue(
-        &mut self,
-        shared: &Shared,
-        hash: KeyHash,
-        access: u32,
-        present: Option<Place>,
-    ) -> (Queue, u32) {
-        let ghost = || self.records.index().take_ghost(&self.part(shared).index, hash);
-        match present {
-            Some(place) => {
-                let credit = RecordView::at(&shared.arena, place.location).credit();
-                (
-                    self.records.queue_of(shared, place.location),
-                    with_credit(access, credit.max(credit_of(access))),
-                )
-            }
-            None => match ghost() {
-                Some(queue) => {
-                    self.reclaimer.evictor.balance.count_return(queue);
-                    let credit = credit_of(access).max(CREDIT_OF_A_STORE + CREDIT_OF_AN_ACCESS);
-                    (Queue::Main, with_credit(access, credit))
-                }
-                None if credit_of(access) > CREDIT_OF_A_STORE => (Queue::Main, access),
-                None => (Queue::Small, access),
-            },
-        }
+        let bytes = draft.shape().total() as u64;
+        self.census.count((shared, &self.records), (hash, draft.version), bytes);
+        let Some(age) = draft.age else { return with_tick(access, shared.clock.tick()) };
+        // A copy has its age already, and makes no other record older.
+        self.census.room.counted += if replaces { 0 } else { bytes };
+        self.census.copied_until = self.records.slabs.next_sequence() + 1;
+        with_age(access, age.get() - 1, shared.clock.tick())
     }
 
     /// Adds a key to the index. If too many keys have the same hash, evicts a record of their

@@ -68,7 +68,7 @@ impl Shard {
             let replaces = part.covers(self.id(), self.shards()).is_some()
                 && self.owner.keys() > 0
                 && self.owner.log.followers.role == GroupRole::Replica;
-            self.owner.reclaimer.evictor.replacement = replaces.then_some(mark);
+            self.owner.reclaimer.evictor.set_replacement(replaces.then_some(mark));
         }
         let (owner, shared) = (&mut self.owner, &*self.shared);
         let is_empty = owner.keys() == 0;
@@ -142,7 +142,9 @@ impl Owner {
 
     /// Marks the copy with this mark as complete.
     pub(crate) fn end_bulk_copy(&mut self, mark: CopyMark) {
-        self.reclaimer.evictor.replacement.take_if(|it| *it == mark);
+        if self.reclaimer.evictor.replacement() == Some(mark) {
+            self.reclaimer.evictor.set_replacement(None);
+        }
         self.bulk_load
             .copies
             .iter_mut()

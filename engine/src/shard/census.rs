@@ -4,28 +4,33 @@
 //! sample shows what the whole shard holds, at a cost that does not grow with it. Each written byte
 //! has the same chance to select its record, so a few large records are not overlooked.
 
+use crate::aging::TakenRoom;
 use crate::flash::VALUE_BYTES_MIN;
 use crate::hash::KeyHash;
-use crate::record::{AGE_MAX, RecordView};
-use crate::shard::price::Worth;
+use crate::record::RecordView;
 use crate::shard::records::Records;
 use crate::shared::Shared;
 use crate::version::Version;
 
 /// Samples in a full shard.
 const SAMPLES: u64 = 512;
+/// A shard with few records has fewer, because each eviction pays a larger part of their visits.
+const RECORDS_PER_SAMPLE: u64 = 24;
+const SAMPLES_MIN: u64 = 128;
 /// Older samples that are checked for each new one, so that most samples are alive.
 const CHECKS_PER_SAMPLE: usize = 3;
-const TICKS: usize = AGE_MAX as usize + 1;
 
 struct Sample {
     hash: KeyHash,
     version: Version,
     /// The written bytes that it represents.
     bytes: u64,
+    /// The length of its record when that was written. The packer may have changed it since.
+    record_bytes: u64,
 }
 
 impl Sample {
+    #[inline(always)]
     fn find<'s>(&self, shared: &'s Shared, records: &Records) -> Option<RecordView<'s>> {
         let view = |location| RecordView::at(&shared.arena, location);
         let is_same = |location| view(location).version() == self.version;
@@ -40,51 +45,60 @@ pub(super) struct Census {
     /// Bytes until the next sample, and their number after the last one.
     left: i64,
     stride: i64,
-    /// The bytes by which the next sample advances the clock.
-    aging: u64,
+    pub(super) room: TakenRoom,
     /// All bytes up to the last sample.
     pub(super) written: u64,
     published: u64,
-    /// The end of the log after the last copied record. Such a record can be old in a new slab.
+    /// The end of the log after the last copied record.
     pub(super) copied_until: u64,
     samples: Vec<Sample>,
     next_checked: usize,
-    /// The last end of the log that was seen in each recent tick, and the latest of these ticks.
-    log_ends: [u64; TICKS],
-    tick: u32,
 }
 
 impl Census {
-    /// Counts a new record of `bytes`, which advances the clock by `aging` bytes.
+    /// Counts a new record of `bytes`.
     #[inline(always)]
     pub(super) fn count(
         &mut self,
         (shared, records): (&Shared, &Records),
         (hash, version): (KeyHash, Version),
         bytes: u64,
-        aging: u64,
     ) {
-        self.aging += aging;
         self.left -= bytes as i64;
         if self.left < 0 {
-            self.take_sample(shared, records, hash, version);
+            self.take_sample(shared, records, hash, version, bytes);
         }
     }
 
+    /// All bytes so far.
+    #[inline]
+    pub(super) fn written_exactly(&self) -> u64 {
+        self.written + (self.stride - self.left) as u64
+    }
+
     #[cold]
-    fn take_sample(&mut self, shared: &Shared, records: &Records, hash: KeyHash, version: Version) {
-        let (written, limit) = ((self.stride - self.left) as u64, shared.plain_limit());
-        self.written += written;
-        shared.clock.advance(std::mem::take(&mut self.aging), limit);
-        self.observe(shared.clock.tick(), records.slabs.next_sequence());
+    fn take_sample(
+        &mut self,
+        shared: &Shared,
+        records: &Records,
+        hash: KeyHash,
+        version: Version,
+        record_bytes: u64,
+    ) {
+        self.written = self.written_exactly();
+        let (live, share) = (records.part(shared).counters.bytes.value(), shared.share_bytes());
+        shared.clock.advance(self.room.take(live, share), shared.pool.limit().max(1));
         for _ in 0..CHECKS_PER_SAMPLE.min(self.samples.len()) {
             self.next_checked = (self.next_checked + 1) % self.samples.len();
             if self.samples[self.next_checked].find(shared, records).is_none() {
                 self.samples.swap_remove(self.next_checked);
             }
         }
+        let records_max = share / (live / records.index().keys().max(1)).max(1);
+        let count = (records_max / RECORDS_PER_SAMPLE).clamp(SAMPLES_MIN, SAMPLES);
         // A fixed stride could select the same kind of record from a periodic load each time.
-        let (mean, mut bytes) = (limit / u64::from(shared.options.shards) / SAMPLES + 16, 0);
+        let (mean, mut bytes) =
+            (shared.plain_limit() / u64::from(shared.options.shards) / count + 16, 0);
         let mut dice = hash.0 ^ version.0;
         while self.left < 0 {
             dice = dice.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(1);
@@ -93,23 +107,7 @@ impl Census {
         }
         self.stride = self.left;
         self.samples.reserve((4 * SAMPLES as usize).saturating_sub(self.samples.len()));
-        self.samples.push(Sample { hash, version, bytes });
-    }
-
-    /// Notes the end of the log in this tick.
-    #[inline]
-    pub(super) fn observe(&mut self, tick: u32, log_end: u64) {
-        let before = self.log_ends[self.tick as usize % TICKS];
-        for skipped in 1..tick.wrapping_sub(self.tick).min(TICKS as u32) {
-            self.log_ends[tick.wrapping_sub(skipped) as usize % TICKS] = before;
-        }
-        (self.log_ends[tick as usize % TICKS], self.tick) = (log_end, tick);
-    }
-
-    /// Whether the log had passed `sequence` at least `age` ticks ago.
-    #[inline]
-    pub(super) fn is_older(&self, sequence: u64, age: u8) -> bool {
-        age == 0 || sequence < self.log_ends[self.tick.wrapping_sub(age.into()) as usize % TICKS]
+        self.samples.push(Sample { hash, version, bytes, record_bytes });
     }
 
     /// Estimates which part of the records is too short for flash, if there were writes since.
@@ -128,25 +126,17 @@ impl Census {
         records.part(shared).counters.short_permille.set(1000 * short / all.max(1));
     }
 
-    /// The lowest worth up to which the records have `1 / share` of the shard's bytes. A shard
-    /// without a sample has too little to choose from.
-    pub(super) fn quantile(
+    /// The sampled records that are alive, each with the bytes of memory that it represents.
+    pub(super) fn sampled<'s>(
         &self,
-        (shared, records): (&Shared, &Records),
-        share: u64,
-        worth_of: impl Fn(RecordView<'_>) -> Worth,
-    ) -> Worth {
-        let mut bytes = [0; Worth::MAX.0 as usize + 1];
-        for sample in &self.samples {
-            if let Some(view) = sample.find(shared, records).filter(|view| !view.is_lock()) {
-                bytes[usize::from(worth_of(view).0)] += sample.bytes;
-            }
-        }
-        let (wanted, mut sum) = (bytes.iter().sum::<u64>() / share, 0);
-        let reached = bytes.iter().position(|bytes| {
-            sum += bytes;
-            sum > wanted
-        });
-        Worth(reached.map_or(Worth::MAX.0 - 1, |worth| worth as u16))
+        shared: &'s Shared,
+        records: &Records,
+    ) -> impl Iterator<Item = (RecordView<'s>, u64)> {
+        self.samples.iter().filter_map(move |sample| {
+            let view = sample.find(shared, records)?;
+            // A corrupted length must not outweigh the rest.
+            let bytes = sample.record_bytes.min(view.total() as u64);
+            Some((view, sample.bytes * bytes / sample.record_bytes))
+        })
     }
 }

@@ -6,15 +6,15 @@
 //! ```
 //!
 //! The best of a few windows is chosen, so the cost does not depend on the size of the heap. In a
-//! full cache, old records that nobody has read are evicted instead of moved. Otherwise one freed
+//! full cache, records beyond the horizon are evicted instead of moved. Otherwise one freed
 //! byte could cost fifty copied ones.
 
 use crate::extent::{ExtentId, ExtentState, Extents};
 use crate::heap::{Heap, HeapKind, Span, TAG_BYTES};
-use crate::horizon::HORIZON_TICKS;
 use crate::memory::page_bytes;
-use crate::record::{CREDIT_OF_A_STORE, RecordKind, RecordView, age_of};
+use crate::record::RecordView;
 use crate::shard::Owner;
+use crate::shard::evictor::Evictor;
 use crate::shared::Shared;
 use crate::time::Now;
 
@@ -70,9 +70,8 @@ struct WindowSearch<'a> {
     extents: &'a Extents,
     /// The length of a complete window.
     bytes: u64,
-    /// By queue: unread records up to this age are evicted.
-    evicted_age: Option<[u64; 3]>,
-    next_sequence: u64,
+    /// `None` if all records must be moved.
+    evictor: Option<&'a Evictor>,
 }
 
 impl WindowSearch<'_> {
@@ -106,12 +105,7 @@ impl WindowSearch<'_> {
             return None;
         }
         let view = RecordView::at(&self.shared.arena, extent.location());
-        let is_old = |ages: [u64; 3]| extent.age(self.next_sequence) <= ages[extent.queue as usize];
-        if self.evicted_age.is_some_and(is_old)
-            && view.credit() <= CREDIT_OF_A_STORE
-            && age_of(view.access(), self.shared.clock.tick()) > HORIZON_TICKS
-            && view.kind() == RecordKind::Value
-        {
+        if self.evictor.is_some_and(|it| it.evicts(self.shared, view)) && !view.is_lock() {
             return Some((Piece::Evicted(id), extent.span()));
         }
         (extent.bytes() <= MOVED_BYTES_MAX).then(|| (Piece::Moved(id), extent.span()))
@@ -168,9 +162,8 @@ impl Owner {
                 .useful_bytes(kind)
                 .min(MOVED_BYTES_MAX)
                 .max(shared.release_bytes_min()),
-            evicted_age: may_evict
-                .then(|| self.records.extents.middle_ages(self.records.slabs.next_sequence())),
-            next_sequence: self.records.slabs.next_sequence(),
+            evictor: Some(&self.reclaimer.evictor)
+                .filter(|it| may_evict && !it.is_outdated(shared)),
         };
         let mut pieces = std::mem::take(&mut self.reclaimer.compactor.pieces);
         // The holes are claimed first, so that no record is moved into the window.
@@ -189,7 +182,7 @@ impl Owner {
             match piece {
                 Piece::Hole(hole) => self.records.heaps.retire_span(kind, hole),
                 Piece::Moved(id) => is_cleared = is_cleared && self.move_extent(shared, id),
-                Piece::Evicted(id) => self.evict_extent(shared, id, now, true),
+                Piece::Evicted(id) => self.evict_extent(shared, id, now),
             }
         }
         self.reclaimer.compactor.pieces = pieces;

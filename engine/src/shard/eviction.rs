@@ -11,7 +11,7 @@ use crate::shard::flash::Demotion;
 use crate::shard::reclaim::{CorruptSlab, JobBatch, RecordFate};
 use crate::shard::{Owner, RemovalReason};
 use crate::shared::Shared;
-use crate::slab::{Queue, SlabId, SlabState};
+use crate::slab::{SlabId, SlabState};
 use crate::time::Now;
 
 /// Bytes that take as long to write to flash as a small record takes to evict. Work is counted in
@@ -42,10 +42,17 @@ impl Owner {
             if let count @ 1.. = self.sweep_extents(shared, now) {
                 return Some(count);
             }
-            if let Home::Extent(id) =
-                self.reclaimer.choose(shared, &mut self.records, &self.log, now)?
+            let mut passed = 0;
+            while let Home::Extent(id) =
+                self.reclaimer.choose(shared, &mut self.records, &self.log, &self.census, now)?
             {
-                return Some(self.reclaim_extent(shared, id, now));
+                if !self.reclaimer.evictor.pass_over(shared, &mut self.records, id) {
+                    return Some(self.reclaim_extent(shared, id, now).saturating_add(passed));
+                }
+                passed += 1;
+                if passed >= records {
+                    return Some(passed);
+                }
             }
         }
         let cleaned = self.reclaimer.cleaned_slab();
@@ -71,7 +78,7 @@ impl Owner {
             return usize::MAX;
         }
         self.reclaimer.steps += 1;
-        self.evict_extent(shared, id, now, false);
+        self.evict_extent(shared, id, now);
         1 + if self.flash.is_some() { (bytes / BYTES_PER_RECORD) as usize } else { 0 }
     }
 
@@ -112,7 +119,7 @@ impl Owner {
     }
 
     /// Removes a record if it is expired or flushed.
-    #[inline]
+    #[inline(always)]
     pub(super) fn remove_if_expired(
         &mut self,
         shared: &Shared,
@@ -182,57 +189,49 @@ impl Owner {
         match self.reclaimer.decide(shared, &self.records, &self.writers, view) {
             RecordFate::Purge => self.evict_record(shared, hash, place, now),
             RecordFate::Move(queue) => return self.relocate(shared, (id, place), queue, now),
-            RecordFate::Evict(queue) if self.evict_or_demote(shared, (hash, place), queue, now) => {
-            }
-            RecordFate::Evict(_) | RecordFate::Keep => {
-                self.reclaimer.note_kept(shared, &self.records.slabs, view)
-            }
+            RecordFate::Evict if self.evict_or_demote(shared, hash, place, now) => {}
+            RecordFate::Evict | RecordFate::Keep => self.reclaimer.note_kept(view),
         }
         true
     }
 
-    /// Evicts the record of an extent, or moves it to the end of a queue. With `force`, its credit
-    /// does not count.
-    pub(super) fn evict_extent(&mut self, shared: &Shared, id: ExtentId, now: Now, force: bool) {
+    /// Evicts the record of an extent, unless it is a lock or flash wants it to stay.
+    pub(super) fn evict_extent(&mut self, shared: &Shared, id: ExtentId, now: Now) {
         let Some((view, place)) = self.find_extent(shared, id) else { return };
         let (hash, queue) = (view.hash(), self.records.extents.get(id).queue);
         if self.remove_if_expired(shared, hash, place, now) {
             return;
         }
         let bytes = view.total() as u64;
-        let stays = if force {
-            view.is_held_lock()
-        } else {
-            self.reclaimer.keeps(shared, &self.records, &self.writers, view, queue)
-        };
-        let mut tally = Tally { bytes, ..Tally::default() };
-        if stays || !self.evict_or_demote(shared, (hash, place), queue, now) {
-            let next = self.reclaimer.evictor.appraise(shared, view, queue).queue();
-            self.records.extents.requeue(id, next, self.records.slabs.next_sequence());
-            tally.keep(bytes, next);
-        }
-        self.records.extents.prefetch_oldest(&shared.arena, queue);
-        self.reclaimer.evictor.count_extent(shared, queue, tally);
+        let stays = view.is_held_lock() || !self.evict_or_demote(shared, hash, place, now);
+        self.reclaimer.evictor.end_extent(
+            shared,
+            &mut self.records,
+            id,
+            queue,
+            Tally { bytes, kept: if stays { bytes } else { 0 } },
+        );
     }
 
-    /// Removes a record of `queue` from the memory. Returns false if flash wants it to stay.
-    #[inline]
+    /// Removes a record from the memory. Returns false if flash wants it to stay.
+    #[inline(always)]
     pub(super) fn evict_or_demote(
         &mut self,
         shared: &Shared,
-        (hash, place): (KeyHash, Place),
-        queue: Queue,
+        hash: KeyHash,
+        place: Place,
         now: Now,
     ) -> bool {
+        let bytes = RecordView::at(&shared.arena, place.location).total() as u64;
         match self.flash.is_some().then(|| self.demote(shared, hash, (place, true), now)) {
             Some(Demotion::Done) => {}
             Some(Demotion::Kept) => return false,
             Some(Demotion::Refused) | None => {
-                self.reclaimer.evictor.balance.count_eviction(queue.side());
-                self.records.index().remember_ghost(&self.part(shared).index, hash, queue.side());
+                self.records.index().remember_ghost(&self.part(shared).index, hash);
                 self.evict_record(shared, hash, place, now);
             }
         }
+        self.census.room.evicted += bytes;
         true
     }
 

@@ -11,8 +11,8 @@ use crate::index::Place;
 use crate::limits::TOMBSTONE_SECONDS;
 use crate::reader::{RecordState, state};
 use crate::record::{
-    CREDIT_OF_A_STORE, CREDIT_OF_AN_ACCESS, Draft, Location, RecordKind, RecordView, TOKEN_LATE,
-    TOKEN_LOADED, with_credit,
+    CREDIT_OF_A_STORE, CREDIT_OF_ONE_READ, Draft, Location, RecordKind, RecordView, TOKEN_LATE,
+    TOKEN_LOADED, with_credit, with_tick,
 };
 use crate::shard::records::NewRecord;
 use crate::shard::writers::Writers;
@@ -276,6 +276,8 @@ impl Owner {
             Some(Admission::Later) => return Demotion::Kept,
             Some(Admission::TooSmall) if may_copy && flash.small_credit >= bytes => {
                 flash.small_credit -= bytes;
+                // As the oldest records, the small ones would soon be the only ones to evict.
+                view.set_access(with_tick(view.access(), shared.clock.tick()));
                 return Demotion::Kept;
             }
             Some(Admission::Skipped) => {
@@ -334,23 +336,23 @@ impl Owner {
         if place.entry.is_fetched() {
             view.set_fetched();
         }
-        let (queue, credit, late) = match returning.purpose() {
-            Purpose::Recache => (Queue::Main, CREDIT_OF_A_STORE + CREDIT_OF_AN_ACCESS, 0),
-            Purpose::Command => (Queue::Small, CREDIT_OF_A_STORE, 0),
-            Purpose::Repeat => (Queue::Small, CREDIT_OF_A_STORE, TOKEN_LATE),
+        let (credit, late) = match returning.purpose() {
+            Purpose::Recache => (CREDIT_OF_ONE_READ, 0),
+            Purpose::Command => (CREDIT_OF_A_STORE, 0),
+            Purpose::Repeat => (CREDIT_OF_A_STORE, TOKEN_LATE),
         };
         let draft = Draft {
             access: self.count_write(
                 shared,
                 (view.hash(), &view.draft()),
-                None,
+                false,
                 with_credit(view.access(), credit),
             ),
             token: view.token() | if shared.options.log_changes { TOKEN_LOADED | late } else { 0 },
             ..view.exact_draft()
         };
         let bytes = draft.shape().total() as u64;
-        let location = self.append(shared, &draft, queue, now, shared.limit_for_writes());
+        let location = self.append(shared, &draft, Queue::Small, now, shared.limit_for_writes());
         let location = location.ok_or_else(|| shared.shortage(bytes))?;
         self.insert(shared, view.hash(), NewRecord::of(&draft, location), now).map(|()| true)
     }

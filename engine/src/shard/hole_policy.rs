@@ -103,6 +103,9 @@ impl<'a> HolePolicy<'a> {
         let Self { heaps, shared, .. } = self;
         // Returning parked holes would free nothing.
         let bytes = missing.min(heaps.unused_bytes().saturating_sub(heaps.parked_max(shared)));
+        if bytes == 0 {
+            return None;
+        }
         let kinds = HeapKind::ALL.into_iter().filter(|kind| heaps.has_long_hole(shared, *kind));
         let surpluses = kinds.map(|kind| (kind, self.surplus(kind, must_evict)));
         let (kind, surplus) = surpluses.max_by_key(|it| it.1)?;
@@ -111,9 +114,9 @@ impl<'a> HolePolicy<'a> {
 
     /// If there are too many holes: the heap with the larger surplus, and the surplus of both.
     pub(super) fn to_join(self) -> Option<(HeapKind, u64)> {
-        let (kind, bytes) = sum(|kind| self.surplus(kind, true));
         let wanted = self.heaps.total_headroom(self.shared, self.share);
-        (bytes > 0 && self.has_too_many(wanted)).then_some((kind, bytes))
+        let surplus = self.has_too_many(wanted).then(|| sum(|kind| self.surplus(kind, true)));
+        surplus.filter(|(_, bytes)| *bytes > 0)
     }
 
     /// How a heap should shrink while memory is not short; `None` if it has few holes.

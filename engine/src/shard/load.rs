@@ -20,7 +20,6 @@ use crate::record::{
     CopiedAge, Draft, Location, ParsedRecord, RecordKind, RecordView, continue_lock, imported,
 };
 use crate::shard::install::{InstallMode, InstallOutcome};
-use crate::shard::price::Prices;
 use crate::shard::records::NewRecord;
 use crate::shard::{Owner, Shard};
 use crate::shared::Shared;
@@ -67,7 +66,6 @@ impl Shard {
         owner.log.clock.observe(saved.position.max(saved.flushed));
         owner.log.raise_flushed(shared, saved.flushed);
         owner.continue_flush(shared, saved.flush_at);
-        owner.reclaimer.evictor.prices = Prices::from_word(saved.prices[0]);
         owner.part(shared).index.populate();
         let mut loaded = LoadSummary::default();
         HeapKind::ALL.into_iter().try_for_each(|kind| owner.load_heap(shared, &saved, kind))?;
@@ -411,7 +409,7 @@ impl Owner {
         view.set_access(self.count_write(
             shared,
             (*hash, &draft),
-            None,
+            false,
             imported(access, now.seconds),
         ));
         view.set_mark(0);

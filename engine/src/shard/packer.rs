@@ -113,14 +113,14 @@ impl Packer {
     }
 
     fn written(&self, owner: &Owner) -> u64 {
-        owner.reclaimer.evictor.census.written + self.rewritten
+        owner.census.written + self.rewritten
     }
 
     /// Publishes whether the shard has work for [`Packer::step`]. Returns whether it must check
     /// again soon.
     pub(super) fn observe(&mut self, owner: &Owner, shared: &Shared, now: Now) -> bool {
         let (status, census, share) =
-            (&owner.part(shared).packing, &owner.reclaimer.evictor.census, shared.share_bytes());
+            (&owner.part(shared).packing, &owner.census, shared.share_bytes());
         let mut is_behind = false;
         if shared.plain_prefixes.get().is_some() {
             self.window.observe(owner.records.slabs.next_sequence(), self.written(owner), share);
@@ -379,7 +379,7 @@ fn replace(owner: &mut Owner, shared: &Shared, place: Place, draft: Draft<'_>, n
         ),
     };
     let (queue, first_class) =
-        if draft.is_packed { (queue.when_cleaned(), SETTLED) } else { (queue.side(), 0) };
+        if draft.is_packed { (queue.when_cleaned(), SETTLED) } else { (queue.base(), 0) };
     let draft = Draft { token: owner.token_of_copy(home, view), ..draft };
     let is_replaced = owner.append_again(
         shared,

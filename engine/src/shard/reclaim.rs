@@ -12,6 +12,7 @@ use crate::home::Home;
 use crate::limits::TOMBSTONE_PERCENT;
 use crate::record::{Location, RecordKind, RecordView};
 use crate::shard::GroupRole;
+use crate::shard::census::Census;
 use crate::shard::compaction::Compactor;
 use crate::shard::evictor::{Evictor, Tally};
 use crate::shard::records::Records;
@@ -44,7 +45,7 @@ pub(super) enum RecordFate {
     Keep,
     /// It is a tombstone that is no longer needed.
     Purge,
-    Evict(Queue),
+    Evict,
     /// It is copied to the end of this queue.
     Move(Queue),
 }
@@ -73,7 +74,8 @@ struct Job {
     offset: u64,
     /// Expiry times of the remaining records, for a sweep.
     remaining_expiry: ExpirySpan,
-    tally: Tally,
+    /// Bytes of the records that an eviction has kept.
+    kept: u64,
 }
 
 /// Chooses the jobs that free memory, walks their slabs, and decides about each record. It changes
@@ -139,6 +141,7 @@ impl Reclaimer {
         shared: &Shared,
         records: &mut Records,
         log: &ShardLog,
+        census: &Census,
         now: Now,
     ) -> Option<Home> {
         let (part, slabs) = (records.part(shared), &mut records.slabs);
@@ -148,7 +151,7 @@ impl Reclaimer {
         if self.job.is_some() || !shared.options.evictions {
             return self.walked_slab().map(Home::Slab);
         }
-        let home = self.evictor.choose(shared, records)?;
+        let home = self.evictor.choose(shared, records, census)?;
         if let Home::Slab(id) = home {
             // It is freed or queued again, so its rank need not follow each eviction.
             records.slabs.get_mut(id).live_min = 0;
@@ -279,58 +282,47 @@ impl Reclaimer {
     /// Decides about a record of the job's slab. If it stays there, call [`Reclaimer::note_kept`].
     #[inline(always)]
     pub fn decide(
-        &mut self,
+        &self,
         shared: &Shared,
         records: &Records,
         writers: &Writers,
         view: RecordView<'_>,
     ) -> RecordFate {
         let job = self.job.as_ref().expect("records are only checked during a job");
-        let queue = records.slabs.get(job.id).queue;
         let is_purgeable = || {
             view.kind() != RecordKind::Value && !(writers.are_peers() && writers.may_restore(view))
         };
         match job.purpose {
             Purpose::Purge if is_purgeable() => RecordFate::Purge,
             Purpose::Sweep | Purpose::Purge => RecordFate::Keep,
-            Purpose::Clean => RecordFate::Move(queue.when_cleaned()),
-            Purpose::Promote => {
-                RecordFate::Move(self.evictor.appraise(shared, view, queue.base()).queue())
-            }
-            Purpose::Evict => match self.keeps(shared, records, writers, view, queue.base()) {
-                true => RecordFate::Keep,
-                false => RecordFate::Evict(queue.base()),
-            },
+            Purpose::Clean => RecordFate::Move(records.slabs.get(job.id).queue.when_cleaned()),
+            Purpose::Promote => RecordFate::Move(Queue::Main),
+            Purpose::Evict if self.keeps(shared, records, writers, view) => RecordFate::Keep,
+            Purpose::Evict => RecordFate::Evict,
         }
     }
 
     /// Whether a record at the end of a queue stays. A tombstone may still have to reject an older
     /// record from another node that accepts writes.
     #[inline(always)]
-    pub fn keeps(
-        &mut self,
+    fn keeps(
+        &self,
         shared: &Shared,
         records: &Records,
         writers: &Writers,
         view: RecordView<'_>,
-        queue: Queue,
     ) -> bool {
         let is_needed = view.kind() == RecordKind::Tombstone
             && writers.may_restore(view)
             && records.has_room_for_tombstones(shared, view.total())
             && !self.evictor.is_desperate();
-        view.is_held_lock()
-            || is_needed
-            || self.evictor.keeps(shared, (view, view.total() as u64), queue)
+        view.is_held_lock() || is_needed || !self.evictor.evicts(shared, view)
     }
 
     #[inline]
-    pub fn note_kept(&mut self, shared: &Shared, slabs: &Slabs, view: RecordView<'_>) {
+    pub fn note_kept(&mut self, view: RecordView<'_>) {
         match &mut self.job {
-            Some(job) if job.purpose == Purpose::Evict => {
-                let next = self.evictor.appraise(shared, view, slabs.get(job.id).queue.base());
-                job.tally.keep(view.total() as u64, next.queue());
-            }
+            Some(job) if job.purpose == Purpose::Evict => job.kept += view.total() as u64,
             Some(job) => job.remaining_expiry.include(view.expiry()),
             None => {}
         }
@@ -340,7 +332,7 @@ impl Reclaimer {
     pub fn end_job(&mut self, shared: &Shared, records: &mut Records) -> Result<(), CorruptSlab> {
         let Some(job) = self.job.take() else { return Ok(()) };
         let slab = records.slabs.get_mut(job.id);
-        let expects_records = job.tally.kept > 0 || !job.remaining_expiry.is_empty();
+        let expects_records = job.kept > 0 || !job.remaining_expiry.is_empty();
         if slab.records > 0 && !expects_records {
             // The index refers to a record that the walk did not find, or whose key has changed.
             return Err(CorruptSlab(slab.start(shared.slab_bytes)));
@@ -352,12 +344,11 @@ impl Reclaimer {
                 records.slabs.rerank(job.id);
             }
             Purpose::Evict => {
-                let tally = Tally { bytes: filled, ..job.tally };
-                let next = if 2 * tally.spared > filled { Queue::Spared } else { Queue::Main };
+                let tally = Tally { bytes: filled, kept: job.kept };
                 match self.evictor.count_slab(shared, queue, tally) {
                     _ if is_empty => {}
                     true => self.job = Some(Job::new(job.id, Purpose::Promote)),
-                    false => records.slabs.requeue(job.id, next),
+                    false => records.slabs.requeue(job.id, Queue::Main),
                 }
             }
             Purpose::Promote => {}
@@ -369,12 +360,6 @@ impl Reclaimer {
 
 impl Job {
     fn new(id: SlabId, purpose: Purpose) -> Self {
-        Self {
-            id,
-            purpose,
-            offset: 0,
-            remaining_expiry: ExpirySpan::EMPTY,
-            tally: Tally::default(),
-        }
+        Self { id, purpose, offset: 0, remaining_expiry: ExpirySpan::EMPTY, kept: 0 }
     }
 }

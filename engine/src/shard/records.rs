@@ -142,12 +142,8 @@ impl Records {
     #[inline(always)]
     pub(super) fn queue_of(&self, shared: &Shared, location: Location) -> Queue {
         match self.home_of(shared, location) {
-            Home::Slab(id) => self.slabs.get(id).queue.side(),
-            Home::Extent(id) => {
-                // The caller is about to replace the record.
-                self.extents.prefetch_neighbours(&shared.arena, id);
-                self.extents.get(id).queue.side()
-            }
+            Home::Slab(id) => self.slabs.get(id).queue.base(),
+            Home::Extent(id) => self.extents.get(id).queue,
         }
     }
 

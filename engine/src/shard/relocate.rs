@@ -42,7 +42,7 @@ impl Owner {
                 return false;
             }
             if !self.append_again(shared, place, &draft, (queue, first_class, BEYOND_LIMIT), now) {
-                return self.evict_or_demote(shared, (view.hash(), place), queue.base(), now);
+                return self.evict_or_demote(shared, view.hash(), place, now);
             }
         }
         self.part(shared).counters.records_moved.add(1);

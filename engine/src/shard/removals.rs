@@ -211,8 +211,7 @@ impl Owner {
             let logged = stated.at().is_none().then(|| self.removals.latest(hash)).flatten();
             return Some(logged.filter(is_same).unwrap_or(stated));
         }
-        let is_ghost =
-            self.removals.is_full() && self.part(shared).index.find_ghost(hash).is_some();
+        let is_ghost = self.removals.is_full() && self.part(shared).index.has_ghost(hash);
         let ghost = is_ghost.then(|| Removal::new(hash, RemovalReason::of_eviction(shared), None));
         self.removals.latest(hash).or(ghost)
     }

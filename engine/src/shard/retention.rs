@@ -64,10 +64,10 @@ impl Shard {
         self.owner.log.extent_bytes
     }
 
-    /// Bytes of all values that were ever stored, except for up to 1/256 of the shard's memory.
+    /// Bytes of all values that were ever stored.
     #[inline]
     pub fn bytes_written(&self) -> u64 {
-        self.owner.reclaimer.evictor.census.written
+        self.owner.census.written_exactly()
     }
 
     /// Makes every later version of this shard greater than `version`. A node needs this when it
@@ -85,7 +85,9 @@ impl Shard {
         if is_primary != (owner.log.followers.role == GroupRole::Primary) {
             self.shared.update_reserve(if is_primary { 1 } else { -1 });
         }
-        owner.reclaimer.evictor.replacement.take_if(|_| followers.role != GroupRole::Replica);
+        if followers.role != GroupRole::Replica {
+            owner.reclaimer.evictor.set_replacement(None);
+        }
         owner.log.followers = FollowerNeeds { abridges_after, ..followers };
         if owner.log.held.bytes() > 0 {
             owner.release_excess(&self.shared);

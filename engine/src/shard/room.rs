@@ -15,8 +15,8 @@ use std::sync::atomic::Ordering;
 use crate::heap::{HeapKind, Span};
 use crate::limits::SLAB_RECORD_BYTES_MAX;
 use crate::memory::whole_pages;
-use crate::shard::Owner;
 use crate::shard::hole_policy::{HolePolicy, Trim};
+use crate::shard::{GroupRole, Owner};
 use crate::shared::{Shared, Shortage};
 use crate::slab::Queue;
 use crate::time::{Expiry, Now};
@@ -73,12 +73,13 @@ impl Owner {
             return self.reclaim_until_free(shared, Some(bytes), now);
         }
         self.reclaim_for_write(shared, now);
-        let has_slab = || shared.pool.has(shared.slab_bytes, shared.pool.limit());
-        match self.fits_open_slabs(shared, bytes, self.class(shared, expiry, now)) {
-            [true, true] => Ok(()),
-            // Until the cache is full, only one queue has open slabs.
-            [true, _] | [_, true] if shared.options.evictions && has_slab() => Ok(()),
-            _ => self.reclaim_until_free(shared, None, now),
+        let slabs = &self.records.slabs;
+        let open = slabs.open(Queue::Small, self.class(shared, expiry, now));
+        let fits = open.is_some_and(|id| slabs.get(id).filled + bytes <= shared.slab_bytes);
+        if fits && shared.options.evictions {
+            Ok(())
+        } else {
+            self.reclaim_until_free(shared, None, now)
         }
     }
 
@@ -135,15 +136,6 @@ impl Owner {
         Ok(())
     }
 
-    /// Whether a record fits into the open slab of each queue.
-    #[inline]
-    fn fits_open_slabs(&self, shared: &Shared, bytes: u64, class: usize) -> [bool; 2] {
-        [Queue::Small, Queue::Main].map(|queue| {
-            let open = self.records.slabs.open(queue, class);
-            open.is_some_and(|id| self.records.slabs.get(id).filled + bytes <= shared.slab_bytes)
-        })
-    }
-
     /// Bytes reserved for the growth of the index. Without evictions slabs could use all memory,
     /// and the index could never grow: so memory is reserved once the next table is close.
     pub(super) fn index_bytes_held(&self, shared: &Shared) -> u64 {
@@ -171,6 +163,10 @@ impl Owner {
         now: Now,
     ) {
         self.records.heaps.recycle(shared);
+        // In a long turn, records in parked holes would use up the margin that replicas need.
+        if self.log.followers.role == GroupRole::Primary {
+            self.records.heaps.park(shared, 0);
+        }
         let share = shared.share_bytes();
         self.records.heaps.note_write(shared, bytes, share, now.seconds);
         self.reclaim_for_write(shared, now);

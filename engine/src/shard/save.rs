@@ -36,7 +36,7 @@ impl Owner {
             (Field::Sequence, self.records.slabs.next_sequence()),
             (Field::Packs, self.packer.is_some().into()),
             (Field::Keys, self.records.index().keys()),
-            (Field::Prices, self.reclaimer.evictor.prices.to_word()),
+            (Field::Prices, 0),
             (Field::Lost, self.part(shared).counters.snapshot().lost()),
             (Field::Clocks, u64::from(shared.clock.tick()) << 32 | u64::from(now.seconds.0)),
         ]);

@@ -7,8 +7,8 @@ use crate::flash::Purpose;
 use crate::hash::{KeyHash, KeyHasher};
 use crate::reader::Reader;
 use crate::record::{
-    ACCESS_FETCHED, ACCESS_UNREPORTED, CREDIT_OF_A_STORE, CREDIT_OF_AN_ACCESS, PackedHead,
-    RecordKind, RecordView, age_of, credit_of, with_age, with_credit, with_idle_seconds,
+    ACCESS_FETCHED, ACCESS_UNREPORTED, AGE_MAX, CREDIT_OF_ONE_READ, PackedHead, RecordKind,
+    RecordView, age_of, credit_of, with_age, with_credit, with_idle_seconds,
 };
 use crate::shard::followers::GroupRole;
 use crate::shard::journal::{Journal, KeyEvent};
@@ -25,6 +25,8 @@ const WRITTEN_PER_READ: u64 = 200;
 const IDLE_RECORDS: u64 = 2048;
 /// Entries of the journal that one call reads.
 const NOTES_MAX: usize = 1024;
+/// In a note, it stands for all higher values too.
+const HALF_AGE_MAX: u8 = 0xf;
 
 /// A record that was read on another node of the group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,19 +38,20 @@ pub struct ReadNote {
 }
 
 impl ReadNote {
-    /// Up to 15. It grows with the number of recent reads.
+    /// Up to 15. It grows with the number of reads.
     pub fn credit(self) -> u32 {
         u32::from(self.worth >> 4)
     }
 
     /// Whether the record was read more than once.
     pub fn is_popular(self) -> bool {
-        self.credit() > CREDIT_OF_A_STORE + CREDIT_OF_AN_ACCESS
+        self.credit() > CREDIT_OF_ONE_READ
     }
 
     fn apply(self, shared: &Shared, view: RecordView<'_>, flags: u32, now: Now) {
         let (before, tick) = (view.access(), shared.clock.tick());
-        let age = age_of(before, tick).min(2 * (self.worth & 0xf));
+        let noted = Some(self.worth & HALF_AGE_MAX).filter(|half| *half < HALF_AGE_MAX);
+        let age = age_of(before, tick).min(noted.map_or(AGE_MAX, |half| 2 * half));
         let after =
             with_credit(before | ACCESS_FETCHED | flags, self.credit().max(credit_of(before)));
         view.update_access(before, with_idle_seconds(with_age(after, age, tick), 0, now.seconds));
@@ -113,7 +116,7 @@ impl Shard {
                 }
                 (KeyEvent::Read, Some(view)) if view.version() <= sent => {
                     let age = age_of(view.access(), shared.clock.tick());
-                    let worth = (view.credit() as u8) << 4 | (age / 2);
+                    let worth = (view.credit() as u8) << 4 | (age / 2).min(HALF_AGE_MAX);
                     notes.read.push(ReadNote { hash: hasher.hash(key), worth });
                 }
                 _ => {}
@@ -155,9 +158,10 @@ impl Owner {
         let Some(place) = self.records.find_hash(shared, hash) else { return };
         let view = RecordView::at(&shared.arena, place.location);
         if view.kind() == RecordKind::Value && !view.is_lock() {
-            let (part, queue) = (self.part(shared), self.records.queue_of(shared, place.location));
+            let part = self.part(shared);
             part.counters.evicted_by_peers.add(1);
-            self.records.index().remember_ghost(&part.index, hash, queue);
+            self.census.room.evicted += view.total() as u64;
+            self.records.index().remember_ghost(&part.index, hash);
             self.note_removal(hash, RemovalReason::EvictedSomewhere, Some(now.wall));
             self.remove_or_tombstone(shared, place, now);
         }
@@ -180,10 +184,10 @@ impl Owner {
         let Self { patrol, usage, records, .. } = self;
         let is_new_second = patrol.keep_pace(now.seconds, held);
         if is_new_second {
-            self.reclaimer.evictor.census.publish_short(shared, records);
+            self.census.publish_short(shared, records);
         }
         let reports = self.log.followers.role != GroupRole::Alone;
-        let written = self.reclaimer.evictor.census.written;
+        let written = self.census.written;
         if reports && (is_new_second || written != usage.written) {
             let new = written - std::mem::replace(&mut usage.written, written);
             let idle = if is_new_second { IDLE_RECORDS } else { 0 };

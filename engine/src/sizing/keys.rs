@@ -27,14 +27,12 @@ pub(super) enum MiniatureState {
     Held {
         queue: Queue,
         credit: u8,
-        /// The ticks of the last use, and of the entry into the queue.
+        /// The tick of the store, or of the last repeated read.
         used: u8,
-        queued: u8,
         ticket: u16,
     },
-    /// Recently evicted from `queue`.
+    /// Recently evicted.
     Ghost {
-        queue: Queue,
         ticket: u16,
     },
 }

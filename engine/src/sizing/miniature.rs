@@ -1,18 +1,19 @@
-//! One simulated cache: the two eviction queues of a shard with its prices and its balance, for
-//! records that have only a size.
+//! One simulated cache: the two eviction queues of a shard with its horizon, for records
+//! that have only a size.
 
 use std::collections::VecDeque;
 
 use super::keys::{MiniatureState, TrackedKey, TrackedKeys};
+use crate::aging::{TICKS_PER_TURNOVER, TakenRoom};
 use crate::hash::KeyHash;
-use crate::horizon::{TICKS_PER_TURNOVER, overwrite_bytes};
-use crate::record::{CREDIT_MAX, CREDIT_OF_A_STORE, CREDIT_OF_AN_ACCESS};
-use crate::shard::{Prices, QueueBalance, Worth};
-use crate::shared::GhostMisses;
+use crate::horizon::{Horizon, SampledRecord, Standing};
+use crate::record::{
+    AGE_MAX, CREDIT_MAX, CREDIT_OF_A_STORE, CREDIT_OF_AN_ACCESS, CREDIT_OF_ONE_READ,
+};
 use crate::slab::Queue;
 
-/// Records that are kept in a row before more valuable ones are evicted.
-const STALLED_MAX: usize = 64;
+/// The records from which a horizon is estimated.
+const SAMPLES: usize = 96;
 /// The list of ghosts follows those of the two queues.
 const GHOSTS: usize = 2;
 /// A bucket of the index remembers three ghosts, and has about six records.
@@ -21,23 +22,20 @@ const RECORDS_PER_GHOST: usize = 2;
 const OUTDATED_SLACK: usize = 64;
 
 /// A simulated cache. The states of its keys are in [`TrackedKeys`].
+#[derive(Default)]
 pub(super) struct Miniature {
     /// The position of its state in each key.
     number: usize,
     lists: [KeyList; 3],
     /// Bytes of the records in each queue.
     bytes: [u64; 2],
-    /// `None` until the first eviction.
-    prices: Option<Prices>,
-    balance: QueueBalance,
-    ghost_misses: GhostMisses,
-    /// Its own clock, and the bytes that were stored since its last tick.
+    /// Its own clock, and the room that was taken since its last tick.
     tick: u8,
-    written: u64,
-    /// Records up to this worth are evicted.
-    cutoff: Worth,
-    /// Records that were kept since the last eviction.
-    stalled: usize,
+    taken: u64,
+    room: TakenRoom,
+    horizon: Horizon,
+    /// Kept to save an allocation.
+    sample: Vec<SampledRecord>,
 }
 
 /// Keys in the order of their arrival. A key that leaves early keeps an outdated entry.
@@ -65,18 +63,7 @@ impl KeyList {
 
 impl Miniature {
     pub fn new(number: usize) -> Self {
-        Self {
-            number,
-            lists: Default::default(),
-            bytes: [0; 2],
-            prices: None,
-            balance: QueueBalance::default(),
-            ghost_misses: GhostMisses::default(),
-            tick: 0,
-            written: 0,
-            cutoff: Worth::NONE,
-            stalled: 0,
-        }
+        Self { number, ..Self::default() }
     }
 
     pub fn holds(&self, key: &TrackedKey) -> bool {
@@ -85,33 +72,21 @@ impl Miniature {
 
     /// Returns whether the read is a hit.
     pub fn read(&mut self, key: &mut TrackedKey) -> bool {
-        match &mut key.states[self.number] {
-            MiniatureState::Held { credit, used, .. } => {
-                *used = self.tick;
-                *credit = (u32::from(*credit) + CREDIT_OF_AN_ACCESS).min(CREDIT_MAX) as u8;
-                return true;
-            }
-            MiniatureState::Ghost { queue, .. } => self.ghost_misses.add(*queue),
-            MiniatureState::Absent => {}
+        let MiniatureState::Held { credit, used, .. } = &mut key.states[self.number] else {
+            return false;
+        };
+        if u32::from(*credit) > CREDIT_OF_A_STORE {
+            *used = self.tick;
         }
-        false
+        *credit = (u32::from(*credit) + CREDIT_OF_AN_ACCESS).min(CREDIT_MAX) as u8;
+        true
     }
 
-    /// Stores a record, in the queue and with the credit that a shard would choose.
+    /// Stores a record, with the credit that a shard would give it.
     pub fn store(&mut self, hash: KeyHash, key: &mut TrackedKey) {
-        let (queue, credit) = match key.states[self.number] {
-            MiniatureState::Held { queue, credit, .. } => {
-                (queue, u32::from(credit).max(CREDIT_OF_A_STORE))
-            }
-            MiniatureState::Ghost { queue, .. } => {
-                self.balance.count_return(queue);
-                (Queue::Main, CREDIT_OF_A_STORE + CREDIT_OF_AN_ACCESS)
-            }
-            MiniatureState::Absent => (Queue::Small, CREDIT_OF_A_STORE),
-        };
-        let bytes = u64::from(key.size.bytes);
-        self.written += if self.holds(key) { overwrite_bytes(bytes, 0) } else { bytes };
-        self.append(hash, key, queue, (credit, self.tick));
+        let returns = matches!(key.states[self.number], MiniatureState::Ghost { .. });
+        let credit = if returns { CREDIT_OF_ONE_READ } else { CREDIT_OF_A_STORE };
+        self.append(hash, key, Queue::Small, (credit, self.tick));
     }
 
     /// Accounts for a new size, before it is stored in the key.
@@ -138,10 +113,9 @@ impl Miniature {
     /// miniature holds or remembers.
     pub fn shrink_to(&mut self, bytes_max: u64, keys: &mut TrackedKeys) {
         let tick_bytes = (bytes_max / TICKS_PER_TURNOVER).max(1);
-        if self.written >= tick_bytes {
-            self.tick = self.tick.wrapping_add((self.written / tick_bytes) as u8);
-            (self.written, self.cutoff) = (self.written % tick_bytes, Worth::NONE);
-        }
+        self.taken += self.room.take(self.bytes[0] + self.bytes[1], bytes_max);
+        self.tick = self.tick.wrapping_add((self.taken / tick_bytes) as u8);
+        self.taken %= tick_bytes;
         while self.bytes[0] + self.bytes[1] > bytes_max {
             self.evict_or_keep(keys);
         }
@@ -163,10 +137,6 @@ impl Miniature {
         self.lists[Queue::Small as usize].valid + self.lists[Queue::Main as usize].valid
     }
 
-    fn small_share(&self) -> f64 {
-        self.bytes[Queue::Small as usize] as f64 / (self.bytes[0] + self.bytes[1]).max(1) as f64
-    }
-
     fn append(
         &mut self,
         hash: KeyHash,
@@ -177,64 +147,63 @@ impl Miniature {
         self.remove(key);
         let ticket = self.lists[queue as usize].push(hash);
         key.states[self.number] =
-            MiniatureState::Held { queue, credit: credit as u8, used, queued: self.tick, ticket };
+            MiniatureState::Held { queue, credit: credit as u8, used, ticket };
         self.bytes[queue as usize] += u64::from(key.size.bytes);
     }
 
     /// Decides about the oldest record of a queue, by the rules of a shard.
     fn evict_or_keep(&mut self, keys: &mut TrackedKeys) {
-        let queue = self.next_queue(keys);
-        // A miniature evicts too few records to learn their mean size from nothing.
-        let mean_bytes = (self.bytes[0] + self.bytes[1]) / self.records() as u64;
+        if self.horizon.is_used_up() {
+            self.renew_horizon(keys);
+        }
+        let queue = self.horizon.richer_queue(self.bytes);
         let (hash, key) = self.oldest(queue as usize, keys);
+        let (standing, bytes) = (self.standing(hash, key), u64::from(key.size.bytes));
+        if self.horizon.evicts(standing) {
+            self.horizon.count_walk(queue, bytes, bytes);
+            self.room.evicted += bytes;
+            self.remove(key);
+            key.states[self.number] =
+                MiniatureState::Ghost { ticket: self.lists[GHOSTS].push(hash) };
+        } else {
+            self.horizon.count_walk(queue, bytes, 0);
+            let used = self.tick.wrapping_sub(standing.age);
+            self.append(hash, key, Queue::Main, (standing.credit.into(), used));
+        }
+    }
+
+    fn standing(&self, hash: KeyHash, key: &TrackedKey) -> Standing {
         let MiniatureState::Held { credit, used, .. } = key.states[self.number] else {
             unreachable!("its entry in the queue is valid")
         };
-        let (credit, bytes) = (u32::from(credit), u64::from(key.size.bytes));
-        let prices = self.prices.get_or_insert_with(|| Prices::with_mean(mean_bytes));
-        let price = prices.price(bytes);
-        let worth = Worth::of(self.tick.wrapping_sub(used), credit, price, queue);
-        self.stalled = if worth > self.cutoff { self.stalled + 1 } else { 0 };
-        if worth > self.cutoff {
-            let paid = (!worth.is_inside_horizon()).then(|| prices.pay(credit, price));
-            self.append(hash, key, Queue::Main, (paid.flatten().unwrap_or(credit), used));
-            if self.stalled.is_multiple_of(STALLED_MAX) {
-                self.cutoff = self.cutoff.raised();
-            }
-        } else {
-            self.remove(key);
-            self.balance.count_eviction(queue);
-            let ticket = self.lists[GHOSTS].push(hash);
-            key.states[self.number] = MiniatureState::Ghost { queue, ticket };
+        Standing {
+            age: self.tick.wrapping_sub(used).min(AGE_MAX),
+            credit,
+            bytes: key.size.bytes,
+            lot: hash.0 as u8,
         }
     }
 
-    /// Whether the oldest record of the small queue may be old enough to be evicted.
-    fn has_waited(&mut self, keys: &TrackedKeys) -> bool {
-        let list = &mut self.lists[Queue::Small as usize];
-        while let Some(hash) = list.hashes.front() {
-            let state = keys.get(hash).map(|key| key.states[self.number]);
-            if let Some(MiniatureState::Held { queue: Queue::Small, queued, ticket, .. }) = state
-                && ticket == list.first_ticket
-            {
-                return self.tick.wrapping_sub(queued) >= self.cutoff.age_min();
+    fn renew_horizon(&mut self, keys: &mut TrackedKeys) {
+        let stride = self.records().div_ceil(SAMPLES);
+        self.sample.clear();
+        for queue in [Queue::Small, Queue::Main] {
+            let list = &self.lists[queue as usize];
+            for (at, hash) in list.hashes.iter().enumerate().step_by(stride) {
+                let ticket = list.first_ticket.wrapping_add(at as u16);
+                if let Some(key) = keys.get_mut(hash)
+                    && self.ticket(key, queue as usize).copied() == Some(ticket)
+                {
+                    let weight = u64::from(key.size.bytes) * stride as u64;
+                    self.sample.push(SampledRecord {
+                        standing: self.standing(*hash, key),
+                        queue,
+                        weight,
+                    });
+                }
             }
-            list.pop();
         }
-        false
-    }
-
-    fn next_queue(&mut self, keys: &TrackedKeys) -> Queue {
-        let (records, small_share) = (self.records() as u64, self.small_share());
-        let is_wanted = self.balance.choose(&self.ghost_misses, records, small_share)
-            == Queue::Small
-            || self.stalled > STALLED_MAX / 2;
-        let first = if is_wanted && self.has_waited(keys) { Queue::Small } else { Queue::Main };
-        match first {
-            queue if self.lists[queue as usize].valid > 0 => queue,
-            Queue::Main | Queue::Spared => Queue::Small,
-            Queue::Small | Queue::Moved => Queue::Main,
-        }
+        self.horizon = Horizon::of(&mut self.sample);
     }
 
     /// Takes the first valid entry from a list that has one. The caller must remove or requeue the
@@ -267,7 +236,7 @@ impl Miniature {
     fn ticket<'k>(&self, key: &'k mut TrackedKey, list: usize) -> Option<&'k mut u16> {
         match &mut key.states[self.number] {
             MiniatureState::Held { queue, ticket, .. } if *queue as usize == list => Some(ticket),
-            MiniatureState::Ghost { ticket, .. } if list == GHOSTS => Some(ticket),
+            MiniatureState::Ghost { ticket } if list == GHOSTS => Some(ticket),
             _ => None,
         }
     }

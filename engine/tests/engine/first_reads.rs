@@ -1,8 +1,5 @@
 //! Tests of the eviction policy with records that are first read long after they were stored.
 //! Delays are given in percent of a *turnover*: the number of records that fill the memory.
-//!
-//! A record stays for a third of a turnover after its read. So the delay and the hot set together
-//! must stay below two thirds.
 
 use ringcache_engine::{EngineOptions, Expiry, KeyHash, Lookup, Op, Store};
 
@@ -115,7 +112,7 @@ impl Client {
 
 #[test]
 fn records_stay_until_their_first_read() {
-    for delay_percent in [10, 20, 40, 50] {
+    for delay_percent in [10, 20, 40, 60, 80] {
         let mut client = Client::new(delay_percent);
         let delay = TURNOVER * delay_percent / 100;
         client.run(2 * TURNOVER, delay, 0);
@@ -129,7 +126,7 @@ fn records_stay_until_their_first_read() {
 
 #[test]
 fn a_hot_set_and_records_that_are_read_once_both_stay() {
-    for delay_percent in [10, 20, 30, 35] {
+    for delay_percent in [10, 20, 40, 60] {
         let mut client = Client::new(delay_percent);
         let (delay, hot) = (TURNOVER * delay_percent / 100, TURNOVER / 5);
         client.run(2 * TURNOVER, delay, hot);
@@ -145,7 +142,7 @@ fn a_hot_set_and_records_that_are_read_once_both_stay() {
 #[test]
 fn sessions_that_are_stored_again_after_each_read_stay() {
     let mut client = Client::new(3);
-    let (delay, hot) = (TURNOVER / 7, TURNOVER / 5);
+    let (delay, hot) = (TURNOVER / 5, TURNOVER / 5);
     client.run_sessions(2 * TURNOVER, delay, hot);
     let (found, hot_found) = client.run_sessions(2 * TURNOVER, delay, hot);
     assert!(
@@ -154,12 +151,10 @@ fn sessions_that_are_stored_again_after_each_read_stay() {
     );
 }
 
-/// A client that stores a key after each miss repairs all its misses. The small queue must still
-/// grow until the second requests hit.
 #[test]
 fn pages_stay_between_two_requests() {
     let mut client = Client::new(4);
-    let (delay, hot) = (TURNOVER * 4 / 10, TURNOVER / 8);
+    let (delay, hot) = (TURNOVER * 6 / 10, TURNOVER / 5);
     client.run_pages(2 * TURNOVER, delay, hot);
     let found = client.run_pages(2 * TURNOVER, delay, hot);
     assert!(found > 0.9, "{found:.3} of the second requests hit");
@@ -175,13 +170,12 @@ fn records_without_reads_do_not_evict_the_working_set() {
     assert!(hot_found > 0.95, "{hot_found:.3} of the working set is found");
 }
 
-/// The policy has adapted to a hot set; then records are read once, 45 % of a turnover after
-/// their store.
+/// A hot set has filled the cache; then records are read once, half a turnover after their store.
 #[test]
 fn evictions_follow_a_change_of_the_pattern() {
     let mut client = Client::new(2);
     client.run(2 * TURNOVER, 100 * TURNOVER, TURNOVER);
-    client.run(2 * TURNOVER, TURNOVER * 45 / 100, TURNOVER / 10);
-    let (found, _) = client.run(TURNOVER, TURNOVER * 45 / 100, TURNOVER / 10);
+    client.run(2 * TURNOVER, TURNOVER / 2, TURNOVER / 10);
+    let (found, _) = client.run(TURNOVER, TURNOVER / 2, TURNOVER / 10);
     assert!(found > 0.95, "{found:.3} of the records are found after the change");
 }

@@ -160,7 +160,8 @@ fn a_restored_node_knows_which_records_are_recent() {
         cursor.read(&primary.node.shards[0], primary.node.now, usize::MAX, &mut records);
     }
     restored.node.install(&records, None);
-    (restored.used, restored.written) = (primary.used, primary.written);
+    (restored.used, restored.unread, restored.written) =
+        (primary.used, primary.unread, primary.written);
     (0..10_000).for_each(|_| _ = restored.request(&mut random, &[1000]));
     assert!(restored.node.evictions() > 3000);
     assert_eq!(restored.early, 0);

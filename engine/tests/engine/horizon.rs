@@ -1,8 +1,8 @@
-//! A full cache keeps what was stored or read within the last third of a turnover.
+//! A full cache keeps what was recently stored, or read again.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
-use ringcache_engine::{EngineOptions, Expiry, KeyHash, Lookup, Op, Status, Store};
+use ringcache_engine::{Delete, EngineOptions, Expiry, KeyHash, Lookup, Op, Status, Store};
 
 use crate::harness::{Node, Random, seeds};
 
@@ -11,11 +11,12 @@ pub const MEMORY: u64 = 8 << 20;
 const OVERHEAD: u64 = 28 + 8;
 static VALUE: [u8; 1 << 20] = [7; 1 << 20];
 
-/// An application that knows when it has last used each key, in written bytes.
+/// An application that knows when it has last stored each key or read it again, in written bytes.
 pub struct Application {
     pub node: Node,
     pub written: u64,
     pub used: HashMap<u64, u64>,
+    pub unread: HashSet<u64>,
     /// Evictions inside the horizon.
     pub early: u64,
 }
@@ -30,7 +31,7 @@ impl Application {
         };
         let mut node = Node::open(&options);
         node.shards.iter_mut().for_each(|shard| shard.remember_evicted(true));
-        Self { node, written: 0, used: HashMap::new(), early: 0 }
+        Self { node, written: 0, used: HashMap::new(), unread: HashSet::new(), early: 0 }
     }
 
     pub fn set(&mut self, key: u64, bytes: u64) {
@@ -50,6 +51,7 @@ impl Application {
             status == Status::Stored
         });
         assert!(is_stored, "a write waits without end");
+        self.unread.insert(key);
         self.used.insert(key, self.written);
     }
 
@@ -59,7 +61,9 @@ impl Application {
             return false;
         };
         record.mark_access(now.seconds);
-        self.used.insert(key, self.written);
+        if !self.unread.remove(&key) {
+            self.used.insert(key, self.written);
+        }
         true
     }
 
@@ -129,16 +133,85 @@ fn a_shard_with_only_recent_records_takes_memory_from_the_others() {
 }
 
 #[test]
-fn an_overwrite_keeps_the_credit() {
+fn an_overwrite_counts_as_a_new_record() {
     let mut app = Application::new(1);
-    app.flood(2 * MEMORY, 1000);
     for key in 0..100 {
-        app.set(key, 4000);
+        app.set(key, 1000);
         (0..5).for_each(|_| _ = app.get(key));
-        app.set(key, 4000);
     }
-    app.flood(2 * MEMORY, 1000);
-    assert!((0..100).all(|key| app.get(key)));
+    for _ in 0..4 {
+        (0..100).for_each(|key| app.set(key, 1000));
+        app.flood(MEMORY * 3 / 4, 1000);
+        assert!((0..100).all(|key| app.get(key)));
+    }
+    app.flood(MEMORY / 2, 1000);
+    assert!((0..100).all(|key| !app.get(key)));
+}
+
+/// The popular records are read only every 1.5 turnovers, so a faster clock would lose them too.
+#[test]
+fn a_neighbour_that_holds_no_memory_makes_nothing_older() {
+    for neighbour in ["deletes", "overwrites", "expires"] {
+        let mut app = Application::new(2);
+        for key in 0..1000 {
+            app.set(key, 1000);
+            (0..2).for_each(|_| _ = app.get(key));
+        }
+        for step in 1000..1150 {
+            app.set(step, 1000);
+            assert!(app.get(step - 60), "{neighbour}: step {step}");
+            app.flood(MEMORY / 100, 1000);
+            for job in 0..50_u8 {
+                let expiry = Expiry::at(
+                    app.node.now.plus(if neighbour == "expires" { 1 } else { 999 }).seconds,
+                );
+                let key = [job % if neighbour == "expires" { 50 } else { 2 }];
+                app.node.apply(&key, Op::Store(Store::set(&VALUE[..10_000], 0, expiry)));
+                if neighbour == "deletes" {
+                    app.node.apply(&key, Op::Delete(Delete::default()));
+                }
+                app.node.maintain();
+            }
+            app.node.now = app.node.now.plus(2);
+        }
+        assert!((0..1000).all(|key| app.get(key)), "{neighbour}");
+    }
+}
+
+#[test]
+fn a_load_of_half_the_memory_displaces_records_that_were_popular() {
+    for (row, size) in [(1000, 1000), (400, 1000), (5000, 1000), (1000, 20_000)] {
+        let mut app = Application::new(2);
+        for key in 0..MEMORY / row {
+            app.set(key, row);
+            (0..5).for_each(|_| _ = app.get(key));
+        }
+        let loaded = 1 << 32..(1 << 32) + MEMORY * 48 / 100 / (size + 50);
+        loaded.clone().for_each(|key| app.set(key, size));
+        assert_eq!(loaded.filter(|key| !app.get(*key)).count(), 0, "{row} and {size} bytes");
+    }
+}
+
+#[test]
+fn a_few_small_records_survive_a_flood_of_large_ones() {
+    for size in [200, 2000] {
+        let (mut app, sessions) = (Application::new(2), MEMORY * 6 / 100 / (size + OVERHEAD));
+        (0..sessions).for_each(|key| app.set(key, size));
+        app.flood(10 * MEMORY, 50_000);
+        assert!((0..sessions).all(|key| app.get(key)), "{size} bytes");
+    }
+}
+
+/// Some pages are evicted between their first two reads, and would be so after each store.
+#[test]
+fn the_miss_of_an_evicted_key_counts_as_its_first_read() {
+    let (mut app, pages) = (Application::new(2), MEMORY / 2 / 10_000);
+    for round in 0..12 {
+        let missing = Vec::from_iter((0..pages).filter(|key| !app.get(*key)));
+        assert!(round < 6 || missing.len() < 4, "{} in round {round}", missing.len());
+        missing.into_iter().for_each(|key| app.set(key, 10_000));
+        app.flood(MEMORY * 28 / 100, 5000);
+    }
 }
 
 #[test]

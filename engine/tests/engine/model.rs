@@ -274,7 +274,7 @@ fn random_writes_agree_with_a_map_while_records_are_evicted() {
             slab_bytes: Some(4096),
             ..EngineOptions::default()
         };
-        let checker = run(&options, seed, 60_000, 3_000, 20_000);
+        let mut checker = run(&options, seed, 60_000, 3_000, 20_000);
         let evictions: u64 =
             checker.shards.iter().map(|shard| checker.engine.stats(shard.id()).evictions).sum();
         assert!(
@@ -283,6 +283,8 @@ fn random_writes_agree_with_a_map_while_records_are_evicted() {
             checker.refused
         );
         assert!(evictions > 0, "the memory was too large to test eviction");
+        // The last write may have used the overdraft.
+        (0..4).for_each(|_| checker.maintain());
         assert!(checker.engine.memory_used() <= checker.engine.memory_limit());
     }
 }

@@ -50,6 +50,7 @@ fn receive(node: &mut Node, key: &[u8], op: Op<'_>, version: Version) -> Status 
 }
 
 /// Writes the whole memory several times, over more time than tombstones are kept for.
+/// Evicts all records that are not much smaller than 1,000 bytes.
 fn turn_over(node: &mut Node) {
     for at in 0..20_000 {
         node.apply(format!("fill:{at}").as_bytes(), set(&[7; 1000]));
@@ -94,7 +95,7 @@ fn an_older_value_passes_neither_a_tombstone_nor_an_eviction() {
         receive(&mut node, b"deleted", Op::Delete(Delete::default()), version(5)),
         Status::NotFound
     );
-    assert_eq!(receive(&mut node, b"evicted", set(b"new"), version(5)), Status::Stored);
+    assert_eq!(receive(&mut node, b"evicted", set(&[1; 1000]), version(5)), Status::Stored);
     for key in [&b"deleted"[..], b"evicted"] {
         assert_eq!(receive(&mut node, key, set(b"old"), version(9)), Status::Exists);
     }
@@ -176,7 +177,7 @@ fn only_a_dropped_delete_counts_as_one() {
 fn a_miss_after_an_eviction_ends_the_value_of_a_replica() {
     let [mut primary, mut replica] = [site(), site()];
     for node in [&mut primary, &mut replica] {
-        node.apply(b"key", set(b"old"));
+        node.apply(b"key", set(&[1; 1000]));
     }
     turn_over(&mut primary);
     let (mut cursor, mut bytes) = (LogCursor::new(primary.shards[0].position()), Vec::new());

@@ -95,10 +95,11 @@ fn shards_evict_for_each_other_while_they_load() {
         let keys = (0..).map(name).filter(|key| KeyHash::of(key).shard(2).0 == shard);
         keys.take(4_000).for_each(|key| _ = node.set(&key, &[b'v'; 20_000]));
     }
-    // Inside the horizon, the later records would rightly take more than their shard's share.
-    for _ in 0..700 {
-        node.set(b"key0", &[b'v'; 100_000]);
-        node.set(b"key0", b"v");
+    // If the later records were younger, they would rightly take more than their shard's share.
+    for key in (0..20_000).map(|read| format!("key{}", read / 2).into_bytes()) {
+        if let Lookup::Hit(record) = node.reader.get(KeyHash::of(&key), &key, node.now) {
+            record.mark_access(node.now.seconds);
+        }
     }
     let (node, outcome) = Node::start(&with(2, 96), node.stop(), true);
     let StartOutcome::Loaded(loaded) = outcome else { panic!("{outcome:?}") };
