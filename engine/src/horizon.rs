@@ -77,8 +77,11 @@ impl Horizon {
     pub fn of(sample: &mut Vec<SampledRecord>) -> Self {
         let all: u64 = sample.iter().map(|it| it.weight).sum();
         let (due, reserve) = (all / DUE_SHARE, all * RESERVE_PERCENT / 100);
-        let popular = Weights::by(sample, |it| it.is_popular().then_some(it.age));
-        let warm_below = popular.split(all * WARM_PERCENT / 100);
+        let warm = all * WARM_PERCENT / 100;
+        let ages = Weights::by(sample, |it| it.is_popular().then_some(it.age));
+        let age = ages.lowest(warm);
+        let lots = Weights::by(sample, |it| (it.age == age && it.is_popular()).then_some(it.lot));
+        let warm_below = (age, lots.lowest(warm - ages.0[..age.into()].iter().sum::<u64>()));
         let mut new = Self { warm_below, walk_left: due * 3 / 4, ..Self::default() };
 
         let old = Weights::by(sample, |it| Some(new.rank(it))).highest(due + reserve);
@@ -96,13 +99,14 @@ impl Horizon {
         new
     }
 
-    /// The order of eviction, in half ticks. At equal ages, popular records stay.
+    /// The order of eviction, in half ticks. At equal ages, popular records that are not warm go
+    /// first: a whole cache can be read in one tick, but only a small part of it can be stored.
     #[inline]
     fn rank(&self, record: Standing) -> u8 {
         match record.is_popular() {
             true if (record.age, record.lot) < self.warm_below => 2 * record.age / WARM_FACTOR,
-            true => 2 * record.age,
-            false => 2 * record.age + 1,
+            true => 2 * record.age + 1,
+            false => 2 * record.age,
         }
     }
 
@@ -165,13 +169,6 @@ impl Weights {
     /// The value at which the lowest ones exceed `bytes`.
     fn lowest(&self, bytes: u64) -> u8 {
         exceeds_at(self.0.iter(), bytes)
-    }
-
-    /// That value, and the part of its bytes that still fits, in 256ths.
-    fn split(&self, bytes: u64) -> (u8, u8) {
-        let value = self.lowest(bytes);
-        let left = bytes - self.0[..value.into()].iter().sum::<u64>();
-        (value, (left * 256).checked_div(self.0[usize::from(value)]).unwrap_or(0) as u8)
     }
 
     /// The value at which the highest ones exceed `bytes`.

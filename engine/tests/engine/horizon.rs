@@ -193,6 +193,20 @@ fn a_load_of_half_the_memory_displaces_records_that_were_popular() {
 }
 
 #[test]
+fn records_that_were_all_read_at_once_keep_only_their_third() {
+    for (shards, size) in [(1, 1000), (2, 4000), (1, 50_000)] {
+        let (mut app, batch) = (Application::new(shards), MEMORY * 2 / 5 / (size + 100));
+        for round in 0..8 {
+            let keys = round * batch..(round + 1) * batch;
+            keys.clone().for_each(|key| app.set(key, size));
+            let lost = keys.clone().filter(|key| !app.get(*key)).count();
+            assert_eq!(lost, 0, "{size} bytes, round {round}");
+            (0..keys.end).for_each(|key| _ = app.get(key));
+        }
+    }
+}
+
+#[test]
 fn a_few_small_records_survive_a_flood_of_large_ones() {
     for size in [200, 2000] {
         let (mut app, sessions) = (Application::new(2), MEMORY * 6 / 100 / (size + OVERHEAD));
