@@ -152,7 +152,10 @@ impl Owner {
         let is_full = shared.pool.left() + self.records.heaps.usage(kind).free
             < shared.wanted_bytes() + self.bytes_held() / FULL_SHARE;
         // Flash must get the chance to keep a record, which may mean waiting for the disk.
-        let may_evict = is_full && shared.options.evictions && self.flash.is_none();
+        let may_evict = is_full
+            && shared.options.evictions
+            && self.flash.is_none()
+            && !self.reclaimer.evictor.defers(shared, self.part(shared));
         let search = WindowSearch {
             shared,
             extents: &self.records.extents,
