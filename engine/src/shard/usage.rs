@@ -25,7 +25,7 @@ const WRITTEN_PER_READ: u64 = 200;
 const IDLE_RECORDS: u64 = 2048;
 /// Entries of the journal that one call reads.
 const NOTES_MAX: usize = 1024;
-/// In a note, it stands for all higher values too.
+/// A note has this for all higher values too.
 const HALF_AGE_MAX: u8 = 0xf;
 
 /// A record that was read on another node of the group.
