@@ -61,6 +61,9 @@ pub const BACKLOG_KEPT_BYTES: usize = 16 * 1024;
 /// Minimum growth of the input buffer while a command is incomplete. The buffer grows as data
 /// arrives, so a client cannot reserve memory by declaring a length.
 pub const INPUT_STEP_BYTES: usize = 64 * 1024;
+/// An input buffer keeps one part in this many free, or each receive would move all pages of a long
+/// line.
+pub const INPUT_SLACK_SHARE: usize = 128;
 /// In all other cases the input buffer grows to a multiple of this size. Doubling would waste
 /// memory when many clients have buffered input.
 pub const INPUT_UNIT_BYTES: usize = 256;

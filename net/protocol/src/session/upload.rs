@@ -20,7 +20,8 @@ use super::{Session, SessionProgress, spare};
 use crate::context::SessionContext;
 use crate::context::upload::Upload;
 use crate::limits::{
-    BYTES_PER_PASSED_COMMAND, INPUT_STEP_BYTES, INPUT_UNIT_BYTES, LONG_WRITE_BYTES,
+    BYTES_PER_PASSED_COMMAND, INPUT_SLACK_SHARE, INPUT_STEP_BYTES, INPUT_UNIT_BYTES,
+    LONG_WRITE_BYTES,
 };
 use crate::wire::{peek, scan};
 
@@ -91,7 +92,7 @@ impl Session {
         if self.unread_bytes() <= INPUT_STEP_BYTES {
             self.input.drain(..std::mem::take(&mut self.consumed));
         }
-        self.input.shrink_to_fit();
+        self.input.shrink_to(self.input.len() + self.input.len() / INPUT_SLACK_SHARE);
         self.pending_replies.compact();
     }
 
@@ -221,7 +222,7 @@ impl Session {
         if length > self.input.capacity() {
             let grown = match needed > length {
                 true => length.max(INPUT_STEP_BYTES).saturating_mul(2).min(needed),
-                false => length.next_multiple_of(INPUT_UNIT_BYTES),
+                false => (length + length / INPUT_SLACK_SHARE).next_multiple_of(INPUT_UNIT_BYTES),
             };
             self.input.reserve_exact(grown.max(length) - self.input.len());
         }
