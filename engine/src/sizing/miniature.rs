@@ -34,6 +34,8 @@ pub(super) struct Miniature {
     taken: u64,
     room: TakenRoom,
     horizon: Horizon,
+    /// Records that were kept since the last eviction.
+    stalled: usize,
     /// Kept to save an allocation.
     sample: Vec<SampledRecord>,
 }
@@ -159,14 +161,17 @@ impl Miniature {
         let queue = self.horizon.richer_queue(self.bytes);
         let (hash, key) = self.oldest(queue as usize, keys);
         let (standing, bytes) = (self.standing(hash, key), u64::from(key.size.bytes));
-        if self.horizon.evicts(standing) {
+        // The samples change with the queues, and may always point to the other one.
+        if self.horizon.evicts(standing) || self.stalled > 2 * self.records() {
             self.horizon.count_walk(queue, bytes, bytes);
+            self.stalled = 0;
             self.room.evicted += bytes;
             self.remove(key);
             key.states[self.number] =
                 MiniatureState::Ghost { ticket: self.lists[GHOSTS].push(hash) };
         } else {
             self.horizon.count_walk(queue, bytes, 0);
+            self.stalled += 1;
             let used = self.tick.wrapping_sub(standing.age);
             self.append(hash, key, Queue::Main, (standing.credit.into(), used));
         }

@@ -84,3 +84,18 @@ fn overwrites_and_changing_sizes_keep_the_sums_right() {
     replay(&mut model, &keys[..100], AccessKind::Hit(SIZE));
     assert_eq!(model.take_extra_misses(), [0.0; 5], "even the smallest cache is empty again");
 }
+
+/// Each sample may find its old records where the walk is not.
+#[test]
+fn evictions_end_with_any_mix_of_sizes() {
+    for seed in 0..40_u64 {
+        let (mut model, keys) = (model(300 + 20 * seed), hashes(2000));
+        for step in 0..10_000 {
+            let dice = KeyHash::of(&(seed << 32 | step).to_le_bytes()).0;
+            let hash = keys[((step / 4 + dice % (1 << ((dice >> 32) % 12))) % 2000) as usize];
+            let size = RecordSize { bytes: 100 << (hash.0 >> 50).trailing_ones().min(9), ..SIZE };
+            replay(&mut model, &[hash], AccessKind::Hit(size));
+        }
+        assert!(model.take_extra_misses()[0] > 0.0, "seed {seed}");
+    }
+}
