@@ -1,7 +1,7 @@
 //! The marks by which a shard recognises the records of a full copy (`copy.rs`).
 
 use crate::hash::{HashSeed, KeyHasher, ShardId};
-use crate::record::DEAD_MARK;
+use crate::record::{DEAD_MARK, RecordView};
 
 /// Identifies the records of one full copy. Each attempt uses the next mark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,6 +49,41 @@ impl SourceShard {
     pub(crate) fn filter(self) -> impl Fn(&[u8]) -> bool {
         let hasher = KeyHasher::new(self.seed);
         move |key| self.shards == 1 || hasher.hash(key).shard(self.shards) == self.shard
+    }
+}
+
+/// The full copies that are replacing the records of a replica's shard. It has several if its
+/// primary has other shards or another seed.
+#[derive(Default)]
+pub(crate) struct Replacements {
+    /// They are disjoint, so all have the seed of `hasher` and the same number of shards.
+    copies: Vec<(SourceShard, CopyMark)>,
+    hasher: Option<KeyHasher>,
+}
+
+impl Replacements {
+    /// Adds a copy, in place of earlier attempts at its keys.
+    pub(crate) fn begin(&mut self, part: SourceShard, mark: CopyMark) {
+        self.copies.retain(|(other, _)| other.is_disjoint_from(part));
+        self.copies.push((part, mark));
+        self.hasher = Some(KeyHasher::new(part.seed));
+    }
+
+    pub(crate) fn end(&mut self, mark: CopyMark) {
+        self.copies.retain(|copy| copy.1 != mark);
+    }
+
+    #[inline]
+    pub(crate) fn is_empty(&self) -> bool {
+        self.copies.is_empty()
+    }
+
+    /// Whether a copy will either send this key again, or remove it in its sweep.
+    #[inline(never)]
+    pub(crate) fn will_replace(&self, view: RecordView<'_>) -> bool {
+        let Some(hash) = self.hasher.as_ref().map(|it| it.hash(view.key())) else { return false };
+        let copy = self.copies.iter().find(|(part, _)| hash.shard(part.shards) == part.shard);
+        copy.is_some_and(|(_, mark)| mark.0 != view.mark())
     }
 }
 

@@ -69,9 +69,20 @@ fn a_replica_with_another_layout_follows_the_evictions() {
     let replica = Server::replica_of(link.port(), &["-m", "11", "-t", "3"]);
     link.set_refusing(false);
     await_complete_copy(&primary, &replica);
+    let await_same_records = || {
+        let items = || [&primary, &replica].map(|node| node.stat_number("curr_items"));
+        await_value(items, |[all, copied]| all == copied);
+        assert_eq!(replica.stat_number("evictions"), 0);
+    };
     Application::new(MEMORY, &[1000, 4000]).run(&primary, 3.0);
-    await_value(|| primary.stat("curr_items") == replica.stat("curr_items"), |is_equal| *is_equal);
-    assert_eq!(replica.stat_number("evictions"), 0);
+    await_same_records();
+
+    // A full copy then displaces only the records that the primary no longer has.
+    link.set_refusing(true);
+    link.cut();
+    store(&primary, 30_000, 1000);
+    link.set_refusing(false);
+    await_same_records();
 }
 
 #[test]

@@ -64,11 +64,10 @@ impl Shard {
     /// before the first record is installed. If the shard is nearly empty, this costs the
     /// allocation of an index, about 1 ms per million keys.
     pub fn prepare_copy(&mut self, part: SourceShard, mark: CopyMark, keys: u64) {
-        if part.covers(self.id(), self.shards()) != Some(false) {
-            let replaces = part.covers(self.id(), self.shards()).is_some()
-                && self.owner.keys() > 0
-                && self.owner.log.followers.role == GroupRole::Replica;
-            self.owner.reclaimer.evictor.set_replacement(replaces.then_some(mark));
+        if part.covers(self.id(), self.shards()) != Some(false)
+            && self.owner.log.followers.role == GroupRole::Replica
+        {
+            self.owner.reclaimer.evictor.change_replacements(|all| all.begin(part, mark));
         }
         let (owner, shared) = (&mut self.owner, &*self.shared);
         let is_empty = owner.keys() == 0;
@@ -142,9 +141,7 @@ impl Owner {
 
     /// Marks the copy with this mark as complete.
     pub(crate) fn end_bulk_copy(&mut self, mark: CopyMark) {
-        if self.reclaimer.evictor.replacement() == Some(mark) {
-            self.reclaimer.evictor.set_replacement(None);
-        }
+        self.reclaimer.evictor.change_replacements(|all| all.end(mark));
         self.bulk_load
             .copies
             .iter_mut()

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use crate::extent::{Extent, ExtentId, Extents};
 use crate::home::Home;
 use crate::horizon::{DUE_SHARE, Horizon, SampledRecord, Standing};
-use crate::marks::CopyMark;
+use crate::marks::Replacements;
 use crate::record::{AGE_MAX, RecordKind, RecordView, age_of, credit_of};
 use crate::shard::census::Census;
 use crate::shard::records::Records;
@@ -96,8 +96,7 @@ pub(super) struct Evictor {
     was_spared: bool,
     /// Kept to save an allocation.
     sample: Vec<SampledRecord>,
-    /// The mark of a full copy that is replacing the records of this replica.
-    replacement: Option<CopyMark>,
+    replacements: Replacements,
     /// By queue: the bytes that walks have passed without gain, beyond the usual [`DUE_SHARE`].
     wasted: [u64; 2],
     /// The bytes that walks have passed since they last freed any.
@@ -198,14 +197,18 @@ impl Evictor {
         self.is_desperate
     }
 
-    pub(super) fn replacement(&self) -> Option<CopyMark> {
-        self.replacement
+    /// Whether a full copy will send this record again, or remove it.
+    #[inline]
+    pub(super) fn is_being_replaced(&self, view: RecordView<'_>) -> bool {
+        !self.replacements.is_empty() && self.replacements.will_replace(view)
     }
 
     /// During a full copy, the records that it has not confirmed go first, because its sweep would
     /// remove them. They can't be removed at its start: the replica may have to take over.
-    pub(super) fn set_replacement(&mut self, mark: Option<CopyMark>) {
-        if std::mem::replace(&mut self.replacement, mark) != mark {
+    pub(super) fn change_replacements(&mut self, change: impl FnOnce(&mut Replacements)) {
+        let had_none = self.replacements.is_empty();
+        change(&mut self.replacements);
+        if !(had_none && self.replacements.is_empty()) {
             self.horizon.use_up();
         }
     }
@@ -222,9 +225,9 @@ impl Evictor {
             AGE_MAX => AGE_MAX,
             age => u32::from(age).saturating_sub(tick.wrapping_sub(self.sampled_in)) as u8,
         };
-        let age = match (view.kind(), self.replacement) {
-            (RecordKind::Value, None) => age,
-            (RecordKind::Value, Some(mark)) if view.mark() == mark.0 => age.min(AGE_MAX - 1),
+        let age = match view.kind() {
+            RecordKind::Value if self.replacements.is_empty() => age,
+            RecordKind::Value if !self.replacements.will_replace(view) => age.min(AGE_MAX - 1),
             _ => return Standing::WORTHLESS,
         };
         let lot = (view.version().0.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 56) as u8;

@@ -245,6 +245,10 @@ impl Owner {
             self.usage.journal.push(KeyEvent::Evicted, view.key(), || shared.share_bytes());
         }
         let counters = &self.part(shared).counters;
+        // It stays absent only if the primary lacks it too, so this node has no less room.
+        if self.reclaimer.evictor.is_being_replaced(view) {
+            return counters.evicted_by_peers.add(1);
+        }
         counters.evictions.add(1);
         let age = view.idle_seconds(now.seconds);
         counters.evicted_idle_seconds.set(age.into());

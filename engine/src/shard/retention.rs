@@ -11,6 +11,7 @@
 use crate::extent::ExtentState;
 use crate::home::Home;
 use crate::index::Place;
+use crate::marks::Replacements;
 use crate::record::{
     DEAD_MARK, Draft, ExpiryChange, Location, RecordView, TOKEN_EVICTED, TOKEN_LATE, TOKEN_LOST,
     TOKEN_RESTORED, tombstone_cause,
@@ -85,8 +86,8 @@ impl Shard {
         if is_primary != (owner.log.followers.role == GroupRole::Primary) {
             self.shared.update_reserve(if is_primary { 1 } else { -1 });
         }
-        if followers.role != GroupRole::Replica {
-            owner.reclaimer.evictor.set_replacement(None);
+        if followers.role != GroupRole::Replica && owner.log.followers.role == GroupRole::Replica {
+            owner.reclaimer.evictor.change_replacements(|all| *all = Replacements::default());
         }
         owner.log.followers = FollowerNeeds { abridges_after, ..followers };
         if owner.log.held.bytes() > 0 {
