@@ -172,7 +172,9 @@ fn a_closed_log_pipe_does_not_end_the_server() {
 #[test]
 fn a_unix_socket_belongs_to_the_user_of_the_server() {
     if !is_root() {
-        return;
+        return ringcache_test_support::server::skip(
+            "the permission to change the user is missing",
+        );
     }
     let directory = Directory::create();
     fs::set_permissions(directory.path(), fs::Permissions::from_mode(0o777))

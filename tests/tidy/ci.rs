@@ -13,7 +13,7 @@ const SETUP: &str = r#"
     for stub in bin/{cargo,rustc,patch} .ci/peers; do
         printf '#!/bin/sh\necho "${0##*/} $*"; [ "$*" != "$FAILING" ]' >$stub; chmod +x $stub
     done
-    export CI=true
+    echo target >.gitignore; export CI=true
 "#;
 
 /// Runs a script that must fail, and must print these lines apart from their spacing.
@@ -47,4 +47,16 @@ fn a_mutant_that_does_not_compile_is_not_found() {
     let script = "echo 'Test: --lib' >tests/mutants/typo.patch
         FAILING='test --lib' .ci/run mutants";
     assert_fails(script, &["typo NOT FOUND", "mutants FAILED"]);
+}
+
+#[test]
+fn a_name_without_a_test_fails_its_part() {
+    let script = "echo ' && echo test scripts::ruby ... ok' >>bin/cargo; .ci/run clients";
+    assert_fails(script, &["scripts::php no test matches scripts::py", "clients FAILED"]);
+}
+
+#[test]
+fn no_pass_is_remembered_if_the_files_change() {
+    let script = "echo ' && echo test guides::all ... ok | tee edit' >>bin/cargo; .ci/run deep";
+    assert_fails(script, &["the files have changed during manuals"]);
 }

@@ -14,7 +14,7 @@ const KEYS: usize = 200;
 
 #[test]
 fn two_servers_behind_a_proxy() {
-    let Some(program) = peer_program("nutcracker").or_else(installed_for_root) else { return };
+    let Some(program) = installed_for_root().or_else(|| peer_program("nutcracker")) else { return };
     let directory = Directory::create();
     let socket = directory.path().join("second");
     let first = Server::ringcached(&["-t", "2"]);
