@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use crate::engine::Engine;
-use crate::packing::DictionaryTrainer;
+use crate::limits::{OVERDRAFT_BYTES_MIN, packing_target};
+use crate::packing::{DictionaryTrainer, TrialOutcome, full_gain};
 use crate::shard::Shard;
 
 /// The counters of compression.
@@ -19,6 +20,10 @@ pub struct CompressionStats {
     pub saved_bytes: u64,
     /// The bytes of all records in memory, whether they are packed or not.
     pub stored_bytes: u64,
+    /// What they would take if all were packed, according to [`Engine::note_trial`].
+    pub packed_bytes: u64,
+    /// Records that were evicted while packing was far behind, and could have made the room.
+    pub avoidable_evictions: u64,
     /// The bytes of all values that were ever passed to zstd.
     pub input_bytes: u64,
     /// Values that readers have unpacked.
@@ -36,12 +41,19 @@ impl CompressionStats {
     pub fn ratio(&self) -> f64 {
         1.0 + self.saved_bytes as f64 / self.stored_bytes.max(1) as f64
     }
+
+    /// The [ratio](CompressionStats::ratio) that the cache reaches when it is full.
+    pub fn reachable_ratio(&self) -> f64 {
+        let plain = self.stored_bytes + self.saved_bytes;
+        full_gain(plain as f64 / self.packed_bytes.max(1) as f64).max(self.ratio())
+    }
 }
 
 impl Engine {
     /// Lets a full cache pack its values, except for keys with one of the `plain_prefixes`. Call it
     /// with all shards. From then on,
     /// - each worker calls [`Shard::pack`] while [`Shard::is_packing_due`],
+    /// - clients that write much wait while [`Shard::delays_writers`],
     /// - another thread runs [`Engine::trainer`],
     /// - a miss of `Reader::compare` is repeated with `Reader::get_with_flash`.
     ///
@@ -50,6 +62,24 @@ impl Engine {
     pub fn add_compression(&self, shards: &mut [Shard], plain_prefixes: &[Vec<u8>]) {
         self.shared.plain_prefixes.set(plain_prefixes.to_vec()).expect("compression is added once");
         shards.iter_mut().for_each(|shard| shard.owner.adopt_dictionaries(&[]));
+        let (pool, reserve) = (&self.shared.pool, self.shared.low_bytes);
+        let room = packing_target(pool.configured()) / 4;
+        // Loaded records fill the memory, and would be evicted before they are packed.
+        if pool.left() < reserve + room {
+            pool.fall_from(pool.used() + reserve + room.max(OVERDRAFT_BYTES_MIN));
+        }
+    }
+
+    /// The argument of [`Engine::add_compression`].
+    pub fn plain_prefixes(&self) -> &[Vec<u8>] {
+        self.shared.plain_prefixes.get().map_or(&[], |all| all)
+    }
+
+    /// Adopts a trial of all shards for [`CompressionStats::packed_bytes`]. `ratio` is that
+    /// of the records when they were sampled.
+    pub fn note_trial(&self, outcome: &TrialOutcome, ratio: f64) {
+        let ratio = ratio / (1.0 - outcome.savable);
+        self.shared.dictionaries.packed_ratio.store(ratio.to_bits(), Ordering::Relaxed);
     }
 
     /// The trainer of the dictionaries.
@@ -62,11 +92,17 @@ impl Engine {
         let shared = &*self.shared;
         let (dictionaries, dictionary_bytes) = shared.dictionaries.usage();
         let shards = || shared.shards.iter();
+        let saved_bytes: u64 = shards().map(|it| it.packing.saved_bytes.value()).sum();
+        let stored_bytes: u64 = shards().map(|it| it.counters.bytes.value()).sum();
+        let ratio =
+            f64::from_bits(shared.dictionaries.packed_ratio.load(Ordering::Relaxed)).max(1.0);
         CompressionStats {
             is_on: shared.plain_prefixes.get().is_some(),
             records: shards().map(|it| it.packing.records.value()).sum(),
-            saved_bytes: shards().map(|it| it.packing.saved_bytes.value()).sum(),
-            stored_bytes: shards().map(|it| it.counters.bytes.value()).sum(),
+            saved_bytes,
+            stored_bytes,
+            packed_bytes: stored_bytes.min(((stored_bytes + saved_bytes) as f64 / ratio) as u64),
+            avoidable_evictions: shards().map(|it| it.packing.evictions.value()).sum(),
             input_bytes: shards().map(|it| it.packing.input_bytes.value()).sum(),
             shards_behind: shards()
                 .filter(|it| it.packing.is_behind.load(Ordering::Relaxed))

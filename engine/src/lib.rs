@@ -125,7 +125,7 @@ pub use lock::{LockUsage, lock_expiry};
 pub use log::{LogCursor, LogStep};
 pub use marks::{CopyMark, SourceShard};
 pub use metadata::{LoadRefusal, LoadSummary, UnsupportedFormat};
-pub use packing::{CompressionTrial, DictionaryTrainer};
+pub use packing::{CompressionTrial, DictionaryTrainer, TrialOutcome};
 pub use reader::{
     Candidate, Lookup, Miss, PinnedValue, PrefetchedBucket, Reader, RecordRef, SleepingReader,
     Token,

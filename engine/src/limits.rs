@@ -172,7 +172,7 @@ pub(crate) const BEYOND_LIMIT: u64 = u64::MAX;
 /// A shorter value is not packed, because it would gain too little.
 pub(crate) const PACKED_VALUE_BYTES_MIN: usize = 64;
 /// A longer value is not packed, because other clients would wait too long while it is unpacked.
-pub(crate) const PACKED_VALUE_BYTES_MAX: usize = 512 * 1024;
+pub const PACKED_VALUE_BYTES_MAX: usize = 4 << 20;
 /// The numbers of dictionaries, including zero for none: one for each bit of a mask.
 pub(crate) const DICTIONARIES_MAX: usize = u64::BITS as usize;
 /// The newest `1 / PLAIN_SHARE` of a shard's memory is not packed.
@@ -181,3 +181,9 @@ pub(crate) const PLAIN_SHARE: u64 = 16;
 pub(crate) const UNPACKED_BYTES_PER_TURN: usize = 128 * 1024;
 /// The share of the index per record, for estimates.
 pub(crate) const INDEX_BYTES_PER_KEY: usize = 11;
+
+/// The free memory below which a node with this limit packs. A small node needs a larger part, for
+/// the writes that arrive while a worker does not run.
+pub(crate) fn packing_target(memory_bytes: u64) -> u64 {
+    (memory_bytes / 8).max((memory_bytes / 4).min(32 << 20))
+}

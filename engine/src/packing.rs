@@ -6,7 +6,7 @@
 //! - `renewal`: decides when the node needs a new dictionary.
 //! - `dictionaries`: what shards, readers and the trainer share.
 //! - `unpacker`: the only way to the value of a packed record.
-//! - `trial`: what a node without compression would gain.
+//! - `trial`: what packing would gain, and why records stay plain.
 
 mod codec;
 mod dictionaries;
@@ -19,11 +19,13 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use crate::hash::KeyHash;
+use crate::record::RecordView;
 use crate::stats::Counter;
-pub(crate) use codec::{Compressor, Dictionary, Encoder, PackStep, is_promising};
+pub(crate) use codec::{Compressor, Dictionary, Encoder, FRAME_BYTES, PackStep, is_promising};
 pub(crate) use dictionaries::Dictionaries;
 pub use dictionaries::DictionaryTrainer;
-pub use trial::CompressionTrial;
+pub(crate) use trial::full_gain;
+pub use trial::{CompressionTrial, TrialOutcome};
 pub(crate) use unpacker::Unpacker;
 
 /// Keys that wait to be unpacked by one shard.
@@ -36,6 +38,15 @@ pub(crate) struct PackingStatus {
     pub(crate) is_due: AtomicBool,
     /// It can still free a good amount of memory by packing.
     pub(crate) is_behind: AtomicBool,
+    /// It is so far behind, or memory is so short, that heavy writers must wait.
+    pub(crate) is_pressing: AtomicBool,
+    /// It is further behind than waiting writers let it get, so its evictions are avoidable.
+    pub(crate) is_far_behind: AtomicBool,
+    /// Those evictions, and the ones of packed records among them.
+    pub(crate) evictions: Counter,
+    pub(crate) packed_evictions: Counter,
+    /// The memory limit under which it has last caught up.
+    pub(crate) settled_limit: Counter,
     pub(crate) records: Counter,
     /// The bytes that they would take more if they were plain.
     pub(crate) saved_bytes: Counter,
@@ -46,6 +57,14 @@ pub(crate) struct PackingStatus {
 }
 
 impl PackingStatus {
+    #[inline]
+    pub(crate) fn note_eviction(&self, view: RecordView<'_>) {
+        if self.is_far_behind.load(Ordering::Relaxed) {
+            self.evictions.add(1);
+            self.packed_evictions.add(view.is_packed().into());
+        }
+    }
+
     /// Asks the owner to unpack a record that is hot, seems corrupted, or has a retired dictionary.
     /// Never waits, and returns false if the request is dropped.
     pub(crate) fn want_plain(&self, hash: KeyHash) -> bool {

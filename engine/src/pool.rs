@@ -139,7 +139,7 @@ impl Pool {
     /// Sets the limit. Returns false if it is lower than the shards need.
     pub(crate) fn set_limit(&self, bytes: u64) -> bool {
         if bytes >= self.bytes_min {
-            self.limit.set(bytes, self.used());
+            self.limit.set(bytes);
             self.update_overdraft();
         }
         bytes >= self.bytes_min
@@ -157,9 +157,9 @@ impl Pool {
         self.limit.is_restricted()
     }
 
-    /// Applies a lowered limit immediately instead of step by step.
-    pub(crate) fn apply_limit(&self) {
-        self.limit.fall(0, 0);
+    /// Lets the limit fall from `bytes`. With zero, a lowered limit applies immediately.
+    pub(crate) fn fall_from(&self, bytes: u64) {
+        self.limit.fall_from(bytes);
         self.update_overdraft();
     }
 

@@ -218,6 +218,15 @@ impl Reader {
             .map_or(Lookup::Miss(Miss::Absent), |view| self.classify(hash, view, now))
     }
 
+    /// Like [`Reader::get`], but leaves the value of a packed record empty. It misses a corrupted
+    /// one, which only a read of its value reports.
+    pub fn get_metadata(&self, hash: KeyHash, key: &[u8], now: Now) -> Lookup<'_> {
+        let Some(view) = self.find(hash, key) else { return Lookup::Miss(Miss::Absent) };
+        self.classify_with(hash, view, now, || {
+            (self.shared.has_plausible_length(view) && view.is_intact()).then_some(&[])
+        })
+    }
+
     /// Whether a miss may have been a record that is packed or on flash. Repeat it with
     /// [`Reader::get_with_flash`] then.
     #[inline]

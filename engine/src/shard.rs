@@ -14,6 +14,7 @@
 
 mod append;
 mod arithmetic;
+mod backlog;
 mod bulk_load;
 mod census;
 mod clears;
@@ -308,6 +309,7 @@ impl Shard {
         part.is_drained.store(true, Ordering::Relaxed);
         part.has_surplus.store(false, Ordering::Relaxed);
         part.packing.is_behind.store(false, Ordering::Relaxed);
+        part.packing.is_pressing.store(false, Ordering::Relaxed);
         part.swept.store(u64::MAX, Ordering::Relaxed);
     }
 

@@ -11,7 +11,7 @@ use crate::flash::FlashShared;
 use crate::hash::ShardId;
 use crate::heap::{SharedHeap, Span};
 use crate::index::IndexShared;
-use crate::limits::{PINNED_SHARE, pinned_copies_max};
+use crate::limits::{PINNED_SHARE, packing_target, pinned_copies_max};
 use crate::memory::{Arena, AtomicU32Array, page_bytes, whole_pages};
 use crate::packing::{Dictionaries, PackingStatus};
 use crate::pending_flush::PendingFlush;
@@ -284,15 +284,21 @@ impl Shared {
 
     /// After the memory limit was lowered, reduces the effective limit as shards free memory.
     /// Called in every turn. Without evictions the new limit applies at once, because only clients
-    /// can free memory.
+    /// can free memory. With compression it forces no eviction until all shards have packed.
     #[inline]
     pub(crate) fn lower_limit(&self) {
         if self.pool.is_falling() && !self.options.evictions {
-            self.pool.apply_limit();
+            self.pool.fall_from(0);
         } else if self.pool.is_falling() {
             let tables: u64 =
                 self.shards.iter().map(|shard| shard.counters.index_bytes.value()).sum();
-            self.pool.lower_limit(tables + self.pool.unowned() + 2 * self.low_bytes);
+            let limit = self.pool.configured();
+            let packs = self.plain_prefixes.get().is_some()
+                && self.shards.iter().any(|it| it.packing.settled_limit.value() != limit);
+            self.pool.lower_limit(match packs {
+                true => self.pool.used() + self.wanted_bytes() + packing_target(limit),
+                false => tables + self.pool.unowned() + 2 * self.low_bytes,
+            });
         }
     }
 
@@ -363,6 +369,11 @@ impl Shared {
     pub(crate) fn node_stats(&self) -> ShardStats {
         let shards = self.shards.iter().map(|shard| shard.counters.snapshot());
         shards.fold(ShardStats::default(), |all, shard| all.merge(&shard))
+    }
+
+    /// Whether the key has one of the `plain_prefixes`.
+    pub(crate) fn is_excepted(&self, key: &[u8]) -> bool {
+        self.plain_prefixes.get().is_some_and(|all| all.iter().any(|it| key.starts_with(it)))
     }
 
     /// The memory limit in bytes of plain records. Values of zeros alone would make it almost

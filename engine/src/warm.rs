@@ -102,7 +102,7 @@ impl Engine {
     }
 
     /// Like [`Engine::open_in_file`], but loads all records even if they exceed the memory limit.
-    /// [`Shard::maintain`] then evicts the excess, or moves it to a flash tier that was added.
+    /// [`Shard::maintain`] then evicts the excess, unless compression or flash was added.
     pub fn open_whole_file(
         options: &EngineOptions,
         readers_max: u16,

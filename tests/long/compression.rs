@@ -19,9 +19,16 @@ fn value(number: u64) -> Vec<u8> {
     document(0, number, if number % 200 == 1 { 200_000 } else { 900 })
 }
 
+/// Stores all records in one pipeline.
 fn fill(node: &Server) {
+    let set = |number| {
+        let value = value(number);
+        [format!("ms k{number} {} q\r\n", value.len()).as_bytes(), &value, b"\r\n"].concat()
+    };
     let mut client = node.connect();
-    (0..RECORDS).for_each(|number| client.set(&format!("k{number}"), value(number)));
+    client.send(Vec::from_iter((0..RECORDS).map(set)).concat());
+    assert_eq!(client.ask("mn"), "MN");
+    assert_eq!(held(node), RECORDS);
 }
 
 /// Counts the records that are present, and checks their values.
@@ -33,24 +40,13 @@ fn held(node: &Server) -> u64 {
         .count() as u64
 }
 
-/// A busy machine can delay the first training, and a client's writes do not wait for it.
-fn fill_until_held(node: &Server) {
-    await_value(
-        || {
-            fill(node);
-            held(node)
-        },
-        |held| *held == RECORDS,
-    );
-}
-
 #[test]
 fn commands_answer_as_without_compression() {
     let nodes = [
         Server::ringcached(&[&FLAGS[..], &["-U", "-1"]].concat()),
         Server::ringcached(&["-t", "2"]),
     ];
-    nodes.iter().for_each(fill_until_held);
+    nodes.iter().for_each(fill);
     let commands = [
         "get K",
         "mg K s v f t",
@@ -107,7 +103,7 @@ fn replicas_backups_and_restarts_keep_all_records() {
     let [memory, backup] =
         ["memory", "backup"].map(|it| directory.path().join(it).display().to_string());
     let mut primary = Server::primary(&[&FLAGS[..], &["-e", &memory]].concat());
-    fill_until_held(&primary);
+    fill(&primary);
     for flags in [&FLAGS[..], &[]] {
         let replica = Server::replica_of(primary.replication_port(), flags);
         await_complete_copy(&primary, &replica);
@@ -129,13 +125,108 @@ fn a_replica_without_the_flag_is_a_small_one_and_copies_are_plain() {
     let mut nodes = Cluster::formed(3, &[&FLAGS[..], &["--replicas", "2"]].concat());
     nodes.await_healthy().unwrap();
     let (primary, replica) = (nodes.primary(), (nodes.primary() + 1) % 3);
-    fill_until_held(nodes.node(primary));
+    fill(nodes.node(primary));
     let mut client = nodes.node(replica).connect();
     (0..100).for_each(|_| assert!(client.get_bytes("k1") == Some(value(1))));
     nodes.nodes[replica].stop_with(Signal::TERM).unwrap();
     nodes.flags.retain(|flag| flag != "--compress");
     nodes.start(replica);
     nodes.await_that("the status says so", |status| status.to_string().contains("small_replica"));
+}
+
+#[test]
+fn a_job_waits_at_the_proxy_that_forwards_its_writes() {
+    let nodes = Cluster::formed(1, &FLAGS);
+    fill(&nodes.start_proxy(&[]));
+    assert_eq!(nodes.node(0).stat_number("ringcache_compression_waits"), 0);
+}
+
+#[test]
+fn a_job_waits_for_the_compression_of_a_replica() {
+    let primary = Server::primary(&["--compress", "-m", "256", "-t", "2"]);
+    let replica = Server::replica_of(primary.replication_port(), &FLAGS);
+    await_complete_copy(&primary, &replica);
+    await_that("the job has waited", || {
+        fill(&primary);
+        primary.stat_number("ringcache_compression_waits") > 0
+    });
+    assert_eq!(primary.stat_number("ringcache_compression_input_bytes"), 0);
+}
+
+#[test]
+fn a_restart_with_less_memory_compresses_first() {
+    let directory = Directory::create();
+    let file = directory.path().join("memory").display().to_string();
+    let mut node = Server::ringcached(&["-m", "24", "-t", "2", "-e", &file]);
+    fill(&node);
+    for (megabytes, workers) in [(16, "2"), (12, "3")] {
+        node.stop_with(Signal::USR1).unwrap();
+        node = Server::ringcached(&[
+            "--compress",
+            "-m",
+            &megabytes.to_string(),
+            "-t",
+            workers,
+            "-e",
+            &file,
+        ]);
+        await_value(
+            || node.status()["memory_used_bytes"].as_u64().unwrap(),
+            |used| *used <= megabytes << 20,
+        );
+        assert_eq!(held(&node), RECORDS);
+    }
+}
+
+#[test]
+fn a_departure_counts_the_room_that_compression_can_make() {
+    let nodes = Cluster::formed(2, &["--compress", "-m", "16", "-t", "2"]);
+    fill(nodes.node(0));
+    await_value(
+        || nodes.node(1).ringctl(&["cluster", "leave", "--no-evict"]),
+        |it| it.status.success(),
+    );
+    assert_eq!(held(nodes.node(0)), RECORDS);
+}
+
+#[test]
+fn evictions_that_compression_would_have_avoided_are_reported() {
+    let nodes = Cluster::formed(1, &["--compress", "-m", "40", "-t", "2", "-I", "20m"]);
+    let node = nodes.node(0);
+    fill(node);
+    let mut client = node.connect();
+    client.set("long", vec![0; 8 << 20]);
+    client.set("longer", vec![0; 19 << 20]);
+    nodes.await_that("the status says so", |status| {
+        status.to_string().contains("compression_behind")
+    });
+    await_that("the log says so", || node.stderr().contains("faster than this node compresses"));
+    assert!(node.status()["compression_evictions"].as_u64() > Some(0));
+}
+
+#[test]
+fn the_report_says_why_bytes_stay_plain() {
+    let except = ["--compress-except", "secret:", "--compress-except", "session:"];
+    let node = Server::ringcached(&[&["--compress", "-I", "8m"], &except[..]].concat());
+    let (mut client, noise) = (node.connect(), Vec::from_iter((0..50_000).map(|at: u32| at as u8)));
+    client.set("long", vec![0; 5_000_000]);
+    for number in 0..20 {
+        client.set(&format!("secret:{number}"), document(0, number, 25_000));
+        (0..3).for_each(|part| client.set(&format!("noise:{number}:{part}"), &noise));
+        client.set(&format!("k{number}"), document(0, number, 75_000));
+    }
+    let report = node.control(&["memory"]);
+    for line in [
+        "15.0 %  not needed yet",
+        "30.0 %  do not shrink",
+        "50.0 %  too long",
+        " 5.0 %  named by",
+        "min_compress_len=16384",
+        "session: matches no",
+    ] {
+        assert!(report.contains(line), "{line}: {report}");
+    }
+    assert!(!report.contains("secret: matches no"));
 }
 
 #[test]
@@ -151,6 +242,7 @@ fn slow_readers_and_long_pipelines_hold_bounded_memory() {
     });
     client.send(lines("s") + &lines("s T0") + "mn\r\n");
     client.receive_until(b"MN\r\n");
+    assert_eq!(node.stat_number("ringcache_compressed_reads"), 0);
     let mut slow: Vec<_> = (0..200).map(|_| node.connect()).collect();
     slow.iter_mut().for_each(|client| client.send(lines("v")));
     crate::pressure::await_standstill(&node);

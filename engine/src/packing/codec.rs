@@ -4,18 +4,19 @@ use std::io::Cursor;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use zstd_safe::{CCtx, CDict, CParameter, DDict, FrameFormat};
+use zstd_safe::{CCtx, CDict, CParameter, DDict, DictAttachPref, FrameFormat};
 
-use crate::checksum::crc32c;
+use crate::checksum::crc32c_append;
 use crate::limits::{PACKED_VALUE_BYTES_MAX, PACKED_VALUE_BYTES_MIN};
 use crate::record::PackedHead;
 use crate::time::Seconds;
 
-/// Level 1 holds 5 % fewer records and is hardly faster for small values. Level 5 takes twice as
-/// long.
-pub(super) const LEVEL: i32 = 3;
+/// Level 3 holds up to 5 % more records, and takes up to a third longer.
+pub(super) const LEVEL: i32 = 1;
 /// Plain bytes in one frame.
-const FRAME_BYTES: usize = 48 * 1024;
+pub(crate) const FRAME_BYTES: usize = 48 * 1024;
+/// A longer buffer is freed after its use.
+pub(super) const BUFFER_BYTES_KEPT: usize = 1 << 20;
 /// A value must shrink by `1 / GAIN_SHARE`.
 const GAIN_SHARE: usize = 8;
 /// Among 64 random bytes, 57 differ on average. Base64 has 41, and text fewer.
@@ -43,7 +44,7 @@ impl Dictionary {
         }))
     }
 
-    /// Makes all shards unpack its records, so that it can be freed.
+    /// Makes all shards convert its records, so that it can be freed.
     pub(crate) fn retire(&self) {
         self.is_retired.store(true, Ordering::Relaxed);
     }
@@ -103,6 +104,8 @@ impl Default for Compressor {
             CParameter::Format(FrameFormat::Magicless),
             CParameter::ContentSizeFlag(false),
             CParameter::DictIdFlag(false),
+            // Otherwise zstd copies the dictionary's tables for each long value.
+            CParameter::ForceAttachDict(DictAttachPref::ForceAttach),
         ] {
             context.set_parameter(parameter).expect("zstd has these parameters");
         }
@@ -122,8 +125,10 @@ impl Compressor {
         if self.done == 0 {
             let dictionary = encoder.map_or(0, |it| it.dictionary.number);
             self.packed.clear();
+            self.packed.shrink_to(BUFFER_BYTES_KEPT);
             self.packed.extend(
-                PackedHead { plain_len: value.len(), dictionary, crc: crc32c(value) }.to_bytes(),
+                PackedHead { plain_len: value.len(), dictionary, crc: crc32c_append(0, value) }
+                    .to_bytes(),
             );
         }
         let frame = &value[self.done..value.len().min(self.done + FRAME_BYTES)];
@@ -149,7 +154,7 @@ impl Compressor {
     }
 
     /// The bytes that a value of at most one frame would take.
-    pub(super) fn measure(&mut self, value: &[u8], encoder: Option<&Encoder>) -> usize {
+    pub(crate) fn measure(&mut self, value: &[u8], encoder: Option<&Encoder>) -> usize {
         self.restart();
         if self.step(value, encoder).0 == PackStep::Packed {
             self.packed.len()

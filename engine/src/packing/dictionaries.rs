@@ -34,12 +34,14 @@ const UNPOISONED: &str = "no thread panics while it holds the lock";
 pub(crate) struct Dictionaries {
     state: Mutex<State>,
     sampled: Condvar,
-    /// A sample is complete, and its training is not. Shards pack nothing meanwhile.
+    /// A sample is complete, and its training is not.
     is_training: AtomicBool,
     /// Grows when a shard has released a dictionary, so that readers do the same.
     pub(crate) releases: AtomicU64,
     /// Values that readers have unpacked.
     pub(crate) reads: AtomicU64,
+    /// The bits of the ratio that the records would have if all were packed.
+    pub(crate) packed_ratio: AtomicU64,
 }
 
 #[derive(Default)]
@@ -223,7 +225,7 @@ impl Dictionaries {
     }
 }
 
-/// Trains the dictionaries of an engine. Shards pack nothing while a sample waits for it.
+/// Trains the dictionaries of an engine. Shards pause their packing while a sample waits for it.
 #[derive(Clone)]
 pub struct DictionaryTrainer(pub(crate) Arc<Dictionaries>);
 

@@ -40,7 +40,7 @@ impl ValueSample {
     pub(super) fn train(&self) -> Option<Vec<u8>> {
         let mut dictionary = vec![0u8; self.bytes.len() / DICTIONARY_SHARE];
         let parameters = ZDICT_fastCover_params_t {
-            k: 400,
+            k: 1000,
             d: 8,
             f: 17,
             steps: 0,

@@ -7,8 +7,9 @@ use std::sync::atomic::Ordering;
 use bumpalo::Bump;
 use zstd_safe::{DCtx, DParameter, FrameFormat};
 
+use super::codec::BUFFER_BYTES_KEPT;
 use super::{Dictionaries, Dictionary};
-use crate::checksum::crc32c;
+use crate::checksum::crc32c_append;
 use crate::limits::DICTIONARIES_MAX;
 use crate::record::{PackedHead, RecordView};
 
@@ -54,7 +55,9 @@ impl Unpacker {
         let mut value = self.scratch.take();
         value.resize(view.plain_len(), 0);
         let result = take(self.fill(&mut value, view).map(|()| &*value));
-        self.scratch.set(value);
+        if value.capacity() <= BUFFER_BYTES_KEPT {
+            self.scratch.set(value);
+        }
         result
     }
 
@@ -70,7 +73,7 @@ impl Unpacker {
             Some(dictionary) => context.decompress_using_ddict(value, frames, &dictionary.tables),
             None => context.decompress(value, frames),
         };
-        if length == Ok(value.len()) && crc32c(value) == head.crc {
+        if length == Ok(value.len()) && crc32c_append(0, value) == head.crc {
             return Some(());
         }
         // The record has matched its checksum, so the fault is in the dictionary.
@@ -80,6 +83,9 @@ impl Unpacker {
 
     pub(crate) fn end_turn(&mut self) {
         self.values.reset();
+        if self.values.allocated_bytes() > 2 * BUFFER_BYTES_KEPT {
+            self.values = Bump::new();
+        }
         let releases = self.dictionaries.releases.load(Ordering::Relaxed);
         if std::mem::replace(&mut self.releases, releases) != releases {
             self.known.get_mut().fill(None);

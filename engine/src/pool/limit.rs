@@ -46,14 +46,17 @@ impl Limit {
         bytes_max.min(self.available.load(Ordering::Relaxed))
     }
 
-    /// Changes the configured limit while `used` bytes are in use. If the new limit is below
-    /// `used`, the effective one falls step by step. Any restriction from an earlier shortage is
-    /// lifted.
-    pub(super) fn set(&self, bytes: u64, used: u64) {
-        let falling = self.current().min(used);
-        self.falling.store(falling, Ordering::Relaxed);
+    /// Changes the configured limit. If it is lower, the effective one stays until it
+    /// [falls](Limit::fall). Any restriction from an earlier shortage is lifted.
+    pub(super) fn set(&self, bytes: u64) {
+        self.falling.store(self.current(), Ordering::Relaxed);
         self.available.store(u64::MAX, Ordering::Relaxed);
         self.configured.store(bytes, Ordering::Relaxed);
+    }
+
+    /// Lets the limit fall from `bytes`.
+    pub(super) fn fall_from(&self, bytes: u64) {
+        self.falling.store(bytes, Ordering::Relaxed);
     }
 
     /// Whether the limit is still above the configured one.
@@ -116,7 +119,8 @@ mod tests {
     #[test]
     fn a_lowered_limit_falls_with_the_memory_in_use() {
         let limit = Limit::new(1000, 0);
-        limit.set(100, 900);
+        limit.set(100);
+        limit.fall(900, 0);
         assert_eq!((limit.configured(), limit.current()), (100, 900));
         limit.fall(800, 0);
         assert_eq!(limit.current(), 800);
@@ -130,7 +134,7 @@ mod tests {
         assert_eq!((limit.current(), limit.is_falling()), (100, false));
         limit.fall(50, 0);
         assert_eq!(limit.current(), 100);
-        limit.set(500, 100);
+        limit.set(500);
         assert_eq!(limit.current(), 500);
     }
 }

@@ -82,6 +82,7 @@ fn warm_slabs_are_allocated_first() {
     assert!(arena.can_be_huge(u64::from(taken[0]) * SLAB) && taken.is_sorted());
     assert_eq!(pool.lists().warm(), 0);
     assert!(pool.set_limit(3 * HUGE_PAGE_BYTES / 2));
+    pool.lower_limit(0);
     pool.warm_up(&arena);
     assert_eq!(pool.lists().warm(), 0, "not beyond the limit");
     assert!(take().is_some(), "slabs before the huge page are still free");

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::PinnedValue;
 use crate::hash::Slot;
+use crate::packing::CompressionTrial;
 use crate::record::{RecordParts, RecordView, TOKEN_STALE, TOKEN_TAKEN};
 use crate::shared::Shared;
 use crate::time::{Expiry, Seconds};
@@ -59,6 +60,12 @@ impl<'r> RecordRef<'r> {
     #[inline]
     pub fn value(&self) -> &'r [u8] {
         self.value
+    }
+
+    /// The length of the value, also after [`Reader::get_metadata`](crate::Reader::get_metadata).
+    #[inline]
+    pub fn value_bytes(&self) -> usize {
+        if self.value.is_empty() { self.view.plain_len() } else { self.value.len() }
     }
 
     /// The client flags.
@@ -130,6 +137,11 @@ impl<'r> RecordRef<'r> {
     /// The bytes by which the record is shorter than its footprint, because it is packed.
     pub fn saved_bytes(&self) -> usize {
         self.footprint().saturating_sub(self.view.total())
+    }
+
+    /// Like [`CompressionTrial::add`], also for a record that is packed or has a plain prefix.
+    pub fn sample_into(&self, trial: &mut CompressionTrial, weight: u64) {
+        trial.add_view(self.view, self.shared.is_excepted(self.key()), weight as f64);
     }
 
     /// Whether the record is large enough to be [pinned](RecordRef::pin), and is plain and in

@@ -108,10 +108,9 @@ impl Shard {
                 mode.lock_expiry(draft.expiry, now)
             }
             RecordKind::Value
-                if owner
-                    .packer
-                    .as_ref()
-                    .is_some_and(|it| it.delays_install(owner, shared, total)) =>
+                if owner.packer.as_ref().is_some_and(|it| {
+                    !mode.is_new_write(&draft) && it.backlog.delays_install(owner, shared, total)
+                }) =>
             {
                 return Ok((InstallOutcome::TryAgain, total));
             }

@@ -40,6 +40,13 @@ impl PackedLedger {
         &mut self.uses[number]
     }
 
+    /// Whether a record has a retired dictionary.
+    #[inline]
+    pub(super) fn is_retired(&self, view: RecordView<'_>) -> bool {
+        self.retired != 0
+            && view.packed_head().is_some_and(|head| self.retired >> head.dictionary & 1 != 0)
+    }
+
     /// Call this before a record with the dictionary is added.
     pub(super) fn hold(&mut self, dictionary: &Arc<Dictionary>) {
         self.used(dictionary.number).dictionary.get_or_insert_with(|| Arc::clone(dictionary));

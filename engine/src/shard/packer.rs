@@ -11,29 +11,21 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use super::window::WriteWindow;
-use super::{GroupRole, Owner};
+use super::Owner;
+use super::backlog::{PackingBacklog, publish};
 use crate::home::{Home, LogPart};
 use crate::index::Place;
 use crate::limits::PLAIN_SHARE;
-use crate::packing::{Compressor, Encoder, PackStep, is_promising};
+use crate::packing::{Compressor, Encoder, FRAME_BYTES, PackStep, is_promising};
 use crate::reader::{RecordState, state};
-use crate::record::{CREDIT_MAX, Draft, Location, RecordView};
+use crate::record::{CREDIT_MAX, CREDIT_OF_A_STORE, Draft, Location, RecordView};
 use crate::shared::Shared;
 use crate::slab::{Queue, SETTLED, Slab};
 use crate::time::{Now, Seconds};
 use crate::version::Version;
 
-/// A cache counts as full while less than `1 / FREE_SHARE` of its memory is free.
-const FREE_SHARE: u64 = 8;
-/// With less than `1 / MARGIN_SHARE` free, records from other nodes and files wait for the packer.
-const MARGIN_SHARE: u64 = 24;
-/// A node that receives a packed cache must hold no less than its source, although its dictionary
-/// differs. So its plain window is shorter by this factor.
-const RECEIVER_FACTOR: u64 = 4;
-/// The work of one step in bytes that are packed, and once the plain window has grown by half.
+/// The work of one step in bytes that are packed.
 const STEP_WORK: usize = 16 * 1024;
-const URGENT_STEP_WORK: usize = 48 * 1024;
 /// The work of looking at a record, and that of moving it.
 const VISIT_WORK: usize = 16;
 const MOVE_WORK: usize = 128;
@@ -43,8 +35,10 @@ const REFUSALS_MAX: u32 = 32;
 /// looks only at that part of each slab.
 const FUTILE_BYTES_MAX: u64 = 1 << 20;
 const SKIM_FACTOR: u64 = 8;
-/// The most bytes per second that are searched for the records of retired dictionaries.
-const RETIRING_BYTES_MAX: u64 = 4 << 20;
+/// The search for the records of retired dictionaries takes this long, unless that is less than
+/// `RETIRING_BYTES_MIN` per second.
+const RETIRING_SECONDS: u64 = 2 * 3600;
+const RETIRING_BYTES_MIN: u64 = 1 << 20;
 
 /// The progress of packing in one shard.
 #[derive(Default)]
@@ -52,12 +46,7 @@ pub(crate) struct Packer {
     /// The cursor: a sequence of the log, and an offset in its slab.
     sequence: u64,
     offset: u64,
-    window: WriteWindow,
-    /// The cursor may advance up to this sequence.
-    ripe_end: u64,
-    is_urgent: bool,
-    /// The bytes of hot records that have entered the window again.
-    rewritten: u64,
+    pub(super) backlog: PackingBacklog,
     /// The bytes of hot records that may stay plain. Each packed byte adds one.
     hot_allowance: u64,
     compressor: Compressor,
@@ -75,16 +64,6 @@ pub(crate) struct Packer {
     budget: usize,
 }
 
-/// The bytes that a shard can write before the node must evict. Holes are of no use to slabs, so
-/// they count only as far as the pool has room too.
-fn free_bytes(owner: &Owner, shared: &Shared) -> u64 {
-    let (heaps, share) = (&owner.records.heaps, shared.share_bytes());
-    let left = shared.pool.left().saturating_sub(shared.wanted_bytes());
-    (left + heaps.spare_bytes(shared, false, share))
-        .saturating_sub(heaps.total_headroom(shared, share))
-        .min(2 * left)
-}
-
 impl Packer {
     /// The first class of the slabs to which a record of `slab` is copied.
     pub(super) fn first_class(&self, slab: &Slab, view: RecordView<'_>) -> usize {
@@ -94,67 +73,30 @@ impl Packer {
         if is_passed { SETTLED } else { 0 }
     }
 
-    /// Whether a received value must wait, because it would evict a record that can be packed
-    /// instead, or because only the next [`Packer::observe`] can tell that.
-    #[inline(never)]
-    pub(super) fn delays_install(&self, owner: &Owner, shared: &Shared, bytes: usize) -> bool {
-        // A long value also raises the headroom of its heap.
-        let free = free_bytes(owner, shared).saturating_sub(2 * bytes as u64);
-        let limit = shared.pool.limit();
-        free < limit / FREE_SHARE
-            && shared.plain_prefixes.get().is_some()
-            && self.window.is_outdated(self.written(owner), shared.share_bytes())
-            || free < limit / MARGIN_SHARE
-                && shared.shards.iter().any(|shard| shard.packing.is_behind.load(Relaxed))
-    }
-
     fn skims(&self) -> bool {
         self.futile_bytes > FUTILE_BYTES_MAX
     }
 
-    fn written(&self, owner: &Owner) -> u64 {
-        owner.census.written + self.rewritten
+    fn has_ripe(&self) -> bool {
+        self.sequence < self.backlog.ripe_end
+    }
+
+    /// A training pauses the packer, because it would use an outdated dictionary or none.
+    fn may_pack(&self, owner: &Owner, shared: &Shared) -> bool {
+        (self.has_ripe() || owner.part(shared).packing.has_wanted())
+            && (self.backlog.is_critical || !shared.dictionaries.is_training())
     }
 
     /// Publishes whether the shard has work for [`Packer::step`]. Returns whether it must check
     /// again soon.
     pub(super) fn observe(&mut self, owner: &Owner, shared: &Shared, now: Now) -> bool {
-        let (status, census, share) =
-            (&owner.part(shared).packing, &owner.census, shared.share_bytes());
-        let mut is_behind = false;
         if shared.plain_prefixes.get().is_some() {
-            self.window.observe(owner.records.slabs.next_sequence(), self.written(owner), share);
-            let receives = owner.log.followers.role == GroupRole::Replica
-                || census.copied_until > self.sequence;
-            let plain = share / PLAIN_SHARE / if receives { RECEIVER_FACTOR } else { 1 };
-            self.is_urgent = self.sequence < self.window.end_before(plain + plain / 2);
-            let is_full = free_bytes(owner, shared) < shared.pool.limit() / FREE_SHARE;
-            let slack = if self.skims() {
-                (SKIM_FACTOR * WriteWindow::stride(share)).min(plain / 2)
-            } else {
-                0
-            };
-            let starts = self.sequence < self.window.end_before(plain + slack);
-            self.ripe_end = match is_full {
-                true if starts => self.window.end_before(plain),
-                true => self.ripe_end,
-                false => 0,
-            };
-            is_behind = is_full
-                && self.sequence
-                    < self.window.end_before(plain + slack + WriteWindow::stride(share));
+            let idle_strides = if self.skims() { SKIM_FACTOR } else { 0 };
+            self.backlog.observe((owner, shared), self.sequence, idle_strides, now.seconds);
         }
-        let has_ripe = self.sequence < self.ripe_end;
-        let is_due = has_ripe && !shared.dictionaries.is_training()
-            || status.has_wanted()
-            || self.needs_review(owner, shared, now);
-        for (flag, value) in [(&status.is_due, is_due), (&status.is_behind, is_behind)] {
-            // All workers read these in each turn.
-            if flag.load(Relaxed) != value {
-                flag.store(value, Relaxed);
-            }
-        }
-        has_ripe
+        let is_due = self.may_pack(owner, shared) || self.needs_review(owner, shared, now);
+        publish(&owner.part(shared).packing.is_due, is_due);
+        self.has_ripe()
     }
 
     fn needs_review(&self, owner: &Owner, shared: &Shared, now: Now) -> bool {
@@ -167,24 +109,29 @@ impl Packer {
             self.review(owner, shared, now);
         }
         let status = &owner.part(shared).packing;
+        if !self.may_pack(owner, shared) {
+            return publish(&status.is_due, false);
+        }
+        self.unfinished = self.unfinished.filter(|_| self.has_ripe());
+        if self.unfinished.is_none() {
+            (self.encoder, self.is_sampling) =
+                shared.dictionaries.begin_step(std::mem::take(&mut self.tally), now.seconds);
+        }
+        self.encoder.iter().for_each(|encoder| owner.records.packed.hold(&encoder.dictionary));
         // Unpacking gets less time than packing, so that reads cannot make the cache shrink.
-        self.budget = STEP_WORK / 2;
+        let is_busy = self.unfinished.is_some() || status.is_pressing.load(Relaxed);
+        self.budget = if is_busy { 0 } else { STEP_WORK / 2 };
         while self.budget > 0
             && let Some(hash) = status.next_wanted()
         {
             self.spend(VISIT_WORK);
             if let Some(place) = owner.records.find_hash(shared, hash) {
-                self.unpack(owner, shared, place, now);
+                self.convert(owner, shared, place, now);
             }
         }
-        self.budget = if self.is_urgent { URGENT_STEP_WORK } else { STEP_WORK };
-        if self.sequence < self.ripe_end && !shared.dictionaries.is_training() {
+        self.budget = STEP_WORK;
+        if self.has_ripe() {
             owner.records.vacancies.close();
-            if self.unfinished.is_none() {
-                (self.encoder, self.is_sampling) =
-                    shared.dictionaries.begin_step(std::mem::take(&mut self.tally), now.seconds);
-            }
-            self.encoder.iter().for_each(|encoder| owner.records.packed.hold(&encoder.dictionary));
             self.advance(owner, shared, now);
         }
     }
@@ -202,7 +149,9 @@ impl Packer {
         owner.records.packed.review(shared, &mut owner.log, on_flash);
         if owner.records.packed.retired != 0 {
             let held = owner.bytes_held();
-            owner.patrol.hurry((held / 8).min(RETIRING_BYTES_MAX), held);
+            owner
+                .patrol
+                .hurry((held / 8).min(RETIRING_BYTES_MIN).max(held / RETIRING_SECONDS), held);
         }
     }
 
@@ -213,9 +162,9 @@ impl Packer {
                 .records
                 .log_order()
                 .first_from(self.sequence)
-                .filter(|it| it.sequence < self.ripe_end)
+                .filter(|it| it.sequence < self.backlog.ripe_end)
             else {
-                return (self.sequence, self.offset) = (self.ripe_end, 0);
+                return (self.sequence, self.offset) = (self.backlog.ripe_end, 0);
             };
             if part.sequence != self.sequence {
                 (self.sequence, self.offset) = (part.sequence, 0);
@@ -292,9 +241,15 @@ impl Packer {
         let Some(place) = owner.records.place_of(shared, view.hash(), view.location()) else {
             return true;
         };
+        if self.backlog.sheds && self.refusals == 0 && view.credit() <= CREDIT_OF_A_STORE {
+            self.spend(VISIT_WORK);
+            self.futile_bytes = 0;
+            return owner.evict_or_demote(shared, view.hash(), place, now);
+        }
         let is_hot = view.credit() == CREDIT_MAX && view.idle_seconds(now.seconds) <= 1;
         if is_hot && let Some(left) = self.hot_allowance.checked_sub(value.len() as u64) {
-            (self.hot_allowance, self.rewritten) = (left, self.rewritten + view.total() as u64);
+            self.hot_allowance = left;
+            self.backlog.rewritten += view.total() as u64;
             self.spend(MOVE_WORK + value.len() / 16);
             return self.has_moved(shared, replace(owner, shared, place, view.exact_draft(), now));
         }
@@ -306,7 +261,7 @@ impl Packer {
         owner.part(shared).packing.input_bytes.add(bytes as u64);
         let packed = self.compressor.packed();
         match step {
-            PackStep::Unfinished => self.unfinished = identity,
+            PackStep::Unfinished => (self.unfinished, self.futile_bytes) = (identity, 0),
             PackStep::Refused => {
                 self.refusals = self.refusals.wrapping_add(1);
                 self.tally = (self.tally.0 + bytes, self.tally.1 + bytes);
@@ -316,8 +271,8 @@ impl Packer {
             PackStep::Packed => {
                 (self.refusals, self.tally) =
                     (0, (self.tally.0 + value.len(), self.tally.1 + packed.len()));
-                self.hot_allowance = (self.hot_allowance + value.len() as u64)
-                    .min(shared.share_bytes() / PLAIN_SHARE / 2);
+                self.hot_allowance =
+                    (self.hot_allowance + value.len() as u64).min(hot_bytes_max(shared));
                 self.futile_bytes = 0;
                 let draft = Draft { is_packed: true, value: [packed, &[]], ..view.draft() };
                 let is_replaced = replace(owner, shared, place, draft, now);
@@ -334,8 +289,9 @@ impl Packer {
         is_replaced || !shared.pool.has_retired()
     }
 
-    /// Makes a packed record plain again, or reports it as corrupted.
-    fn unpack(&mut self, owner: &mut Owner, shared: &Shared, place: Place, now: Now) {
+    /// Gives a packed record the newest dictionary if its own is retired. Otherwise makes it plain,
+    /// or reports it as corrupted.
+    fn convert(&mut self, owner: &mut Owner, shared: &Shared, place: Place, now: Now) {
         let Some(view) = owner.plausible_record(shared, place.location) else {
             return owner.mark_corrupt_at(shared, place.location);
         };
@@ -346,24 +302,42 @@ impl Packer {
         let Some(value) = owner.plain_value(shared, view) else {
             return owner.mark_corrupt_at(shared, place.location);
         };
-        self.rewritten += view.plain_total() as u64;
-        replace(
-            owner,
-            shared,
-            place,
-            Draft { is_packed: false, value: [&value, &[]], ..view.draft() },
-            now,
-        );
+        let is_retired = owner.records.packed.is_retired(view);
+        // A longer value needs several steps, which the cursor gives it.
+        if is_retired
+            && self.backlog.is_full
+            && value.len() <= FRAME_BYTES
+            && !shared.is_excepted(view.key())
+        {
+            if self.is_sampling {
+                shared.dictionaries.offer(&value, view.version(), now.seconds);
+            }
+            owner.part(shared).packing.input_bytes.add(value.len() as u64);
+            let bytes = self.compressor.measure(&value, self.encoder.as_deref());
+            self.tally = (self.tally.0 + value.len(), self.tally.1 + bytes);
+            if bytes < value.len() {
+                let draft = Draft { value: [self.compressor.packed(), &[]], ..view.draft() };
+                replace(owner, shared, place, draft, now);
+                return;
+            }
+        }
+        if is_retired || value.len() as u64 <= hot_bytes_max(shared) {
+            self.backlog.rewritten += view.plain_total() as u64;
+            let draft = Draft { is_packed: false, value: [&value, &[]], ..view.draft() };
+            replace(owner, shared, place, draft, now);
+        }
     }
+}
+
+/// Hot records may take half of the plain window.
+fn hot_bytes_max(shared: &Shared) -> u64 {
+    shared.share_bytes() / PLAIN_SHARE / 2
 }
 
 fn is_candidate(owner: &Owner, shared: &Shared, view: RecordView<'_>, now: Now) -> bool {
     !view.is_lock()
         && state(view, owner.log.flushed(shared), now) == RecordState::Alive
-        && shared
-            .plain_prefixes
-            .get()
-            .is_some_and(|all| !all.iter().any(|it| view.key().starts_with(it)))
+        && !shared.is_excepted(view.key())
         && is_promising(view.value())
 }
 

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use super::{Owner, Shard};
 use crate::hash::ShardId;
 use crate::large_record::LargeRecord;
-use crate::packing::{Dictionary, DictionaryTrainer, Unpacker};
+use crate::packing::{CompressionTrial, Dictionary, DictionaryTrainer, Unpacker};
 use crate::record::{ExportClocks, RecordView};
 use crate::shared::Shared;
 use crate::time::Now;
@@ -32,6 +32,29 @@ impl Shard {
     pub fn is_packing_due(&self, shard: ShardId) -> bool {
         self.may_have_packed()
             && self.shared.shards[usize::from(shard.0)].packing.is_due.load(Ordering::Relaxed)
+    }
+
+    /// Whether this shard needs more time for [`Shard::pack`] to avoid evictions.
+    #[inline]
+    pub fn is_packing_urgent(&self) -> bool {
+        self.owner.part(&self.shared).packing.is_pressing.load(Ordering::Relaxed)
+    }
+
+    /// Whether clients that write much to this node should wait for the packing of any shard.
+    #[inline]
+    pub fn delays_writers(&self) -> bool {
+        self.may_have_packed()
+            && self.shared.shards.iter().any(|it| it.packing.is_pressing.load(Ordering::Relaxed))
+    }
+
+    /// Offers a few hundred records to `trial`, which represent the whole shard.
+    pub fn sample_into(&self, trial: &mut CompressionTrial) {
+        for (view, bytes) in self.owner.census.sampled(&self.shared, &self.owner.records) {
+            if self.owner.plausible_record(&self.shared, view.location()).is_some() {
+                let is_excepted = self.shared.is_excepted(view.key());
+                trial.add_view(view, is_excepted, bytes as f64 / view.total() as f64);
+            }
+        }
     }
 
     /// Whether the engine has compression, or has loaded the records of one that had.

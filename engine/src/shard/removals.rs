@@ -250,6 +250,7 @@ impl Owner {
             return counters.evicted_by_peers.add(1);
         }
         counters.evictions.add(1);
+        self.part(shared).packing.note_eviction(view);
         let age = view.idle_seconds(now.seconds);
         counters.evicted_idle_seconds.set(age.into());
         counters.eviction_ages.record(age);

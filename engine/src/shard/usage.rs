@@ -7,8 +7,8 @@ use crate::flash::Purpose;
 use crate::hash::{KeyHash, KeyHasher};
 use crate::reader::Reader;
 use crate::record::{
-    ACCESS_FETCHED, ACCESS_UNREPORTED, AGE_MAX, CREDIT_OF_ONE_READ, PackedHead, RecordKind,
-    RecordView, age_of, credit_of, with_age, with_credit, with_idle_seconds,
+    ACCESS_FETCHED, ACCESS_UNREPORTED, AGE_MAX, CREDIT_OF_ONE_READ, RecordKind, RecordView, age_of,
+    credit_of, with_age, with_credit, with_idle_seconds,
 };
 use crate::shard::followers::GroupRole;
 use crate::shard::journal::{Journal, KeyEvent};
@@ -202,9 +202,7 @@ impl Owner {
             return false;
         }
         patrol.step((shared, records), now.seconds, |view, access| {
-            let is_retired = |head: PackedHead| records.packed.retired >> head.dictionary & 1 != 0;
-            if records.packed.retired != 0
-                && view.packed_head().is_some_and(is_retired)
+            if records.packed.is_retired(view)
                 && !records.part(shared).packing.want_plain(view.hash())
             {
                 return None;

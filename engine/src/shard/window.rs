@@ -2,8 +2,6 @@
 
 use std::collections::VecDeque;
 
-use crate::limits::PLAIN_SHARE;
-
 /// The end of the log at regular amounts of written bytes, oldest first.
 #[derive(Default)]
 pub(super) struct WriteWindow(VecDeque<(u64, u64)>);
@@ -19,10 +17,11 @@ impl WriteWindow {
         self.0.back().is_none_or(|(_, then)| written >= then + Self::stride(share))
     }
 
-    pub(super) fn observe(&mut self, log_end: u64, written: u64, share: u64) {
+    /// Keeps the marks of the last `reach` bytes.
+    pub(super) fn observe(&mut self, log_end: u64, written: u64, share: u64, reach: u64) {
         if self.is_outdated(written, share) {
             self.0.push_back((log_end, written));
-            while self.0.get(1).is_some_and(|(_, then)| written - then > 2 * share / PLAIN_SHARE) {
+            while self.0.get(1).is_some_and(|(_, then)| written - then > reach) {
                 self.0.pop_front();
             }
         }

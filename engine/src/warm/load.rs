@@ -59,7 +59,7 @@ pub(super) fn load(
             false => reinstall(&roomy, slab_bytes, readers_max, memory, (metadata, progress), now)?,
         };
     if roomy.memory_bytes > options.memory_bytes {
-        engine.shared.pool.set_limit(options.memory_bytes);
+        engine.set_memory_limit(options.memory_bytes);
     }
     engine.shared.shards[0]
         .counters

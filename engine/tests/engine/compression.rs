@@ -1,5 +1,7 @@
 //! Packed records: nobody outside the engine can tell them from plain ones.
 
+mod room;
+
 use std::fs::File;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;

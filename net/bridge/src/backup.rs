@@ -13,7 +13,6 @@ mod decoder;
 mod destination;
 mod nodes;
 mod options;
-mod pace;
 mod restore;
 mod room;
 mod saved;

@@ -16,19 +16,9 @@ fn plain(bytes: u64, gain_permille: u64) -> u64 {
     bytes.saturating_add((bytes / 1000).saturating_mul(gain_permille))
 }
 
-/// The gain of compression for a node's records and for its memory, if full nodes have the gain
-/// `possible`. A node whose heartbeats this one does not get counts as one of these.
-fn gains(observations: &Observations, node: NodeId, possible: u64) -> (u64, u64) {
-    let tiers = observations.heartbeat(node).map(|it| it.fields.tiers());
-    tiers.map_or((possible, possible), |it| {
-        (it.gain_permille, if it.compresses { possible } else { 0 })
-    })
-}
-
 /// The loads of a primary and its replica in bytes of plain records.
 pub(crate) fn plain_loads(observations: &Observations, pair: [NodeId; 2]) -> [NodeLoad; 2] {
-    let (gain_permille, _) = gains(observations, pair[0], 0);
-    pair.map(|node| RoomEstimate { observations, short_permille: 0, gain_permille }.load(node))
+    pair.map(|node| RoomEstimate::of_primaries([pair[0]], observations).load(node))
 }
 
 /// The estimate of room that the planner and all commands use.
@@ -38,23 +28,45 @@ pub(crate) struct RoomEstimate<'a> {
     /// The thousandths of the cluster's bytes that cannot move to flash. All slots have the same
     /// mix of records, so this also holds for a node that has none yet.
     short_permille: u64,
-    /// The highest gain of compression, which every node with `--compress` reaches when it is full.
+    /// The highest gain of compression so far, and that which every node with `--compress` reaches
+    /// when it is full.
     gain_permille: u64,
+    reachable_permille: u64,
 }
 
 impl<'a> RoomEstimate<'a> {
     pub(crate) fn of(topology: &Topology, observations: &'a Observations) -> Self {
-        let heard = topology.groups.iter().filter_map(|it| observations.heartbeat(it.primary));
-        let gain_permille =
-            heard.clone().map(|it| it.fields.tiers().gain_permille).max().unwrap_or(0);
-        let short_permille = heard.map(|it| it.fields.tiers().short_permille).max().unwrap_or(0);
-        Self { observations, short_permille, gain_permille }
+        Self::of_primaries(topology.groups.iter().map(|it| it.primary), observations)
+    }
+
+    fn of_primaries(
+        nodes: impl IntoIterator<Item = NodeId>,
+        observations: &'a Observations,
+    ) -> Self {
+        let mut all =
+            Self { observations, short_permille: 0, gain_permille: 0, reachable_permille: 0 };
+        for heartbeat in nodes.into_iter().filter_map(|node| observations.heartbeat(node)) {
+            let tiers = heartbeat.fields.tiers();
+            all.short_permille = all.short_permille.max(tiers.short_permille);
+            all.gain_permille = all.gain_permille.max(tiers.gain_permille);
+            all.reachable_permille = all.reachable_permille.max(tiers.reachable_permille);
+        }
+        all
+    }
+
+    /// The gain of compression for a node's records and for its memory. A node whose heartbeats
+    /// this one does not get counts as one like the others.
+    fn gains(self, node: NodeId) -> (u64, u64) {
+        let tiers = self.observations.heartbeat(node).map(|it| it.fields.tiers());
+        tiers.map_or((self.gain_permille, self.reachable_permille), |it| {
+            (it.gain_permille, if it.compresses { self.reachable_permille } else { 0 })
+        })
     }
 
     /// The load of a node in bytes of plain records.
     pub(crate) fn load(self, node: NodeId) -> NodeLoad {
         let load = self.observations.activity(node).load;
-        let (own, possible) = gains(self.observations, node, self.gain_permille);
+        let (own, possible) = self.gains(node);
         NodeLoad {
             record_bytes: plain(load.record_bytes, own),
             memory_bytes: plain(load.memory_bytes, possible),
@@ -71,7 +83,7 @@ impl<'a> RoomEstimate<'a> {
             .saturating_mul(1000)
             .checked_div(self.short_permille)
             .map_or(all, |it| it.min(all));
-        plain(stored, gains(self.observations, node, self.gain_permille).1)
+        plain(stored, self.gains(node).1)
     }
 
     /// The bytes that `node` could receive without an eviction if it had the capacity of `like`.

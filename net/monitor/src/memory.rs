@@ -92,6 +92,9 @@ pub struct MemoryReport {
     /// The time that the other nodes have spent on compressing since they started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub compression_cpu_seconds: Option<f64>,
+    /// Why records in memory are not compressed, or would not be.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub uncompressed: Option<UncompressedBytes>,
     /// Why records are missing from this report.
     pub errors: Vec<String>,
 }
@@ -105,6 +108,39 @@ pub struct CompressionEstimate {
     pub gain: f64,
     /// The hit ratio with these, or with four times the present ones if that is less.
     pub hit_ratio: Option<f64>,
+}
+
+/// Estimates for the bytes of uncompressed records, by the reason.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct UncompressedBytes {
+    /// They are new or hot, or the node has room.
+    pub not_needed: u64,
+    /// What compressing those would free.
+    pub savable: u64,
+    /// They do not shrink, as after a client's compression.
+    pub incompressible: u64,
+    /// Their values are too short.
+    pub too_short: u64,
+    /// Their values are too long.
+    pub too_long: u64,
+    /// `--compress-except` names them.
+    pub excepted: u64,
+    /// The prefixes of that flag that no sampled key has, [escaped](crate::key_text).
+    pub unused_exceptions: Vec<String>,
+}
+
+impl UncompressedBytes {
+    fn plus(mut self, other: Self) -> Self {
+        self.not_needed += other.not_needed;
+        self.savable += other.savable;
+        self.incompressible += other.incompressible;
+        self.too_short += other.too_short;
+        self.too_long += other.too_long;
+        self.excepted += other.excepted;
+        self.unused_exceptions.retain(|prefix| other.unused_exceptions.contains(prefix));
+        self
+    }
 }
 
 /// The records on flash, and the room for them.
@@ -222,6 +258,8 @@ impl MemoryReport {
         if let Some(seconds) = other.compression_cpu_seconds {
             *self.compression_cpu_seconds.get_or_insert_default() += seconds;
         }
+        let uncompressed = self.uncompressed.take().into_iter().chain(other.uncompressed);
+        self.uncompressed = uncompressed.reduce(UncompressedBytes::plus);
         if let Some(other) = other.compression {
             let own = self.compression.get_or_insert_default();
             own.nodes += other.nodes;
@@ -240,10 +278,7 @@ impl MemoryReport {
         }
         self.sizing.take_if(|_| self.flash.is_some());
         if let Some(estimate) = self.compression.as_mut().filter(|it| it.nodes == self.nodes) {
-            estimate.hit_ratio = self
-                .sizing
-                .as_ref()
-                .and_then(|it| it.hit_ratio_at(estimate.gain / self.total.ratio()));
+            estimate.hit_ratio = self.sizing.as_ref().and_then(|it| it.hit_ratio_at(estimate.gain));
         }
         self.is_exact = self.sampled_records == self.total.records;
         let all_bytes = self.total.bytes.max(1) as f64;

@@ -2,7 +2,7 @@
 //! the warning at the start and `ringctl status` use it. The chart has the same sum in
 //! `_memory.tpl`, and a test compares the two.
 
-use ringcache_engine::limits::{overdraft, pinned_copies_max};
+use ringcache_engine::limits::{PACKED_VALUE_BYTES_MAX, overdraft, pinned_copies_max};
 use ringcache_worker::limits::{WARM_WRITTEN_SHARE, buffer_bytes_max, queue_bytes_max};
 
 /// The program, and the threads that are not workers.
@@ -15,8 +15,8 @@ const CONNECTION_BYTES: u64 = 4 << 10;
 const STALLED_BYTES: u64 = 128 << 10;
 /// The keys and the state of an encrypted one.
 const TLS_BYTES: u64 = 8 << 10;
-/// With compression: a worker's state of zstd and its unpacked values, and a training.
-const CODEC_BYTES: u64 = 3 << 20;
+/// With compression: a worker's buffers for the longest value, and a training.
+const CODEC_BUFFERS: u64 = 3;
 const TRAINING_BYTES: u64 = 4 << 20;
 /// Page tables, tables of slabs, and the history of removed and read keys take `-m` divided by
 /// this.
@@ -70,6 +70,7 @@ impl MemoryBudget {
             + when(self.replicates, 2 * link)
             + when(self.forwards, 3 * link)
             + self.flash_write_bytes.map_or(0, |writes| writes + flash_reads);
+        let codec = CODEC_BUFFERS * self.item_bytes.clamp(1 << 20, PACKED_VALUE_BYTES_MAX as u64);
         let has_copied_replies =
             self.copy_bytes.is_some() || self.flash_write_bytes.is_some() || self.compresses;
         let bytes = memory_bytes
@@ -82,7 +83,7 @@ impl MemoryBudget {
             + Self::socket_bytes(memory_bytes)
             + self.copy_bytes.unwrap_or(0)
             + when(has_copied_replies, pinned_copies_max(memory_bytes))
-            + when(self.compresses, TRAINING_BYTES + workers * CODEC_BYTES)
+            + when(self.compresses, TRAINING_BYTES + workers * codec)
             + when(self.has_file, memory_bytes / CATALOG_SHARE)
             + when(self.warms, memory_bytes / WARM_WRITTEN_SHARE);
         bytes.next_multiple_of(1 << 20)

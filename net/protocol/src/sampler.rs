@@ -137,7 +137,7 @@ impl RequestSampler {
     /// Counts a read with its result.
     #[inline]
     pub fn count_read(&self, hash: KeyHash, key: &[u8], found: &Lookup<'_>) {
-        let value_bytes = if let Lookup::Hit(record) = found { record.value().len() } else { 0 };
+        let value_bytes = if let Lookup::Hit(record) = found { record.value_bytes() } else { 0 };
         self.count(key, value_bytes, false);
         if self.keys.has(hash) {
             self.send_read(hash, found);

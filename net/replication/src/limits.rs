@@ -108,3 +108,6 @@ pub const VERIFY_TRACES_PER_FRAME: usize = 1024;
 pub const INSTALL_PREFETCH_RECORDS: usize = 8;
 
 const _: () = assert!(VERIFY_KEYS_PER_FRAME * 32 < LINK_PAYLOAD_BYTES_MAX as usize);
+/// How long a replica's report counts that its compression is behind. One that hangs slows no
+/// writer for longer.
+pub const LINK_BEHIND_TIME: Duration = Duration::from_millis(400);

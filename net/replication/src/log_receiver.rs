@@ -26,7 +26,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use ringcache_engine::send_buffer::SendBuffer;
-use ringcache_engine::{Authority, InstallMode, ShardId, SourceShard, Version};
+use ringcache_engine::{Authority, InstallMode, Now, ShardId, SourceShard, Version};
 
 use crate::counters::ReceiverCounters;
 use crate::guarantee::AckMode;
@@ -101,6 +101,7 @@ pub struct LogReceiver {
     /// The frame at the front of `reader` is incomplete.
     is_mid_frame: bool,
     liveness: Liveness,
+    opened: Now,
     counters: Arc<ReceiverCounters>,
 }
 
@@ -172,6 +173,7 @@ impl LogReceiver {
             relay_request: RelayRequest::default(),
             sent: 1,
             is_mid_frame: false,
+            opened: moment.now,
             liveness: Liveness::new(timeout, moment),
             counters,
         }
@@ -422,7 +424,9 @@ impl LogReceiver {
         let is_marked =
             matches!(self.phase, Phase::Copying | Phase::Sweeping { .. }) && !self.keeps_records();
         let copy = self.progress.copy.filter(|_| is_marked).map(|(_, mark)| mark);
-        InstallMode::of_link(copy, self.liveness.gap()).after(self.known_position)
+        InstallMode::of_link(copy, self.liveness.gap())
+            .after(self.known_position)
+            .following_since(self.opened)
     }
 
     /// Processes the frames and jobs that all shards have finished.

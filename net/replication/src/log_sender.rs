@@ -110,6 +110,8 @@ pub struct LogSender {
     pub(crate) counters: Arc<SenderCounters>,
     /// Relays the writes of nodes that the peer can't reach.
     relay: Option<Relay>,
+    /// When the replica has said that its compression is behind, unless it has caught up.
+    pub(crate) behind_at: Option<Duration>,
     /// The replica is shutting down.
     pub(crate) is_leaving: bool,
     /// The replica's index in the watermarks.
@@ -161,6 +163,7 @@ impl LogSender {
             compression: AdaptiveCompression::default(),
             counters,
             relay: None,
+            behind_at: None,
             is_leaving: false,
             replica_index: None,
         }
@@ -182,7 +185,10 @@ impl LogSender {
             FrameKind::Follow if self.phase == Phase::Greeted => {
                 Ok(SenderEvent::Follow(FollowRequest::parse(frame.payload)?))
             }
-            FrameKind::Ack => self.handle_ack(Ack::parse(frame.payload)?, moment),
+            FrameKind::Ack => {
+                self.behind_at = (frame.header.sequence == 1).then_some(moment.at);
+                self.handle_ack(Ack::parse(frame.payload)?, moment)
+            }
             FrameKind::Nack => self.handle_nack(frame.header.sequence),
             FrameKind::Ping if frame.header.sequence != self.received_frames => {
                 Err(LinkError::Order(frame.header.sequence))

@@ -99,8 +99,10 @@ counters! {
         writes_in_doubt: Total,
         /// Replication bytes that the kernel has sent without copying them.
         zero_copy_bytes: TotalBytes,
-/// The CPU time of packing.
-packing_micros: Total,
+        /// The CPU time of packing.
+        packing_micros: Total,
+        /// Times that a client has waited for it.
+        packing_waits: Total,
     }
     statistics {
         /// Turns of the workers' event loops.

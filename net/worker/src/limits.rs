@@ -153,6 +153,9 @@ pub const HANDSHAKE_BYTES_MAX: usize = 256 * 1024;
 
 // Replication.
 
+/// Longest sleep while writers wait for compression.
+pub const PACKING_PAUSE: Duration = Duration::from_millis(1);
+
 /// Approximate bytes that a link sends or installs in one turn.
 pub const LINK_TURN_BYTES: usize = 256 * 1024;
 /// Replaces [`LINK_TURN_BYTES`] while clients are active, because their requests wait for the link.

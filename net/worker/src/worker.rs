@@ -159,7 +159,10 @@ impl Worker {
             self.local.at = self.local.shared.began.elapsed();
         }
         self.forward(Forwarding::begin_turn);
-        self.clients.begin_turn(host!(self));
+        self.local.delays_writers = self.local.shard.delays_writers()
+            || self.links.as_ref().is_some_and(|links| links.delays_writers(self.local.at));
+        let is_owner_behind = self.forwarding.as_ref().is_some_and(|it| it.is_owner_behind());
+        self.clients.begin_turn(is_owner_behind, host!(self));
         self.flash.iter_mut().for_each(|flash| flash.begin_turn(&mut self.local, &mut self.driver));
         self.handle_messages();
         while let Some(waiter) = self.local.reader.next_woken() {

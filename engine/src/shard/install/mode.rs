@@ -3,6 +3,7 @@
 use crate::limits::{CLOCK_GAP_SECONDS_MIN, RESTORED_SECONDS_MAX};
 use crate::lock::lock_expiry;
 use crate::marks::CopyMark;
+use crate::record::Draft;
 use crate::time::{Expiry, Now, Seconds};
 use crate::version::Version;
 
@@ -65,6 +66,8 @@ pub struct InstallMode {
     flush: Expiry,
     /// A time of this node at which the record had already been sent.
     received: Seconds,
+    /// When the link was opened, in Unix milliseconds; zero without one.
+    opened_millis: u64,
 }
 
 impl InstallMode {
@@ -85,6 +88,19 @@ impl InstallMode {
     /// whose time may be from before they were sent.
     pub fn received_at(self, now: Now) -> Self {
         Self { received: now.seconds, ..self }
+    }
+
+    /// For the records of a link that was `opened` then. What the sender has written since never
+    /// waits for compression, because the sender's clients do.
+    pub fn following_since(self, opened: Now) -> Self {
+        Self { opened_millis: opened.unix_millis, ..self }
+    }
+
+    pub(super) fn is_new_write(self, draft: &Draft<'_>) -> bool {
+        let opened_there = self.opened_millis.saturating_add_signed(1000 * self.gap.wall);
+        self.opened_millis != 0
+            && draft.age.is_none()
+            && draft.version.unix_millis() >= opened_there
     }
 
     /// The expiry of a lock that had the seconds of `left` when it was sent.

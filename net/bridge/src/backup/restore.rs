@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 
 use super::decoder::RecordBlock;
 use super::options::TransferOptions;
-use super::pace::CompressionPace;
 use super::room::{self, MORE_MEMORY};
 use super::saved::{BlockReader, SavedBackup, Selection, exit_code};
 use super::transfer::Retries;
@@ -38,7 +37,6 @@ pub(crate) struct RestoreOptions {
 struct RecordWriter<'w> {
     session: CacheSession,
     existing: ExistingKeys,
-    pace: CompressionPace<'w>,
     /// Set if the cache has records of its own, which the restore must not evict.
     guard: Option<EvictionGuard<'w>>,
 }
@@ -118,12 +116,7 @@ fn store(
     };
     let guard = EvictionGuard { cache, timeout, evictions: before.evictions };
     let guard = (before.records > 0 && !options.allow_evictions).then_some(guard);
-    let writer = || RecordWriter {
-        session: CacheSession::new(cache, timeout),
-        existing,
-        pace: CompressionPace::new(cache, before, &options.transfer),
-        guard,
-    };
+    let writer = || RecordWriter { session: CacheSession::new(cache, timeout), existing, guard };
     let mut sum = StoreCounts::default();
     backup.read("restore", writer)?.iter().for_each(|part| sum.add(part));
     Ok(sum)
@@ -162,14 +155,7 @@ impl BlockReader for RecordWriter<'_> {
 
     async fn read(&mut self, block: &RecordBlock<'_>, counts: &mut StoreCounts) -> Result<()> {
         let records = Vec::from_iter(block.values());
-        // After an error the whole block is repeated, so it is counted at its end.
-        let (mut rest, mut sum) = (&records[..], StoreCounts::default());
-        while !rest.is_empty() {
-            let count = self.pace.admit(rest.iter().map(|record| record.memory_bytes)).await?;
-            sum.add(&self.session.store(&rest[..count], self.existing).await?);
-            rest = &rest[count..];
-        }
-        counts.add(&sum);
+        counts.add(&self.session.store(&records, self.existing).await?);
         Ok(())
     }
 

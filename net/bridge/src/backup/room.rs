@@ -57,7 +57,7 @@ pub(super) fn check_memory(
         ));
     }
     // Only the restore can show how far the records shrink, and an empty cache has none to lose.
-    if cache.records == 0 && cache.compressing_bytes_min.is_some() {
+    if cache.records == 0 && cache.compresses {
         return Ok(());
     }
     let of_all_shares = |bytes: u64| (bytes as f64 * backup.scale) as u64;

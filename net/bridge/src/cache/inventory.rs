@@ -27,10 +27,8 @@ pub(crate) struct CacheInventory {
     pub(crate) evictions: u64,
     /// The smallest `-I`, for records with a CAS unique.
     pub(crate) item_bytes_max: u64,
-    /// The smallest `-m` of the nodes with `--compress`.
-    pub(crate) compressing_bytes_min: Option<u64>,
-    /// Whether one of them gets writes faster than it compresses them.
-    pub(crate) is_compression_behind: bool,
+    /// Whether a node has `--compress`.
+    pub(crate) compresses: bool,
     /// Whether CAS uniques are versions, which say which of two records is newer.
     pub(crate) has_versions: bool,
     /// Whether these are the figures of only one node of a cluster. Memory then has no limit.
@@ -83,13 +81,10 @@ impl CacheInventory {
     fn add(&mut self, stats: &ServerStats, settings: &ServerStats) {
         let number = |name| stats.number(name).unwrap_or(0);
         self.records += number("curr_items");
-        self.used_bytes += number("bytes") + number("extstore_bytes_used");
+        let in_memory = stats.number("ringcache_fully_compressed_bytes").unwrap_or(number("bytes"));
+        self.used_bytes += in_memory + number("extstore_bytes_used");
         self.evictions += number("evictions") + number("extstore_objects_evicted");
-        if let Some(workers) = stats.number("ringcache_compression_workers_behind") {
-            let former = self.compressing_bytes_min.unwrap_or(u64::MAX);
-            self.compressing_bytes_min = Some(former.min(number("limit_maxbytes")));
-            self.is_compression_behind |= workers > 0;
-        }
+        self.compresses |= stats.number("ringcache_compressed_records").is_some();
         // A proxy reports no limit.
         let memory_bytes = stats.number("limit_maxbytes").filter(|bytes| *bytes > 0);
         let memory_bytes =

@@ -28,6 +28,10 @@ pub struct TierReport {
     pub compresses: bool,
     /// The thousandths by which its records would be longer if they were plain.
     pub gain_permille: u64,
+    /// That gain once the node is full.
+    pub reachable_permille: u64,
+    /// Whether it has lately evicted records because its compression was behind.
+    pub is_overrun: bool,
 }
 
 impl TierReport {
@@ -38,10 +42,14 @@ impl TierReport {
         }
     }
 
-    /// Like [`TierReport::note_short`], for the gain of compression.
-    pub fn note_gain(&mut self, permille: u64) {
-        if permille.abs_diff(self.gain_permille) > (1000 + self.gain_permille) / 16 {
-            self.gain_permille = permille;
+    /// Like [`TierReport::note_short`], for the present and the reachable gain of compression.
+    pub fn note_gains(&mut self, permille: [u64; 2]) {
+        for (own, new) in
+            [&mut self.gain_permille, &mut self.reachable_permille].into_iter().zip(permille)
+        {
+            if new.abs_diff(*own) > (1000 + *own) / 16 {
+                *own = new;
+            }
         }
     }
 }
@@ -76,17 +84,24 @@ impl HeartbeatFields {
     pub(crate) fn tiers(&self) -> TierReport {
         let [flash_bytes, short_permille] = self.rows(TIERS).next().unwrap_or_default();
         let [compresses, gain] = self.rows(COMPRESSION).next().unwrap_or_default();
+        let [is_overrun, reachable] = self.rows(COMPRESSION).nth(1).unwrap_or_default();
         TierReport {
             flash_bytes,
             short_permille: short_permille.min(1000),
             compresses: compresses != 0,
             gain_permille: gain.min(GAIN_PERMILLE_MAX),
+            reachable_permille: reachable.max(gain).min(GAIN_PERMILLE_MAX),
+            is_overrun: is_overrun != 0,
         }
     }
 
     pub(crate) fn set_tiers(&mut self, tiers: TierReport) {
         self.set_rows(TIERS, [[tiers.flash_bytes, tiers.short_permille]].into_iter());
-        self.set_rows(COMPRESSION, [[tiers.compresses.into(), tiers.gain_permille]].into_iter());
+        let rows = [
+            [tiers.compresses.into(), tiers.gain_permille],
+            [tiers.is_overrun.into(), tiers.reachable_permille],
+        ];
+        self.set_rows(COMPRESSION, rows.into_iter());
     }
 
     pub(crate) fn followers(&self) -> impl Iterator<Item = (NodeId, FollowerReport)> {

@@ -10,8 +10,13 @@ use crate::topology::{Balancing, Group, Member};
 pub(super) fn problems(sight: &Sight<'_>, failures: &[FailureCost]) -> Vec<ClusterProblem> {
     let shared = confined_unit(sight, failures).map(|unit| confined(sight, unit));
     let voters = || concentrated_voters(sight, failures);
-    let all =
-        [small_replicas(sight), missing_zones(sight), shared.or_else(voters), few_zones(sight)];
+    let all = [
+        small_replicas(sight),
+        overrun_nodes(sight),
+        missing_zones(sight),
+        shared.or_else(voters),
+        few_zones(sight),
+    ];
     all.into_iter().flatten().collect()
 }
 
@@ -25,6 +30,18 @@ fn small_replicas(sight: &Sight<'_>) -> Option<ClusterProblem> {
     let advice = "give the nodes of a group the same -m, --compress and flash, \
                   and free the disks of their -e";
     (!names.is_empty()).then(|| ClusterProblem::new(Exposed, "small_replica", text, advice))
+}
+
+/// Nodes whose processors are too slow for `--compress`.
+fn overrun_nodes(sight: &Sight<'_>) -> Option<ClusterProblem> {
+    let heartbeat = |node: &Member| sight.node.observations().heartbeat(node.id);
+    let overrun =
+        up(sight).filter(|it| heartbeat(it).is_some_and(|it| it.fields.tiers().is_overrun));
+    let names = list(overrun.map(|node| &node.address));
+    let text =
+        format!("these nodes evict because writes are faster than their compression: {names}");
+    let advice = "give them more CPU, or load more slowly";
+    (!names.is_empty()).then(|| ClusterProblem::new(Healthy, "compression_behind", text, advice))
 }
 
 /// The smallest unit that has all nodes of some group.

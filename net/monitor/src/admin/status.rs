@@ -34,6 +34,9 @@ pub struct NodeStatus {
     pub record_bytes: u64,
     /// Records that were evicted since the start.
     pub evictions: u64,
+    /// With `--compress`: those of them that faster compression would have kept.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub compression_evictions: Option<u64>,
     /// Records that were lost to corrupted memory since the start.
     pub damaged_records: u64,
     /// The memory that counts towards `-m`.

@@ -25,6 +25,7 @@ pub fn report(
 ) -> NodeStatus {
     let workers = shared.workers.len() as u16;
     let stats = shared.engine.node_stats();
+    let compression = shared.engine.compression_stats();
     let connections: u64 =
         shared.workers.iter().map(|worker| worker.curr_connections.value()).sum();
     let replication = commands.map(ReplicationCommands::status);
@@ -50,6 +51,7 @@ pub fn report(
         records: stats.items,
         record_bytes: stats.bytes + flash.map_or(0, |flash| flash.usage.bytes),
         evictions: stats.evictions,
+        compression_evictions: compression.is_on.then_some(compression.avoidable_evictions),
         damaged_records: stats.damaged,
         memory_used_bytes: shared.engine.memory_used(),
         memory_limit_bytes: shared.engine.memory_limit(),

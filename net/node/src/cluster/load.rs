@@ -19,13 +19,15 @@ use super::moves::MoveContext;
 const WARM_PERCENT: u64 = 97;
 /// How often the load is reported.
 const REPORT_INTERVAL: Duration = Duration::from_millis(250);
+/// How long an eviction is reported that compression would have avoided.
+const OVERRUN_TIME: Duration = Duration::from_secs(60);
 
 /// Reports the load until the node stops. Workers are not involved.
 pub(super) fn report_load(context: &MoveContext) {
     let MoveContext { cluster, host, tasks, .. } = context;
     let (mut meter, mut cpu_percent) = (SlotMeter::default(), 0);
     let (mut began, mut cpu_before) = (Instant::now(), cpu_time());
-    let mut tiers = TierReport::default();
+    let (mut tiers, mut overrun) = (TierReport::default(), (0, began));
     loop {
         let window = began.elapsed();
         if window >= timing::LOAD_WINDOW {
@@ -48,13 +50,17 @@ pub(super) fn report_load(context: &MoveContext) {
         tiers.note_short(1000 * short_bytes / counted.max(1));
         let compression = host.compression();
         tiers.compresses = compression.is_on;
-        tiers.note_gain(
-            1000 * compression.saved_bytes
-                / compression
-                    .stored_bytes
-                    .max(host.memory_bytes().saturating_sub(flash_bytes) / 2)
-                    .max(1),
-        );
+        let counted = compression.stored_bytes.max(memory_bytes.saturating_sub(flash_bytes) / 2);
+        let is_telling = compression.is_on && compression.stored_bytes > counted / 8;
+        let reachable = if is_telling { compression.reachable_ratio() - 1.0 } else { 0.0 };
+        tiers.note_gains([
+            1000 * compression.saved_bytes / counted.max(1),
+            (1000.0 * reachable) as u64,
+        ]);
+        if overrun.0 != compression.avoidable_evictions {
+            overrun = (compression.avoidable_evictions, Instant::now() + OVERRUN_TIME);
+        }
+        tiers.is_overrun = Instant::now() < overrun.1;
         let reported = cluster.call(move |node, _| {
             node.report_load(load, &hot);
             node.report_room(tiers, &followers);

@@ -1,18 +1,17 @@
 //! `ringctl memory`: its arguments, and its result as text.
 
+mod compression;
+
 use clap::Args;
 use ringcache_monitor::admin::AdminRequest;
 use ringcache_monitor::key_text::{printable, readable, unescape};
 use ringcache_monitor::memory::{
-    CompressionEstimate, FlashUsage, MemoryQuery, MemoryReport, MemoryScope, RecordGroup,
-    SizingReport,
+    FlashUsage, MemoryQuery, MemoryReport, MemoryScope, RecordGroup, SizingReport,
 };
 use ringcache_monitor::units::{bytes, count, percent};
 
 /// A smaller gain of the hit ratio is within the error of its estimate.
 const GAIN_MIN: f64 = 0.01;
-/// A smaller gain of compression is not worth its CPU time.
-const COMPRESSION_GAIN_MIN: f64 = 1.1;
 /// With fewer simulated keys, the estimates can be off by more than a few percentage points.
 const RELIABLE_KEYS: u64 = 500;
 
@@ -73,7 +72,7 @@ pub fn describe(report: &MemoryReport) -> String {
             "Whether more memory would help is unknown: there are too few recent reads.\n".into()
         }
     };
-    text += &compression(report);
+    text += &compression::describe(report);
     if report.total.records > 0 {
         let has_ratios = report.total.saved_bytes > 0;
         let name = |group: &RecordGroup| match group.name.as_str() {
@@ -123,31 +122,6 @@ fn summary(MemoryReport { total, nodes, limit_bytes, flash, .. }: &MemoryReport)
         bytes(total.bytes as f64),
         never_read(total)
     )
-}
-
-fn compression(report: &MemoryReport) -> String {
-    let (total, mut text) = (&report.total, String::new());
-    if total.saved_bytes > 0 {
-        let (plain, ratio) = (bytes(total.plain_bytes() as f64), total.ratio());
-        text += &format!("Uncompressed, they would take {plain}: {ratio:.1} times as much.\n");
-        text.extend(
-            report.compression_cpu_seconds.map(|it| {
-                format!("Compressing has taken {it:.1} s of CPU time since the start.\n")
-            }),
-        );
-    } else if report.compression_cpu_seconds.is_some() {
-        text += "Nothing is compressed: the cache is not full, or its values do not shrink.\n";
-    }
-    let Some(CompressionEstimate { nodes, gain, hit_ratio }) = report.compression else {
-        return text;
-    };
-    if gain < COMPRESSION_GAIN_MIN {
-        return text + "--compress would hardly shrink these values.\n";
-    }
-    let place = if nodes < report.nodes { "the nodes without it" } else { "the same memory" };
-    text += &format!("With --compress, {place} would hold about {gain:.1} times as many records");
-    text.extend(hit_ratio.map(|it| format!(",\nfor a hit ratio of about {}", percent(it))));
-    text + ".\n"
 }
 
 fn never_read(group: &RecordGroup) -> String {

@@ -243,12 +243,13 @@ impl LockedMemoryFile {
     }
 
     /// Opens an engine on the file and loads the records of an earlier process if possible. This
-    /// deletes the metadata, so no other start can load them afterwards. With `flash_seed`, the
-    /// node has flash, which may have a seed and takes the records that exceed the memory limit.
+    /// deletes the metadata, so no other start can load them afterwards. `loads_all`: flash or
+    /// compression makes room for the records that exceed the memory limit.
     pub(super) fn open(
         self,
         options: &EngineOptions,
-        (seed, flash_seed): (Option<HashSeed>, Option<Option<HashSeed>>),
+        (seed, flash_seed): (Option<HashSeed>, Option<HashSeed>),
+        loads_all: bool,
         clock: &Clock,
     ) -> Result<InitialState, ServeError> {
         let Self { path, metadata, file, claim, may_load, discards, note, recovers, .. } = self;
@@ -284,9 +285,9 @@ impl LockedMemoryFile {
                 )
             })
             .unzip();
-        hash_seed::set(seed.or_else(|| saved.and_then(Engine::seed_in)).or(flash_seed.flatten()));
+        hash_seed::set(seed.or_else(|| saved.and_then(Engine::seed_in)).or(flash_seed));
         let (engine, shards, loaded) =
-            loading::load(&path, options, (memory, saved), flash_seed.is_some(), clock)?;
+            loading::load(&path, options, (memory, saved), loads_all, clock)?;
         if let Some(LoadSummary { records, .. }) = loaded.filter(|_| recovers) {
             tracing::warn!(
                 records,

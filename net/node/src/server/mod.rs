@@ -6,7 +6,7 @@
 //! - Sockets: `sockets`, with `addresses` and `open_files`.
 //! - Threads: `worker_parts` and `worker_threads` for the workers, `handshakes` for TLS,
 //!   `replication`, `upstream`, `scrubbing` for corrupted memory, `signals`, `reload` (changed
-//!   files), `watchdog` for blocked workers, `http`.
+//!   files), `watchdog` for blocked workers, `compression`, `http`.
 //! - Records at the start: `records`, with `restart` (what may be loaded),
 //!   `memory_file` (`-e`), `keeper` (`--keep`), `saved_state` and `saved_claim`
 //!   (the replication state and a cluster's claim in it), `flash_files` (`-o ext_path`),
@@ -17,6 +17,7 @@
 mod addresses;
 mod admin_socket;
 mod bound;
+mod compression;
 mod core_dumps;
 mod error;
 mod flash_files;

@@ -11,7 +11,6 @@ use ringcache_cluster::Claim;
 use ringcache_engine::{Engine, EngineOptions, HashSeed, OpenError, Shard};
 use ringcache_monitor::admin::SaveOutcome;
 use ringcache_protocol::tuning::Tuning;
-use ringcache_uring::sys;
 use ringcache_worker::clock::Clock;
 use ringcache_worker::shared::WorkerShared;
 
@@ -29,7 +28,6 @@ use crate::backup::restore::maintain_alone;
 use crate::cluster::{Cluster, ClusterError};
 use crate::config;
 use crate::node::Node;
-use crate::threads;
 
 /// How often a node that waits for its cluster checks whether it has found one.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -178,8 +176,9 @@ impl Records {
             },
             Records::File(mut file) => {
                 file.discards = file.discards.or(plan.discards_memory);
-                let mut state =
-                    file.open(options, (*seed, flash.as_ref().map(FlashFiles::seed)), clock)?;
+                let seeds = (*seed, flash.as_ref().and_then(FlashFiles::seed));
+                let loads_all = flash.is_some() || memory.compression.is_some();
+                let mut state = file.open(options, seeds, loads_all, clock)?;
                 memory
                     .compression
                     .iter()
@@ -204,9 +203,6 @@ impl Records {
             let files: &[File] = flash.as_ref().map_or(&[], |it| &it.files);
             backups.install(&state.engine, &mut state.shards, (clock, files))?;
         }
-        if memory.compression.is_some() {
-            start_trainer(&state.engine)?;
-        }
         let continuity = facts.continuity(LoadedTiers {
             memory: is_loaded,
             flash: flash.is_some().then_some(is_flash_loaded),
@@ -219,20 +215,6 @@ impl Records {
         trace.note_start(continuity.consumed);
         Ok((state, continuity))
     }
-}
-
-fn start_trainer(engine: &Engine) -> Result<(), ServeError> {
-    let trainer = engine.trainer();
-    let train = move || {
-        sys::use_short_slices();
-        loop {
-            trainer.await_sample();
-            trainer.train();
-        }
-    };
-    threads::spawn("trainer", train)
-        .map(drop)
-        .map_err(|source| ServeError::System { what: "cannot start a thread", source })
 }
 
 /// Moves the loaded records that exceed `-m` to flash, at the speed of the disk. Workers would

@@ -29,7 +29,9 @@ use crate::socket_file::SocketFile;
 
 use super::start_report::PidFile;
 use super::worker_parts::{RunningWorkers, WorkerParts, start_workers};
-use super::{http, records, reload, replication, scrubbing, signals, upstream, watchdog};
+use super::{
+    compression, http, records, reload, replication, scrubbing, signals, upstream, watchdog,
+};
 
 /// How a node is connected to others.
 pub(super) enum Membership {
@@ -115,6 +117,7 @@ impl Loaded {
         upstream::start(&config.upstream.servers, shared, requests)?;
         scrubbing::start(Arc::clone(shared), config.memory.scrub_seconds, tasks, dial_sources)?;
         watchdog::start(node, Arc::clone(&wakers))?;
+        compression::start(shared, &admin.tasks)?;
         Arc::clone(&admin.monitor)
             .start(admin.tasks.clone())
             .map_err(|source| ServeError::System { what: "cannot start a thread", source })?;

@@ -111,7 +111,17 @@ statistics! {
     compressed_reads: Total, Compression, |it| it.compression.reads
         => "ringcache_compressed_reads_total";
     /// Workers that get writes faster than they compress them.
-    compression_workers_behind: Number, Compression, |it| it.compression.shards_behind;
+    compression_workers_behind: Number, Compression, |it| it.compression.shards_behind
+        => "ringcache_compression_workers_behind";
+    /// Times that a client which stores much has waited for compression, here or on another node.
+    compression_waits: Total, Compression, |it| it.counters.packing_waits
+        => "ringcache_compression_waits_total";
+    /// Evictions that faster compression would have avoided.
+    compression_evictions: Total, Compression, |it| it.compression.avoidable_evictions
+        => "ringcache_compression_evictions_total";
+    /// An estimate of `bytes` if all records were compressed.
+    fully_compressed_bytes: Bytes, Compression, |it| it.compression.packed_bytes
+        => "ringcache_fully_compressed_bytes";
     /// Dictionaries in use.
     dictionaries: Number, Compression, |it| it.compression.dictionaries => "ringcache_dictionaries";
     /// Their memory, which is part of -m.

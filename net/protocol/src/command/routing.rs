@@ -169,9 +169,11 @@ fn forward(
     let Some(command) = input.get(..bytes) else { return Flow::NeedInput(bytes) };
     let (head, rest) = command.split_at(head_bytes);
     let value = uploaded.map_or(&[][..], |record| record.value());
-    if context.forward(key, &[head, value, rest], template, stored) {
-        Flow::Consumed(bytes)
-    } else {
-        Flow::Wait
+    if data_bytes.is_some() && !context.session.room.admit_store()
+        || !context.forward(key, &[head, value, rest], template, stored)
+    {
+        return Flow::Wait;
     }
+    context.session.room.count_store(data_bytes.map_or(0, |_| key.1.len() + value_bytes));
+    Flow::Consumed(bytes)
 }

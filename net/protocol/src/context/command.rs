@@ -334,7 +334,9 @@ impl<'i, 'r> CommandContext<'_, 'i, 'r> {
                 (Keys::One(write.hash), !matches!(template.verb, Verb::Internal | Verb::Expire(_)))
             }
         };
-        if !self.pending_replies.may_write(shard, written) {
+        if !self.pending_replies.may_write(shard, written)
+            || matches!(write.op, Op::Store(_)) && !self.session.room.admit_store()
+        {
             return WriteProgress::Wait;
         }
         match start(self.session, is_observed) {
@@ -358,7 +360,7 @@ impl<'i, 'r> CommandContext<'_, 'i, 'r> {
                     // A datagram cannot wait for memory.
                     outcome.status = Status::NoMemory;
                 }
-                self.sample(write, is_observed);
+                self.count(write, is_observed);
                 if is_observed && let Some(observer) = self.session.observer() {
                     observer.observe_write(
                         write.key,
@@ -371,7 +373,7 @@ impl<'i, 'r> CommandContext<'_, 'i, 'r> {
                 WriteProgress::Done(outcome)
             }
             WriteDispatch::Pending(shard) => {
-                self.sample(write, is_observed);
+                self.count(write, is_observed);
                 let remote = RemoteWrite { shard, written, bytes: write.bytes() };
                 self.pending_replies.queue_write(
                     remote,
@@ -385,10 +387,13 @@ impl<'i, 'r> CommandContext<'_, 'i, 'r> {
         }
     }
 
-    /// Reports a write to the sampler. A write that is part of a read is reported with the reply,
+    /// Counts a write that has begun. The sampler gets one that is part of a read with the reply,
     /// when the length of the value is known.
     #[inline]
-    fn sample(&self, write: &Write<'_>, is_observed: bool) {
+    fn count(&mut self, write: &Write<'_>, is_observed: bool) {
+        if let Op::Store(_) = write.op {
+            self.session.room.count_store(write.bytes());
+        }
         if is_observed && !matches!(write.op, Op::Touch { fetches: false, .. } | Op::Vivify { .. })
         {
             self.session.sampler.count_write(write);

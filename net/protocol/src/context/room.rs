@@ -13,6 +13,26 @@ pub struct SessionRoom {
     pub is_admitted: bool,
     /// Set by the session: the large value that the engine has refused.
     pub refused: Option<LargeValue>,
+    /// The bytes that may still be stored, on this node or another. The last store may exceed them.
+    pub store_bytes: usize,
+    /// Set by the session: a store waits for more of them.
+    pub delays_store: bool,
+}
+
+impl SessionRoom {
+    /// Whether a store may begin.
+    #[inline]
+    pub(crate) fn admit_store(&mut self) -> bool {
+        if self.store_bytes == 0 {
+            self.delays_store = true;
+        }
+        self.store_bytes > 0
+    }
+
+    #[inline]
+    pub(crate) fn count_store(&mut self, bytes: usize) {
+        self.store_bytes = self.store_bytes.saturating_sub(bytes);
+    }
 }
 
 /// A large value, with the length of its request or reply.
@@ -32,6 +52,8 @@ impl Default for SessionRoom {
             is_short: false,
             is_admitted: false,
             refused: None,
+            store_bytes: usize::MAX,
+            delays_store: false,
         }
     }
 }

@@ -96,7 +96,7 @@ impl FetchResult {
     /// Converts the result of a lookup.
     pub fn found(found: &Lookup<'_>) -> Self {
         match found {
-            Lookup::Hit(record) => FetchResult::Found { value_bytes: record.value().len() },
+            Lookup::Hit(record) => FetchResult::Found { value_bytes: record.value_bytes() },
             Lookup::Miss(miss) => FetchResult::Missing(*miss),
         }
     }

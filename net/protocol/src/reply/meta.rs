@@ -148,7 +148,7 @@ pub fn push_shown(
     read_context: ReadContext<'_>,
     output: &mut SendBuffer,
 ) {
-    let value_bytes = shown.record.map_or(0, |record| record.value().len() as u64);
+    let value_bytes = shown.record.map_or(0, |record| record.value_bytes() as u64);
     let value = plain.value && plain.compare != Some(shown.cas);
     if value {
         output.push(b"VA ");

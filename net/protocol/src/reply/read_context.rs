@@ -63,6 +63,11 @@ impl<'r> ReadContext<'r> {
         key: &[u8],
         plain: Option<&PlainGet<'_>>,
     ) -> Result<Lookup<'r>, UnreadRecord> {
+        if plain.is_some_and(|mg| !mg.has_value())
+            && let found @ Lookup::Hit(_) = self.reader.get_metadata(hash, key, self.now)
+        {
+            return Ok(found);
+        }
         let may_win = |record: &RecordRef<'_>| plain.is_some_and(|mg| mg.may_win(record, self.now));
         self.reader.get_with_flash(hash, key, self.now, may_win)
     }

@@ -38,6 +38,10 @@ impl Shards for LinkShards<'_, '_> {
         self.jobs.is_empty() && shard_job::has_room(self.context.shard)
     }
 
+    fn delays_writers(&self) -> bool {
+        self.context.shard.delays_writers()
+    }
+
     fn prefetch(&self, hash: KeyHash) {
         self.context.reader.prefetch_for_insert(hash);
     }

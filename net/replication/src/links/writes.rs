@@ -7,6 +7,7 @@ use std::time::Duration;
 use ringcache_engine::{Outcome, Shard, Version, Write, WriteRefusal};
 
 use super::{LinkContext, LinkMessage, WorkerLinks, senders};
+use crate::limits::LINK_BEHIND_TIME;
 use crate::links::pending_acks::PendingAcks;
 use crate::links::replicas::refusal;
 use crate::log_sender::LogSender;
@@ -119,6 +120,11 @@ pub(super) struct ReleaseProgress {
 }
 
 impl WorkerLinks {
+    /// Whether clients that write much should wait for the compression of a follower.
+    pub fn delays_writers(&self, at: Duration) -> bool {
+        self.senders().any(|(_, it)| it.behind_at.is_some_and(|told| at < told + LINK_BEHIND_TIME))
+    }
+
     /// Whether other threads may write to the shard while its worker sleeps. They may if no write
     /// depends on replicas, and every link collects writes until an acknowledgement wakes the
     /// worker anyway. A writer must wake it after

@@ -10,7 +10,8 @@
 use std::time::Duration;
 
 use crate::limits::{
-    LINK_ACK_BYTES, LINK_ACK_INTERVAL, LINK_ACK_REPEAT_INTERVAL, LINK_TRICKLE_BYTES,
+    LINK_ACK_BYTES, LINK_ACK_INTERVAL, LINK_ACK_REPEAT_INTERVAL, LINK_BEHIND_TIME,
+    LINK_TRICKLE_BYTES,
 };
 
 /// Limits the rate of acknowledgements. The first one after a pause is never delayed.
@@ -25,6 +26,8 @@ pub(super) struct AckPace {
     /// Bytes that have arrived since the last one, while a frame was incomplete.
     partial_bytes: usize,
     is_delayed: bool,
+    /// The last one has said that this node's compression is behind.
+    is_behind: bool,
 }
 
 impl AckPace {
@@ -34,6 +37,12 @@ impl AckPace {
 
     pub(super) fn note_partial(&mut self, bytes: usize) {
         self.partial_bytes += bytes;
+    }
+
+    /// Returns whether the primary must be told at once.
+    pub(super) fn note_behind(&mut self, is_behind: bool, at: Duration) -> bool {
+        std::mem::replace(&mut self.is_behind, is_behind) != is_behind
+            || is_behind && at >= self.due + LINK_BEHIND_TIME / 4
     }
 
     /// Whether the last acknowledgement must be sent again.

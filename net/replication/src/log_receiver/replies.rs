@@ -47,16 +47,18 @@ impl LogReceiver {
         let is_following = self.phase == Phase::Following;
         let position = if is_following { self.progress.offset.position } else { Version::ZERO };
         let ack = Ack { sequence: self.applied, position };
-        if ack == self.last_ack && !self.ack_pace.repeats(moment.at) {
+        let is_behind = self.phase != Phase::Greeted && shards.delays_writers();
+        let is_news = self.ack_pace.note_behind(is_behind, moment.at);
+        if ack == self.last_ack && !is_news && !self.ack_pace.repeats(moment.at) {
             return;
         }
         self.counters.position.store(position.0, std::sync::atomic::Ordering::Release);
-        if !self.ack_pace.admit(moment.at, !is_following || shards.is_semi_sync()) {
+        if !self.ack_pace.admit(moment.at, is_news || !is_following || shards.is_semi_sync()) {
             return;
         }
         self.last_ack = ack;
         self.sent += 1;
-        frame::push(&mut out.bytes, FrameKind::Ack, 0, 0, &ack.to_bytes());
+        frame::push(&mut out.bytes, FrameKind::Ack, 0, is_behind.into(), &ack.to_bytes());
         on_event(ReceiverEvent::Applied(position));
     }
 

@@ -21,6 +21,11 @@ pub trait Shards {
     /// Whether more records may be installed in this turn.
     fn has_room(&self) -> bool;
 
+    /// Whether this node's compression is behind, so that the sender's heavy writers should wait.
+    fn delays_writers(&self) -> bool {
+        false
+    }
+
     /// Prefetches the index bucket of a key that will be installed soon.
     fn prefetch(&self, _hash: KeyHash) {}
 

@@ -132,7 +132,8 @@ pub struct FrameHeader {
     pub flags: u8,
     /// For records and clears: counts their frames on this link, starting at 1. For a `Ping`: the
     /// number of frames before it ([`crate::wire::liveness`]). For a `Nack`: the sequence of the
-    /// damaged frame. Otherwise zero.
+    /// damaged frame. For an `Ack`: 1 while the replica's compression is behind, which earlier
+    /// releases ignore. Otherwise zero.
     pub sequence: u64,
     /// CRC32C of the payload. For a `Large` only of the part before the value, because the record
     /// has its own checksum.

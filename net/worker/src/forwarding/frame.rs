@@ -18,6 +18,9 @@ use ringcache_engine::{Slot, Version};
 pub const HEADER_BYTES: usize = 28;
 /// No command of a client has this number, so a reply with it only shows that the link works.
 pub const PROBE_NUMBER: u64 = u64::MAX;
+/// Nor has this one. A reply with it says that heavy writers must wait for the sender's compression
+/// if its payload is the byte 1, and otherwise that they may continue. Earlier releases ignore it.
+pub const PACE_NUMBER: u64 = u64::MAX - 1;
 /// A node that knows [`ForwardKind::Request`] greets with this number in the place of a worker.
 pub const TERMS_REVISION: u16 = 1;
 /// The bytes of a payload in addition to its value.

@@ -23,7 +23,9 @@ use ringcache_uring::driver::{Driver, Outgoing, Received};
 use super::serving::ClientServer;
 use super::{Host, Local};
 use crate::endpoint::Endpoint;
-use crate::forwarding::frame::{ForwardHeader, ForwardKind, InvalidFrame, parse_flush};
+use crate::forwarding::frame::{
+    ForwardHeader, ForwardKind, InvalidFrame, PACE_NUMBER, parse_flush,
+};
 use crate::forwarding::proxy::{Errand, SendableCommand};
 use crate::forwarding::{frame::TERMS_REVISION, terms::RequestTerms};
 use crate::limits::{FLUSH_AHEAD_MILLIS, FORWARD_REDIAL_PAUSE};
@@ -81,6 +83,11 @@ impl Forwarding {
     /// Whether there is work that does not wait for an event.
     pub fn has_work(&self) -> bool {
         self.has_more || self.cluster.router.has_work()
+    }
+
+    /// Whether a node to which this worker forwards has asked that heavy writers wait.
+    pub fn is_owner_behind(&self) -> bool {
+        self.links.owners_behind > 0
     }
 
     /// The time until a forwarded command must be retried or times out, or a check is due.
@@ -216,6 +223,7 @@ impl Forwarding {
             }
         }
         self.has_more |= link.has_work();
+        link.report_pace(host.local.delays_writers, self.cluster.routes.epoch);
         link.report_progress(host.local.at, self.cluster.routes.epoch);
         *self.links.table.value(index) = Some(link);
         self.replies.resume_answered(&mut self.cluster, host);
@@ -237,6 +245,13 @@ impl Forwarding {
                 .take(link, buffers);
         }
         let Some((header, payload)) = link.reader.next_frame()? else { return Ok(false) };
+        if (header.kind, header.number) == (ForwardKind::Reply, PACE_NUMBER) {
+            self.links.owners_behind -= usize::from(link.is_behind);
+            link.is_behind = payload == [1];
+            self.links.owners_behind += usize::from(link.is_behind);
+            self.has_more = true;
+            return Ok(true);
+        }
         self.take_answer(header, payload, host).map(|()| true)
     }
 

@@ -174,6 +174,11 @@ impl Links {
         self.state.has_jobs()
     }
 
+    /// See [`WorkerLinks::delays_writers`].
+    pub fn delays_writers(&self, at: Duration) -> bool {
+        self.state.delays_writers(at)
+    }
+
     /// See [`WorkerLinks::delays_restore`].
     pub fn delays_restore(&self, local: &Local) -> bool {
         self.state.delays_restore(&local.shard, local.reader.has_flash())

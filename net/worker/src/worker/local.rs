@@ -44,6 +44,8 @@ pub struct Local {
     pub locks: Option<Box<WorkerLocks>>,
     /// Whether the worker has begun to shut down.
     pub is_stopping: bool,
+    /// Whether compression was behind at the start of the turn, on this node or on a follower.
+    pub delays_writers: bool,
     /// Time from the start of the node to the start of the turn. Only updated if there are links,
     /// an upstream or a cluster.
     pub at: Duration,
@@ -77,6 +79,7 @@ impl Local {
             traffic: WorkerTraffic::new(&shared.traffic),
             locks: WorkerLocks::of(&shared, shard.id()),
             is_stopping: false,
+            delays_writers: false,
             shared,
             control,
             shard,

@@ -14,6 +14,7 @@ mod service;
 mod spare;
 mod stalls;
 mod tls;
+mod writers;
 
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::time::{Duration, Instant};
@@ -31,8 +32,8 @@ use super::handshakes::TlsConnection;
 use super::{Host, Local, observing};
 use crate::forwarding::room::{AwaitedReply, ReplyRoom};
 use crate::limits::{
-    RESUME_WORK_MIN, REVIEW_PAUSE, SHORTENED_PER_TURN, STARVING_MANY, STARVING_PER_TURN,
-    WATCH_PAUSE_MILLIS,
+    PACKING_PAUSE, RESUME_WORK_MIN, REVIEW_PAUSE, SHORTENED_PER_TURN, STARVING_MANY,
+    STARVING_PER_TURN, WATCH_PAUSE_MILLIS,
 };
 use crate::options::ListenerSettings;
 use crate::socket_memory::SocketShare;
@@ -198,8 +199,16 @@ impl ClientServer {
     }
 
     /// Reviews the clients that hold memory, and closes some if it runs out. Call it at the start
-    /// of each turn.
-    pub fn begin_turn(&mut self, host: &mut Host<'_>) {
+    /// of each turn. `is_owner_behind`: another node has asked that heavy writers wait.
+    pub fn begin_turn(&mut self, is_owner_behind: bool, host: &mut Host<'_>) {
+        let (Local { shared, delays_writers, .. }, now) =
+            (&*host.local, self.service.latency.turn_began);
+        let limit = shared.options.clients.connections_max;
+        let vacant =
+            || limit.saturating_sub(shared.clients.count()) as usize / shared.workers.len();
+        let waits =
+            self.service.schedule.pace_writers(is_owner_behind || *delays_writers, vacant, now);
+        waits.inspect(|count| host.local.counters().packing_waits.add(*count as u64));
         self.service.schedule.begin_turn();
         self.service.memory.begin_turn(host.local);
         let reviews = self.service.memory.stalls.begin_turn(self.service.latency.turn_began);
@@ -466,11 +475,13 @@ impl ClientServer {
         self.service.schedule.has_work() || self.service.memory.stalls.has_work()
     }
 
-    /// The time until the next check for memory or for events of watchers.
+    /// The time until the next check for memory, for compression or for events of watchers.
     pub fn next_timeout(&self) -> Option<Duration> {
         let has_watchers = !self.service.schedule.watching.is_empty();
         let watch_pause = has_watchers.then_some(Duration::from_millis(WATCH_PAUSE_MILLIS));
         let socket_pause = self.service.sockets.is_exceeded.then_some(REVIEW_PAUSE);
-        self.service.memory.pause().or(socket_pause).into_iter().chain(watch_pause).min()
+        let packing_pause = self.service.schedule.writers.is_limiting().then_some(PACKING_PAUSE);
+        let pause = self.service.memory.pause().or(socket_pause);
+        pause.into_iter().chain(watch_pause).chain(packing_pause).min()
     }
 }

@@ -27,7 +27,7 @@ pod is a proxy. With allocatedMemory auto, it is the least with which the pod st
   {{- end -}}
   {{- if $v.warmRestart.enabled }}{{ $node = add $node (div $memory 60) }}{{ end -}}
   {{- if ($v.compression).enabled -}}
-    {{- $worker = add $worker (mul 3 $mib) -}}
+    {{- $worker = add $worker (mul 3 (min $item (mul 4 $mib))) -}}
     {{- $node = add $node (mul 4 $mib) -}}
   {{- end -}}
   {{- if or $isCluster $v.flash.enabled ($v.compression).enabled -}}

@@ -8,9 +8,12 @@ use std::time::{Duration, Instant};
 
 use ringcache_engine::{
     CompressionTrial, Engine, HashRange, LargeRecordCursor, Now, RecordRef, SlotCursor,
+    TrialOutcome,
 };
+use ringcache_monitor::key_text;
 use ringcache_monitor::memory::{
     Census, CompressionEstimate, FlashUsage, MemoryQuery, MemoryReport, SampledRecord,
+    UncompressedBytes,
 };
 use ringcache_worker::routes::Routes;
 use ringcache_worker::tasks::{ShardContext, Stopped, TaskSender};
@@ -38,14 +41,14 @@ pub(super) fn sample(
     routes: Option<Arc<Routes>>,
 ) -> Result<MemoryReport, Stopped> {
     let began = Instant::now();
-    // The page renews its report all the time, and a trial takes a training.
-    let tries = !engine.compression_stats().is_on && !query.is_for_page;
     let new_tally = || {
         let census = Census::new(query.delimiter.unwrap_or_default(), query.depth);
         Box::new(Tally {
             census,
             routes: routes.clone(),
-            trial: tries.then(CompressionTrial::default),
+            // The page renews its report all the time, and a trial takes a training.
+            trial: (!query.is_for_page).then(CompressionTrial::default),
+            unused_exceptions: engine.plain_prefixes().to_vec(),
         })
     };
     let (mut large, mut small) = (new_tally(), new_tally());
@@ -78,20 +81,35 @@ pub(super) fn sample(
     let mut report = small.census.into_report(fraction);
     let of_large = large.census.into_report(1.0);
     let trials = small.trial.as_ref().zip(large.trial.as_ref());
-    let gain = trials.map(|(small, large)| {
-        CompressionTrial::gain(&[
-            (small, report.total.plain_bytes()),
-            (large, of_large.total.plain_bytes()),
-        ])
+    let outcome = trials.map(|(small, large)| {
+        CompressionTrial::evaluate(&[(small, report.total.bytes), (large, of_large.total.bytes)])
     });
     report.add(of_large);
-    report.compression = gain
-        .filter(|_| report.total.records > 0)
-        .map(|gain| CompressionEstimate { nodes: 1, gain, hit_ratio: None });
+    if let Some(outcome) = outcome.filter(|_| report.total.records > 0) {
+        small.unused_exceptions.retain(|prefix| large.unused_exceptions.contains(prefix));
+        report.uncompressed =
+            Some(uncompressed(&outcome, report.total.bytes, &small.unused_exceptions));
+        let gain = outcome.gain(report.total.ratio());
+        let estimate = CompressionEstimate { nodes: 1, gain, hit_ratio: None };
+        report.compression = (!engine.compression_stats().is_on).then_some(estimate);
+    }
     if let Some(flash) = flash {
         report.add(sample_flash(new_tally(), tasks, flash)?);
     }
     Ok(report)
+}
+
+fn uncompressed(outcome: &TrialOutcome, all_bytes: u64, unused: &[Vec<u8>]) -> UncompressedBytes {
+    let bytes = |share: f64| (share * all_bytes as f64) as u64;
+    UncompressedBytes {
+        not_needed: bytes(outcome.packable),
+        savable: bytes(outcome.savable),
+        incompressible: bytes(outcome.incompressible),
+        too_short: bytes(outcome.too_short),
+        too_long: bytes(outcome.too_long),
+        excepted: bytes(outcome.excepted),
+        unused_exceptions: unused.iter().map(|prefix| key_text::escape(prefix)).collect(),
+    }
 }
 
 /// Samples the records on flash. Each one costs a read from the disk.
@@ -120,6 +138,7 @@ fn sample_flash(
 struct Tally {
     census: Census,
     trial: Option<CompressionTrial>,
+    unused_exceptions: Vec<Vec<u8>>,
     routes: Option<Arc<Routes>>,
 }
 
@@ -183,6 +202,7 @@ impl Tally {
             is_read: record.fetched(),
         };
         self.census.add(sampled, weight);
-        self.trial.iter_mut().for_each(|trial| trial.add(record.key(), record.value(), weight));
+        self.trial.iter_mut().for_each(|trial| record.sample_into(trial, weight));
+        self.unused_exceptions.retain(|prefix| !record.key().starts_with(prefix));
     }
 }

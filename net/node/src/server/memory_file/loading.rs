@@ -13,12 +13,11 @@ const EVICTION_ROUNDS_MAX: u32 = 1_000;
 /// A shorter load logs no progress.
 const QUIET_TIME: Duration = Duration::from_secs(1);
 
-/// If the node `has_flash`, that takes the records that exceed the memory limit.
 pub(super) fn load(
     path: &Path,
     options: &EngineOptions,
     file: (MemoryFile, Option<&[u8]>),
-    has_flash: bool,
+    loads_all: bool,
     clock: &Clock,
 ) -> Result<(Engine, Vec<Shard>, Option<LoadSummary>), OpenError> {
     let (began, mut how) = (Instant::now(), LoadOptions::default());
@@ -27,11 +26,11 @@ pub(super) fn load(
             tracing::warn!("clients wait while the saved records are loaded: {percent} %");
         }
     };
-    (how.loads_all, how.progress) = (has_flash, &progress);
+    (how.loads_all, how.progress) = (loads_all, &progress);
     let (engine, mut shards, outcome) =
         Engine::load_file(options, options.shards, file, how, clock.now())?;
     let loaded = if let StartOutcome::Loaded(summary) = outcome { Some(summary) } else { None };
-    if !has_flash && engine.node_stats().evictions > 0 {
+    if !loads_all && engine.node_stats().evictions > 0 {
         finish_evictions(&mut shards, clock);
     }
     log_outcome(path, outcome, engine.node_stats().evictions);

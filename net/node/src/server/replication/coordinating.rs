@@ -112,7 +112,7 @@ impl ThreadContext {
             tracing::warn!(
                 lost,
                 "replica is evicting: it has less memory than its primary's records need, or its \
-                 flash is too slow, unless the primary evicts too"
+                 flash or compression is too slow, unless the primary evicts too"
             );
             *has_warned = true;
         }

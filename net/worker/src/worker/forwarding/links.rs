@@ -23,7 +23,9 @@ use ringcache_uring::driver::{Driver, Outgoing, Received};
 
 use super::LocalCluster;
 use crate::endpoint::Endpoint;
-use crate::forwarding::frame::{ForwardHeader, ForwardKind, ForwardReader, PROBE_NUMBER};
+use crate::forwarding::frame::{
+    ForwardHeader, ForwardKind, ForwardReader, PACE_NUMBER, PROBE_NUMBER,
+};
 use crate::forwarding::proxy::{Proxy, SendableCommand};
 use crate::forwarding::sequences::Sequences;
 use crate::limits::{
@@ -47,6 +49,8 @@ pub struct ForwardLinks {
     pub active: Vec<u32>,
     /// The connections to owners.
     owners: BTreeSet<(NodeId, u32)>,
+    /// How many of these have `is_behind`.
+    pub owners_behind: usize,
     /// The epoch of the routes with which these were last compared.
     epoch: u64,
     /// For each node that was dialed: the earliest time for another attempt, or `None` while an
@@ -76,6 +80,8 @@ pub struct ForwardLink {
     /// Number of the other node's commands that are being executed.
     pub relayed: usize,
     pub sequences: Sequences,
+    /// Whether the owner has last said that its compression is behind.
+    pub is_behind: bool,
     is_lost: bool,
     is_active: bool,
 }
@@ -119,6 +125,17 @@ impl ForwardLink {
             self.reported_at = at;
             let header = ForwardHeader::new(ForwardKind::Reply, PROBE_NUMBER, epoch);
             header.push(&[], &mut self.output.output);
+        }
+    }
+
+    /// Tells a proxy whether its heavy writers must wait. To stop reading would delay all its
+    /// clients.
+    pub fn report_pace(&mut self, is_behind: bool, epoch: u64) {
+        if self.is_behind != is_behind && self.brings_commands() && (self.has_room() || !is_behind)
+        {
+            self.is_behind = is_behind;
+            let header = ForwardHeader::new(ForwardKind::Reply, PACE_NUMBER, epoch);
+            header.push(&[&[is_behind.into()]], &mut self.output.output);
         }
     }
 
@@ -248,6 +265,7 @@ impl ForwardLinks {
             output_bytes_max: local.shared.options.queue_bytes,
             relayed: 0,
             sequences: Sequences::default(),
+            is_behind: false,
             is_lost: false,
             is_active: true,
         });
@@ -315,6 +333,7 @@ impl ForwardLinks {
                 let is_former = |node| !cluster.routes.needs_link(node);
                 link.is_active = link.end.owner().is_some_and(is_former)
                     || link.connection.is_closing()
+                    || link.is_behind && link.end == ForwardEnd::Proxy
                     || link.reader.has_frame()
                     || link.sequences.has_ready();
                 link.is_active
@@ -358,6 +377,7 @@ impl ForwardLinks {
                 // Clients were told that these commands have failed.
                 link.connection.discard_unsent();
                 self.owners.remove(&(node, index));
+                self.owners_behind -= usize::from(link.is_behind);
             }
             cluster.routing.proxy_links.fetch_sub(link.brings_commands().into(), Ordering::Relaxed);
             let reason = link.connection.close(driver);

@@ -14,6 +14,7 @@ use super::latency::Timing;
 use super::pace::ReceivePace;
 use super::replies::ReplyStream;
 use super::tls::ClientTls;
+use super::writers::WriteAllowance;
 use crate::clients::{ClientInfo, ClientState};
 use crate::endpoint::Endpoint;
 use crate::limits::{SEGMENT_BYTES_MAX, TRANSFERRED_BYTES_MIN, UPLOAD_DIRECT_BYTES_MIN};
@@ -42,13 +43,15 @@ pub struct Connection {
     pub pace: ReceivePace,
     /// The work that the client's latest requests have caused.
     pub recent_work: RecentWork,
+    /// Limits its stores while compression is behind.
+    pub allowance: WriteAllowance,
     /// The latency measurement in progress, if any.
     pub timing: Option<Timing>,
     /// Bytes passed to the session since it stopped accepting input.
     pub held_bytes: usize,
     /// Whether the connection is in `Schedule::unsent`.
     pub is_queued_to_send: bool,
-    /// Whether the connection is in `Schedule::resume` or `Schedule::watching`.
+    /// Whether the connection is in one of the queues from which `Schedule` resumes.
     pub is_queued_to_resume: bool,
     /// The information that `stats conns` shows.
     pub client: Arc<ClientInfo>,
@@ -101,6 +104,7 @@ impl Connection {
             memory: ConnectionMemory::default(),
             pace: ReceivePace::default(),
             recent_work: RecentWork::default(),
+            allowance: WriteAllowance::default(),
             timing: None,
             held_bytes: 0,
             is_queued_to_send: false,

@@ -9,11 +9,14 @@
 //! in a queue of their own.
 
 use std::collections::VecDeque;
+use std::time::Instant;
 
 use ringcache_engine::limits::OUTPUT_BYTES_HIGH;
+use ringcache_protocol::context::SessionRoom;
 use ringcache_uring::connection::ConnectionId;
 
 use super::connections::{Connection, Phase};
+use super::writers::WritePace;
 use crate::limits::{
     CROWD_SESSIONS, LIGHT_WORK_MAX, RECEIVED_BYTE_WORK, RESUME_WORK_MIN, TURN_WORK_MAX,
 };
@@ -31,6 +34,9 @@ pub struct Schedule {
     lagging: VecDeque<ConnectionId>,
     /// The turns since one of them was resumed.
     lagged_turns: u8,
+    pub writers: WritePace,
+    /// The sessions that wait for the end of its round.
+    delayed: Vec<ConnectionId>,
     /// Connections that stream events.
     pub watching: Vec<ConnectionId>,
     /// Work done in this turn for heavy clients, in sent bytes.
@@ -40,6 +46,22 @@ pub struct Schedule {
 }
 
 impl Schedule {
+    /// Resumes the delayed writers if their wait has ended, and returns their number. `vacant` is
+    /// this worker's part of the connections that the node still accepts.
+    #[inline]
+    pub fn pace_writers(
+        &mut self,
+        is_behind: bool,
+        vacant: impl FnOnce() -> usize,
+        now: Instant,
+    ) -> Option<usize> {
+        // Clients that don't await their replies would add connections until `-c` rejects all.
+        let is_behind = is_behind && self.delayed.len() <= vacant();
+        let count = self.writers.begin_turn(is_behind, now).then_some(self.delayed.len())?;
+        self.resume.extend(self.delayed.drain(..));
+        Some(count)
+    }
+
     #[inline]
     pub fn begin_turn(&mut self) {
         self.turn_work = 0;
@@ -109,6 +131,9 @@ impl Schedule {
                 && connection.replies.room().unacknowledged() >= LIGHT_WORK_MAX;
             match connection.session.is_watching() {
                 true => self.watching.push(connection.id),
+                false if self.writers.delays(connection.allowance) => {
+                    self.delayed.push(connection.id)
+                }
                 false if lags && self.is_crowded() => self.lagging.push_back(connection.id),
                 false => self.resume.push_back(connection.id),
             }
@@ -135,7 +160,13 @@ impl Schedule {
     /// Counts the work that a session has done since `before`. Only that of heavy clients counts
     /// against the turn's limit.
     #[inline]
-    pub fn count_work(&mut self, connection: &mut Connection, before: &Backlog) {
+    pub fn count_work(
+        &mut self,
+        connection: &mut Connection,
+        before: &Backlog,
+        room: &SessionRoom,
+    ) {
+        self.writers.settle(&mut connection.allowance, room);
         let work = before.done(connection);
         connection.recent_work = connection.recent_work.with(work);
         self.turn_work += if connection.recent_work.is_light() { 0 } else { work };
@@ -202,8 +233,18 @@ impl RecentWork {
 
 #[cfg(test)]
 mod tests {
-    use super::RecentWork;
-    use crate::limits::{LIGHT_WORK_MAX, TURN_WORK_MAX};
+    use super::*;
+
+    #[test]
+    fn a_crowd_of_writers_does_not_wait_while_connections_are_scarce() {
+        let (mut schedule, now) = (Schedule::default(), Instant::now());
+        for _ in 0..=CROWD_SESSIONS {
+            assert_eq!(schedule.pace_writers(true, || CROWD_SESSIONS, now), None);
+            schedule.delayed.push(ConnectionId::from_bits(0));
+        }
+        assert_eq!(schedule.pace_writers(true, || usize::MAX, now), None);
+        assert_eq!(schedule.pace_writers(true, || CROWD_SESSIONS, now), Some(CROWD_SESSIONS + 1));
+    }
 
     #[test]
     fn a_client_without_requests_is_light() {

@@ -101,7 +101,7 @@ impl MemoryAccount {
             ahead_bytes: if memory.has_pass { 0 } else { self.budget.ahead_bytes(free) },
             is_short: self.budget.is_short(),
             is_admitted: memory.has_pass,
-            refused: None,
+            ..SessionRoom::default()
         };
         (output.saturating_sub(tls.as_ref().map_or(0, |tls| tls.plain_bytes())), room)
     }

@@ -110,7 +110,7 @@ impl Service {
             output.reserved = reserved;
             connection.session.handle_bytes(bytes, context, output)
         });
-        self.schedule.count_work(connection, &before);
+        self.schedule.count_work(connection, &before, &context.room);
         self.schedule.note_served(connection);
         self.update(
             connection,
@@ -152,7 +152,7 @@ impl Service {
         let (has_ended, refused) = (tls.has_ended(), context.room.refused);
         before.add_received(bytes);
         if !must_wait {
-            self.schedule.count_work(connection, &before);
+            self.schedule.count_work(connection, &before, &context.room);
             self.schedule.note_served(connection);
         }
         connection.held_bytes += bytes;
@@ -209,7 +209,7 @@ impl Service {
             output.reserved = reserved;
             call(&mut connection.session, context, output)
         });
-        self.schedule.count_work(connection, &before);
+        self.schedule.count_work(connection, &before, &context.room);
         self.update(
             connection,
             progress.unwrap_or(SessionProgress::Close),
@@ -230,6 +230,10 @@ impl Service {
         }
         let output_bytes;
         (output_bytes, context.room) = self.memory.room_of(connection);
+        // A client that has closed its side cannot be slowed down.
+        if self.schedule.writers.is_limiting() && connection.phase == Phase::Open {
+            context.room.store_bytes = self.schedule.writers.grant(connection.allowance);
+        }
         OUTPUT_BYTES_HIGH - output_bytes.min(self.schedule.output_bytes())
     }
 

@@ -188,6 +188,11 @@ fn remarks(status: &NodeStatus, background: &Background) -> Vec<Finding> {
         let text = format!("Corruption has cost {}.", records(status.damaged_records));
         remarks.push(finding(Healthy, text, "test the memory of this machine"));
     }
+    if let Some(count @ 1..) = status.compression_evictions {
+        let text =
+            format!("Writes that were faster than compression have evicted {}.", records(count));
+        remarks.push(finding(Healthy, text, "give this node more CPU, or load more slowly"));
+    }
     let dropped_by = |link: &LinkStatus| match link {
         LinkStatus::Primary(link) => link.no_memory,
         _ => 0,
@@ -198,7 +203,7 @@ fn remarks(status: &NodeStatus, background: &Background) -> Vec<Finding> {
             format!("There was no memory for {} of other nodes.", counted(dropped, "record"));
         remarks.push(finding(Healthy, text, "give this node at least the -m of those"));
     }
-    if status.evictions > 0 {
+    if status.evictions > status.compression_evictions.unwrap_or(0) {
         let step = format!("{} shows whether more would help", background.command("memory"));
         remarks.push(finding(Healthy, "Records were evicted for lack of memory.", step));
     }
