@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use ringcache_engine::checksum::crc32c;
+use ringcache_engine::limits::LOG_HOLD_PERCENT;
 use ringcache_engine::send_buffer::SendBuffer;
 use ringcache_engine::{LargeRecord, LogCursor, LogStep, Shard, SlotClear, Version};
 
@@ -279,9 +280,13 @@ impl LogSender {
 
     /// Whether the other end is a replica that lags so much that imports must wait.
     pub(crate) fn is_outrun(&self, shard: &Shard) -> bool {
+        // Old records can go to flash at once, and the log holds them until they are acknowledged.
+        let held_max = || (shard.memory_share() * LOG_HOLD_PERCENT / 200).max(IMPORT_LEAD_BYTES);
+        let unread_max =
+            || held_max().saturating_sub(self.in_flight_bytes as u64).min(IMPORT_LEAD_BYTES);
         self.confirms_writes()
             && !self.follower.is_import()
-            && self.unread.bytes(shard) > IMPORT_LEAD_BYTES
+            && self.unread.bytes(shard) >= unread_max()
     }
 
     fn note_sent(&mut self, bytes: usize, flags: u8) {

@@ -153,3 +153,15 @@ fn a_link_is_slow_if_it_accepts_the_writes_but_does_not_deliver_them() {
         assert!(rates.get(&1).is_some_and(|it| it.writes > 1_000_000), "{window_bytes}");
     }
 }
+
+#[test]
+fn an_import_waits_before_the_log_must_drop_unacknowledged_records() {
+    let (_engine, shards) = Engine::open(&EngineOptions::default(), 1).expect("memory");
+    let mut sender = sender();
+    sender.phase = Phase::Following;
+    let is_outrun = [2 << 20, 4 << 20].map(|bytes| {
+        sender.in_flight_bytes = bytes;
+        sender.is_outrun(&shards[0])
+    });
+    assert_eq!(is_outrun, [false, true]);
+}
