@@ -81,6 +81,17 @@ fn ringcached_replies_like_memcached_when_its_records_are_on_flash() {
     assert_flash_was_used(&ours, count);
 }
 
+#[test]
+fn a_read_from_flash_counts_although_the_next_command_loads_the_record() {
+    let directory = Directory::create();
+    let ours = Server::ringcached_on_flash(&directory.path().join("flash"), &["-t", "1"]);
+    let mut client = ours.connect();
+    client.set("k", "1");
+    client.send("get k\r\nadd k 0 0 1\r\n2\r\n");
+    client.receive_until(b"NOT_STORED\r\n");
+    assert_eq!(client.ask("mg k h"), "HD h1");
+}
+
 fn assert_flash_was_used(ours: &Server, count: u64) {
     let [read, loaded] = ["get_extstore", "recache_from_extstore"].map(|it| ours.stat_number(it));
     println!("{read} reads and {loaded} loads from flash");

@@ -333,7 +333,8 @@ impl Owner {
         if !is_current(self) {
             return Ok(false);
         }
-        if place.entry.is_fetched() {
+        // A read in the turn that began the load has marked the entry since.
+        if self.on_flash(view.hash()).unwrap_or(place).entry.is_fetched() {
             view.set_fetched();
         }
         let (credit, late) = match returning.purpose() {
