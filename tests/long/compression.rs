@@ -3,6 +3,7 @@
 use std::net::UdpSocket;
 use std::time::Duration;
 
+use ringcache_test_support::certificates::Authority;
 use ringcache_test_support::cluster::Cluster;
 use ringcache_test_support::documents::document;
 use ringcache_test_support::process::Signal;
@@ -19,14 +20,18 @@ fn value(number: u64) -> Vec<u8> {
     document(0, number, if number % 200 == 1 { 200_000 } else { 900 })
 }
 
-/// Stores all records in one pipeline.
-fn fill(node: &Server) {
+/// A pipeline that stores all records.
+fn job() -> Vec<u8> {
     let set = |number| {
         let value = value(number);
         [format!("ms k{number} {} q\r\n", value.len()).as_bytes(), &value, b"\r\n"].concat()
     };
+    Vec::from_iter((0..RECORDS).map(set)).concat()
+}
+
+fn fill(node: &Server) {
     let mut client = node.connect();
-    client.send(Vec::from_iter((0..RECORDS).map(set)).concat());
+    client.send(job());
     assert_eq!(client.ask("mn"), "MN");
     assert_eq!(held(node), RECORDS);
 }
@@ -139,6 +144,20 @@ fn a_job_waits_at_the_proxy_that_forwards_its_writes() {
     let nodes = Cluster::formed(1, &FLAGS);
     fill(&nodes.start_proxy(&[]));
     assert_eq!(nodes.node(0).stat_number("ringcache_compression_waits"), 0);
+}
+
+#[test]
+fn a_job_over_tls_loses_nothing_with_or_without_flash() {
+    let authority = Authority::create();
+    for options in [String::new(), format!("ext_path={}:64m", authority.path("flash").display())] {
+        let node = authority.server(&options, &FLAGS);
+        let mut client = authority.client().connect(node.port());
+        client.send(job());
+        for (number, value) in (0..RECORDS).map(|number| (number, value(number))) {
+            assert_eq!(client.ask(&format!("mg k{number} v")), format!("VA {}", value.len()));
+            assert!(client.receive(value.len() + 2).starts_with(&value), "{options} {number}");
+        }
+    }
 }
 
 #[test]

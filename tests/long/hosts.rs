@@ -113,6 +113,14 @@ fn needed_mebibytes(flags: &[&str]) -> u64 {
 }
 
 #[test]
+fn auto_starts_with_a_warning_if_only_the_compression_of_long_values_lacks_room() {
+    let Some(container) = in_container(72) else { return };
+    let node = Server::wrapped(&container, &["-m", "auto", "-t", "4", "-I", "4m", "--compress"]);
+    assert!(node.status()["memory_needed_bytes"].as_u64() > Some(72 << 20));
+    assert!(node.stderr().contains("lower -m"), "{}", node.stderr());
+}
+
+#[test]
 fn auto_leaves_room_for_stalled_clients_or_says_why_nothing_fits() {
     for (limit, expected) in [(64, 32..33), (1024, 820..821), (4096, 3500..3700)] {
         let Some(container) = in_container(limit) else { return };

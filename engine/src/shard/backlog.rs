@@ -64,17 +64,20 @@ pub(super) fn publish(flag: &AtomicBool, value: bool) {
 }
 
 impl PackingBacklog {
+    fn written(&self, owner: &Owner) -> u64 {
+        owner.census.written + self.rewritten
+    }
+
     /// Whether an old record must wait, because it would evict one that can be packed instead, or
     /// because only the next [`PackingBacklog::observe`] can tell that.
     #[inline(never)]
     pub fn delays_install(&self, owner: &Owner, shared: &Shared, bytes: usize) -> bool {
         // A long value also raises the headroom of its heap.
         let free = free_bytes(owner, shared).saturating_sub(2 * bytes as u64);
-        let (target, written) =
-            (packing_target(shared.pool.configured()), owner.census.written + self.rewritten);
+        let target = packing_target(shared.pool.configured());
         free < target
             && shared.plain_prefixes.get().is_some()
-            && self.window.is_outdated(written, shared.final_share_bytes())
+            && self.window.is_outdated(self.written(owner), shared.final_share_bytes())
             || free < target / 8 * 7
                 && shared.shards.iter().any(|shard| shard.packing.is_behind.load(Relaxed))
     }
@@ -91,8 +94,7 @@ impl PackingBacklog {
         let (status, limit) = (&owner.part(shared).packing, shared.pool.configured());
         let (share, target) = (shared.final_share_bytes(), packing_target(limit));
         let far = (share / FAR_SHARE).max(IN_FLIGHT_BYTES.min(share / 4));
-        let (log_end, written) =
-            (owner.records.slabs.next_sequence(), owner.census.written + self.rewritten);
+        let (log_end, written) = (owner.records.slabs.next_sequence(), self.written(owner));
         self.window.observe(log_end, written, share, 2 * share / PLAIN_SHARE + far);
         let receives =
             owner.log.followers.role == GroupRole::Replica || owner.census.copied_until > cursor;

@@ -17,6 +17,7 @@ const STALLED_BYTES: u64 = 128 << 10;
 const TLS_BYTES: u64 = 8 << 10;
 /// With compression: a worker's buffers for the longest value, and a training.
 const CODEC_BUFFERS: u64 = 3;
+const USUAL_ITEM_BYTES: u64 = 1 << 20;
 const TRAINING_BYTES: u64 = 4 << 20;
 /// Page tables, tables of slabs, and the history of removed and read keys take `-m` divided by
 /// this.
@@ -70,7 +71,6 @@ impl MemoryBudget {
             + when(self.replicates, 2 * link)
             + when(self.forwards, 3 * link)
             + self.flash_write_bytes.map_or(0, |writes| writes + flash_reads);
-        let codec = CODEC_BUFFERS * self.item_bytes.clamp(1 << 20, PACKED_VALUE_BYTES_MAX as u64);
         let has_copied_replies =
             self.copy_bytes.is_some() || self.flash_write_bytes.is_some() || self.compresses;
         let bytes = memory_bytes
@@ -83,10 +83,18 @@ impl MemoryBudget {
             + Self::socket_bytes(memory_bytes)
             + self.copy_bytes.unwrap_or(0)
             + when(has_copied_replies, pinned_copies_max(memory_bytes))
-            + when(self.compresses, TRAINING_BYTES + workers * codec)
+            + when(self.compresses, TRAINING_BYTES + workers * CODEC_BUFFERS * USUAL_ITEM_BYTES)
+            + self.long_codec_bytes()
             + when(self.has_file, memory_bytes / CATALOG_SHARE)
             + when(self.warms, memory_bytes / WARM_WRITTEN_SHARE);
         bytes.next_multiple_of(1 << 20)
+    }
+
+    /// The part of the total that only the compression of values above 1 MiB takes.
+    pub fn long_codec_bytes(&self) -> u64 {
+        let longest = self.item_bytes.clamp(USUAL_ITEM_BYTES, PACKED_VALUE_BYTES_MAX as u64);
+        let workers = if self.compresses { self.workers.into() } else { 0 };
+        workers * CODEC_BUFFERS * (longest - USUAL_ITEM_BYTES).next_multiple_of(1 << 20)
     }
 
     /// What sockets take in addition to the total if all clients stall at once.

@@ -58,8 +58,10 @@ pub(super) fn largest_within(
             _ => low = middle,
         }
     }
+    // Version 0.5.0 starts within this limit, so an upgrade must too. The node then warns.
+    let is_accepted = |it: &Config| it.needed_bytes() - it.budget().long_codec_bytes() <= limit;
     let (needed, limit) = (needed >> 20, limit >> 20);
-    read(low << 20).map_err(|_| {
+    read(low << 20).ok().or_else(|| read(high << 20).ok().filter(is_accepted)).ok_or_else(|| {
         usage(format!(
             "-m auto: these flags need at least {needed} MiB, but the memory limit is {limit} MiB: \
              raise the limit, or lower -t, -c or -I"
@@ -125,7 +127,7 @@ fn compression(flags: &Flags) -> Result<Option<Vec<Vec<u8>>>, ConfigError> {
         false if prefixes.is_empty() => return Ok(None),
         false => "--compress-except needs --compress",
         true if flags.given("disable-evictions") => {
-            "-M cannot be used with --compress: a node evicts if writes are faster than packing"
+            "-M cannot be used with --compress: writers only wait for a time, then a node evicts"
         }
         true if flags.has("proxy") => {
             "--compress cannot be combined with --proxy: a proxy has no records"

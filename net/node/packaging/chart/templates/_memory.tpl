@@ -27,7 +27,9 @@ pod is a proxy. With allocatedMemory auto, it is the least with which the pod st
   {{- end -}}
   {{- if $v.warmRestart.enabled }}{{ $node = add $node (div $memory 60) }}{{ end -}}
   {{- if ($v.compression).enabled -}}
-    {{- $worker = add $worker (mul 3 (min $item (mul 4 $mib))) -}}
+    {{- /* With auto, a node also starts without the room to compress long values. */ -}}
+    {{- $longest := empty (int $own.allocatedMemory) | ternary $mib (min $item (mul 4 $mib)) -}}
+    {{- $worker = add $worker (mul 3 $longest) -}}
     {{- $node = add $node (mul 4 $mib) -}}
   {{- end -}}
   {{- if or $isCluster $v.flash.enabled ($v.compression).enabled -}}
