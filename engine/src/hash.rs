@@ -44,6 +44,11 @@ pub struct KeyHasher {
 /// The hasher of this process. A process is one node, so hashes with different seeds cannot be
 /// mixed up accidentally.
 static OWN: OnceLock<KeyHasher> = OnceLock::new();
+/// Its copy from the first key on, unless there is a slot function. So one check finds out both.
+static PLAIN: OnceLock<KeyHasher> = OnceLock::new();
+static SLOT_FUNCTION: OnceLock<Option<SlotFunction>> = OnceLock::new();
+
+type SlotFunction = Box<dyn Fn(&[u8]) -> Slot + Send + Sync>;
 
 /// The hash of a key. It uses the seed of this process, unless it came from another node.
 ///
@@ -138,7 +143,25 @@ impl KeyHasher {
 
     /// Hashes `key`.
     pub fn hash(&self, key: &[u8]) -> KeyHash {
+        let seeded = self.seeded(key);
+        let Some(slot_of) = SLOT_FUNCTION.get_or_init(|| None) else { return seeded };
+        KeyHash(u64::from(slot_of(key).0) << (64 - SLOT_BITS) | seeded.0 & u64::MAX >> SLOT_BITS)
+    }
+
+    fn seeded(&self, key: &[u8]) -> KeyHash {
         KeyHash(self.function.hash(key))
+    }
+
+    /// Lets `slot_of` choose the slot of each key, in all hashers of this process. The shard and
+    /// the bucket still depend on the seed. Saved files do not name the function, so open only
+    /// those that were written with the same one.
+    ///
+    /// # Panics
+    ///
+    /// If a key was hashed before, because its record would become unreachable.
+    pub fn set_slot_function(slot_of: impl Fn(&[u8]) -> Slot + Send + Sync + 'static) {
+        let is_first = SLOT_FUNCTION.set(Some(Box::new(slot_of))).is_ok();
+        assert!(is_first, "the slot function must be set before the first key is hashed");
     }
 }
 
@@ -158,8 +181,17 @@ impl fmt::Debug for KeyHasher {
 
 impl KeyHash {
     /// Hashes `key`. Cost: about 7 ns for 20 bytes.
-    #[inline]
+    #[inline(never)]
     pub fn of(key: &[u8]) -> Self {
+        PLAIN.get().map_or_else(|| Self::of_any(key), |plain| plain.seeded(key))
+    }
+
+    #[cold]
+    #[inline(never)]
+    fn of_any(key: &[u8]) -> Self {
+        if SLOT_FUNCTION.get_or_init(|| None).is_none() {
+            PLAIN.get_or_init(|| KeyHasher::own().clone());
+        }
         KeyHasher::own().hash(key)
     }
 

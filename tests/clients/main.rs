@@ -12,6 +12,8 @@ mod cluster;
 mod crates;
 /// Clients of Java and Go, also during a failover.
 mod failovers;
+/// `--client-hashing` with each client that it names.
+mod hashing;
 /// The recipes for locks, and the lock classes of frameworks.
 mod locks;
 /// Clients in other languages, each with a script that uses it.

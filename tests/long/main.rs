@@ -4,6 +4,8 @@
 
 /// Backups during operation, and restores.
 mod backup;
+/// `--client-hashing`.
+mod client_hashing;
 /// Nodes of a cluster that restart with their records.
 mod cluster_restarts;
 /// `--compress`.

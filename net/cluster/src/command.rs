@@ -56,6 +56,9 @@ pub enum PlacementError {
     /// The topology has no space for another pin.
     #[error("at most {} ranges of slots can be pinned: unpin a whole range first", PINS_MAX / 2)]
     TooManyPins,
+    /// The cluster has `--client-hashing`.
+    #[error("the clients' list decides where slots are: see `ringctl cluster set client-servers`")]
+    Listed,
     /// No group would remain.
     #[error(
         "no other node could take over the records of {0}: add a node while balance is on, or stop \
@@ -92,6 +95,7 @@ fn pin(slots: SlotRange, node: NodeId, topology: &mut Topology) -> Result<(), Pl
     let address = address(node, topology)?;
     let replicas = usize::from(topology.settings.min_replicas);
     let group = match topology.group_of(node) {
+        _ if topology.settings.fields.slot_rule().is_some() => Err(PlacementError::Listed),
         _ if topology.is_drained(node) => Err(PlacementError::Drained(address)),
         None => Err(PlacementError::NoGroup(address)),
         Some(group) if topology.is_leaving(group) => {

@@ -33,7 +33,9 @@
 //! | 60 to 65 | all | see `fields/operation.rs` |
 //! | 66 | heartbeats | the ids of the nodes to which the commands of proxies fail |
 //! | 67 | heartbeats | see `fields/site.rs` |
+//! | 68 to 70 | settings, heartbeats | see `fields/clients.rs` |
 
+mod clients;
 mod locks;
 mod operation;
 mod reads;

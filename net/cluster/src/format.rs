@@ -7,6 +7,7 @@
 //! | 2 | counts and group ids of 8 bits; a topology has at most 64 KiB |
 //! | 3 | counts and group ids of 16 bits; at most 1 MiB; [`OptionalFields`] |
 //! | 4 | the bytes of format 3; checks of copies, replica reads, proxies and sites; 1,024 nodes |
+//! | 5 | format 4 with slots from the clients' hash. No cluster rises to it |
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -21,6 +22,8 @@ pub const WIDE: u16 = 3;
 pub const READS: u16 = 4;
 /// The first format with more than 64 nodes, and with queries, surveys and changes of a topology.
 pub const LARGE: u16 = 4;
+/// The format of clusters that were formed with `--client-hashing`.
+pub(crate) const HASHING: u16 = 5;
 
 /// Consecutive formats, including both ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,8 +38,9 @@ impl FormatRange {
     /// The formats that `ringcached` reads and writes. A format belongs here once its bytes are
     /// final, because from then on other versions rely on them.
     pub const RELEASED: Self = Self { oldest: FIRST, newest: READS };
-    /// All formats that this crate can encode.
-    pub const KNOWN: Self = Self { oldest: FIRST, newest: READS };
+    /// All formats that this crate can encode. Proxies read them, and nodes with
+    /// `--client-hashing`.
+    pub const KNOWN: Self = Self { oldest: FIRST, newest: HASHING };
 
     /// Errors: `format` is outside of this range.
     pub fn check(self, format: u16) -> Result<u16, FormatMismatch> {
@@ -68,6 +72,10 @@ impl FormatMismatch {
     pub fn explain(&self, reader: &str) -> String {
         let Self { found, readable } = *self;
         let step = match found > readable.newest {
+            true if found == HASHING => format!(
+                "upgrade {reader} if it lacks the flag --client-hashing, and start it with the \
+                 --client-hashing and --client-servers of the cluster"
+            ),
             true => format!("upgrade {reader} to a version that reads format {found}"),
             false => format!(
                 "first upgrade all nodes to a version that reads formats {found} to {}",

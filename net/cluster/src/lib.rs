@@ -23,7 +23,8 @@
 //! troubles                        failures between nodes whose heartbeats arrive
 //! fields location                 the fields of format 3; which nodes fail together
 //! topology                        the record: nodes, groups, slots, hand-overs, settings
-//! change news flapping            differences between topologies, who gets them, and how often
+//! hashing listing                 slots from the clients' hash, and the clients' list of servers
+//! change news flapping retries    differences between topologies, who gets them, and how often
 //! locks                           fencing tokens, and the slots that may grant a lock
 //! settings declarations           the settings as text, and the flags that declare them
 //! reads                           reads from copies and replicas, and the topology of a proxy
@@ -58,9 +59,11 @@ mod encoding;
 mod fields;
 mod flapping;
 mod format;
+mod hashing;
 mod heartbeat;
 mod ids;
 mod lease;
+mod listing;
 mod location;
 pub mod locks;
 pub mod move_plan;
@@ -74,6 +77,7 @@ mod random;
 pub mod reads;
 mod register;
 mod restart;
+mod retries;
 mod room;
 pub mod settings;
 mod standing;
@@ -100,14 +104,16 @@ pub use format::{
     FormatMismatch, FormatRange, HeartbeatFields, MemberFields, OptionalFields,
     READS as READS_FORMAT, SettingFields, TopologyFields, WIDE as FIELDS_FORMAT,
 };
+pub use hashing::SlotRule;
 pub use heartbeat::{
     CopyProgress, Heartbeat, HeartbeatAnswer, InSyncRequest, Intent, NodeActivity, NodeLoad,
     NodeReport, RequestRate, SettingsRequest, Silence,
 };
 pub use ids::{Address, ClusterId, Epoch, GroupId, MachineId, NodeId, Time, VoterId, host};
+pub use listing::listed_address;
 pub use node::{
-    ClusterMessage, ClusterNode, Effect, Introduction, NodeOptions, RecoveryError, SharedName,
-    StopError, WaitReason,
+    ClusterMessage, ClusterNode, Effect, HashingConflict, Introduction, NodeOptions, RecoveryError,
+    SharedName, StopError, WaitReason,
 };
 pub use observations::Observations;
 pub use ownership::{Assignment, ServedSlots};

@@ -6,9 +6,11 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::ids::GroupId;
+use crate::listing::ServerListing;
 use crate::observations::Observations;
-use crate::plan::forecast;
+use crate::plan::{EXCESS_SHARE, forecast};
 use crate::room::RoomEstimate;
+use crate::topology::limits::SLOTS;
 use crate::topology::{MoveReason, Placement, SlotRange, Topology, Transfer};
 use crate::{format, status};
 
@@ -189,6 +191,48 @@ pub fn admit(
     }
     wanted.settings.fields.set_forbids_evictions(!evict && wanted.format >= format::WIDE);
     if evict { Ok(()) } else { MovePlan::of(wanted, observations).shortage().map_or(Ok(()), Err) }
+}
+
+/// Checks a command that has changed `client-servers` in `wanted`.
+///
+/// Errors: a new entry names no member; or the list is shorter or only rearranged, and a node would
+/// have to `evict`.
+pub fn admit_list(
+    wanted: &Topology,
+    observations: &Observations,
+    evict: bool,
+) -> Result<(), String> {
+    let both = observations.listing.as_ref().zip(ServerListing::of(&wanted.settings.fields));
+    let Some((old, new)) = both.filter(|(old, new)| old.servers != new.servers) else {
+        return Ok(());
+    };
+    if let Some(entry) = new.strangers(wanted).find(|entry| !old.servers.contains(entry)) {
+        return Err(format!(
+            "no member has the address {entry} for clients: first start that node, with this entry \
+             in --client-servers or as --advertise-client"
+        ));
+    }
+    let (former, nodes) = (old.nodes(wanted), new.nodes(wanted));
+    let adds_room = nodes.len() >= former.len() && nodes.iter().any(|it| !former.contains(it));
+    if evict || adds_room || new.has_arrived(wanted) {
+        return Ok(());
+    }
+    let estimate = RoomEstimate::of(wanted, observations);
+    let all: u64 = wanted.groups.iter().map(|it| estimate.load(it.primary).record_bytes).sum();
+    for (node, entry) in nodes.iter().zip(&new.servers).filter_map(|it| Some(((*it.0)?, it.1))) {
+        let own = new.ranges.iter().filter(|it| nodes[it.1] == Some(node));
+        let slots: u16 = own.map(|it| it.0.count).sum();
+        let peak = all / u64::from(SLOTS) * u64::from((slots + slots / EXCESS_SHARE).min(SLOTS));
+        if peak > estimate.usable_bytes(node) {
+            return Err(format!(
+                "{entry} would hold up to {} MB, but has room for {} MB: check that the list is \
+                 complete and in the clients' order, or let nodes evict records with --evict",
+                peak.div_ceil(1_000_000),
+                estimate.usable_bytes(node) / 1_000_000
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// The estimated size of the records in `slots` slots of a group.

@@ -13,6 +13,7 @@ mod options;
 mod recovering;
 mod restarts;
 mod surveys;
+mod timers;
 mod topologies;
 mod warming;
 
@@ -24,7 +25,7 @@ use joining::Joining;
 pub use joining::{Introduction, SharedName, WaitReason};
 use leading::Succession;
 pub use messages::{ClusterMessage, Effect};
-pub use options::NodeOptions;
+pub use options::{HashingConflict, NodeOptions};
 pub use recovering::RecoveryError;
 pub use restarts::StopError;
 
@@ -93,6 +94,10 @@ pub struct ClusterNode {
     /// When the leader may plan again.
     next_plan: Time,
     ticked_at: Time,
+    /// Whether no timeout could end before the next heartbeat, as of the last tick.
+    is_calm: bool,
+    /// When the wall clock is next a multiple of the heartbeat interval.
+    beat: Option<Time>,
     /// Since when the topology has this node as a voter.
     votes_since: Option<Time>,
     /// When the node learned its first topology.
@@ -152,6 +157,8 @@ impl ClusterNode {
             next_probe: now,
             next_plan: now,
             ticked_at: Time::ZERO,
+            is_calm: false,
+            beat: None,
             votes_since: None,
             unannounced: None,
             ownership: Ownership::new(options.node),
@@ -325,47 +332,6 @@ impl ClusterNode {
         reason.filter(|_| self.topology().is_none())
     }
 
-    /// When the timers must run again. Most nodes of a large cluster have only one: the heartbeat.
-    pub fn next_tick(&self) -> Time {
-        let has_store = matches!(self.backend, Backend::Store(_));
-        match self.topology().is_none_or(|known| has_store || self.probes_all(known)) {
-            true => self.ticked_at + timing::TICK,
-            false => self.next_heartbeat.min(self.ticked_at + timing::HEARTBEAT_INTERVAL),
-        }
-    }
-
-    /// Runs the timers: failure detection, heartbeats and planning.
-    pub fn tick(&mut self, now: Time) {
-        self.ticked_at = now;
-        if let Some(topology) = self.topology().cloned() {
-            if self.warmable.tick(&self.observations, now) {
-                self.effects.push(Effect::Publish);
-            }
-            self.standing.tick(now);
-            self.observations.tick(&topology, now);
-            // In a large cluster, whatever visits all members runs less often.
-            let due = self.contacts.last_tick + timing::HEARTBEAT_INTERVAL / 2;
-            let is_due = self.is_full_mesh(&topology) || now >= due;
-            if is_due {
-                let probes_all = self.probes_all(&topology);
-                self.contacts.tick(self.id(), probes_all, &topology, &self.observations, now);
-            }
-            if !self.is_judge(&topology, now) || self.is_deaf(now) {
-                self.observations.suspend_judgement(now);
-            }
-            let silence = self.observations.silence(&topology, now);
-            self.expedite_heartbeat(silence != self.silence, now);
-            self.silence = silence;
-            self.watch_store(&topology, now);
-            self.replace_only_voter(&topology, now);
-            self.needs_plan |= is_due || now < self.applied_at + timing::LINK_TIMEOUT;
-        } else if now >= self.next_heartbeat {
-            self.next_heartbeat = now + timing::HEARTBEAT_INTERVAL;
-            self.look_for_cluster(now);
-        }
-        self.run_pending(now);
-    }
-
     /// Delivers this node's messages to itself, sends a heartbeat if it is due, and plans if
     /// something has changed. Every public method that can cause such work calls this last.
     fn run_pending(&mut self, now: Time) {
@@ -373,7 +339,7 @@ impl ClusterNode {
             self.deliver_local(now);
             let Some(topology) = self.topology().cloned() else { return };
             if now >= self.next_heartbeat {
-                self.next_heartbeat = now + timing::HEARTBEAT_INTERVAL;
+                self.next_heartbeat = self.heartbeat_after(now);
                 self.send_heartbeat(&topology, now);
                 self.share_activities(&topology);
             } else if now >= self.next_plan && std::mem::take(&mut self.needs_plan) {
@@ -428,7 +394,7 @@ impl ClusterNode {
         if let Ok(founders) = self.joining.founders(now) {
             let cluster = ClusterId(self.random.next());
             let first = crate::plan::form(cluster, &founders, self.options.settings.clone());
-            let first = Arc::new(Topology { format, ..first });
+            let first = Arc::new(Topology { format: format.max(first.format), ..first });
             let write = voter.learn(&first, now);
             self.unannounced = write.as_ref().map(|write| (write.number, first));
             self.effects.extend(write.map(Effect::Persist));

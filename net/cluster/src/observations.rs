@@ -4,14 +4,17 @@
 //! Every voter hears all nodes, so a new leader can act at once.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::flapping::Flapping;
 use crate::heartbeat::{CopyProgress, Heartbeat, NodeActivity, NodeReport, Silence};
 use crate::ids::{Address, Epoch, GroupId, NodeId, Time, VoterId};
+use crate::listing::ServerListing;
 use crate::location::Location;
+use crate::retries::HandoverRetries;
 use crate::timing;
-use crate::topology::{Member, Topology, Transfer};
+use crate::topology::{Member, Topology};
 
 /// Heartbeats that a voter has received, and the time of each change that matters for
 /// [`plan`](crate::plan).
@@ -28,8 +31,7 @@ pub struct Observations {
     /// Since when this node votes and has a majority. Earlier silence says nothing about others.
     judges_since: Time,
     handovers: BTreeMap<u64, Progress>,
-    /// Cancelled hand-overs, by source and target.
-    retries: BTreeMap<(GroupId, GroupId), Retry>,
+    retries: HandoverRetries,
     /// The load reports of all nodes, from their heartbeats or from the leader.
     activities: BTreeMap<NodeId, NodeActivity>,
     /// When this node learned of each pin for a hot slot, and the group that it names.
@@ -43,6 +45,8 @@ pub struct Observations {
     /// When the nodes that have left are forgotten next.
     next_pruning: Time,
     pub(crate) flapping: Flapping,
+    /// The clients' list in the newest topology.
+    pub(crate) listing: Option<Arc<ServerListing>>,
     /// The wall clock of this node. It may be wrong.
     pub(crate) unix_seconds: u64,
     /// When an upgraded cluster may leave its format.
@@ -83,12 +87,6 @@ struct Progress {
     began: Time,
 }
 
-#[derive(Clone, Debug)]
-struct Retry {
-    failures: u32,
-    not_before: Time,
-}
-
 impl Observations {
     /// The observations of a node that has just started.
     pub fn new(now: Time) -> Self {
@@ -101,7 +99,7 @@ impl Observations {
             locations: BTreeMap::new(),
             judges_since: now,
             handovers: BTreeMap::new(),
-            retries: BTreeMap::new(),
+            retries: HandoverRetries::default(),
             activities: BTreeMap::new(),
             hot_pins: BTreeMap::new(),
             learned_at: now,
@@ -109,6 +107,7 @@ impl Observations {
             surveyed_epoch: 0,
             next_pruning: now,
             flapping: Flapping::default(),
+            listing: None,
             unix_seconds: 0,
             rises_at: now,
             last_tick: now,
@@ -190,11 +189,8 @@ impl Observations {
         let locate = |node: &Member| (node.id, Location::of(&node.address, &node.fields));
         self.locations = new.nodes.iter().map(locate).collect();
         new.voters.iter().for_each(|voter| _ = self.voters.entry(voter.id).or_insert(now));
-        old.into_iter().for_each(|old| self.note_ended_handovers(old, new, now));
+        old.into_iter().for_each(|old| self.retries.learn(old, new, now));
         old.into_iter().for_each(|old| self.flapping.learn(old, new, now));
-        self.retries.retain(|(source, target), _| {
-            new.group(*source).is_some() && new.group(*target).is_some()
-        });
         let numbers: BTreeSet<u64> = new.handovers.iter().map(|it| it.number).collect();
         self.handovers.retain(|number, _| numbers.contains(number));
         for handover in &new.handovers {
@@ -208,34 +204,9 @@ impl Observations {
         let with_time = |pin| (pin, self.hot_pins.get(&pin).copied().unwrap_or(now));
         self.hot_pins = hot.map(|pin| with_time((pin.range.first, pin.group))).collect();
         self.learned_at = now;
-    }
-
-    /// A cancelled hand-over is not tried again at once. Others may begin meanwhile. The command of
-    /// an operator ends all such waits.
-    fn note_ended_handovers(&mut self, old: &Topology, new: &Topology, now: Time) {
-        if old.settings_term != new.settings_term {
-            return self.retries.clear();
-        }
-        let kept: BTreeSet<u64> = new.handovers.iter().map(|it| it.number).collect();
-        for handover in old.handovers.iter().filter(|old| !kept.contains(&old.number)) {
-            let (groups, is_done) = match handover.transfer {
-                Transfer::Slots { source: None, .. } => continue,
-                Transfer::Slots { range, source: Some(source), target, .. } => {
-                    ((source, target), new.slots.owner(range.first) == Some(target))
-                }
-                Transfer::Role { group, target } => {
-                    ((group, group), new.group(group).is_some_and(|group| group.primary == target))
-                }
-            };
-            if is_done {
-                self.retries.remove(&groups);
-                continue;
-            }
-            let retry =
-                self.retries.entry(groups).or_insert(Retry { failures: 0, not_before: now });
-            let wait = timing::HANDOVER_RETRY * 2_u32.pow(retry.failures.min(6));
-            retry.not_before = now + wait.min(timing::HANDOVER_RETRY_MAX);
-            retry.failures += 1;
+        let settings = &new.settings.fields;
+        if old.is_none_or(|old| old.settings.fields.client_servers() != settings.client_servers()) {
+            self.listing = ServerListing::of(settings).map(Arc::new);
         }
     }
 
@@ -485,7 +456,7 @@ impl Observations {
 
     /// Whether a hand-over between these groups may begin: not soon after one was cancelled.
     pub fn may_hand_over(&self, source: GroupId, target: GroupId, now: Time) -> bool {
-        self.retries.get(&(source, target)).is_none_or(|retry| now >= retry.not_before)
+        self.retries.allows((source, target), now)
     }
 }
 

@@ -11,6 +11,7 @@ mod formats;
 mod forming;
 mod groups;
 mod handovers;
+mod listed;
 mod load;
 mod locks;
 mod members;
@@ -25,6 +26,7 @@ pub use formats::{FormatTooOld, NodeFormats};
 pub(crate) use formats::{of_nodes as formats_of_nodes, time_to_rise};
 pub(crate) use forming::form;
 pub use forming::{Founder, first_topology};
+pub(crate) use listed::EXCESS_SHARE;
 pub(crate) use locks::distrust_all as distrust_locks;
 use view::View;
 
@@ -53,7 +55,7 @@ enum Applies {
 }
 
 /// The most urgent changes come first. Each rule terminates: it makes its own precondition false.
-const RULES: [(Rule, Applies); 27] = [
+const RULES: [(Rule, Applies); 28] = [
     (failures::change_states, Always),
     (failures::promote, Always),
     (groups::change_in_sync, Always),
@@ -72,6 +74,7 @@ const RULES: [(Rule, Applies); 27] = [
     (formats::raise, UnlessStopped),
     (members::update, Always),
     (groups::remove_replicas, Always),
+    (listed::seat, UnlessStopped),
     (groups::add_replica, Always),
     (groups::form_group, UnlessStopped),
     (groups::dissolve, UnlessStopped),
@@ -130,6 +133,7 @@ pub(crate) fn future_transfers<'a>(
     // With `Time::MAX`, all delays and retry timers have expired.
     let view = View::new(topology, observations, Silence::default(), Time::MAX);
     let mut next = topology.clone();
+    let listed = listed::complete_moves(&view, &mut next);
     drop_obsolete(&mut next);
     let rounds = std::iter::repeat_with(move || {
         handovers::begin(&view, &mut next);
@@ -137,7 +141,8 @@ pub(crate) fn future_transfers<'a>(
         round.iter().for_each(|handover| handovers::complete(&handover.transfer, &mut next));
         round
     });
-    rounds.take_while(|round| !round.is_empty()).flatten().map(|handover| handover.transfer)
+    let handovers = rounds.take_while(|round| !round.is_empty()).flatten();
+    listed.into_iter().chain(handovers.map(|handover| handover.transfer))
 }
 
 /// Whether a repair could spread the nodes of one of these groups better.

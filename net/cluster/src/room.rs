@@ -86,9 +86,14 @@ impl<'a> RoomEstimate<'a> {
         plain(stored, self.gains(node).1)
     }
 
+    /// The bytes that a node holds without an eviction.
+    pub(crate) fn usable_bytes(self, node: NodeId) -> u64 {
+        self.capacity(node) / 100 * FULL_PERCENT
+    }
+
     /// The bytes that `node` could receive without an eviction if it had the capacity of `like`.
     pub(crate) fn free_bytes(self, node: NodeId, like: NodeId) -> u64 {
-        (self.capacity(like) / 100 * FULL_PERCENT).saturating_sub(self.load(node).record_bytes)
+        self.usable_bytes(like).saturating_sub(self.load(node).record_bytes)
     }
 
     /// Whether a primary surely keeps all of its records if none of them moves.
@@ -106,6 +111,8 @@ impl<'a> RoomEstimate<'a> {
         if reason == MoveReason::Drain || is_manual {
             return !topology.settings.fields.forbids_evictions();
         }
-        topology.group(source).is_none_or(|source| !self.is_roomy(source.primary))
+        // `admit_list` has checked the room for the clients' list.
+        topology.settings.fields.slot_rule().is_some()
+            || topology.group(source).is_none_or(|source| !self.is_roomy(source.primary))
     }
 }

@@ -11,9 +11,11 @@ use serde_json::Value;
 pub use self::values::WARM_SERVERS_MAX;
 use self::values::{
     BALANCING, MODES, READ_LAGS, READ_WAITS, SWITCH, WITHOUT_MAJORITY, choose, list, millis,
-    parse_lock_floor, parse_lock_prefixes, parse_lock_ttl_max, parse_move_rate, parse_replicas,
-    parse_servers, parse_site, parse_time, parse_wait, unless_off, word,
+    parse_client_servers, parse_lock_floor, parse_lock_prefixes, parse_lock_ttl_max,
+    parse_move_rate, parse_replicas, parse_servers, parse_site, parse_time, parse_wait, unless_off,
+    word,
 };
+use crate::hashing::SlotRule;
 use crate::ids::Address;
 use crate::locks::floor_at;
 use crate::topology::Settings;
@@ -42,7 +44,7 @@ fn text_of(value: &Value) -> String {
 }
 
 /// All settings. Topologies name them by their positions, so a new one goes last.
-pub static ALL: [Setting; 16] = [
+pub static ALL: [Setting; 17] = [
     Setting {
         name: "replicas",
         value: "num",
@@ -162,6 +164,21 @@ pub static ALL: [Setting; 16] = [
         write: |it, text| parse_site(text, it.fields.site()).map(|new| it.fields.set_site(new)),
         read: |it| it.fields.site().map_or("off".into(), Value::from),
     },
+    Setting {
+        name: "client-servers",
+        value: "addr",
+        help: "with --client-hashing: HOST:PORT,... as the clients spell and order them",
+        write: |it, text| {
+            let new = match it.fields.slot_rule() {
+                Some(_) => Some(parse_client_servers(text)?),
+                None if text == "off" => None,
+                None => return Err("needs a cluster that is formed with --client-hashing".into()),
+            };
+            it.fields.set_client_servers(new.as_deref());
+            Ok(())
+        },
+        read: |it| it.fields.client_servers().unwrap_or("off").into(),
+    },
 ];
 
 /// The names of all settings, with commas between them.
@@ -176,6 +193,19 @@ pub fn set(settings: &mut Settings, name: &str, value: &str) -> Result<(), Strin
     let unknown = || format!("a cluster has no setting {name}; its settings are {}", names());
     let setting = ALL.iter().find(|setting| setting.name == name).ok_or_else(unknown)?;
     (setting.write)(settings, value).map_err(|error| format!("{name} {error}"))
+}
+
+/// Lets a new cluster keep each key where the client `name` sends it.
+///
+/// Errors: there is no such client, or the list is not valid.
+pub fn set_client_hashing(settings: &mut Settings, name: &str, list: &str) -> Result<(), String> {
+    if !SlotRule::names().contains(&name) {
+        return Err(format!("client-hashing takes {}; not {name:?}", SlotRule::names().join(", ")));
+    }
+    let list = parse_client_servers(list).map_err(|error| format!("client-servers {error}"))?;
+    settings.fields.set_slot_rule(name, &list);
+    settings.fields.set_client_servers(Some(&list));
+    Ok(())
 }
 
 /// Gives settings that switch locks on for the first time a `lock-floor` from the clock.

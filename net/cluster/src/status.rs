@@ -12,7 +12,7 @@ use crate::settings;
 use crate::topology::{
     ControlPlane, Group, Handover, Member, MoveReason, SlotPin, SlotRange, Topology, Transfer,
 };
-use crate::verdict::{ClusterVerdict, GroupVerdict, RestartStage, Sight, refusal};
+use crate::verdict::{ClusterVerdict, GroupVerdict, RestartStage, Sight, forwarded_share, refusal};
 pub use results::{
     ClusterStatus, DepartureStatus, FormedCluster, GroupStatus, HandoverStatus, KeyOwner,
     LoadStatus, LockListing, MemberRole, MemberStatus, PinStatus, QuietSlots, SettingsChange,
@@ -59,6 +59,8 @@ pub fn describe(node: &ClusterNode, lags: &BTreeMap<NodeId, u64>, now: Time) -> 
         rejected: rejection(node, now),
         this_node: address(topology, node.id()).map(str::to_owned),
         settings: settings::describe(&topology.settings),
+        client_hashing: topology.settings.fields.slot_rule().map(str::to_owned),
+        forwarded_share: forwarded_share(&sight),
         warming: describe_warming(node, topology, &sight),
         locks: topology.settings.fields.has_locks().then(|| describe_locks(node, now)),
         last_loss: topology.last_loss().filter(|epoch| *epoch != 0),

@@ -127,7 +127,16 @@ impl Settings {
     pub fn format_needed(&self) -> u16 {
         let fields = &self.fields;
         let needs_reads = fields.has_read_settings() || fields.site().is_some();
-        if needs_reads { crate::format::READS } else { fields.format_needed() }
+        match fields.slot_rule() {
+            Some(_) => crate::format::HASHING,
+            None if needs_reads => crate::format::READS,
+            None => fields.format_needed(),
+        }
+    }
+
+    /// What decides the shares of the groups. The clients' list leaves nothing to decide.
+    pub(crate) fn sharing(&self) -> Balancing {
+        if self.fields.slot_rule().is_some() { Balancing::Off } else { self.balance }
     }
 }
 

@@ -3,6 +3,7 @@
 
 mod control;
 mod followers;
+mod hops;
 mod keys;
 mod local;
 mod locks;
@@ -20,6 +21,7 @@ mod traffic;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use control::refusal;
+pub(crate) use hops::forwarded_share;
 pub use local::LocalVerdict;
 pub use repair::RepairState;
 pub(crate) use restarts::RestartStage;
@@ -186,6 +188,7 @@ impl ClusterVerdict {
         problems.extend(moves::problems(&sight));
         problems.extend(locks::problems(&sight));
         problems.extend(placement::problems(&sight, &next_failures));
+        problems.extend(hops::problems(&sight));
         problems.extend(pending::problems(&sight));
         // A partial view is the effect of another problem, if there is one.
         problems.sort_by_key(|it| {
@@ -270,6 +273,7 @@ fn main_problem(problems: &[ClusterProblem]) -> Option<&ClusterProblem> {
 /// Changes in progress that a restart would interrupt or make lossy.
 fn unfinished_work(node: &ClusterNode, topology: &Topology, now: Time) -> Option<&'static str> {
     let wanted = usize::from(topology.settings.replicas);
+    let will_move = || future_transfers(topology, node.observations()).next().is_some();
     let is_role = |transfer: &Transfer| matches!(transfer, Transfer::Role { .. });
     if topology.handovers.iter().any(|handover| is_role(&handover.transfer)) {
         Some("a primary hands its role over")
@@ -277,7 +281,9 @@ fn unfinished_work(node: &ClusterNode, topology: &Topology, now: Time) -> Option
         Some("a group exchanges a replica")
     } else if !node.has_surveyed(SurveyScope::All, now) {
         Some("no voter has passed on the state of all nodes")
-    } else if wanted == 0 && future_transfers(topology, node.observations()).next().is_some() {
+    } else if topology.settings.fields.slot_rule().is_some() && will_move() {
+        Some("slots or roles have yet to move to the listed nodes")
+    } else if wanted == 0 && will_move() {
         Some("slots have yet to move, and there are no replicas")
     } else {
         None

@@ -75,6 +75,7 @@ function mainFigures(overview) {
     "Latency, p99": micros(totals.p99_us),
     [cluster?.replicas > 0 ? "Memory, all copies" : "Memory"]: memory(totals),
     ...(flash(nodes) && { "Flash": flash(nodes) }),
+    ...(cluster && requests(totals) > 0 && { "Forwarded": percent(Math.min(1, totals.forwarded / requests(totals))) }),
     ...readOrigins(totals),
     ...(!cluster && {
       "Records": count(overview.records),

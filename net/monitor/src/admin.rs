@@ -208,6 +208,9 @@ pub enum AdminRequest {
         name: String,
         /// The new value.
         value: String,
+        /// Whether nodes may evict records for another `client-servers`.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        evict: bool,
     },
     /// Moves the records and roles of a node away, so that it can be removed.
     ClusterDrain {

@@ -51,6 +51,8 @@ pub(crate) struct Sample {
     pub replica_reads: f32,
     #[serde(skip_serializing_if = "is_zero")]
     pub other_zone_reads: f32,
+    #[serde(skip_serializing_if = "is_zero")]
+    pub forwarded: f32,
     pub writes: f32,
     pub evictions: f32,
     pub errors: f32,
@@ -73,6 +75,7 @@ impl Sample {
         self.misses += other.misses * factor;
         self.copy_reads += other.copy_reads * factor;
         self.replica_reads += other.replica_reads * factor;
+        self.forwarded += other.forwarded * factor;
         self.other_zone_reads += other.other_zone_reads * factor;
         self.writes += other.writes * factor;
         self.evictions += other.evictions * factor;

@@ -6,6 +6,7 @@
 //! ```text
 //! limits retry machine log threads      limits, and modules that use no others
 //! budget                                the memory that a node needs
+//! slot_rule                             slots from the clients' hash
 //! files socket_file                     files that other processes may use too
 //! auth certificates peer                who may connect
 //! upstream                              connects to a server of `--warm-from`
@@ -42,6 +43,7 @@ pub mod proxy;
 mod readings;
 pub mod retry;
 pub mod server;
+mod slot_rule;
 pub mod socket_file;
 pub mod stats;
 pub mod threads;

@@ -12,7 +12,7 @@ use std::time::Duration;
 use ringcache_cluster::reads::RouteFollower;
 use ringcache_cluster::{Address, NodeId, Time, Topology, host};
 use ringcache_monitor::admin::ProxyStatus;
-use ringcache_uring::sys;
+use ringcache_uring::{queued_stderr, sys};
 use ringcache_worker::routes::Routes;
 use ringcache_worker::routing::Routing;
 
@@ -20,6 +20,8 @@ pub use following::{DialSource, Following};
 
 /// A proxy counts as failing for this time after a command has failed.
 const ERROR_MEMORY: Duration = Duration::from_secs(3);
+/// `EX_TEMPFAIL`.
+const EXIT_TRY_AGAIN: i32 = 75;
 
 /// `--proxy` and the flags that describe its place.
 #[derive(Clone, Debug, PartialEq)]
@@ -86,6 +88,14 @@ impl ClusterProxy {
         contact.foreign.extend((is_other && !is_news).then(|| address.clone()));
         if !is_news {
             return false;
+        }
+        if topology.settings.fields.slot_rule() != crate::slot_rule::own() {
+            tracing::error!(
+                "the cluster has another --client-hashing than this proxy could learn at its \
+                 start: start the proxy again"
+            );
+            queued_stderr::flush();
+            std::process::exit(EXIT_TRY_AGAIN);
         }
         let cluster = format!("{:016x}", topology.cluster.0);
         if is_other {

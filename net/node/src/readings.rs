@@ -55,6 +55,7 @@ pub fn read_node(shared: &WorkerShared) -> NodeReading {
         writes_refused: commands.writes_refused,
         writes_in_doubt: counters.writes_in_doubt,
         store_no_memory: commands.store_no_memory,
+        forwarded: counters.forwarded,
         forward_errors: counters.forward_errors,
         rejected_connections: counters.rejected_connections,
         damaged_records: records.damaged,

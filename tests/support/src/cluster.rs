@@ -63,6 +63,36 @@ impl Cluster {
         cluster
     }
 
+    /// Like [`Cluster::new`], with `--client-hashing` for a client that lists the first nodes.
+    pub fn hashing(count: usize, (client, listed): (&str, usize), flags: &[&str]) -> Self {
+        permit::await_permit();
+        let mut cluster =
+            Self::of(count, Launch { listen: Listen::Port(0), ..Launch::ringcached(flags) });
+        cluster.place_for(client, listed);
+        cluster
+    }
+
+    /// Adds the flags for such a client. The nodes must have fixed ports.
+    pub fn place_for(&mut self, client: &str, listed: usize) {
+        let servers = format!("--client-servers={}", self.client_list(listed));
+        self.flags.retain(|flag| !flag.starts_with("--client-"));
+        self.flags.extend([format!("--client-hashing={client}"), servers]);
+    }
+
+    /// The addresses for clients of the first `count` nodes.
+    pub fn client_list(&self, count: usize) -> String {
+        let address = |node: &Server| match node.launch.listen {
+            Listen::Port(port) => format!("127.0.0.1:{port}"),
+            _ => panic!("the node has no fixed port"),
+        };
+        Vec::from_iter(self.nodes[..count].iter().map(address)).join(",")
+    }
+
+    /// The commands that the running nodes have forwarded.
+    pub fn forwarded(&self) -> u64 {
+        self.running().map(|node| node.stat_number("ringcache_forwarded")).sum()
+    }
+
     fn prepare_next(&mut self) {
         let mut launch = self.template.clone();
         launch.name = format!("node{}", self.nodes.len());

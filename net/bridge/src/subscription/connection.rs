@@ -77,6 +77,7 @@ impl NodeDialler {
     ) -> Result<NodeConnection> {
         let (node, nonce) = (self.id, random()?);
         let hello = Hello { node, incarnation: 0, number: 0, purpose, shards: 1, shard, nonce };
+        let hello = hello.knowing_slot_rule();
         let connecting = async {
             let stream = connect(address, self.tls.as_ref()).await?;
             self.greet(address, stream, hello).await.map_err(|error| error.context(address))

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
+use ringcache_cluster::SlotRule;
 use ringcache_engine::{
     KeyHasher, Now, RecordContent, RecordHead, RecordKind, SiteRecord, Slot, Version,
 };
@@ -99,6 +100,7 @@ struct Decoder<'g> {
     shard: u16,
     history: HistoryId,
     hasher: KeyHasher,
+    rule: Option<SlotRule>,
     /// Slots of other groups whose records were skipped. They may be moving to this group, so the
     /// position must stay before them.
     skipped: BTreeSet<Slot>,
@@ -173,7 +175,7 @@ impl<'g> Link<'g> {
             node: group.dialler.dial(address, Purpose::Subscription, shard).await?,
             reader: FrameReader::default(),
             subscriber: LogSubscriber::new(&request),
-            decoder: Decoder::new(group, shard, &Welcome::default()),
+            decoder: Decoder::new(group, shard, &Welcome::default())?,
             acknowledged_at: Instant::now(),
             reservation: None,
         };
@@ -282,20 +284,31 @@ impl<'g> Link<'g> {
 }
 
 impl<'g> Decoder<'g> {
-    fn new(group: &'g GroupLinks, shard: u16, welcome: &Welcome) -> Self {
+    fn new(group: &'g GroupLinks, shard: u16, welcome: &Welcome) -> Result<Self> {
+        let rule = group.primary.slot_rule.as_deref().map(SlotRule::parse);
+        let rule = rule.transpose().map_err(Error::fatal)?;
         let (history, hasher) = (welcome.history, KeyHasher::new(welcome.seed));
         let part = match (welcome.copy, group.bookmark.is_first_copy()) {
             (0, _) => LogPart::Changes,
             (_, true) => LogPart::FirstCopy(unix_time().as_millis() as u64),
             (_, false) => LogPart::LaterCopy,
         };
-        Self { group, shard, history, hasher, skipped: BTreeSet::new(), touch: None, part }
+        Ok(Self {
+            group,
+            shard,
+            history,
+            hasher,
+            rule,
+            skipped: BTreeSet::new(),
+            touch: None,
+            part,
+        })
     }
 
     fn handle(&mut self, event: SubscriberEvent<'_>, shards: u16) -> Result<Option<LinkEvent>> {
         match event {
             SubscriberEvent::Welcomed(welcome) => {
-                *self = Self::new(self.group, self.shard, &welcome);
+                *self = Self::new(self.group, self.shard, &welcome)?;
                 return Ok(Some(LinkEvent::Welcomed { shard: self.shard, shards, welcome }));
             }
             SubscriberEvent::Records { records, clocks, position } => {
@@ -379,7 +392,10 @@ impl<'g> Decoder<'g> {
         if !self.group.config.has_prefix_of(key) || key.starts_with(MARKER_PREFIX) {
             return false;
         }
-        let slot = self.hasher.hash(key).slot();
+        let slot = match &self.rule {
+            Some(rule) => Slot(rule.slot(key)),
+            None => self.hasher.hash(key).slot(),
+        };
         if slots.as_ref().is_some_and(|slots| !slots.contains(slot)) {
             return false;
         }

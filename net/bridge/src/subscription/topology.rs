@@ -39,6 +39,8 @@ pub(super) struct Primary {
     /// Outside of a cluster: all nodes that may be the primary.
     pub addresses: Vec<String>,
     pub slots: SlotSet,
+    /// The text of the cluster's slot rule, if it has `--client-hashing`.
+    pub slot_rule: Option<Arc<str>>,
 }
 
 impl Layout {
@@ -56,11 +58,14 @@ impl Layout {
         let status = status
             .into_formed()
             .ok_or_else(|| Error::transient("its cluster is not formed yet"))?;
-        let mut groups = BTreeMap::new();
+        let (mut groups, rule) = (BTreeMap::new(), status.client_hashing.map(Arc::from));
         for GroupStatus { group, primary, ranges, .. } in status.groups {
             let slots =
                 SlotSet::of(ranges.iter().map(String::as_str)).or_retry("invalid topology")?;
-            groups.insert(group.into(), Primary { addresses: vec![primary], slots });
+            groups.insert(
+                group.into(),
+                Primary { addresses: vec![primary], slots, slot_rule: rule.clone() },
+            );
         }
         let members = status.nodes.into_iter().map(|node| node.address).collect();
         let site = status.settings.get("site").and_then(|site| site.parse().ok());
@@ -114,7 +119,8 @@ pub(super) async fn discover(dialler: &NodeDialler, nodes: &[String]) -> Result<
         match discovery.await {
             Ok(Some(layout)) => return Ok(layout),
             Ok(None) => {
-                let primary = Primary { addresses: nodes.to_vec(), slots: SlotSet::all() };
+                let primary =
+                    Primary { addresses: nodes.to_vec(), slots: SlotSet::all(), slot_rule: None };
                 return Ok(Layout { groups: [(0, primary)].into(), ..Layout::default() });
             }
             Err(error) => last = error,

@@ -231,6 +231,17 @@ fn a_mirror_of_a_cluster_keeps_only_what_follows_a_flush() {
 }
 
 #[test]
+fn a_mirror_has_all_keys_of_a_cluster_with_the_slots_of_its_clients() {
+    let folder = Directory::create();
+    let flags = ["--client-hashing=dalli", "--client-servers=127.0.0.1:1,127.0.0.1:2"];
+    let (nodes, mirror) = (Node::cluster(&folder, &flags), Node::start(&folder, &[]));
+    let config = format!("[pipeline.p]\n{}\n{}", nodes[0].as_source(SECRET), mirror.as_target());
+    let _bridge = Bridge::start(&folder, &config);
+    rounds::write(nodes[0].port(), 1, rounds::command).join().unwrap();
+    rounds::wait_for_round(&mut mirror.connect(), 1);
+}
+
+#[test]
 fn a_flush_is_a_gap_for_a_table_but_not_for_a_file() {
     let folder = Directory::create();
     let node = Node::start(&folder, &[]);

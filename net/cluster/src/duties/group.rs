@@ -143,12 +143,12 @@ impl GroupKeeper {
         }
     }
 
-    /// The position of a replica matters only if there are several. In a large cluster, a primary
-    /// whose replicas keep up looks at them less often.
+    /// The position of a replica matters only if there are several. A primary whose replicas keep
+    /// up looks at them less often, unless writes wait for them and the cluster is small.
     fn pause(node: &ClusterNode) -> Duration {
         let Some(topology) = node.topology() else { return POLL_INTERVAL };
         let is_settled = |group: &Group| {
-            !node.is_full_mesh(topology)
+            !(topology.settings.is_semi_sync && node.is_full_mesh(topology))
                 && group.in_sync == group.replicas
                 && topology.handovers.is_empty()
         };

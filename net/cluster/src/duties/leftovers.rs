@@ -85,8 +85,18 @@ fn needed(topology: &Topology, group: &Group) -> Vec<SlotRange> {
     topology.slots.of_group(group.id).chain(incoming).collect()
 }
 
+/// `others` are disjoint. Both lists can have thousands of ranges.
 fn without(slots: &[SlotRange], others: &[SlotRange]) -> Vec<SlotRange> {
-    others.iter().fold(slots.to_vec(), |rest, other| {
-        rest.into_iter().flat_map(|range| range.without(*other)).collect()
-    })
+    let (mut others, mut rest) = (others.to_vec(), vec![]);
+    others.sort_by_key(|other| other.first);
+    for range in slots {
+        let mut first = range.first;
+        let later = &others[others.partition_point(|other| other.end() <= first)..];
+        for other in later.iter().take_while(|other| other.first < range.end()) {
+            rest.extend(SlotRange::between(first, other.first));
+            first = other.end();
+        }
+        rest.extend(SlotRange::between(first, range.end()));
+    }
+    rest
 }

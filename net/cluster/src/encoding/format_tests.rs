@@ -7,7 +7,7 @@ use crate::random::Random;
 use crate::{ClusterMessage, RegisterRequest, VoterState};
 
 const OLD: FormatRange = FormatRange { oldest: 2, newest: 2 };
-const NEW: FormatRange = FormatRange::KNOWN;
+const NEW: FormatRange = FormatRange::RELEASED;
 
 fn mismatch(found: u16, oldest: u16, newest: u16) -> FormatMismatch {
     FormatMismatch { found, readable: FormatRange { oldest, newest } }

@@ -71,12 +71,16 @@ pub enum FollowerReport {
 }
 
 impl HeartbeatFields {
-    fn rows<const N: usize>(&self, tag: u16) -> impl Iterator<Item = [u64; N]> {
+    pub(super) fn rows<const N: usize>(&self, tag: u16) -> impl Iterator<Item = [u64; N]> {
         let (words, _) = self.get(tag).unwrap_or_default().as_chunks::<8>();
         words.as_chunks::<N>().0.iter().map(|row| row.map(u64::from_le_bytes))
     }
 
-    fn set_rows<const N: usize>(&mut self, tag: u16, rows: impl Iterator<Item = [u64; N]>) {
+    pub(super) fn set_rows<const N: usize>(
+        &mut self,
+        tag: u16,
+        rows: impl Iterator<Item = [u64; N]>,
+    ) {
         let bytes: Vec<u8> = rows.flatten().flat_map(u64::to_le_bytes).collect();
         self.set(tag, Some(&bytes[..]).filter(|bytes| bytes.iter().any(|byte| *byte != 0)));
     }

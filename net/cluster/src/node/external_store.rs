@@ -160,6 +160,7 @@ impl ClusterNode {
         };
         let revision = store.content().map_or(0, |content| content.revision);
         let write = next.map(|next| {
+            let format = format.max(next.format);
             (revision, Arc::new(Topology { format, control_plane: ControlPlane::Store, ..next }))
         });
         let request = store.request(write, None, now);

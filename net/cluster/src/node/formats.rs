@@ -8,9 +8,11 @@ use crate::topology::Settings;
 
 impl ClusterNode {
     /// The format of this node's messages: that of its topology. Without one, it is the oldest
-    /// format that can hold the settings of this node.
+    /// format that can hold the settings of this node. A cluster without `--client-hashing` must be
+    /// able to answer, so that the node learns of the difference.
     pub fn format(&self) -> u16 {
-        let own = || self.options.formats.oldest.max(self.options.settings.format_needed());
+        let needed = || self.options.settings.format_needed().min(crate::format::READS);
+        let own = || self.options.formats.oldest.max(needed());
         self.topology().map_or_else(own, |topology| topology.format)
     }
 

@@ -35,6 +35,18 @@ impl ClusterNode {
         self.profile_fields.set_followers(followers);
     }
 
+    /// Reports how many commands per second this node forwards, and how many it executes.
+    pub fn report_forwarding(&mut self, rates: [u64; 2]) {
+        self.profile_fields.set_forwarding(rates);
+    }
+
+    /// Returns the slot rule with which this process hashes keys from now on: that of its cluster,
+    /// or else that of its flags. It then joins no cluster with another one.
+    pub fn fix_slot_rule(&mut self) -> Option<&str> {
+        self.joining.hashes_keys = true;
+        self.topology().map_or(&self.options.settings, |it| &it.settings).fields.slot_rule()
+    }
+
     /// What a primary has reported about its followers.
     pub(crate) fn followers_of(&self, primary: NodeId) -> Vec<(NodeId, FollowerReport)> {
         let heard = || self.observations.heartbeat(primary).map(|heartbeat| &heartbeat.fields);

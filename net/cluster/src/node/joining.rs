@@ -99,6 +99,8 @@ pub(crate) struct Joining {
     inviter: Option<(Address, Time)>,
     /// When the most recent newcomer first answered.
     newest_at: Time,
+    /// Whether the node already hashes keys, so that its cluster must have its slot rule.
+    pub hashes_keys: bool,
 }
 
 impl Joining {
@@ -111,6 +113,7 @@ impl Joining {
             promised_to: None,
             inviter: None,
             newest_at: Time::ZERO,
+            hashes_keys: false,
         }
     }
 

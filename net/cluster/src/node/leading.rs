@@ -18,7 +18,7 @@ const SHARE_EVERY: u64 = 4;
 /// Tracks how long a majority of voters has reported the leader as silent.
 #[derive(Debug, Default)]
 pub(super) struct Succession {
-    leader_silent_since: Option<Time>,
+    pub leader_silent_since: Option<Time>,
 }
 
 impl ClusterNode {

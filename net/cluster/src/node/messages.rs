@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::backend::Backend;
-use super::{ClusterNode, Introduction};
+use super::{ClusterNode, HashingConflict, Introduction};
 use crate::change::TopologyChange;
 use crate::format;
 use crate::heartbeat::{Heartbeat, HeartbeatAnswer, NodeActivity};
@@ -108,6 +108,8 @@ pub enum Effect {
         /// The other one.
         theirs: ClusterId,
     },
+    /// This node has not joined its cluster, and should exit.
+    OtherHashing(HashingConflict),
     /// The node at this address has the same voter file. A node that was just started should exit.
     SameDirectory(Address),
     /// The claim is accepted. The role that follows may differ from the one that was saved.
@@ -212,7 +214,14 @@ impl ClusterNode {
         self.topology().is_some_and(has) && !self.joining.others().any(|it| it == address)
     }
 
-    fn may_join(&self, topology: &Topology, now: Time) -> bool {
+    fn may_join(&mut self, topology: &Topology, now: Time) -> bool {
+        let differs =
+            topology.settings.fields.slot_rule() != self.options.settings.fields.slot_rule();
+        let late = (self.joining.hashes_keys && differs).then_some(HashingConflict::FirstList);
+        if let Some(conflict) = self.options.check_hashing(&topology.settings).err().or(late) {
+            self.effects.push(Effect::OtherHashing(conflict));
+            return false;
+        }
         let uses_store = matches!(self.backend, Backend::Store(_));
         (topology.control_plane == ControlPlane::Store) == uses_store
             && self.joining.accepts(topology, now)

@@ -44,7 +44,36 @@ pub struct NodeOptions {
     pub seed: u64,
 }
 
+/// Why a node would look for keys in other slots than its cluster.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum HashingConflict {
+    /// Only the node has the flag.
+    #[error(
+        "the cluster was formed without --client-hashing, which cannot be added: remove the flag, \
+         or form a new cluster and copy the records with `ringcache-bridge migrate`"
+    )]
+    Absent,
+    /// The cluster has this client.
+    #[error("the cluster was formed with --client-hashing {0}: start this node with that flag")]
+    Client(String),
+    /// The node has begun to hash keys by its own list.
+    #[error(
+        "the cluster was formed with other --client-servers, and did not answer when this node \
+         started: start the node again"
+    )]
+    FirstList,
+}
+
 impl NodeOptions {
+    /// Errors: the cluster with these settings has another `--client-hashing`.
+    pub fn check_hashing(&self, cluster: &Settings) -> Result<(), HashingConflict> {
+        match cluster.fields.client_hashing() {
+            theirs if theirs == self.settings.fields.client_hashing() => Ok(()),
+            Some(theirs) => Err(HashingConflict::Client(theirs.to_owned())),
+            None => Err(HashingConflict::Absent),
+        }
+    }
+
     /// The fields that describe this node in format 3.
     pub(super) fn fields(&self, voter: VoterId) -> HeartbeatFields {
         self.profile.to_fields(Some(voter).filter(|_| !self.listed.is_empty()))
@@ -55,7 +84,9 @@ impl NodeOptions {
         let Self { node, client_port, is_witness, .. } = *self;
         let founder =
             Founder { node, voter, address: self.address.clone(), client_port, is_witness };
-        let is_located = self.profile.zone.is_some() || self.profile.is_machine_named;
+        let is_located = self.profile.zone.is_some()
+            || self.profile.is_machine_named
+            || self.settings.fields.slot_rule().is_some();
         let has_fields = is_located && self.formats.newest >= format::WIDE;
         let mut fields = if has_fields { self.fields(voter) } else { HeartbeatFields::default() };
         fields.set_has_warmed(self.has_warmed);

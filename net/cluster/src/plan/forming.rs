@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 
 use crate::format::{HeartbeatFields, OptionalFields};
 use crate::ids::{Address, ClusterId, GroupId, NodeId, VoterId};
+use crate::listing::{self, ServerListing};
 use crate::location::{Crowd, Location};
 use crate::topology::limits::{FOUNDERS_MAX, SLOTS};
 use crate::topology::{
@@ -44,6 +45,13 @@ pub(crate) fn form(
     if founders.iter().any(|(_, fields)| fields.has_warmed()) {
         settings.fields.set_warm_from(&[]);
     }
+    let listing = ServerListing::of(&settings.fields);
+    let named = |entry: &String| {
+        let mut all = founders.iter().take(FOUNDERS_MAX).filter(|(it, _)| !it.is_witness);
+        all.find(|(it, fields)| listing::names(entry, (&it.address, it.client_port), fields))
+    };
+    let entries = listing.iter().flat_map(|it| &it.servers);
+    let listed = Vec::from_iter(entries.map(|entry| Some(named(entry)?.0.node)));
     let located = founders.iter().map(|(it, fields)| (it, Location::of(&it.address, fields)));
     let founders: &[(&Founder, Location)] = &located.take(FOUNDERS_MAX).collect::<Vec<_>>();
     let mut topology = Topology {
@@ -61,7 +69,7 @@ pub(crate) fn form(
             .enumerate()
             .map(|(number, (founder, _))| founder.to_member(number as u16))
             .collect(),
-        groups: form_groups(founders, settings.replicas).into(),
+        groups: form_groups(founders, &listed, settings.replicas).into(),
         slots: SlotMap::default(),
         handovers: vec![],
         fields: OptionalFields::default(),
@@ -72,6 +80,11 @@ pub(crate) fn form(
     for group in 0..count {
         let range = SlotRange { first: border(group), count: border(group + 1) - border(group) };
         topology.slots.assign(range, Some(GroupId(group as u16)));
+    }
+    for &(range, entry) in listing.iter().flat_map(|it| &it.ranges) {
+        if let Some(group) = listed[entry].and_then(|node| topology.led_by(node)).map(|it| it.id) {
+            topology.slots.assign(range, Some(group));
+        }
     }
     topology
 }
@@ -113,14 +126,23 @@ fn choose_voters(founders: &[(&Founder, Location)]) -> Vec<VoterEntry> {
     voters.iter().map(|(voter, _)| VoterEntry::new(voter.voter, voter.address.clone())).collect()
 }
 
-fn form_groups(founders: &[(&Founder, Location)], replicas: u8) -> Vec<Group> {
+fn form_groups(
+    founders: &[(&Founder, Location)],
+    listed: &[Option<NodeId>],
+    replicas: u8,
+) -> Vec<Group> {
     let data_nodes = founders.iter().filter(|(founder, _)| !founder.is_witness);
     let mut spares: Vec<Spare> = data_nodes.map(|(founder, at)| (founder.node, *at)).collect();
     let mut primaries = vec![];
     let mut groups = vec![];
     // A cluster with fewer nodes than a group should have still needs a group.
     let replicas = replicas.min(spares.len().saturating_sub(1) as u8);
-    while let Some((primary, replicas)) = choose_group(&spares, &primaries, replicas) {
+    let choose = |spares: &[Spare], primaries: &[Location]| match listed.iter().any(Option::is_some)
+    {
+        true => choose_listed_group(spares, listed, replicas),
+        false => choose_group(spares, primaries, replicas),
+    };
+    while let Some((primary, replicas)) = choose(&spares, &primaries) {
         primaries.extend(spares.iter().find(|(node, _)| *node == primary).map(|(_, at)| *at));
         spares.retain(|(node, _)| *node != primary && !replicas.contains(node));
         // New nodes are empty, so all of them have the same data.
@@ -141,19 +163,40 @@ pub(super) fn choose_group(
     replicas: u8,
 ) -> Option<(NodeId, BTreeSet<NodeId>)> {
     let mut rest = spares.to_vec();
-    let (primary, location) = take_farthest(&mut rest, primaries, replicas > 0)?;
-    let (mut chosen, mut used) = (BTreeSet::new(), vec![location]);
-    for _ in 0..replicas {
-        let (replica, location) = take_farthest(&mut rest, &used, true)?;
-        used.push(location);
-        chosen.insert(replica);
-    }
-    Some((primary, chosen))
+    let (primary, location) = take_farthest(&mut rest, primaries, replicas > 0, &[])?;
+    let chosen = choose_replicas(rest, location, replicas, &[]);
+    (chosen.len() == usize::from(replicas)).then_some((primary, chosen))
+}
+
+/// The next listed spare, with as many of its replicas as there are.
+fn choose_listed_group(
+    spares: &[Spare],
+    listed: &[Option<NodeId>],
+    replicas: u8,
+) -> Option<(NodeId, BTreeSet<NodeId>)> {
+    let &(primary, location) = spares.iter().find(|(node, _)| listed.contains(&Some(*node)))?;
+    Some((primary, choose_replicas(spares.to_vec(), location, replicas, listed)))
+}
+
+fn choose_replicas(
+    mut spares: Vec<Spare>,
+    primary: Location,
+    count: u8,
+    except: &[Option<NodeId>],
+) -> BTreeSet<NodeId> {
+    let mut used = vec![primary];
+    let next = |_| take_farthest(&mut spares, &used, true, except).inspect(|it| used.push(it.1));
+    (0..count).map_while(next).map(|(replica, _)| replica).collect()
 }
 
 /// Removes the spare that shares least with `others`. Ties go to the place with the most spares, so
 /// that the last group does not end up in a single one.
-fn take_farthest(spares: &mut Vec<Spare>, others: &[Location], by_size: bool) -> Option<Spare> {
+fn take_farthest(
+    spares: &mut Vec<Spare>,
+    others: &[Location],
+    by_size: bool,
+    except: &[Option<NodeId>],
+) -> Option<Spare> {
     let all: Crowd = spares.iter().map(|(_, location)| *location).collect();
     let others: Crowd = others.iter().copied().collect();
     let rank = |at: &usize| {
@@ -162,5 +205,6 @@ fn take_farthest(spares: &mut Vec<Spare>, others: &[Location], by_size: bool) ->
         let size = if by_size { location.size } else { 0 };
         (near, Reverse(among_spares), Reverse(size))
     };
-    (0..spares.len()).min_by_key(rank).map(|at| spares.remove(at))
+    let allowed = (0..spares.len()).filter(|at| !except.contains(&Some(spares[*at].0)));
+    allowed.min_by_key(rank).map(|at| spares.remove(at))
 }

@@ -47,7 +47,7 @@ pub(super) fn remove_replicas(view: &View<'_>, next: &mut Topology) -> bool {
     for group in next.groups.iter_mut().filter(|group| view.topology.is_up(group.primary)) {
         let is_in_sync = |id: &NodeId| group.in_sync.contains(id);
         let (leaving, staying): (Vec<_>, Vec<_>) =
-            group.replicas.iter().partition(|id| view.topology.is_drained(**id));
+            group.replicas.iter().partition(|id| view.must_leave(**id, group));
         let gone = staying.iter().find(|id| !is_in_sync(id) && is_gone(view, group, **id));
         let has_surplus = staying.len() > wanted && ranked < CASES_MAX;
         let surplus = has_surplus.then(|| spreading::surplus(view, group, &staying));
@@ -92,7 +92,7 @@ fn is_gone(view: &View<'_>, group: &Group, replica: NodeId) -> bool {
 pub(super) fn add_replica(view: &View<'_>, next: &mut Topology) -> bool {
     let wanted = usize::from(next.settings.replicas);
     let staying =
-        |group: &Group| group.replicas.iter().filter(|id| !view.topology.is_drained(**id)).count();
+        |group: &Group| group.replicas.iter().filter(|id| !view.must_leave(**id, group)).count();
     let is_lacking =
         |group: &&mut Group| staying(group) < wanted && view.topology.is_up(group.primary);
     let mut lacking: Vec<&mut Group> = next.groups.iter_mut().filter(is_lacking).collect();
@@ -143,23 +143,17 @@ fn best_replica<'a>(
 /// only if some slots have no owner: otherwise it would stay empty, and the spares are more useful
 /// as replicas.
 pub(super) fn form_group(view: &View<'_>, next: &mut Topology) -> bool {
-    if next.settings.balance == Balancing::Off && next.slots.count(None) == 0 {
+    if next.settings.sharing() == Balancing::Off && next.slots.count(None) == 0 {
         return false;
     }
-    // A former primary must know that it has lost its group, so that it confirms no old write.
-    let is_informed = |spare: &&Member| {
-        let heard = view.observations.heartbeat(spare.id);
-        next.settings.replicas == 0 || heard.is_some_and(|heard| heard.epoch >= spare.term)
-    };
-    let spares = view.spares().filter(is_informed);
+    let spares = view.spares().filter(|spare| is_informed(view, spare));
     let mut spares: Vec<_> = spares.map(|node| (node.id, view.location(node.id))).collect();
     if spares.is_empty() {
         return false;
     }
     let mut primaries: Vec<_> = next.groups.iter().map(|it| view.location(it.primary)).collect();
     let (mut left, needed) = (view.spares().count(), needed_spares(view));
-    let ids = (0..entries_max(next.format) as u16).map(GroupId);
-    for id in ids.filter(|id| view.topology.group(*id).is_none()).take(CASES_MAX) {
+    for id in free_ids(view.topology).take(CASES_MAX) {
         // A small group is better than none.
         let fewest =
             if next.groups.is_empty() { spares.len().saturating_sub(1) } else { usize::MAX };
@@ -173,6 +167,16 @@ pub(super) fn form_group(view: &View<'_>, next: &mut Topology) -> bool {
         next.groups.push(group);
     }
     next.groups.len() > view.topology.groups.len()
+}
+
+/// A former primary must know that it has lost its group, so that it confirms no old write.
+pub(super) fn is_informed(view: &View<'_>, spare: &Member) -> bool {
+    let heard = view.observations.heartbeat(spare.id);
+    view.topology.settings.replicas == 0 || heard.is_some_and(|heard| heard.epoch >= spare.term)
+}
+
+pub(super) fn free_ids(topology: &Topology) -> impl Iterator<Item = GroupId> {
+    (0..entries_max(topology.format) as u16).map(GroupId).filter(|id| topology.group(*id).is_none())
 }
 
 /// The number of spares that form no group, because existing groups may need them. A node
@@ -193,11 +197,15 @@ fn needed_spares(view: &View<'_>) -> usize {
     if wanted > 0 && missing > 0 { missing + wanted } else { 0 }
 }
 
-/// Removes groups without slots whose nodes are leaving, or are needed as replicas.
+/// Removes groups without slots whose nodes are leaving, are needed as replicas, or are not listed.
 pub(super) fn dissolve(view: &View<'_>, next: &mut Topology) -> bool {
     let are_replicas_scarce = LazyCell::new(|| are_replicas_scarce(view));
+    let is_useless = |group: &Group| match view.listed() {
+        [] => *are_replicas_scarce,
+        _ => !view.is_listed(group.primary) && next.slots.count(None) == 0,
+    };
     // A group that is already receiving records stays.
-    let is_needed = |group: &Group| *are_replicas_scarce && handovers::is_idle(view, next, group);
+    let is_needed = |group: &Group| is_useless(group) && handovers::is_idle(view, next, group);
     let empty = next.groups.iter().filter(|group| next.slots.count(Some(group.id)) == 0);
     let leaving = empty.clone().filter(|group| next.is_leaving(group));
     let mut done: Vec<GroupId> = leaving.map(|group| group.id).collect();

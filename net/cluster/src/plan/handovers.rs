@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use super::failures::change_primary;
 use super::shares::Shares;
-use super::{CASES_MAX, View, groups};
+use super::{CASES_MAX, View, groups, listed};
 use crate::heartbeat::Intent;
 use crate::ids::{GroupId, NodeId};
 use crate::location::Crowd;
@@ -127,12 +127,21 @@ fn begin_each(
 }
 
 fn choose(view: &View<'_>, shares: &Shares<'_>, begun: &[Handover]) -> Option<Transfer> {
-    shares
-        .assign_free_slots(view, begun)
+    let is_taken = |slots: SlotRange| {
+        begun.iter().any(|it| match it.transfer {
+            Transfer::Slots { range, .. } => range.overlap(slots).is_some(),
+            Transfer::Role { .. } => false,
+        })
+    };
+    listed::move_slots(view, shares, is_taken)
+        .or_else(|| shares.assign_free_slots(view, begun))
         .or_else(|| replace_leaving_primary(view, shares))
+        .or_else(|| reinstate_listed_primary(view, shares))
         .or_else(|| move_pinned_slots(view, shares))
         .or_else(|| shares.balance_slots(view))
-        .or_else(|| begun.is_empty().then(|| balance_hosts(view, shares))?)
+        .or_else(|| {
+            (begun.is_empty() && view.listed().is_empty()).then(|| balance_hosts(view, shares))?
+        })
 }
 
 /// Whether a group can take part in a hand-over: its primary is up, and no other hand-over involves
@@ -168,8 +177,17 @@ fn replace_leaving_primary(view: &View<'_>, shares: &Shares<'_>) -> Option<Trans
     })
 }
 
+/// Returns the role to the node that clients list. The settling time keeps it from one that flaps.
+fn reinstate_listed_primary(view: &View<'_>, shares: &Shares<'_>) -> Option<Transfer> {
+    shares.idle_groups().filter(|group| !view.is_listed(group.primary)).find_map(|group| {
+        let target =
+            successors(view, group).find(|it| view.is_listed(*it) && view.has_settled(*it))?;
+        Some(Transfer::Role { group: group.id, target })
+    })
+}
+
 /// Whether the group's primary is about to restart, and another node can take its role.
-fn hands_role_over(view: &View<'_>, group: &Group) -> bool {
+pub(super) fn hands_role_over(view: &View<'_>, group: &Group) -> bool {
     view.intent(group.primary) == Intent::Restart && successors(view, group).next().is_some()
 }
 

@@ -40,7 +40,7 @@ impl GroupLoad<'_> {
 
 /// Pins hot slots of busy groups to idle ones. Hand-overs then move them.
 pub(super) fn pin_hot_slots(view: &View<'_>, next: &mut Topology) -> bool {
-    if next.settings.balance != Balancing::Load
+    if next.settings.sharing() != Balancing::Load
         || view.observations.time_without_change(view.now) < timing::LOAD_SETTLING
         || !next.handovers.is_empty()
         || next.misplaced().next().is_some()

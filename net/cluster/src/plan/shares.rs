@@ -151,7 +151,7 @@ impl<'a> Shares<'a> {
     /// Moves slots until each group has its share. Those of leaving groups come first. Among equal
     /// moves, the one between the last groups in the list is chosen.
     pub fn balance_slots(&self, view: &View<'_>) -> Option<Transfer> {
-        let balances = self.next.settings.balance != Balancing::Off && !self.is_guess;
+        let balances = self.next.settings.sharing() != Balancing::Off && !self.is_guess;
         let targets = || self.idle.iter().rev().filter(|share| share.is_target);
         // These two targets bound what any source can move, so most sources are skipped.
         let roomiest = [true, false]

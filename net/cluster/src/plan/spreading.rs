@@ -78,14 +78,17 @@ fn change(view: &View<'_>, group: &Group, old: NodeId, new: NodeId) -> Closeness
 
 fn best_repair(view: &View<'_>, group: &Group, may_exchange: bool) -> Option<Repair> {
     let stays = |node: NodeId| view.topology.is_up(node) && view.is_staying(node);
+    let is_steady = |group: &Group| {
+        group.members().all(stays) && !group.replicas.iter().any(|it| view.is_listed(*it))
+    };
     let none = Closeness::default();
     let mut misplaced = group.replicas.iter().filter(|it| view.may_be_misplaced(**it, group));
-    if misplaced.next().is_none() || !is_complete(view) || !group.members().all(stays) {
+    if misplaced.next().is_none() || !is_complete(view) || !is_steady(group) {
         return None;
     }
     let spares: Vec<NodeId> = view.spares().map(|spare| spare.id).collect();
     let is_partner = |other: &&Group| {
-        other.id != group.id && other.in_sync == other.replicas && other.members().all(stays)
+        other.id != group.id && other.in_sync == other.replicas && is_steady(other)
     };
     let mut repairs = vec![];
     for old in group.replicas.iter().copied() {
@@ -142,7 +145,7 @@ pub(super) fn surplus(view: &View<'_>, group: &Group, staying: &[NodeId]) -> Opt
         let both = here + elsewhere;
         (both.of_failures(), here.of_failures(), both, here, group.in_sync.contains(id))
     };
-    let worst = staying.iter().rev().copied().min_by_key(rank)?;
+    let worst = staying.iter().rev().copied().filter(|id| !view.is_listed(*id)).min_by_key(rank)?;
     let in_sync = staying.iter().filter(|id| **id != worst && group.in_sync.contains(id));
     (!group.in_sync.contains(&worst) || in_sync.count() >= wanted).then_some(worst)
 }

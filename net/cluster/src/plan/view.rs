@@ -11,7 +11,7 @@ use crate::location::{Closeness, Crowd, Location};
 use crate::observations::Observations;
 use crate::timing;
 use crate::topology::limits::FOUNDERS_MAX;
-use crate::topology::{Group, Member, Topology, WithoutMajority};
+use crate::topology::{Balancing, Group, Member, Topology, WithoutMajority};
 
 pub(super) struct View<'a> {
     pub topology: &'a Topology,
@@ -31,6 +31,7 @@ struct SavedAnswers<'a> {
     claimed: OnceCell<BTreeSet<NodeId>>,
     holders: OnceCell<BTreeMap<Legacy, Vec<&'a Member>>>,
     spares: OnceCell<Vec<&'a Member>>,
+    listed: OnceCell<Vec<Option<NodeId>>>,
 }
 
 /// Something that a restarted process has in common with its predecessor.
@@ -205,19 +206,40 @@ impl<'a> View<'a> {
                 || self.observations.has_successor(node))
     }
 
-    /// Nodes that can get a role: they are up, have none, and are not about to leave. Just after
-    /// the format has risen, their locations may still be missing.
+    /// The node of each entry of `client-servers`.
+    pub fn listed(&self) -> &[Option<NodeId>] {
+        let Some(listing) = &self.observations.listing else { return &[] };
+        self.answers.listed.get_or_init(|| listing.nodes(self.topology))
+    }
+
+    pub fn is_listed(&self, node: NodeId) -> bool {
+        self.listed().contains(&Some(node))
+    }
+
+    /// Whether a replica is drained, or needs a group of its own.
+    pub fn must_leave(&self, replica: NodeId, group: &Group) -> bool {
+        self.topology.is_drained(replica)
+            || self.is_listed(replica)
+                && self.is_listed(group.primary)
+                && self.topology.settings.balance != Balancing::Off
+    }
+
+    /// Whether a node can get a role: it is up, has none, and is not about to leave. Just after
+    /// the format has risen, its location may still be missing.
+    pub fn is_free(&self, node: &Member) -> bool {
+        node.is_up
+            && !node.is_witness
+            && self.topology.group_of(node.id).is_none()
+            && (self.topology.format < format::WIDE || node.fields.machine().is_some())
+            && !self.is_dropping_records(node.id)
+            && self.is_staying(node.id)
+    }
+
+    /// The nodes that can get any role.
     pub fn spares(&self) -> impl Iterator<Item = &'a Member> {
-        let is_free = |node: &&Member| {
-            node.is_up
-                && !node.is_witness
-                && self.topology.group_of(node.id).is_none()
-                && (self.topology.format < format::WIDE || node.fields.machine().is_some())
-                && !self.is_dropping_records(node.id)
-        };
         let spares = self.answers.spares.get_or_init(|| {
-            let free = self.topology.nodes.iter().filter(is_free);
-            free.filter(|node| self.is_staying(node.id)).collect()
+            let free = self.topology.nodes.iter().filter(|node| self.is_free(node));
+            free.filter(|node| !self.is_listed(node.id)).collect()
         });
         spares.iter().copied()
     }

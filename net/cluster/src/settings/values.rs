@@ -7,7 +7,9 @@ use std::time::Duration;
 use serde_json::Value;
 
 use crate::fields::SITE_MAX;
-use crate::ids::Address;
+use crate::hashing::SERVERS_MAX;
+use crate::ids::{Address, host};
+use crate::listing::listed_address;
 use crate::locks::FLOOR_MAX;
 use crate::timing::READ_WAIT_MAX;
 use crate::topology::limits::{ADDRESS_BYTES_MAX, FOUNDERS_MAX};
@@ -145,18 +147,37 @@ pub(super) fn parse_lock_floor(value: &str) -> Result<u64, String> {
     token.ok_or_else(|| format!("takes a token of at most {FLOOR_MAX}, not {value}"))
 }
 
+fn check_server(entry: &str) -> Result<(), String> {
+    let is_address = entry.rsplit_once(':').is_some_and(|(host, port)| {
+        !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port > 0)
+    });
+    let is_plain = entry.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'/');
+    (is_address && is_plain && entry.len() <= ADDRESS_BYTES_MAX).then_some(()).ok_or_else(|| {
+        format!("takes HOST:PORT of each server, with commas between them, not {entry:?}")
+    })
+}
+
+/// Clients' own settings also separate the servers by semicolons, spaces or lines.
+pub(super) fn parse_client_servers(list: &str) -> Result<String, String> {
+    let entries = list.split(|it: char| ",;".contains(it) || it.is_whitespace());
+    let servers = Vec::from_iter(entries.filter(|it| !it.is_empty()));
+    for (at, entry) in servers.iter().enumerate() {
+        let name = host(listed_address(entry));
+        check_server(&entry.replacen('/', "", 1)).or_else(|_| check_server(entry))?;
+        if name.contains(':') && !name.ends_with(']') || servers[..at].contains(entry) {
+            return Err(format!("takes no weights: list {entry:?} once, as HOST:PORT"));
+        }
+    }
+    match servers.len() {
+        1..=SERVERS_MAX => Ok(servers.join(",")),
+        count => Err(format!("takes 1 to {SERVERS_MAX} servers, not {count}")),
+    }
+}
+
 pub(super) fn parse_servers(list: &str) -> Result<Vec<Address>, String> {
     let mut servers: Vec<Address> = vec![];
     for entry in list.split(',').map(str::trim) {
-        let is_address = entry.rsplit_once(':').is_some_and(|(host, port)| {
-            !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port > 0)
-        });
-        let is_plain = entry.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'/');
-        if !is_address || !is_plain || entry.len() > ADDRESS_BYTES_MAX {
-            return Err(format!(
-                "takes HOST:PORT of each server, with commas between them, not {entry:?}"
-            ));
-        }
+        check_server(entry)?;
         if !servers.contains(&entry.into()) {
             servers.push(entry.into());
         }

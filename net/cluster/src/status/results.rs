@@ -87,6 +87,12 @@ pub struct FormedCluster {
     pub this_node: Option<String>,
     /// All settings.
     pub settings: SettingValues,
+    /// `--client-hashing`, a space, and the list with which the cluster was formed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub client_hashing: Option<String>,
+    /// The share of the recent commands that members have forwarded. `None` if there were few.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub forwarded_share: Option<f64>,
     /// `None` if warming is off.
     pub warming: Option<WarmingStatus>,
     /// `None` if locks are off.

@@ -123,6 +123,11 @@ fn missing_replicas(sight: &Sight<'_>) -> Option<ClusterProblem> {
         }
         None if short.iter().any(is_cut_off) => "repair the link, or start a spare".to_owned(),
         None => "wait until the replicas have caught up: `ringctl cluster wait`".to_owned(),
+        Some(_) if topology.settings.fields.slot_rule().is_some() => {
+            "start the missing node, or another one that is not in client-servers: listed nodes \
+             are primaries"
+                .to_owned()
+        }
         Some(group) if topology.groups.len() > 1 && topology.up_count() == topology.nodes.len() => {
             let lacked = short.iter().map(|it| wanted.saturating_sub(it.replicas.len()));
             format!(

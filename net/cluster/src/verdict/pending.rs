@@ -33,6 +33,12 @@ fn difference(sight: &Sight<'_>, flag: DeclaredFlag<'_>) -> Option<ClusterProble
     };
     let command = format!("`ringctl cluster set {name} {value}`");
     let advice = match flag.applied_to(topology).err()? {
+        // The flag usually has the former list, to which nobody should return.
+        _ if name == "client-servers" => {
+            "both should be the clients' list: correct the flag before \
+                                          the next restart, or the setting by `ringctl cluster set`"
+                .to_owned()
+        }
         FlagObstacle::Overruled => {
             format!("earlier commands have overruled it: correct the flag, or run {command}")
         }

@@ -99,7 +99,7 @@ impl World {
     }
 
     /// Runs for ten seconds, with about 30 faults that overlap.
-    fn storm(&mut self, with_moves: bool, has_restarts: bool) {
+    pub fn storm(&mut self, with_moves: bool, has_restarts: bool) {
         for _ in 0..1_000 {
             let pause = self.random.next() % (20 * MS);
             self.run_for(pause);

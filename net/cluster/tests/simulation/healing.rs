@@ -64,6 +64,7 @@ impl World {
         require((0..KEYS).all(|key| self.owners(key).len() == 1), "a key is not served")?;
         require(topology.slots.count(None) == 0, "a slot has no group")?;
         self.check_groups(topology)?;
+        self.check_listed(topology)?;
         self.check_voters(topology)
     }
 
@@ -114,6 +115,6 @@ impl World {
     }
 }
 
-fn require(holds: bool, damage: &'static str) -> Result<(), &'static str> {
+pub fn require(holds: bool, damage: &'static str) -> Result<(), &'static str> {
     if holds { Ok(()) } else { Err(damage) }
 }

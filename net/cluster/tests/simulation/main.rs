@@ -5,6 +5,7 @@
 //! - `scenarios`: single faults, each with its expected outcome.
 //! - `operations` and `zones`: the same for restarts, addresses, links, placement and the status.
 //! - `restarts`: the same for nodes that keep their records, which `saving` models.
+//! - `listed`: clusters with `--client-hashing`, whose list changes during random faults.
 //! - `races`: faults at moments that random runs rarely hit.
 //! - `validation`: moves whose copies lose a record.
 //! - `warming`: fetches from old servers, while keys are deleted, slots move and nodes fail.
@@ -50,6 +51,7 @@ mod formats;
 mod healing;
 mod large;
 mod lasting;
+mod listed;
 mod locks;
 mod losses;
 mod machine;

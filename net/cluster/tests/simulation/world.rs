@@ -159,6 +159,12 @@ impl World {
         NodeProfile {
             zone: self.zone_of(at).map(|zone| format!("zone{zone}")),
             machine: MachineId(self.host_of(at) as u64),
+            client_address: self
+                .options
+                .settings
+                .fields
+                .slot_rule()
+                .map(|_| crate::listed::entry(at).into()),
             ..NodeProfile::default()
         }
     }
@@ -358,6 +364,7 @@ impl World {
         let worked_at = *process.worked_at.get_or_insert(self.now);
         process.node.set_blocked(self.now >= worked_at + BLOCKED_AFTER, now);
         process.report_load(machine.reachable_bytes);
+        process.node.align_heartbeats(self.now / MS, now);
         if now >= process.node.next_tick() {
             process.node.tick(now);
         }
@@ -461,6 +468,7 @@ impl World {
                     }
                 }
                 Effect::SetRole(number, role) => process.threads.assign(number, role),
+                Effect::OtherHashing(conflict) => panic!("{conflict}"),
                 Effect::ForeignCluster { ours, theirs } => {
                     panic!("two clusters: {ours:?} and {theirs:?}")
                 }

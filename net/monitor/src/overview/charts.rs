@@ -12,12 +12,13 @@ use crate::latency::quantile;
 type Formula = fn(&Sample) -> Option<f32>;
 
 /// The figures that charts and tables show. Counts are per second.
-const FIGURES: [(&str, Formula); 15] = [
+const FIGURES: [(&str, Formula); 16] = [
     ("reads", |sample| Some(sample.hits + sample.misses)),
     ("writes", |sample| Some(sample.writes)),
     ("hit_ratio", |sample| Some(sample.hits / (sample.hits + sample.misses))),
     ("copy_reads", |sample| Some(sample.copy_reads)),
     ("replica_reads", |sample| Some(sample.replica_reads)),
+    ("forwarded", |sample| Some(sample.forwarded)),
     ("other_zone_reads", |sample| Some(sample.other_zone_reads)),
     ("p50_us", |sample| quantile(&sample.latency, 0.5)),
     ("p99_us", |sample| quantile(&sample.latency, 0.99)),

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use ringcache_cluster::status::{ClusterStatus, KeyOwner, SettingsChange};
 use ringcache_cluster::verdict::ClusterVerdict;
 use ringcache_cluster::{
-    NodeId, Observations, SettingsRequest, Topology, settings, status, timing,
+    NodeId, Observations, SettingsRequest, Topology, move_plan, settings, status, timing,
 };
 use ringcache_engine::KeyHash;
 use ringcache_monitor::admin::FailureCode;
@@ -95,16 +95,24 @@ pub(super) fn set(
     sink: &mut ProgressSink<'_>,
     name: &str,
     value: &str,
+    evict: bool,
 ) -> Result<SettingsChange, AdminError> {
     if name == "warm-from" {
         return warming::set_warm_from(context, sink, value);
     }
     let unix_seconds = sys::unix_millis() / 1000;
-    let topology = change(context, sink, |wanted, _| {
+    let edit = |wanted: &mut Topology, observations: &Observations| {
         settings::set(&mut wanted.settings, name, value).map_err(AdminError::new)?;
         settings::seed_lock_floor(&mut wanted.settings, unix_seconds);
+        move_plan::admit_list(wanted, observations, evict).map_err(AdminError::new)?;
         settings::check(&wanted.settings).map_err(AdminError::new)
-    })?;
+    };
+    let is_refused = |(mut known, heard)| edit(&mut known, &heard).is_err();
+    if name == "client-servers" && is_refused(snapshot(context.cluster)?) {
+        // A node that was just started may be about to join.
+        std::thread::sleep(timing::RETURN_TIME);
+    }
+    let topology = change(context, sink, edit)?;
     while name == "read-lag" && context.cluster.former_lag.is_in_use() {
         sink.wait_for("copies that were checked under the former read-lag may still be in use")?;
         std::thread::sleep(POLL_INTERVAL);

@@ -180,7 +180,9 @@ fn run_in_cluster(
         ClusterUpgrade {} => encode(cluster::upgrade(member, sink)?),
         ClusterStatus {} => encode(cluster::show(member)?),
         ClusterExplain { key } => encode(cluster::explain(member, key)?),
-        ClusterSet { name, value } => encode(cluster::set(member, sink, &name, &value)?),
+        ClusterSet { name, value, evict } => {
+            encode(cluster::set(member, sink, &name, &value, evict)?)
+        }
         ClusterDrain { node, cancel, options } => {
             encode(cluster::drain(member, sink, node.as_deref(), cancel, options)?)
         }

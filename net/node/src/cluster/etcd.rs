@@ -55,6 +55,7 @@ pub enum EtcdError {
 pub struct Etcd {
     gateway: Gateway,
     key: String,
+    readable: FormatRange,
     /// Whether the key has had a topology.
     has_cluster: bool,
     /// The last content, if it is long. A failed request drops it: etcd may have been restored from
@@ -68,9 +69,14 @@ impl Etcd {
         Self {
             gateway: Gateway::new(options),
             key: format!("{KEY_PREFIX}{}", options.name),
+            readable: FormatRange::RELEASED,
             has_cluster: false,
             known: None,
         }
+    }
+
+    pub(super) fn reading(self, readable: FormatRange) -> Self {
+        Self { readable, ..self }
     }
 
     /// Starts the thread that executes requests, and returns its inbox. `on_reply` gets the
@@ -152,7 +158,7 @@ impl Etcd {
         let topology = value
             .strip_prefix(VALUE_PREFIX)
             .ok_or_else(|| EtcdError::ForeignValue(self.key.clone()))?;
-        let topology = Topology::decode(topology, FormatRange::RELEASED)
+        let topology = Topology::decode(topology, self.readable)
             .map_err(|source| EtcdError::Value { key: self.key.clone(), source })?;
         self.has_cluster = true;
         let revision = read_revision(&found["mod_revision"])?;

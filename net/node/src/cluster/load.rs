@@ -7,7 +7,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use ringcache_cluster::limits::HOT_SLOTS_MAX;
-use ringcache_cluster::{FollowerReport, NodeId, NodeLoad, RequestRate, TierReport, timing};
+use ringcache_cluster::{
+    ClusterNode, FollowerReport, NodeId, NodeLoad, RequestRate, TierReport, timing,
+};
 use ringcache_engine::{Slot, SlotSet};
 use ringcache_protocol::sampler::Volume;
 use ringcache_replication::state::LinkInfo;
@@ -28,12 +30,15 @@ pub(super) fn report_load(context: &MoveContext) {
     let (mut meter, mut cpu_percent) = (SlotMeter::default(), 0);
     let (mut began, mut cpu_before) = (Instant::now(), cpu_time());
     let (mut tiers, mut overrun) = (TierReport::default(), (0, began));
+    let (mut commands, mut rates, mut last) = ([0; 2], [0; 2], None);
     loop {
         let window = began.elapsed();
         if window >= timing::LOAD_WINDOW {
             let totals = host.slot_volumes();
             meter.skip_others(&totals, &cluster.routing.routes().served);
             meter.end_window(totals, window);
+            let before = std::mem::replace(&mut commands, host.forwarded_and_executed());
+            rates = [0, 1].map(|at| commands[at].saturating_sub(before[at]) / window.as_secs());
             let used = cpu_time().saturating_sub(cpu_before);
             cpu_percent = (100.0 * used.div_duration_f64(window * tasks.workers().into())) as u8;
             (began, cpu_before) = (began + window, cpu_before + used);
@@ -61,11 +66,13 @@ pub(super) fn report_load(context: &MoveContext) {
             overrun = (compression.avoidable_evictions, Instant::now() + OVERRUN_TIME);
         }
         tiers.is_overrun = Instant::now() < overrun.1;
-        let reported = cluster.call(move |node, _| {
+        let all = Some((load, hot.clone(), tiers, followers.clone(), rates));
+        let report = move |node: &mut ClusterNode, _| {
             node.report_load(load, &hot);
             node.report_room(tiers, &followers);
-        });
-        if reported.is_err() {
+            node.report_forwarding(rates);
+        };
+        if std::mem::replace(&mut last, all) != last && cluster.call(report).is_err() {
             return;
         }
         thread::sleep(cluster.pace(REPORT_INTERVAL));

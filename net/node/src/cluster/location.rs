@@ -1,10 +1,16 @@
 //! Where this node runs: its zone, its machine, and its address for clients.
 
 use std::fs;
+use std::net::SocketAddr;
 
 use ring::digest::{SHA256, digest};
-use ringcache_cluster::{Address, MachineId, NodeProfile};
+use ringcache_cluster::{Address, MachineId, NodeProfile, listed_address};
 use ringcache_uring::sys;
+
+use super::network::{KernelNetwork, MachineNetwork};
+use crate::limits::LINK_DIAL_TIME;
+use crate::peer::names;
+use crate::threads;
 
 /// What an operator has said about the place of this node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -39,6 +45,21 @@ impl NodeLocation {
             survives_crashes: self.survives_crashes,
         }
     }
+}
+
+/// The entry of `--client-servers` that leads to one of these sockets. Clients may know this node
+/// by another name than its cluster does.
+pub(super) fn own_entry(list: &str, listening: &[SocketAddr]) -> Option<Address> {
+    let (list, listening) = (list.to_owned(), listening.to_vec());
+    threads::within(LINK_DIAL_TIME, move || {
+        let is_own = |entry: &&str| {
+            listening.iter().filter(|own| entry.ends_with(&format!(":{}", own.port()))).any(|own| {
+                let mut found = names::resolve(entry).into_iter().flatten().map(|it| it.ip());
+                found.any(|ip| ip == own.ip() || own.ip().is_unspecified() && KernelNetwork.has(ip))
+            })
+        };
+        list.split(',').map(listed_address).find(is_own).map(Address::from)
+    })?
 }
 
 /// The running kernel and the network namespace. `/etc/machine-id` alone would not do: copies of

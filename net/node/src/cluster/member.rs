@@ -100,7 +100,9 @@ impl Member {
             let event = timeout(next_tick.saturating_sub(sys::boot_time()), events.recv()).await;
             let now = sys::boot_time();
             let workers = self.tasks.as_ref().map_or(0, TaskSender::workers);
-            self.node.report_unix_seconds(sys::unix_millis() / 1000);
+            let unix_millis = sys::unix_millis();
+            self.node.report_unix_seconds(unix_millis / 1000);
+            self.node.align_heartbeats(unix_millis, now);
             self.node.report_warming(self.cluster.routing.upstream.report(workers));
             match event {
                 Ok(Some(event)) => self.handle(event, now),
@@ -272,6 +274,7 @@ impl Member {
                 }
                 Effect::Applied(topology) => self.apply(&topology),
                 Effect::SameDirectory(other) => self.handle_same_directory(other),
+                Effect::OtherHashing(conflict) => self.cluster.fail(conflict.into()),
                 Effect::Publish => self.publish(),
                 Effect::DoubtWaitingWrites => self.doubt_waiting_writes(),
                 Effect::SetRole(number, role) => {

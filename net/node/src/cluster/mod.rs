@@ -75,6 +75,7 @@ use ringcache_worker::tasks;
 use tokio::runtime::Handle;
 
 use crate::peer::PeerStream;
+use crate::slot_rule;
 pub use addressing::DialMember;
 pub use claim::WrongClaim;
 pub use etcd::{Etcd, EtcdCredentials, EtcdError, EtcdOptions, GatewayError};
@@ -156,6 +157,12 @@ pub enum ClusterError {
     /// The records of the memory file must not be used in this cluster.
     #[error(transparent)]
     Claim(#[from] WrongClaim),
+    /// The flags contradict the cluster.
+    #[error(transparent)]
+    Hashing(#[from] ringcache_cluster::HashingConflict),
+    /// The rule of the cluster cannot be used.
+    #[error("{0}")]
+    SlotRule(String),
     /// The topology in etcd cannot be used.
     #[error(transparent)]
     Etcd(#[from] EtcdError),
@@ -206,6 +213,7 @@ pub struct Cluster {
     events: Events,
     /// The runtime of the cluster thread.
     peers: Handle,
+    readable: FormatRange,
     /// The routes and the lease, which the cluster thread publishes for the workers.
     pub routing: Arc<Routing>,
     /// The slots that backups are reading.
@@ -234,12 +242,13 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    fn new(address: Address, events: Events, peers: Handle) -> Self {
+    fn new(address: Address, events: Events, peers: Handle, readable: FormatRange) -> Self {
         let address = Mutex::new(address);
         Self {
             address,
             events,
             peers,
+            readable,
             routing: Arc::default(),
             holdings: Holdings::default(),
             event_log: event_log::EventLog::default(),
@@ -430,6 +439,18 @@ impl Cluster {
         self.call(move |node, _| claim::check(node, saved)).ok().flatten()
     }
 
+    /// Lets this process hash keys as its cluster does, or else as its flags say.
+    pub fn adopt_slot_rule(&self) -> Result<(), ClusterError> {
+        let end = Instant::now() + slot_rule::WAIT_MAX;
+        let is_alone = || self.call(|node, _| node.topology().is_none()) == Ok(true);
+        while is_alone() && !self.has_failed() && Instant::now() < end {
+            thread::sleep(timing::TICK);
+        }
+        let rule = self.call(|node, _| node.fix_slot_rule().map(str::to_owned));
+        self.take_failure().map_or(Ok(()), Err)?;
+        rule.iter().flatten().try_for_each(|it| slot_rule::set(it)).map_err(ClusterError::SlotRule)
+    }
+
     /// Ends the node with an error.
     fn fail(&self, error: ClusterError) {
         self.lock_failure().get_or_insert(error);
@@ -458,7 +479,7 @@ impl Cluster {
     ) {
         let events = self.events.clone();
         let deliver = move |envelope| events.clone().deliver(envelope);
-        let receiving = peers::receive(stream, FormatRange::RELEASED, deliver);
+        let receiving = peers::receive(stream, self.readable, deliver);
         self.peers.spawn(async { on_end(receiving.await) });
     }
 }

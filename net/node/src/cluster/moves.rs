@@ -72,6 +72,9 @@ pub trait MoveHost: Send + Sync {
     /// The state of compression.
     fn compression(&self) -> ringcache_engine::CompressionStats;
 
+    /// The commands that this node has forwarded since its start, and those that it has executed.
+    fn forwarded_and_executed(&self) -> [u64; 2];
+
     /// The sampled requests of each slot since the node started.
     fn slot_volumes(&self) -> Vec<Volume>;
 

@@ -40,6 +40,7 @@ pub struct OpenedCluster {
     saved: Option<VoterState>,
     storage: Storage,
     received_events: Receiver<Event>,
+    for_clients: Vec<SocketAddr>,
     nodes_max: usize,
     runtime: Runtime,
 }
@@ -69,10 +70,12 @@ impl OpenedCluster {
         (listening, for_clients): (&[SocketAddr], &[SocketAddr]),
         nodes_max: usize,
     ) -> Result<Self, ClusterError> {
+        let hashes = cluster.settings.fields.slot_rule().is_some();
+        let readable = if hashes { FormatRange::KNOWN } else { FormatRange::RELEASED };
         let (storage, saved) = match &cluster.etcd {
-            Some(options) => (Storage::Etcd(Box::new(Etcd::new(options))), None),
+            Some(options) => (Storage::Etcd(Box::new(Etcd::new(options).reading(readable))), None),
             None => {
-                let (disk, saved) = VoterDisk::open(&cluster.directory, FormatRange::RELEASED)?;
+                let (disk, saved) = VoterDisk::open(&cluster.directory, FormatRange::KNOWN)?;
                 (Storage::Disk(disk), saved)
             }
         };
@@ -97,10 +100,13 @@ impl OpenedCluster {
             probes: PROBES_PER_ROUND,
             seed: random_word(),
         };
+        let known = saved.as_ref().and_then(|state| state.committed.as_ref());
+        known.map(|topology| options.check_hashing(&topology.settings)).transpose()?;
         let (events, received_events) = Events::new();
         let runtime = peers::new_runtime()?;
         let cluster =
-            Cluster::new(options.address.clone(), events, runtime.handle().clone()).into();
+            Cluster::new(options.address.clone(), events, runtime.handle().clone(), readable)
+                .into();
         Ok(Self {
             cluster,
             options,
@@ -108,6 +114,7 @@ impl OpenedCluster {
             saved,
             storage,
             received_events,
+            for_clients: for_clients.to_vec(),
             nodes_max,
             runtime,
         })
@@ -131,6 +138,9 @@ impl OpenedCluster {
         addressing.resolve()?;
         options.address = addressing.address.clone();
         cluster.set_address(addressing.address.clone());
+        let list = options.settings.fields.client_servers();
+        let own_entry = || super::location::own_entry(list?, &self.for_clients);
+        options.profile.client_address = options.profile.client_address.or_else(own_entry);
         let mut node = match saved_claim {
             Some(claim) => ClusterNode::resuming(options, saved, claim, sys::boot_time()),
             None => ClusterNode::new(options, saved, sys::boot_time()),

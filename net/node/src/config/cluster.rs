@@ -28,7 +28,8 @@ const ETCD_NAME_BYTES_MAX: usize = 255;
 /// The settings whose flags also work without a cluster.
 const SINGLE_NODE_SETTINGS: [&str; 3] = ["replication-mode", "min-replicas", "warm-from"];
 /// Other flags that only nodes of a cluster have.
-const CLUSTER_FLAGS: [&str; 9] = [
+const CLUSTER_FLAGS: [&str; 10] = [
+    "client-hashing",
     "cluster-dir",
     "cluster-format",
     "advertise",
@@ -89,7 +90,10 @@ impl Config {
         let directory_name =
             self.sockets.port.or(self.replication.port).unwrap_or_default().to_string();
         let directory = flags.text("cluster-dir").map(PathBuf::from);
-        let formats = read_formats(flags.text("cluster-format"), FormatRange::RELEASED)?;
+        let formats = match flags.has("client-hashing") {
+            true => FormatRange::KNOWN,
+            false => read_formats(flags.text("cluster-format"), FormatRange::RELEASED)?,
+        };
         let listed = if etcd.is_some() { vec![] } else { read_list(text)? };
         let bound = self.sockets.listen.iter().filter_map(|listen| listen.host.as_deref());
         let of_flags = bound.chain(flags.text("advertise").map(host)).collect();
@@ -269,6 +273,15 @@ fn read_formats(limit: Option<&str>, own: FormatRange) -> Result<FormatRange, Co
 
 fn read_settings(flags: &Flags) -> Result<Settings, ConfigError> {
     let mut settings = Settings::default();
+    if let Some(name) = flags.text("client-hashing") {
+        if flags.has("cluster-format") {
+            return Err(usage("--client-hashing has its own format: remove --cluster-format"));
+        }
+        let lacking = || usage("--client-hashing needs --client-servers, the list of the clients");
+        let list = flags.text("client-servers").ok_or_else(lacking)?;
+        settings::set_client_hashing(&mut settings, name, list)
+            .map_err(|error| failure(format!("--{error}")))?;
+    }
     for name in settings::ALL.iter().map(|setting| setting.name) {
         let value = match name {
             "lock-prefix" => flags.texts(name).map(str::to_owned).reduce(|all, it| all + "," + &it),
@@ -328,6 +341,14 @@ mod tests {
         let line = "-l 127.0.0.1 --cluster 127.0.0.1:1 --lock-prefix a,b --lock-prefix c --lock";
         let cluster = read(line).unwrap().cluster.expect("it was given");
         assert_eq!(cluster.settings.fields.lock_prefixes(), ["a", "b", "c"]);
+    }
+
+    #[test]
+    fn clients_that_hash_can_have_the_settings_of_all_formats() {
+        let line = "-l 127.0.0.1 --cluster 127.0.0.1:1 --client-hashing dalli --client-servers a:1 \
+                    --warm-from b:1 --lock-prefix c --site 2 --zone d";
+        let cluster = read(line).unwrap().cluster.expect("it was given");
+        assert_eq!((cluster.formats.newest, cluster.settings.format_needed()), (5, 5));
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //! silent one delays no other. They take turns.
 
 use std::io::{self, ErrorKind, Read, Write};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 use std::time::{Duration, Instant};
 
 use ringcache_cluster::timing::PROXY_POLL_INTERVAL;
@@ -17,7 +17,7 @@ use ringcache_worker::tasks::TaskSender;
 
 use super::ClusterProxy;
 use crate::peer::PeerStream;
-use crate::threads;
+use crate::{slot_rule, threads};
 
 /// Longest silence of a node that has been asked.
 const ANSWER_TIME: Duration = Duration::from_secs(1);
@@ -31,7 +31,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(500);
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Opens a connection on which a node answers requests for the topology.
-pub type DialSource = Box<dyn Fn(&str) -> io::Result<(PeerStream, Hello)> + Send + Sync>;
+pub type DialSource = Arc<dyn Fn(&str) -> io::Result<(PeerStream, Hello)> + Send + Sync>;
 
 /// The state that the threads share.
 pub struct Following {
@@ -68,6 +68,24 @@ impl Following {
         tasks: TaskSender,
     ) -> io::Result<()> {
         Arc::new(Self { proxy, dial, shared, tasks, progress: Mutex::default() }).add_threads()
+    }
+
+    /// The topology of the first listed node that answers in time.
+    pub fn ask_once(proxy: &ClusterProxy, dial: &DialSource) -> Option<Topology> {
+        let (sender, answers) = mpsc::channel();
+        for address in proxy.contact().follower.sources() {
+            let (sender, dial) = (sender.clone(), Arc::clone(dial));
+            let (copy_reads, other_zone_reads, failed_at) = Default::default();
+            let (format, cluster) = (FormatRange::KNOWN.newest, ClusterId(0));
+            let query = RoutesQuery { format, cluster, copy_reads, other_zone_reads, failed_at };
+            let ask = move || {
+                let (_, bytes) = Source::connect(&dial, &address).ok()?.exchange(&query, 0).ok()?;
+                sender.send(Topology::decode(&bytes, FormatRange::KNOWN).ok()?).ok()
+            };
+            _ = threads::spawn("routes", move || _ = ask());
+        }
+        drop(sender);
+        answers.recv_timeout(slot_rule::WAIT_MAX).ok()
     }
 
     fn progress(&self) -> MutexGuard<'_, Progress> {
@@ -129,13 +147,14 @@ impl Following {
     /// Asks a node once. A connection that still works is left in `kept`.
     fn ask(self: &Arc<Self>, address: &Address, kept: &mut Option<Source>) -> io::Result<()> {
         self.proxy.contact().foreign.retain(|other| other != address || kept.is_some());
-        let mut source = kept.take().map_or_else(|| self.connect(address), Ok)?;
+        let mut source = kept.take().map_or_else(|| Source::connect(&self.dial, address), Ok)?;
         let (node, known) = (source.node, self.proxy.contact().follower.topology().cloned());
-        let (epoch, payload) = source.exchange(&self.request(known.as_deref()))?;
+        let (epoch, payload) = source
+            .exchange(&self.query(known.as_deref()), known.as_ref().map_or(0, |it| it.epoch))?;
         *kept = Some(source);
         let topology = match payload.is_empty() {
             true => known.filter(|known| known.epoch == epoch),
-            false => Some(Topology::decode(&payload, FormatRange::RELEASED))
+            false => Some(Topology::decode(&payload, FormatRange::KNOWN))
                 .transpose()
                 .map_err(io::Error::other)?
                 .map(Arc::new),
@@ -154,28 +173,19 @@ impl Following {
         self.add_threads()
     }
 
-    fn connect(&self, address: &str) -> io::Result<Source> {
-        let (stream, hello) = (self.dial)(address)?;
-        stream.set_timeout(Some(ANSWER_TIME))?;
-        Ok(Source { stream, node: NodeId(hello.node as u64), reader: ForwardReader::default() })
-    }
-
-    fn request(&self, known: Option<&Topology>) -> Vec<u8> {
+    fn query(&self, known: Option<&Topology>) -> RoutesQuery {
         let mut progress = self.progress();
         let totals = self.shared.workers.iter().fold([0; 2], |[copied, far], worker| {
             [copied + worker.commands.copy_reads.value(), far + worker.other_zone_reads.value()]
         });
         let before = std::mem::replace(&mut progress.reported, totals);
-        let query = RoutesQuery {
-            format: FormatRange::RELEASED.newest,
+        RoutesQuery {
+            format: FormatRange::KNOWN.newest,
             cluster: known.map_or(ClusterId(0), |known| known.cluster),
             copy_reads: totals[0] - before[0],
             other_zone_reads: totals[1] - before[1],
             failed_at: self.proxy.routing.failures.take().max().unwrap_or_default(),
-        };
-        let (mut frame, epoch) = (SendBuffer::default(), known.map_or(0, |known| known.epoch));
-        ForwardHeader::new(ForwardKind::Routes, 0, epoch).push(&[&query.to_bytes()], &mut frame);
-        frame.bytes
+        }
     }
 
     /// Notes failed commands, and logs the trouble of the proxy.
@@ -202,9 +212,17 @@ impl Following {
 }
 
 impl Source {
+    fn connect(dial: &DialSource, address: &str) -> io::Result<Self> {
+        let (stream, hello) = dial(address)?;
+        stream.set_timeout(Some(ANSWER_TIME))?;
+        Ok(Self { stream, node: NodeId(hello.node as u64), reader: ForwardReader::default() })
+    }
+
     /// Sends a request, and returns the epoch and the payload of its answer.
-    fn exchange(&mut self, request: &[u8]) -> io::Result<(u64, Vec<u8>)> {
-        self.stream.write_all(request)?;
+    fn exchange(&mut self, query: &RoutesQuery, epoch: u64) -> io::Result<(u64, Vec<u8>)> {
+        let mut frame = SendBuffer::default();
+        ForwardHeader::new(ForwardKind::Routes, 0, epoch).push(&[&query.to_bytes()], &mut frame);
+        self.stream.write_all(&frame.bytes)?;
         let mut buffer = [0; 4096];
         loop {
             match self.reader.next_frame().map_err(io::Error::other)? {

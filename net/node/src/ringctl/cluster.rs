@@ -47,6 +47,9 @@ pub enum ClusterCommand {
         name: String,
         /// The new value; reference/settings.md in the manual has the ranges and defaults
         value: String,
+        /// Change client-servers even if a node must evict records to make room
+        #[arg(long)]
+        evict: bool,
         /// On a terminal, do not ask before a change that ends all locks
         #[arg(long)]
         yes: bool,
@@ -99,8 +102,8 @@ impl ClusterCommand {
             ClusterCommand::Explain { key } => {
                 AdminRequest::ClusterExplain { key: keys::without_escapes(key) }
             }
-            ClusterCommand::Set { name, value, .. } => {
-                AdminRequest::ClusterSet { name: name.clone(), value: value.clone() }
+            ClusterCommand::Set { name, value, evict, .. } => {
+                AdminRequest::ClusterSet { name: name.clone(), value: value.clone(), evict: *evict }
             }
             ClusterCommand::Drain { node, cancel, options } => AdminRequest::ClusterDrain {
                 node: node.clone(),

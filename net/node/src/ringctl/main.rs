@@ -324,7 +324,8 @@ fn run(cli: Cli, printer: &Printer) -> Result<ExitCode, RequestError> {
         }
         Command::Watch { .. } if printer.is_for_people() => watch(&cli, printer)?,
         _ => {
-            if let Command::Cluster(ClusterCommand::Set { name, value, yes: false }) = &cli.command
+            if let Command::Cluster(ClusterCommand::Set { name, value, yes: false, .. }) =
+                &cli.command
             {
                 cluster::consent::ask((name, value), || connect(&cli), printer)?;
             }

@@ -130,6 +130,12 @@ impl Bound {
             if !records.await_cluster(cluster, &stop)? {
                 return Ok(None);
             }
+            if config.cluster.as_ref().is_some_and(|it| it.settings.fields.slot_rule().is_some()) {
+                cluster.adopt_slot_rule()?;
+            }
+        }
+        if let Membership::Proxy(opened) = &membership {
+            opened.adopt_slot_rule()?;
         }
         let has_replicas = parts.cluster.as_ref().is_some_and(|cluster| cluster.has_replicas());
         let (state, continuity) =

@@ -120,9 +120,12 @@ pub(super) fn setting_flags() -> impl Iterator<Item = Arg> {
     })
 }
 
-/// The flags that tell a cluster where its nodes are.
-pub(super) fn location_flags() -> [Arg; 4] {
+/// The flags that tell a cluster where its nodes and keys are.
+pub(super) fn location_flags() -> [Arg; 5] {
+    let clients = ringcache_cluster::SlotRule::names().join(", ");
     [
+        long_only("client-hashing", "name", "")
+            .help(format!("a new cluster keeps each key where this client sends it: {clients}")),
         long_only(
             "advertise-client",
             "addr",

@@ -142,6 +142,7 @@ fn status(status: &FormedCluster) -> Vec<String> {
             node_table(&status.nodes)
         },
         releases(&status.nodes),
+        forwarding(status),
         columns(["PINNED SLOTS", "GROUP", "REASON", "STATE"], pins),
     ]);
     paragraphs.extend(status.warming.iter().map(warming));
@@ -156,6 +157,21 @@ fn status(status: &FormedCluster) -> Vec<String> {
     let more = status.handovers.len().saturating_sub(shown);
     paragraphs.extend((more > 0).then(|| format!("{more} more hand-overs are in progress.")));
     paragraphs
+}
+
+fn forwarding(status: &FormedCluster) -> String {
+    let client = status.client_hashing.as_deref().and_then(|rule| rule.split(' ').next());
+    let share = status.forwarded_share.map(|share| {
+        let advice = match client {
+            None if share > 0.25 => {
+                " If clients hash, a cluster with --client-hashing avoids that."
+            }
+            _ => "",
+        };
+        format!("{:.0} % of the commands are forwarded.{advice}", 100.0 * share)
+    });
+    let client = client.map(|name| format!("Keys are placed for {}.", text(name)));
+    Vec::from_iter(client.into_iter().chain(share)).join(" ")
 }
 
 /// The release of all nodes that are up, or the nodes of each release.

@@ -86,6 +86,11 @@ impl PortAcceptor {
                 "connection closed: still loading records"
             );
         };
+        if crate::slot_rule::own().is_some() && peer.hello.needs_seeded_slots() {
+            let reason = "this cluster has --client-hashing, so only its members and bridges of \
+                          this release can follow its nodes";
+            return self.refusal_log.refusal(&peer.address, &reason);
+        }
         if peer.hello.purpose == Purpose::Administration {
             // Refuse here, where the connection still counts towards the limit on handshakes.
             let (socket, operators) = (&services.admin.socket, &services.operators);

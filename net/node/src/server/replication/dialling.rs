@@ -50,6 +50,8 @@ impl Dialler {
         let hello = self.hello(shard, purpose);
         // Heartbeats and forwarded commands must not depend on another process.
         let is_routed = matches!(purpose, Purpose::Link | Purpose::Comparison);
+        let has_rule = is_routed && crate::slot_rule::own().is_some();
+        let hello = if has_rule { hello.knowing_slot_rule() } else { hello };
         let tunnels = &self.replication.options.tunnels;
         match tunnels.get(address).filter(|_| is_routed) {
             Some(tunnel) => PeerStream::dial_via(tunnel, address, hello, &self.credentials)

@@ -97,6 +97,11 @@ impl MoveHost for ThreadContext {
         self.shared.engine.compression_stats()
     }
 
+    fn forwarded_and_executed(&self) -> [u64; 2] {
+        let node = crate::readings::read_node(&self.shared);
+        [node.forwarded, node.hits + node.misses + node.writes]
+    }
+
     fn slot_volumes(&self) -> Vec<Volume> {
         self.shared.traffic.slots.totals().collect()
     }

@@ -11,10 +11,12 @@ use ringcache_worker::worker::message::{ForwardPeer, RequestSender};
 
 use super::{Dialler, ForwardConnector, ServeError, random_u128, watch_credentials};
 use crate::admin::AdminContext;
+use crate::cluster::ClusterError;
 use crate::node::reload::Reload;
 use crate::peer::PeerStream;
 use crate::peer::credentials::Credentials;
-use crate::proxy::{ClusterProxy, Following, ProxyOptions};
+use crate::proxy::{ClusterProxy, DialSource, Following, ProxyOptions};
+use crate::slot_rule;
 
 /// A proxy before its threads run.
 pub(in crate::server) struct OpenedProxy {
@@ -42,6 +44,13 @@ impl OpenedProxy {
         }
     }
 
+    /// Lets this process hash keys as its cluster does, if that answers.
+    pub fn adopt_slot_rule(&self) -> Result<(), ClusterError> {
+        let topology = Following::ask_once(&self.proxy, &dial_source(self.dialler.clone()));
+        let rule = topology.as_ref().and_then(|it| it.settings.fields.slot_rule());
+        rule.map_or(Ok(()), slot_rule::set).map_err(ClusterError::SlotRule)
+    }
+
     /// Starts to follow the cluster.
     pub fn start(
         self,
@@ -52,14 +61,22 @@ impl OpenedProxy {
         let Self { proxy, dialler } = self;
         watch_credentials(&dialler, reload, true)?;
         proxy.routing.set_dial(ForwardConnector { dialler: dialler.clone(), requests }.into_dial());
-        let dial = Box::new(move |address: &str| {
-            let hello = dialler.hello(0, Purpose::Forwarding).with_worker(ForwardPeer::FOLLOWER);
-            let dialled = PeerStream::dial(address, hello, &dialler.credentials);
-            dialled.map_err(|error| explain(error, &dialler.credentials))
-        });
-        Following::start(proxy, dial, Arc::clone(&admin.shared), admin.tasks.clone())
-            .map_err(|source| ServeError::System { what: "cannot start a thread", source })
+        Following::start(
+            proxy,
+            dial_source(dialler),
+            Arc::clone(&admin.shared),
+            admin.tasks.clone(),
+        )
+        .map_err(|source| ServeError::System { what: "cannot start a thread", source })
     }
+}
+
+fn dial_source(dialler: Dialler) -> DialSource {
+    Arc::new(move |address: &str| {
+        let hello = dialler.hello(0, Purpose::Forwarding).with_worker(ForwardPeer::FOLLOWER);
+        let dialled = PeerStream::dial(address, hello, &dialler.credentials);
+        dialled.map_err(|error| explain(error, &dialler.credentials))
+    })
 }
 
 /// Adds the mistake in the flags that usually causes an error.

@@ -3,7 +3,7 @@
 //! The tag replaces the first 10 of the nonce's 32 random bytes. Nodes that do not know it accept
 //! any nonce, and the proof covers it. They would compute the proof without the reserved bytes.
 
-use super::Hello;
+use super::{Hello, Purpose};
 
 const MARK: &[u8; 8] = b"RCWORKER";
 
@@ -15,6 +15,18 @@ impl Hello {
         self.nonce[..8].copy_from_slice(MARK);
         self.nonce[8..10].copy_from_slice(&worker.to_le_bytes());
         self
+    }
+
+    /// Tags the hello of a follower that knows the slots of a cluster with `--client-hashing`.
+    #[must_use]
+    pub fn knowing_slot_rule(self) -> Self {
+        self.with_worker(0)
+    }
+
+    /// Whether the dialer would derive the slots of this node's keys from the seed.
+    pub fn needs_seeded_slots(&self) -> bool {
+        matches!(self.purpose, Purpose::Link | Purpose::Comparison | Purpose::Subscription)
+            && self.worker().is_none()
     }
 
     /// The number from [`Hello::with_worker`], or `None` if the hello has no tag.

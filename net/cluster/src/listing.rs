@@ -1,0 +1,68 @@
+//! The clients' list of servers: the slots of each entry, and the node that it names.
+
+use crate::format::{DescribesNode, OptionalFields, SettingFields};
+use crate::hashing::SlotRule;
+use crate::ids::{NodeId, host};
+use crate::topology::{Member, SlotRange, Topology};
+
+/// The setting `client-servers`, applied to the cluster's [`SlotRule`].
+#[derive(Debug)]
+pub(crate) struct ServerListing {
+    pub servers: Vec<String>,
+    /// All slots in order, each range with a position in `servers`.
+    pub ranges: Vec<(SlotRange, usize)>,
+    /// See [`SlotRule::suits`].
+    pub suits_rule: bool,
+}
+
+/// The `HOST:PORT` in an entry of the list. Java spells a resolved name as `NAME/IP:PORT`.
+pub fn listed_address(entry: &str) -> &str {
+    entry.rsplit('/').next().unwrap_or(entry)
+}
+
+/// Whether an entry names the node with this replication address and this port for clients.
+pub(crate) fn names<Owner: DescribesNode>(
+    entry: &str,
+    (address, client_port): (&str, u16),
+    fields: &OptionalFields<Owner>,
+) -> bool {
+    let entry = listed_address(entry);
+    let port = || entry.strip_prefix(host(address))?.strip_prefix(':')?.parse().ok();
+    fields.client_address() == Some(entry) || port() == Some(client_port)
+}
+
+fn members_named<'a>(entry: &str, topology: &'a Topology) -> impl Iterator<Item = &'a Member> {
+    let holders = topology.nodes.iter().filter(|it| !it.is_witness);
+    holders.filter(move |it| names(entry, (&it.address, it.client_port), &it.fields))
+}
+
+impl ServerListing {
+    /// `None` without `--client-hashing`.
+    pub fn of(settings: &SettingFields) -> Option<Self> {
+        let rule = SlotRule::parse(settings.slot_rule()?).ok()?;
+        let servers = Vec::from_iter(settings.client_servers()?.split(',').map(str::to_owned));
+        Some(Self { ranges: rule.divide(&servers), suits_rule: rule.suits(&servers), servers })
+    }
+
+    /// The entries that name no member, not even one that is down.
+    pub fn strangers(&self, topology: &Topology) -> impl Iterator<Item = &String> {
+        self.servers.iter().filter(|entry| members_named(entry, topology).next().is_none())
+    }
+
+    /// For each entry: the newest member that it names, if that is up and may have slots.
+    pub fn nodes(&self, topology: &Topology) -> Vec<Option<NodeId>> {
+        let is_usable = |it: &&Member| it.is_up && !topology.is_drained(it.id);
+        let named =
+            |entry: &str| members_named(entry, topology).filter(is_usable).max_by_key(|it| it.term);
+        self.servers.iter().map(|entry| Some(named(entry)?.id)).collect()
+    }
+
+    /// Whether each listed node is the primary of the slots of its entry.
+    pub fn has_arrived(&self, topology: &Topology) -> bool {
+        let nodes = self.nodes(topology);
+        self.ranges.iter().all(|&(range, entry)| {
+            let group = nodes[entry].and_then(|node| topology.led_by(node)).map(|it| it.id);
+            topology.slots.within(range).all(|(_, owner)| owner == group)
+        })
+    }
+}
