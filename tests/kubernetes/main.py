@@ -276,6 +276,21 @@ def all_features():
     client.check("cluster stop")
 
 
+def hashing():
+    """The pods that Helm names for clients are the primaries, also after growth."""
+    release = Release("hashing", cluster={"clientHashing": "gomemcache"})
+    release.helm(replicaCount=2)
+    client = Client(release.address())
+    client.fill(2000)
+    with client.writing("a server is added"):
+        release.helm(replicaCount=4)
+        run(run("helm get notes ringcache -n hashing").split("first:")[1].split("\n")[2].strip())
+        release.ringctl("cluster wait")
+    groups = {it["primary"].split(".")[0]: it["slots"] for it in release.status()["groups"]}
+    assert groups == {"ringcache-0": 8192, "ringcache-1": 8192}, groups
+    assert 'must stay "gomemcache"' in release.try_helm("--set cluster.clientHashing=dalli")
+
+
 def passes(test):
     try:
         test()
@@ -294,7 +309,7 @@ def show_state():
 
 
 def main():
-    tests = [life_cycle, rendered, all_features, first_start, single_node, refusals]
+    tests = [life_cycle, rendered, all_features, first_start, hashing, single_node, refusals]
     tests = [test for test in tests if test.__name__ in sys.argv or len(sys.argv) == 1]
     try:
         machine.start()

@@ -43,6 +43,9 @@ cluster:
   minReplicas: 0
   # serve or stop while most voters do not answer.
   withoutMajority: serve
+  # The clients' library, such as gomemcache, so that no command takes a hop. It can only be set at
+  # the installation. Clients then list the first pods: see docs/client-hashing.md.
+  clientHashing: ""
   # Further settings of docs/reference/settings.md, such as read-lag: 100ms, except warm-from. A
   # setting that you remove here keeps its value.
   settings: {}

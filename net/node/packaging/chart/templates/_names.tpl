@@ -37,6 +37,16 @@ $(POD_NAMESPACE).svc{{ with .Values.clusterDomain }}.{{ . }}{{ end }}
 {{ include "ringcache.name" . }}-nodes.{{ include "ringcache.domain" . }}:12211
 {{- end -}}
 
+{{/* With cluster.clientHashing: the pods that are primaries. The others are their replicas. */}}
+{{- define "ringcache.clientServers" -}}
+{{- if and .Values.cluster.clientHashing (include "ringcache.isCluster" .) -}}
+{{- $name := include "ringcache.name" . -}}
+{{- range until (div (include "ringcache.pods" .) (add1 .Values.cluster.replicas) | max 1 | int) -}}
+{{ if . }},{{ end }}{{ $name }}-{{ . }}.{{ $name }}-nodes.{{ include "ringcache.domain" $ | replace "$(POD_NAMESPACE)" $.Release.Namespace }}:11211
+{{- end -}}
+{{- end -}}
+{{- end -}}
+
 {{- define "ringcache.secret" -}}
 {{ .Values.existingSecret | default (include "ringcache.name" .) }}
 {{- end -}}

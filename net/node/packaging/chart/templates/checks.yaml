@@ -31,6 +31,10 @@
   {{- if ne $present $v.architecture }}
     {{- fail (printf "architecture is %s, but the pods of %s run as %s, and would lose their records. Install a second release, and copy them (docs/kubernetes.md)" $v.architecture $name $present) }}
   {{- end }}
+  {{- $hashing := regexFind `--client-hashing=[a-z-]+","--client-servers=\$` (toJson .containers) | trimPrefix "--client-hashing=" | regexFind "[a-z-]+" }}
+  {{- if and $isCluster (ne $hashing ($v.cluster.clientHashing | default "")) }}
+    {{- fail (printf "cluster.clientHashing must stay %q: install a second release, and copy the records (docs/kubernetes.md)" $hashing) }}
+  {{- end }}
 {{- end }}
 {{- /* The release of a parent chart may have several caches. */ -}}
 {{- if and .Release.IsUpgrade .Chart.IsRoot (not $set) }}

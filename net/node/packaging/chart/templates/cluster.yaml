@@ -7,6 +7,9 @@ metadata:
   name: {{ $name }}
 data:
   cluster-size: {{ include "ringcache.pods" . | min 64 | max 1 | quote }}
+  {{- with include "ringcache.clientServers" . }}
+  client-servers: {{ . }}
+  {{- end }}
 ---
 # A stopping pod reads the size of the StatefulSet, to tell whether it is restarted or removed.
 apiVersion: v1

@@ -78,6 +78,10 @@ spec:
             - --replication-mode={{ $v.cluster.replicationMode }}
             - --min-replicas={{ $v.cluster.minReplicas }}
             - --without-majority={{ $v.cluster.withoutMajority }}
+            {{- with $v.cluster.clientHashing }}
+            - --client-hashing={{ . }}
+            - --client-servers=$(CLIENT_SERVERS)
+            {{- end }}
             {{- range $setting, $value := $v.cluster.settings }}
             - {{ printf "--%s=%v" $setting (kindIs "string" $value | ternary $value (int64 $value)) | replace "$" "$$" | quote }}
             {{- end }}
@@ -112,6 +116,11 @@ spec:
             - name: CLUSTER_SIZE
               valueFrom:
                 configMapKeyRef: { name: {{ $name }}, key: cluster-size }
+            {{- if $v.cluster.clientHashing }}
+            - name: CLIENT_SERVERS
+              valueFrom:
+                configMapKeyRef: { name: {{ $name }}, key: client-servers }
+            {{- end }}
             {{- else }}
             # For the notes with which a start recognizes outdated files.
             - { name: STATE_DIRECTORY, value: /var/lib/ringcache }
