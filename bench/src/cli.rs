@@ -25,6 +25,8 @@ enum Command {
     Load(load::LoadArgs),
     /// Start ringcached, memcached and the floor, and compare their CPU time per request
     Compare(compare::CompareArgs),
+    /// Compare clusters with four memcached, behind a client that hashes
+    Fleet(compare::fleet::FleetArgs),
     /// Attack ringcached and memcached, and compare their memory and the effect on other clients
     Attacks(attacks::AttacksArgs),
     /// Replay traces and compare miss ratios
@@ -67,6 +69,7 @@ pub fn run() -> ExitCode {
     let result = match Cli::parse().command {
         Command::Load(args) => load::run(&args),
         Command::Compare(args) => compare::run(&args),
+        Command::Fleet(args) => compare::fleet::run(&args),
         Command::Attacks(args) => attacks::run(&args),
         Command::Hits(args) => hits::run(&args),
         Command::Fill(args) => fill::run(&args),

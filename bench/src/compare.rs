@@ -14,6 +14,7 @@
 //! ```
 
 mod cpu;
+pub mod fleet;
 mod large;
 mod latency;
 mod memory;

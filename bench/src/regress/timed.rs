@@ -32,7 +32,9 @@ pub fn measure(setup: &Setup, baseline: &BaselineFile) -> Result<Ratios, BenchEr
         floor: Measurement { made_with: named("processor", processor()), rows: Vec::new() },
         memcached: Measurement { made_with: named("memcached", memcached), rows: Vec::new() },
     };
-    for row in compare::chosen(&ROWS.map(str::to_string))? {
+    for row in
+        compare::chosen(&ROWS.map(str::to_string))?.into_iter().chain(&compare::fleet::ROWS[..1])
+    {
         let mut found = measure_row(row, setup)?;
         if is_worse(&found, &ratios, baseline) {
             found = better_of(&found, &measure_row(row, setup)?);
@@ -123,10 +125,10 @@ fn processor() -> String {
 }
 
 /// The rows of this gate. All have 50 connections and 100-byte values, except `latency`: one
-/// connection and a client that polls.
+/// connection and a client that polls. The gate also has the first row of `ringbench fleet`.
 const ROWS: [&str; 5] = ["depth1", "depth16", "multiget50", "set16", "latency"];
 const COMPARED: [&str; 2] = ["CPU per key", "p50"];
-/// Three servers in five rows: about a minute and a half in all.
+/// About three minutes in all.
 const ROUND_TIME: Duration = Duration::from_millis(600);
 const ROUNDS: u32 = 7;
 
