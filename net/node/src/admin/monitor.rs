@@ -188,7 +188,7 @@ impl Monitor {
                 self.record_topology(layout);
             }
             if let Some(routes) = self.shared.routing.as_ref().map(|routing| routing.routes()) {
-                let per_slot = density.update(&self.shared.engine, tasks, routes, has_moves);
+                let per_slot = density.update(&self.shared, tasks, routes, has_moves);
                 self.lock().recorder.record_density(per_slot);
             }
             let millis = self.millis();

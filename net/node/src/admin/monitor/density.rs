@@ -10,8 +10,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use ringcache_engine::{Engine, HashRange, ShardId, SlotCursor};
+use ringcache_engine::{HashRange, ShardId, SlotCursor};
 use ringcache_worker::routes::Routes;
+use ringcache_worker::shared::WorkerShared;
 use ringcache_worker::tasks::{ShardContext, TaskSender};
 
 const SAMPLE_EVERY: Duration = Duration::from_secs(1);
@@ -41,7 +42,7 @@ impl RecordDensity {
     /// second.
     pub(super) fn update(
         &mut self,
-        engine: &Engine,
+        shared: &Arc<WorkerShared>,
         tasks: &TaskSender,
         routes: Arc<Routes>,
         has_moves: bool,
@@ -59,10 +60,10 @@ impl RecordDensity {
         match self.last.as_ref().filter(|(sampled, ..)| Arc::ptr_eq(sampled, &routes)) {
             _ if routes.served.is_empty() => self.per_slot = None,
             Some((_, _, false)) if !has_moves => {
-                self.per_slot = per_slot(engine.node_stats().items, &routes);
+                self.per_slot = per_slot(shared.engine.node_stats().items, &routes);
             }
             Some((_, at, _)) if at.elapsed() < SAMPLE_EVERY => {}
-            _ => self.pending = Some(ServedSample::start(engine, tasks, routes)),
+            _ => self.pending = Some(ServedSample::start(shared, tasks, routes)),
         }
         self.per_slot
     }
@@ -73,16 +74,18 @@ fn per_slot(records: u64, routes: &Routes) -> Option<f64> {
 }
 
 impl ServedSample {
-    fn start(engine: &Engine, tasks: &TaskSender, routes: Arc<Routes>) -> Arc<Self> {
+    fn start(shared: &Arc<WorkerShared>, tasks: &TaskSender, routes: Arc<Routes>) -> Arc<Self> {
         let sample = Arc::new(Self { routes, served_records: 0.into(), has_others: false.into() });
         for worker in 0..tasks.workers() {
-            let records = engine.stats(ShardId(worker)).items;
+            let records = shared.engine.stats(ShardId(worker)).items;
             let step = records.div_ceil(RANGES * RANGE_RECORDS).max(1);
             let ranges: Vec<_> =
                 HashRange::parts((RANGES * step) as u32).step_by(step as usize).collect();
-            let sample = Arc::clone(&sample);
+            let (sample, shared) = (Arc::clone(&sample), Arc::clone(shared));
+            // Moved slots may be cleared before the task runs, so it counts again.
+            let records = move || shared.engine.stats(ShardId(worker)).items;
             // A worker that has exited drops the task, and its reference with it.
-            let _ = tasks.send(worker, Box::new(move |shard| sample.add(shard, &ranges, records)));
+            let _ = tasks.send(worker, Box::new(move |it| sample.add(it, &ranges, records())));
         }
         sample
     }
