@@ -64,6 +64,37 @@ fn a_small_node_is_counted_exactly() {
 }
 
 #[test]
+fn the_prefix_of_a_framework_is_split_in_both_reports() {
+    let node = Server::ringcached(&["-t", "2"]);
+    let fill = || {
+        store(&node, 300, |number| format!(":1:template.cache.{number}"), 200, "");
+        store(&node, 200, |number| format!(":1:user:{number}"), 100, "");
+    };
+    fill();
+    let rows = |flags| records(&report(&node, flags)["prefixes"]);
+    assert_eq!(rows(&[]), json!([[":1:template.", 300], [":1:user:", 200]]));
+    assert_eq!(rows(&["--depth", "1"]), json!([[":", 500]]));
+    let hot = || {
+        fill();
+        text(&node.ringctl(&["--json", "hot"]).stdout)
+    };
+    await_value(hot, |hot| hot.contains(r#"":1:user:""#));
+}
+
+#[test]
+fn the_reads_of_tools_give_no_advice() {
+    let node = Server::ringcached(&["-t", "1"]);
+    store(&node, 2000, |number| format!("key:{number}"), 1, "");
+    for (flag, has_advice) in [("u", false), ("", true)] {
+        let mut client = node.connect();
+        client.send(String::from_iter((0..4000).map(|key| format!("mg key:{key} {flag}\r\n"))));
+        client.receive(4000 * "HD\r\n".len());
+        assert_eq!(report(&node, &[])["sizing"].is_object(), has_advice);
+    }
+    assert_eq!(node.stat_number("get_hits"), 4000);
+}
+
+#[test]
 fn a_sample_finds_a_few_large_values_among_countless_prefixes() {
     let node = Server::ringcached(&["-t", "2"]);
     let key = |number| format!("{}:{number:06}", if number % 2 == 0 { 100_001 } else { number });

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! units latency      numbers as text; histograms of latencies
-//! key_text           any key as printable text
+//! key_text prefixes  any key as printable text; where its prefix ends
 //! memory             what fills the memory, and whether more would help
 //! statistic metrics  the declaration of a statistic; the text of `/metrics`
 //! history layout     the last hour of a node; the nodes, groups and slots of a cluster
@@ -27,6 +27,7 @@ pub mod layout;
 pub mod memory;
 pub mod metrics;
 pub mod overview;
+pub mod prefixes;
 pub mod report;
 pub mod statistic;
 pub mod terminal;

@@ -26,6 +26,10 @@ pub struct MemoryQuery {
     pub delimiter: Option<u8>,
     /// The number of delimiters in a prefix, if the key has that many.
     pub depth: u8,
+    /// With a depth of 1: whether a prefix stays whole although nearly all keys have it. Releases
+    /// up to 0.5.0 never split one, and refuse this field.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_unsplit: bool,
     /// Maximum number of prefixes to name.
     pub limit: usize,
     /// Whether nodes that hide their keys from the page (`-X`, `-W`) name no prefixes.
@@ -38,6 +42,7 @@ impl Default for MemoryQuery {
             scope: MemoryScope::Cluster,
             delimiter: None,
             depth: 1,
+            is_unsplit: false,
             limit: 10,
             is_for_page: false,
         }

@@ -29,7 +29,8 @@ use crate::stats;
 pub fn update_sizing(shared: &WorkerShared) {
     shared.traffic.sizing.update(&shared.engine, shared.clock.now(), || {
         let NodeReading { hits, misses, .. } = read_node(shared);
-        (hits, misses)
+        let commands = Baseline::take(&shared.workers, &shared.engine).counters.commands;
+        (hits.saturating_sub(commands.peek_hits), misses.saturating_sub(commands.peek_misses))
     });
 }
 

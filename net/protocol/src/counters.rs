@@ -62,6 +62,8 @@ command_counters! {
     writes_refused,
     copy_reads,
     replica_reads,
+    peek_hits,
+    peek_misses,
 }
 
 /// Counting rules that all protocols share.

@@ -41,7 +41,7 @@ struct Period {
 }
 
 impl Traffic {
-    /// Creates the state of a node. The prefix of a key ends with its first `prefix_delimiter`.
+    /// Creates the state of a node.
     pub fn new(workers: u16, prefix_delimiter: u8) -> Self {
         let windows = (0..workers).map(|_| Mutex::default()).collect();
         Self { slots: Arc::default(), windows, prefix_delimiter, sizing: Sizing::default() }

@@ -199,7 +199,7 @@ pub struct HotReport {
     pub bytes_per_second: f64,
     /// Single keys.
     pub keys: HotRanking,
-    /// Keys by their prefix, up to and including the first delimiter (`-D`).
+    /// Keys by their [prefix](crate::prefixes::PrefixRule::fitted).
     pub prefixes: HotRanking,
     /// Keys by their slot.
     pub slots: HotRanking,

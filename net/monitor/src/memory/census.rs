@@ -4,6 +4,7 @@ use std::collections::HashMap;
 
 use super::{MemoryReport, RecordGroup};
 use crate::key_text::escape;
+use crate::prefixes::PrefixRule;
 
 /// With this many prefixes, the smaller half joins the other prefixes. Records are sampled in an
 /// order that is independent of their keys, so a large prefix stays from its first records on.
@@ -51,8 +52,7 @@ pub struct SampledRecord<'r> {
 
 /// The sums over a sample of records. It takes less than 1 MiB.
 pub struct Census {
-    delimiter: u8,
-    depth: usize,
+    rule: PrefixRule,
     sampled: u64,
     total: RecordGroup,
     prefixes: HashMap<Box<[u8]>, RecordGroup>,
@@ -64,11 +64,10 @@ pub struct Census {
 }
 
 impl Census {
-    /// Creates an empty census. A prefix ends with the key's `depth`-th `delimiter`, or its last.
-    pub fn new(delimiter: u8, depth: u8) -> Self {
+    /// Creates an empty census.
+    pub fn new(rule: PrefixRule) -> Self {
         Self {
-            delimiter,
-            depth: depth.into(),
+            rule,
             sampled: 0,
             total: RecordGroup::default(),
             prefixes: HashMap::new(),
@@ -98,7 +97,7 @@ impl Census {
         self.value_sizes[size].add(&counts);
         let ttl = record.ttl_seconds.map_or(u64::MAX, u64::from);
         self.times_to_live[TIMES_TO_LIVE.partition_point(|(most, _)| *most < ttl)].add(&counts);
-        let prefix = self.prefix_of(record.key);
+        let prefix = self.rule.prefix_of(record.key);
         match self.prefixes.get_mut(prefix) {
             Some(group) => group.add(&counts),
             None => self.add_prefix(prefix, counts),
@@ -149,11 +148,6 @@ impl Census {
         for (_, group) in self.prefixes.extract_if(|_, group| is_rare(group)) {
             self.other_prefixes.add(&group);
         }
-    }
-
-    fn prefix_of<'k>(&self, key: &'k [u8]) -> &'k [u8] {
-        let ends = (1..).zip(key).filter(|(_, byte)| **byte == self.delimiter);
-        &key[..ends.take(self.depth).last().map_or(0, |(end, _)| end)]
     }
 
     fn add_prefix(&mut self, prefix: &[u8], counts: RecordGroup) {

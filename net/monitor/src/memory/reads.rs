@@ -29,6 +29,8 @@ impl RecentReads {
     /// `extra_misses` has the estimate of this period for each factor.
     pub fn add(&mut self, seconds: u32, hits: u64, misses: u64, extra_misses: &[f64]) {
         let kept = (-f64::from(seconds) / HALF_LIFE_SECONDS).exp2();
+        // These are differences of counters that were not read at the same moment.
+        let (hits, misses) = (hits.max(self.counted.0), misses.max(self.counted.1));
         let (hits_before, misses_before) = std::mem::replace(&mut self.counted, (hits, misses));
         self.hits = self.hits * kept + hits.saturating_sub(hits_before) as f64;
         self.misses = self.misses * kept + misses.saturating_sub(misses_before) as f64;

@@ -1,6 +1,7 @@
 //! Tests of the census, the recent reads, and the sums over nodes.
 
 use super::*;
+use crate::prefixes::PrefixRule;
 
 fn record(key: &[u8], value_bytes: usize) -> SampledRecord<'_> {
     SampledRecord {
@@ -28,7 +29,7 @@ fn bytes_by_name(groups: &[RecordGroup]) -> Vec<(&str, u64)> {
 fn prefixes_end_at_the_chosen_delimiter() {
     let keys: [&[u8]; 5] = [b"a:b:c:1", b"a:b:2", b"a:3", b"plain", b"\x1b\xff<b>:4"];
     let count = |depth| {
-        let mut census = Census::new(b':', depth);
+        let mut census = Census::new(PrefixRule::fixed(b':', depth));
         keys.iter().zip([16, 8, 4, 2, 1]).for_each(|(key, size)| census.add(record(key, size), 1));
         finished(census, 1.0, 10)
     };
@@ -40,7 +41,7 @@ fn prefixes_end_at_the_chosen_delimiter() {
 
 #[test]
 fn groups_include_their_upper_bounds() {
-    let mut census = Census::new(b':', 1);
+    let mut census = Census::new(PrefixRule::fixed(b':', 1));
     for (size, ttl_seconds) in [(64, Some(60)), (65, Some(61)), (2 << 20, None)] {
         census.add(SampledRecord { ttl_seconds, is_read: size == 64, ..record(b"k", size) }, 1);
     }
@@ -55,7 +56,7 @@ fn groups_include_their_upper_bounds() {
 
 #[test]
 fn a_large_prefix_stays_whole_among_countless_small_ones() {
-    let mut census = Census::new(b':', 1);
+    let mut census = Census::new(PrefixRule::fixed(b':', 1));
     for number in 0..100_000 {
         let key = if number % 20 == 19 { "user:".to_owned() } else { format!("{number}:") };
         census.add(record(key.as_bytes(), 100), 1);
@@ -69,7 +70,7 @@ fn a_large_prefix_stays_whole_among_countless_small_ones() {
 
 #[test]
 fn a_sample_does_not_multiply_a_single_record() {
-    let mut census = Census::new(b':', 1);
+    let mut census = Census::new(PrefixRule::fixed(b':', 1));
     census.add(record(b"alone:1", 10), 1);
     (0..1000).for_each(|_| census.add(record(b"user:1", 100), 1));
     let report = finished(census, 0.1, 10);
@@ -100,7 +101,8 @@ fn estimates_are_possible_hit_ratios_and_old_reads_fade() {
 fn nodes_count_by_their_bytes_and_their_reads() {
     let mut sum = MemoryReport::default();
     for (key, size, hits, misses) in [("a:1", 300, 3000, 0), ("b:1", 100, 0, 1000)] {
-        let (mut census, mut reads) = (Census::new(b':', 1), RecentReads::new(FACTORS));
+        let (mut census, mut reads) =
+            (Census::new(PrefixRule::fixed(b':', 1)), RecentReads::new(FACTORS));
         census.add(record(key.as_bytes(), size), 1);
         census.add(record(b"both:1", 200), 1);
         reads.add(1, hits, misses, &[0.0; 5]);

@@ -132,11 +132,14 @@ impl MemorySurvey {
     }
 
     fn request(&self, address: &str, query: MemoryQuery) -> Result<MemoryReport, AdminError> {
-        self.members.ask(address, &query, REPLY_TIME_MAX).map_err(|error| match error.0.code {
-            FailureCode::UnknownRequest => {
-                AdminError::new("its release has no `ringctl memory`: upgrade it")
+        self.members.ask(address, &query, REPLY_TIME_MAX).or_else(|error| match error.0.code {
+            FailureCode::UnknownRequest if query.is_unsplit => {
+                self.request(address, MemoryQuery { is_unsplit: false, ..query })
             }
-            _ => error,
+            FailureCode::UnknownRequest => {
+                Err(AdminError::new("its release has no `ringctl memory`: upgrade it"))
+            }
+            _ => Err(error),
         })
     }
 }

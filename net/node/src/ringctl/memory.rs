@@ -21,10 +21,11 @@ pub struct MemoryArgs {
     /// In a cluster: only this node, with the records that it has as a replica
     #[arg(long)]
     node: bool,
-    /// Number of delimiters in a prefix: 2 separates app:user: from app:page:
-    #[arg(long, default_value_t = 1, value_name = "N")]
+    /// Number of delimiters in a prefix: 2 separates app:user: from app:page:. By default 1, and
+    /// more for a prefix that nearly all keys have
+    #[arg(long, value_name = "N")]
     #[arg(value_parser = clap::value_parser!(u8).range(1..))]
-    depth: u8,
+    depth: Option<u8>,
     /// The byte that ends a prefix; by default the node's -D, which is a colon
     #[arg(long, value_name = "CHAR", value_parser = one_byte)]
     delimiter: Option<u8>,
@@ -46,8 +47,15 @@ impl MemoryArgs {
     pub fn request(&self) -> AdminRequest {
         let scope = if self.node { MemoryScope::Node } else { MemoryScope::Cluster };
         let Self { depth, delimiter, limit, .. } = *self;
-        let query =
-            MemoryQuery { scope, delimiter, depth, limit: limit.into(), is_for_page: false };
+        let (is_unsplit, depth) = (depth == Some(1), depth.unwrap_or(1));
+        let query = MemoryQuery {
+            scope,
+            delimiter,
+            depth,
+            is_unsplit,
+            limit: limit.into(),
+            is_for_page: false,
+        };
         AdminRequest::Memory { query }
     }
 }

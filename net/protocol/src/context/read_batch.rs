@@ -269,9 +269,9 @@ pub(super) fn encode_read(
     read_context: &ReadContext<'_>,
     output: &mut SendBuffer,
 ) {
-    read_context.report_read(read.hash, read.key, &found);
     match &read.reply {
         &ReadReply::Value { cas, last } => {
+            read_context.report_read(read.hash, read.key, &found);
             reply::text::encode_reply(found, cas, *read_context, output);
             if last {
                 output.push(reply::text::END);
@@ -279,9 +279,11 @@ pub(super) fn encode_read(
         }
         ReadReply::Meta(plain) => {
             let key = Key { bytes: read.key, is_binary: false };
+            read_context.report_meta_read(read.hash, read.key, &found, plain);
             reply::meta::encode_plain_get(found, plain, &key, *read_context, output);
         }
         &ReadReply::Binary(tag) => {
+            read_context.report_read(read.hash, read.key, &found);
             reply::binary::encode_reply(found, read.key, tag, *read_context, output)
         }
     }

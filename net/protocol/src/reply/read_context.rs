@@ -81,6 +81,37 @@ impl<'r> ReadContext<'r> {
         }
     }
 
+    /// Like [`Self::report_read`], for an `mg` with the flags `plain`.
+    #[inline]
+    pub fn report_meta_read(
+        &self,
+        hash: KeyHash,
+        key: &[u8],
+        found: &Lookup<'_>,
+        plain: &PlainGet<'_>,
+    ) {
+        if plain.keeps_access {
+            self.report_peek(key, found)
+        } else {
+            self.report_read(hash, key, found)
+        }
+    }
+
+    /// A read with the flag `u` is a tool's, and says nothing about the need for memory.
+    #[cold]
+    #[inline(never)]
+    fn report_peek(&self, key: &[u8], found: &Lookup<'_>) {
+        let (counter, value_bytes) = match found {
+            Lookup::Hit(record) => (&self.counters.peek_hits, record.value_bytes()),
+            Lookup::Miss(_) => (&self.counters.peek_misses, 0),
+        };
+        counter.add(1);
+        self.sampler.count(key, value_bytes, false);
+        if let Some(observer) = self.observer {
+            observer.observe_read(key, FetchResult::found(found), true);
+        }
+    }
+
     /// Reports a read to the sampler only.
     #[inline]
     pub fn sample(&self, hash: KeyHash, key: &[u8], found: &Lookup<'_>) {

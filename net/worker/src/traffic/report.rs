@@ -2,10 +2,10 @@
 
 use std::collections::HashMap;
 
-use memchr::memchr;
 use ringcache_engine::Slot;
 use ringcache_monitor::admin::{HotEntry, HotRanking, HotReport};
 use ringcache_monitor::key_text::escape;
+use ringcache_monitor::prefixes::PrefixRule;
 use ringcache_protocol::sampler::RequestSample;
 
 use super::Window;
@@ -13,6 +13,8 @@ use super::Window;
 /// Entries with a larger relative error are not listed. Among many cold keys, some are sampled a
 /// few times by chance, and would look far hotter than they are.
 const ERROR_MAX: f64 = 0.4;
+/// Samples that decide where prefixes end.
+const PREFIX_SAMPLES_MAX: usize = 8000;
 
 /// Sums of samples, per second.
 #[derive(Default)]
@@ -51,6 +53,7 @@ type RatesBySubject<'k> = HashMap<Subject<'k>, Rates>;
 pub(super) fn rank_all(windows: &[Window], delimiter: u8, limit: usize) -> HotReport {
     let [mut keys, mut prefixes, mut slots]: [RatesBySubject<'_>; 3] = Default::default();
     let (mut total, mut longest) = (Rates::default(), 0.0);
+    let rule = prefix_rule(windows, delimiter);
     for window in windows {
         let seconds: f64 = window.iter().map(|period| period.duration.as_secs_f64()).sum();
         longest = seconds.max(longest);
@@ -58,8 +61,8 @@ pub(super) fn rank_all(windows: &[Window], delimiter: u8, limit: usize) -> HotRe
             total.add(sample, seconds);
             keys.entry(Subject::Key(key, sample.slot)).or_default().add(sample, seconds);
             slots.entry(Subject::Slot(sample.slot)).or_default().add(sample, seconds);
-            if let Some(end) = memchr(delimiter, key) {
-                prefixes.entry(Subject::Prefix(&key[..=end])).or_default().add(sample, seconds);
+            if let prefix @ [_, ..] = rule.prefix_of(key) {
+                prefixes.entry(Subject::Prefix(prefix)).or_default().add(sample, seconds);
             }
         }
     }
@@ -72,6 +75,15 @@ pub(super) fn rank_all(windows: &[Window], delimiter: u8, limit: usize) -> HotRe
         slots: rank(slots, limit),
         reads: None,
     }
+}
+
+fn prefix_rule(windows: &[Window], delimiter: u8) -> PrefixRule {
+    let samples = || windows.iter().flatten().flat_map(|period| period.samples.iter());
+    let mut requests = HashMap::new();
+    for (key, sample) in samples().step_by(1 + samples().count() / PREFIX_SAMPLES_MAX) {
+        *requests.entry(key).or_default() += sample.volume.requests;
+    }
+    PrefixRule::fitted(delimiter, &Vec::from_iter(requests))
 }
 
 /// Selects the hottest entries.

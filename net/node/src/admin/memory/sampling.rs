@@ -15,11 +15,14 @@ use ringcache_monitor::memory::{
     Census, CompressionEstimate, FlashUsage, MemoryQuery, MemoryReport, SampledRecord,
     UncompressedBytes,
 };
+use ringcache_monitor::prefixes::PrefixRule;
 use ringcache_worker::routes::Routes;
 use ringcache_worker::tasks::{ShardContext, Stopped, TaskSender};
 
 /// Records of one step, which the clients of a worker wait for.
 const STEP_RECORDS: u32 = 96;
+/// Steps whose keys decide where prefixes end.
+const PREFIX_STEPS: u16 = 32;
 /// Records between two checks whether the sample is large enough.
 const ROUND_RECORDS: u64 = 10_000;
 /// Bounds of the small records to visit. A node with fewer than the minimum is counted exactly.
@@ -41,10 +44,10 @@ pub(super) fn sample(
     routes: Option<Arc<Routes>>,
 ) -> Result<MemoryReport, Stopped> {
     let began = Instant::now();
+    let rule = prefix_rule(tasks, query)?;
     let new_tally = || {
-        let census = Census::new(query.delimiter.unwrap_or_default(), query.depth);
         Box::new(Tally {
-            census,
+            census: Census::new(rule.clone()),
             routes: routes.clone(),
             // The page renews its report all the time, and a trial takes a training.
             trial: (!query.is_for_page).then(CompressionTrial::default),
@@ -97,6 +100,26 @@ pub(super) fn sample(
         report.add(sample_flash(new_tally(), tasks, flash)?);
     }
     Ok(report)
+}
+
+fn prefix_rule(tasks: &TaskSender, query: MemoryQuery) -> Result<PrefixRule, Stopped> {
+    let (delimiter, mut keys) = (query.delimiter.unwrap_or_default(), Vec::new());
+    if query.depth != 1 || query.is_unsplit {
+        return Ok(PrefixRule::fixed(delimiter, query.depth));
+    }
+    for range in HashRange::parts(PREFIX_STEPS.div_ceil(tasks.workers()).into()) {
+        for worker in 0..tasks.workers() {
+            keys.extend(tasks.run_on(worker, move |worker| {
+                let mut keys = Vec::new();
+                SlotCursor::within(range).in_memory().visit(worker.shard, worker.now, |record| {
+                    keys.push((record.key().to_vec(), record.footprint() as u64));
+                    keys.len() < STEP_RECORDS as usize
+                });
+                keys
+            })?);
+        }
+    }
+    Ok(PrefixRule::fitted(delimiter, &keys))
 }
 
 fn uncompressed(outcome: &TrialOutcome, all_bytes: u64, unused: &[Vec<u8>]) -> UncompressedBytes {

@@ -80,7 +80,7 @@ pub fn encode_deferred_read(
     let (key, flags) = Flags::parse_again(text, &mut key_buffer);
     let (plain, hash) = (PlainGet::of(&flags, read_context), KeyHash::of(key.bytes));
     let found = read_context.read(hash, key.bytes, Some(&plain))?;
-    read_context.report_read(hash, key.bytes, &found);
+    read_context.report_meta_read(hash, key.bytes, &found, &plain);
     encode_plain_get(found, &plain, &key, read_context, output);
     Ok(())
 }
@@ -151,7 +151,7 @@ fn get_with_write(
                     }
                 }
                 (found, None, _) => {
-                    read_context.report_read(hash, key.bytes, &found);
+                    read_context.report_meta_read(hash, key.bytes, &found, &plain);
                     encode_plain_get(found, &plain, key, read_context, context.sink());
                     return Flow::Consumed(command.line_bytes);
                 }
