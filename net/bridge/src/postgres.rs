@@ -3,7 +3,7 @@
 //! - `settings`, `transport`, `wire`, `charset`, `login` and `connection`: the client.
 //! - `framing`, `pgoutput`, `encoding` and `stream`: the changed rows of a replication slot.
 //! - `pending`, `rules` and `queries`: map a changed row to the affected keys and their values.
-//! - `catalog`, `requirements` and `subscription`: check the database.
+//! - `shape`, `catalog`, `requirements` and `subscription`: check the database.
 //! - `waits`: waits for other transactions.
 //! - `follow`, `position` and `source`: the source, which invalidates or refreshes those keys.
 
@@ -21,6 +21,7 @@ mod queries;
 mod requirements;
 mod rules;
 mod settings;
+mod shape;
 mod source;
 mod stream;
 mod subscription;

@@ -7,6 +7,7 @@ use serde::de::DeserializeOwned;
 
 use super::PostgresConnection;
 use super::pgoutput::Lsn;
+use super::shape::{RelationShape, SHAPE};
 use super::wire::{Oid, malformed};
 use crate::database::Database;
 use crate::error::Result;
@@ -59,6 +60,7 @@ pub(super) struct TableFacts {
     pub(super) stored_generated: Vec<String>,
     pub(super) virtual_generated: Vec<String>,
     pub(super) memberships: Vec<PublicationMembership>,
+    pub(super) shape: RelationShape,
 }
 
 /// How a publication includes a table.
@@ -111,7 +113,8 @@ const TABLES: &str = "
                 SELECT r.oid, to_jsonb(r) AS details FROM pg_publication_rel r
                 WHERE prpubid = p.oid AND prrelid = up.oid $schemas) entry ON true
             WHERE puballtables OR entry.oid IS NOT NULL
-            GROUP BY pubname, p.xmin::text) AS memberships
+            GROUP BY pubname, p.xmin::text) AS memberships,
+        $shape AS shape
     FROM tree JOIN pg_class c USING (oid) ORDER BY depth, c.oid";
 
 const COLUMNS: &str =
@@ -169,6 +172,7 @@ pub(super) async fn tables(
 ) -> Result<Vec<TableFacts>> {
     let columns: Vec<_> = columns.iter().map(|column| escape_literal(column)).collect();
     let query = TABLES
+        .replace("$shape", SHAPE)
         .replace("$indexed", INDEXED_COLUMNS)
         .replace("$columns", COLUMNS)
         .replace("$schemas", if server.version >= 150_000 { SCHEMA_ENTRIES } else { "" })

@@ -126,7 +126,7 @@ impl PostgresSourceConfig {
 /// has read its slot before.
 async fn check(follower: &mut Follower, has_existed: bool) -> Result<MissingObjects> {
     let Follower { cx, subscription, server, encoding, database, rules, .. } = follower;
-    let tables = find_tables(database, server, rules).await?;
+    let tables = find_tables(database, server, &subscription.publication, rules).await?;
     for rule in rules {
         queries::check(database, rule).await?;
         for dependency in &mut rule.dependencies {

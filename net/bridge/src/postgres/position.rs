@@ -14,7 +14,8 @@ use super::pgoutput::Lsn;
 pub(crate) struct FollowerPosition {
     /// The slot that was read. `None` after `--restart`.
     pub(super) slot: Option<String>,
-    /// Maps the names in `tables` to the stamp of their membership in the publication.
+    /// Maps the names in `tables` to the stamp of their membership in the publication, and
+    /// `shape of NAME` to the JSON of a `TableShape`. Earlier releases ignore the latter.
     pub(super) stamps: BTreeMap<String, String>,
     /// Changes were missed, and the keys have not been deleted yet.
     pub(super) has_gap: bool,

@@ -136,6 +136,16 @@ impl Rule {
         self.clear = Some(format!("{} {event}", self.dependencies[dependency].table));
     }
 
+    /// Whether a new column can change a value. A function or a cast can take a whole row, and
+    /// without a query, only the application knows.
+    pub(super) fn may_use_all_columns(&self) -> bool {
+        self.refresh.as_ref().is_none_or(|(query, _)| {
+            query.contains('(')
+                || query.contains("::")
+                || query.contains('*') && self.format.value.is_none()
+        })
+    }
+
     /// The index of a dependency with pending lookups.
     pub(super) fn next_lookup(&self) -> Option<usize> {
         self.dependencies.iter().position(|dependency| !dependency.pending.is_empty())

@@ -18,6 +18,7 @@ use super::pgoutput::{Lsn, WalEvent};
 use super::position::{FollowerPosition, LogMark};
 use super::queries::{self, QUERIES_MAX, RefreshedValue};
 use super::rules::Rule;
+use super::shape::TableShape;
 use super::stream::{self, WalStream};
 use super::subscription::{Subscription, find_tables};
 use super::{PostgresConnection, waits};
@@ -265,7 +266,8 @@ impl PostgresSource {
     async fn check_catalog(&mut self) -> Result<()> {
         let Follower { cx, subscription, server, database, rules, .. } = &mut self.follower;
         // The publication is read last: had it been dropped meanwhile, no table would be in it.
-        let mut tables = find_tables(database, server, rules).await?.into_iter();
+        let mut tables =
+            find_tables(database, server, &subscription.publication, rules).await?.into_iter();
         let name = &subscription.publication;
         let publication = catalog::publication(database, name).await?;
         let publication = publication.ok_or_else(|| subscription.publication_is_missing())?;
@@ -273,16 +275,22 @@ impl PostgresSource {
         for rule in rules {
             for (at, table) in (0..rule.dependencies.len()).zip(&mut tables) {
                 let stamp = &table.check_published(name, &publication)?.stamp;
+                let partitions = table.partitions.iter().map(|it| (it.oid, &it.shape));
+                let shape = TableShape::new(&table.root.shape, partitions);
                 let table = rule.dependencies[at].table.clone();
+                let shape_name = format!("shape of {table}");
+                let saved = self.position.stamps.get(&shape_name);
+                let earlier = saved.and_then(|text| serde_json::from_str(text).ok());
                 let event = match self.position.stamps.get(&table) {
                     _ if self.position.has_gap => Some("has changes that the cache may lack"),
                     Some(old) if old != stamp => Some("or its publication was replaced or altered"),
-                    _ => None,
+                    _ => earlier.and_then(|it| shape.change_since(&it, rule.may_use_all_columns())),
                 };
                 if let Some(event) = event {
                     add_missed_keys(cx, rule, at, event);
                 }
                 stamps.insert(table, stamp.clone());
+                stamps.insert(shape_name, serde_json::json!(shape).to_string());
             }
         }
         (self.position.stamps, self.position.has_gap) = (stamps, false);

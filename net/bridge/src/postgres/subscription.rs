@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use postgres_protocol::escape::escape_literal;
+use postgres_protocol::escape::{escape_identifier, escape_literal};
 
 use super::PostgresConnection;
 use super::catalog::{self, ServerFacts, SlotFacts};
@@ -24,6 +24,7 @@ pub(super) struct Subscription {
 pub(super) async fn find_tables(
     database: &mut PostgresConnection,
     server: &ServerFacts,
+    publication: &str,
     rules: &mut [Rule],
 ) -> Result<Vec<FollowedTable>> {
     let mut tables = Vec::new();
@@ -35,7 +36,15 @@ pub(super) async fn find_tables(
         }
         let root = partitions.remove(0);
         if *dependency.oid.get_or_insert(root.oid) != root.oid {
-            let advice = "the table was replaced: start again, which deletes its keys";
+            let first = match root.memberships.iter().any(|it| it.publication == publication) {
+                true => String::new(),
+                false => {
+                    let publication = escape_identifier(publication);
+                    format!("run ALTER PUBLICATION {publication} ADD TABLE {}; then ", root.name)
+                }
+            };
+            let advice =
+                format!("the table was replaced: {first}start again, which deletes its keys");
             return Err(Error::fatal(advice).context(name));
         }
         dependency.partitions = partitions.iter().map(|partition| partition.oid).collect();

@@ -78,3 +78,40 @@ fn a_cache_that_hangs_does_not_delay_a_shutdown() {
     rustix::process::kill_process(pid, Signal::INT).unwrap();
     assert!(server.wait().success());
 }
+
+#[test]
+fn schema_changes_that_alter_rows_are_gaps_and_maintenance_is_not() {
+    let Some(shop) = Database::postgres().map(Shop::new) else { return };
+    let run = |statements: &str| shop.database.query(&format!("SET ROLE app; {statements}"));
+    run("CREATE TYPE mood AS ENUM ('sad');
+         CREATE TABLE t (id int PRIMARY KEY, cost numeric, moods mood[]) PARTITION BY LIST (id);
+         CREATE TABLE a PARTITION OF t FOR VALUES IN (7); INSERT INTO t VALUES (7, 1)");
+    let rule = "key = 'user:{id}'\ntables.t = {}\nquery = 'SELECT * FROM t WHERE id = {id}'";
+    let mut bridge = shop.follow(rule).running();
+    shop.expect("UPDATE teams SET name = ''", "- - -");
+    for (statements, is_gap) in [
+        ("VACUUM FULL ANALYZE t", false),
+        ("ALTER TYPE mood ADD VALUE 'ok'; ALTER TABLE t ALTER cost SET DEFAULT 1", false),
+        ("CREATE TABLE b PARTITION OF t FOR VALUES IN (8)", false),
+        ("ALTER TABLE t ALTER cost TYPE int USING cost * 100", true),
+        ("ALTER TABLE t ALTER cost TYPE int USING cost * 100", true),
+        ("ALTER TABLE t ADD more int DEFAULT 1", true),
+        ("ALTER TABLE t RENAME more TO less", true),
+        ("ALTER TABLE t DROP less", true),
+        ("ALTER TYPE mood RENAME VALUE 'sad' TO 'blue'", true),
+        ("ALTER TABLE t DETACH PARTITION a", true),
+        ("ALTER TABLE t ATTACH PARTITION a FOR VALUES IN (7)", true),
+        ("TRUNCATE a; ANALYZE a", true),
+    ] {
+        // A start reads the catalog at once.
+        bridge.stop();
+        shop.wait_until_unused();
+        shop.fill();
+        run(statements);
+        bridge = shop.follow(rule).running();
+        let change = format!("UPDATE teams SET name = '' /* {statements} */");
+        shop.expect(&change, if is_gap { "- - -" } else { "old old old" });
+    }
+    run("BEGIN; ALTER TABLE t RENAME TO former; CREATE TABLE t (id int PRIMARY KEY); COMMIT");
+    bridge.fails_with("ADD TABLE t; then start again");
+}
