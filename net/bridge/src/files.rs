@@ -4,7 +4,7 @@
 //!
 //! - CSV: `records` splits rows, `header` finds the header, `columns` matches it with the
 //!   configuration, and `table` converts the rows.
-//! - JSON lines: `lines` and `objects`.
+//! - JSON: `lines` or `elements`, and `objects`.
 //! - Dumps and backups: `dump` and `backup`.
 //!
 //! `fields` validates the changes of both text formats, and `sink` passes the results on.
@@ -13,6 +13,7 @@ mod backup;
 mod columns;
 mod doubts;
 mod dump;
+mod elements;
 mod export;
 mod fields;
 mod folder;
@@ -42,6 +43,8 @@ const CHARACTERS_SHOWN_MAX: usize = 200;
 #[serde(rename_all = "lowercase")]
 enum FileFormat {
     Jsonl,
+    /// An array of objects, or JSON lines.
+    Json,
     Csv,
     /// The output of `lru_crawler mgdump`: keys without values.
     Mgdump,
@@ -53,12 +56,13 @@ impl FileFormat {
     fn of(path: &Path, configured: Option<Self>) -> Result<Self> {
         let named = match extension(path).as_str() {
             "jsonl" | "ndjson" => Some(Self::Jsonl),
+            "json" => Some(Self::Json),
             "csv" => Some(Self::Csv),
             "mgdump" => Some(Self::Mgdump),
             "backup" => Some(Self::Backup),
             _ => None,
         };
-        let unknown = "unknown extension: set `format` to csv, jsonl, mgdump or backup";
+        let unknown = "unknown extension: set `format` to csv, json, jsonl, mgdump or backup";
         configured.or(named).ok_or_else(|| Error::fatal(unknown).context(shown_path(path)))
     }
 }

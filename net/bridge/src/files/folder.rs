@@ -6,8 +6,8 @@ use std::{fs, io};
 use crate::error::{ErrorContext, Result};
 use crate::manifest::{MANIFEST, Manifest, UNFINISHED};
 
-/// Created by Windows and macOS without a leading dot.
-const SYSTEM_NAMES: [&str; 4] = ["thumbs.db", "desktop.ini", "__macosx", "icon\r"];
+/// Created by Windows, macOS, Spark and Hadoop without a leading dot.
+const SYSTEM_NAMES: [&str; 5] = ["_success", "thumbs.db", "desktop.ini", "__macosx", "icon\r"];
 
 /// The contents of a folder in the order of their names, or a single file.
 pub(super) struct Listing {

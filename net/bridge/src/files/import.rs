@@ -81,9 +81,10 @@ impl ImportConfig {
         let name = shown_path(path);
         match format {
             FileFormat::Csv => CsvFile::open(path, self).map(|_| Decoder::Csv),
-            FileFormat::Jsonl => {
+            FileFormat::Jsonl | FileFormat::Json => {
+                let decoder = Decoder::Json { may_be_array: format == FileFormat::Json };
                 let input = input::open_text(path, self.encoding);
-                input.map(|_| Decoder::Jsonl).or_stop(format_args!("{name}: cannot read"))
+                input.map(|_| decoder).or_stop(format_args!("{name}: cannot read"))
             }
             _ if self.key.is_some() => Err(Error::fatal("`key` only applies to jsonl and csv")),
             FileFormat::Backup => input::open(path).map(|_| Decoder::Backup).or_stop(name),
@@ -98,7 +99,7 @@ impl ImportConfig {
 }
 
 enum Decoder {
-    Jsonl,
+    Json { may_be_array: bool },
     Csv,
     Mgdump(Box<CacheConfig>),
     Backup,
@@ -129,7 +130,9 @@ impl PartReader for Import {
                 }
                 Ok(())
             }
-            Decoder::Jsonl => objects::read(open_text()?, config, &mut sink).await,
+            Decoder::Json { may_be_array } => {
+                objects::read(open_text()?, *may_be_array, config, &mut sink).await
+            }
             Decoder::Mgdump(server) => {
                 dump::read(open_text()?, server, self.cx.timeout, limit, &mut sink).await
             }

@@ -1,4 +1,4 @@
-//! Imports JSON lines.
+//! Imports JSON lines, and arrays of objects.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -8,6 +8,7 @@ use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
 
+use super::elements::ArrayElements;
 use super::fields::{self, FieldTexts};
 use super::input::{Input, NOT_UTF8};
 use super::lines::Lines;
@@ -19,26 +20,33 @@ use crate::error::{ErrorContext, Result};
 use crate::template::{JsonObject, Template, member_text};
 
 pub(super) async fn read(
-    input: Input,
+    mut input: Input,
+    may_be_array: bool,
     config: &ImportConfig,
     sink: &mut FileSink<'_>,
 ) -> Result<()> {
-    let mut lines = Lines::new(input, config.max_row_mib);
     // `{a.b}` needs the member `a.b` or `a`.
     let outer = |field: &'_ str| field.split('.').next().unwrap_or_default().to_owned();
     let mut wanted: Vec<_> =
         config.template_fields().flat_map(|field| [field.to_owned(), outer(field)]).collect();
     wanted.sort();
     wanted.dedup();
+    let decode = |text: &[u8]| {
+        let object = str::from_utf8(text.trim_ascii()).map_err(|_| NOT_UTF8)?;
+        match &config.key {
+            Some(key) => map_row(object, key, &wanted, config),
+            None => decode_change(object, config),
+        }
+    };
+    let mut elements = ArrayElements::new(&mut input, config.max_row_mib);
+    if may_be_array && elements.enter().or_stop("cannot read")? {
+        while elements.advance().or_stop("cannot read")? {
+            sink.add(elements.place, || decode(elements.text()?)).await?;
+        }
+    }
+    let (skipped, mut lines) = (elements.line - 1, Lines::new(input, config.max_row_mib));
     while lines.advance().or_stop("cannot read")? {
-        let decode = || {
-            let line = str::from_utf8(lines.text()?.trim_ascii()).map_err(|_| NOT_UTF8)?;
-            match &config.key {
-                Some(key) => map_row(line, key, &wanted, config),
-                None => decode_change(line, config),
-            }
-        };
-        sink.add(Place::line(lines.number), decode).await?;
+        sink.add(Place::line(skipped + lines.number), || decode(lines.text()?)).await?;
     }
     Ok(())
 }
@@ -113,7 +121,7 @@ fn visit_members<'t>(
     visit: impl FnMut(&str, &'t RawValue) -> Result<(), String>,
 ) -> Result<(), String> {
     if line.starts_with('[') {
-        let advice = "convert it with jq -c '.[]'";
+        let advice = "set format = \"json\"";
         return Err(format!(
             "invalid JSON lines: an array instead of one object per line: {advice}"
         ));
@@ -131,8 +139,11 @@ fn visit_members<'t>(
 fn invalid(error: &serde_json::Error) -> String {
     // The parser sees a single line, so its line number would mislead.
     let reason = shown(&error.to_string().replace(" at line 1 column ", " at column "));
-    let advice =
-        if error.is_eof() { ": each object must be on one line, as from jq -c" } else { "" };
+    let advice = if error.is_eof() {
+        ": each object must be on one line, or in an array (see jq)"
+    } else {
+        ""
+    };
     format!("invalid JSON: {reason}{advice}")
 }
 

@@ -59,7 +59,9 @@ fn saved_forms(text: &str) -> Vec<Vec<u8>> {
 fn assert_all_yield(extension: &str, settings: &str, texts: &[&str], expected: &[[&str; 2]]) {
     let folder = Directory::create();
     fs::create_dir_all(folder.path().join("in/.git")).unwrap();
-    for clutter in [".DS_Store", "._a.csv", "~$a.csv", ".~lock.a.csv#", "Thumbs.db", "a.csv~"] {
+    for clutter in
+        [".DS_Store", "._a.csv", "~$a.csv", ".~lock.a.csv#", "Thumbs.db", "_SUCCESS", "a.csv~"]
+    {
         folder.write(&format!("in/{clutter}"), b"\0\x05\xff");
     }
     let files: Vec<_> = texts.iter().flat_map(|text| saved_forms(text)).collect();
@@ -119,6 +121,11 @@ fn variants_of_changes_have_the_same_result() {
     assert_all_yield("JSONL", "", &lines, &expected);
     let rows = ["{\"id\":1,\"name\":\"é\",\"Name\":2}\n", "\t{\"Name\":\"é\",\"ID\":\"1\"} \n"];
     assert_all_yield("ndjson", NAME_BY_ID, &rows, &[["u:1", "é"]]);
+    let (one, two) = (r#"{"id":1,"a":[1,{"b":"], \"\\"}]}"#, r#"{"id":2}"#);
+    let pretty = format!("\n[\n  {one} ,\n  {{\n\t\"id\" : 2\n  }}\n]\n");
+    let texts = [pretty, format!("[{one},{two}]"), format!("\n{one}\n{two}\n")];
+    let texts = texts.each_ref().map(String::as_str);
+    assert_all_yield("json", BY_ID, &texts, &[["u:1", one], ["u:2", two]]);
 }
 
 /// Checks the message for a file, and then the one record that it yields with `remedy`.
@@ -197,6 +204,10 @@ fn broken_files_are_refused_with_the_line_that_an_editor_shows() {
         ("a.csv", b"", BY_ID, "the file is empty"),
         ("a.csv", b"key,value\n,1\n", "", "a.csv:2: `key` is empty"),
         ("a.csv", b"key,value,expires\na,1,2030-01-01\n", "", "a.csv:2: `expires` must be a Unix"),
+        ("a.json", b"[{\"id\":1},\n{\"id\":2}", BY_ID, "line 2: the file ends inside the array"),
+        ("a.json", b"[]\n[{\"id\":1}]", BY_ID, "line 2: text follows the array"),
+        ("a.json", b"[\r\n{\"id\":1 2}]", BY_ID, "a.json:2: invalid JSON"),
+        ("a.json", b"[1]", BY_ID, "each element of the array must be an object"),
         ("a.jsonl", b"[{\"id\":1}]", BY_ID, "a.jsonl:1: invalid JSON lines: an array"),
         ("a.jsonl", b"\n{\n\"id\":1\n}", BY_ID, "each object must be on one line"),
         ("a.jsonl", br#"{"id":1,"id":2}"#, BY_ID, "a.jsonl:1: two members are named `id`"),

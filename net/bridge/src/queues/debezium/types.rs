@@ -101,7 +101,7 @@ impl ConnectSchema {
             ("", "string") if ["NUMERIC", "DECIMAL"].contains(&self.source_type()) => {
                 (CellKind::Json, parse(value)?)
             }
-            ("" | "Uuid" | "Enum" | "EnumSet" | "Xml" | "Ltree", "string") => {
+            ("" | "Uuid" | "Enum" | "EnumSet" | "Xml" | "Ltree" | "Tsvector", "string") => {
                 (CellKind::Text, parse(value)?)
             }
             ("Json", _) if is_mysql => (CellKind::Json, spaced(&parse::<String>(value)?)),
@@ -155,14 +155,20 @@ impl ConnectSchema {
         value: &RawValue,
         is_mysql: bool,
     ) -> Result<Option<String>, String> {
+        let instant = |text: String| {
+            DateTime::parse_from_rfc3339(&text)
+                .map(|it| it.timestamp_micros())
+                .or(Err(OUT_OF_RANGE))
+        };
         let micros = match name {
             "Date" => parse::<i64>(value)?.saturating_mul(86_400 * SECOND),
             "Time" | "Timestamp" => parse::<i64>(value)?.saturating_mul(1000),
             "MicroTime" | "MicroTimestamp" => parse(value)?,
             "NanoTime" | "NanoTimestamp" => parse::<i64>(value)?.div_euclid(1000),
-            "ZonedTimestamp" => DateTime::parse_from_rfc3339(&parse::<String>(value)?)
-                .map_err(|_| OUT_OF_RANGE)?
-                .timestamp_micros(),
+            "ZonedTimestamp" | "IsoTimestamp" => instant(parse(value)?)?,
+            "IsoDate" => instant(parse::<String>(value)?.replace('Z', "T00:00:00Z"))?,
+            // MySQL's times can be negative or exceed a day, which this form cannot express.
+            "IsoTime" if !is_mysql => instant(format!("1970-01-01T{}", parse::<String>(value)?))?,
             _ => return Ok(None),
         };
         if name.ends_with("Time") {
@@ -177,7 +183,7 @@ impl ConnectSchema {
             .date_naive();
         let time = self.time_of_day(micros.rem_euclid(86_400 * SECOND), is_mysql);
         Ok(Some(match name {
-            "Date" => date.to_string(),
+            "Date" | "IsoDate" => date.to_string(),
             "ZonedTimestamp" if !is_mysql => format!("{date} {time}+00"),
             _ => format!("{date} {time}"),
         }))
@@ -269,5 +275,25 @@ pub(super) fn guess(value: &RawValue, is_raw: bool) -> Result<Cell, String> {
         }
         Some(text) => Ok(Some((CellKind::Text, text.into()))),
         None => Ok((value.get() != "null").then(|| (CellKind::Json, value.get().into()))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn iso_strings_get_the_form_of_the_database() {
+        for (name, sent, expected) in [
+            ("IsoDate", "2026-01-02Z", Some("2026-01-02")),
+            ("IsoTime", "04:05:06.78Z", Some("04:05:06.78")),
+            ("IsoTimestamp", "1969-01-02T04:05:00Z", Some("1969-01-02 04:05:00")),
+            ("IsoDate", "+292278994-08-17Z", None),
+        ] {
+            let schema =
+                ConnectSchema { name: name.into(), kind: "string".into(), ..<_>::default() };
+            let cell = schema.decode(&serde_json::value::to_raw_value(sent).unwrap(), false);
+            assert_eq!(cell.ok().flatten().map(|it| it.1), expected.map(Vec::from), "{sent}");
+        }
     }
 }
