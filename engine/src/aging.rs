@@ -11,6 +11,13 @@ use crate::record::{ACCESS_OF_A_HIT, with_tick};
 pub(crate) const TICKS_PER_TURNOVER: u64 = 47;
 const FRACTION_BITS: u32 = 24;
 
+/// The age in ticks of a record after which newer ones have filled the memory `turnovers` times.
+/// Beyond one it grows slowly, because compressed records still fit there, and need an order.
+pub(crate) fn ticks_of(turnovers: f64) -> u8 {
+    let turnovers = if turnovers > 1.0 { 1.0 + turnovers.ln() / 2.0 } else { turnovers };
+    (turnovers * TICKS_PER_TURNOVER as f64).ceil() as u8
+}
+
 /// Finds the room that new records have taken. Those that were deleted or overwritten, or have
 /// expired, have given theirs back, so they shorten the life of no other record.
 #[derive(Default)]
@@ -37,11 +44,14 @@ pub(crate) struct WriteClock {
     progress: CachePadded<AtomicU64>,
     /// The tick, and in the lower half the bits that a hit sets in an access word.
     stamp: AtomicU64,
+    /// Bytes of backdated records, which are not new and therefore must not age the others.
+    excused: CachePadded<AtomicU64>,
 }
 
 impl Default for WriteClock {
     fn default() -> Self {
-        Self { progress: CachePadded::default(), stamp: AtomicU64::new(ACCESS_OF_A_HIT.into()) }
+        let stamp = AtomicU64::new(ACCESS_OF_A_HIT.into());
+        Self { progress: CachePadded::default(), stamp, excused: CachePadded::default() }
     }
 }
 
@@ -56,8 +66,18 @@ impl WriteClock {
         self.stamp.load(Ordering::Relaxed) as u32
     }
 
+    /// Leaves the next `bytes` uncounted. The sum is bounded, because a record that is compressed
+    /// or replaces another takes less room than its size.
+    pub(crate) fn excuse(&self, bytes: u64, limit: u64) {
+        let add = |excused: u64| Some((excused + bytes).min(limit / 8));
+        _ = self.excused.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
+    }
+
     /// Counts `bytes` of room that were taken in a node with this memory `limit`.
     pub(crate) fn advance(&self, bytes: u64, limit: u64) {
+        let spend = |excused: u64| (excused > 0).then(|| excused.saturating_sub(bytes));
+        let excused = self.excused.fetch_update(Ordering::Relaxed, Ordering::Relaxed, spend);
+        let bytes = bytes.saturating_sub(excused.unwrap_or(0));
         let step =
             ((u128::from(bytes * TICKS_PER_TURNOVER) << FRACTION_BITS) / u128::from(limit)) as u64;
         let before = self.progress.fetch_add(step, Ordering::Relaxed);

@@ -3,9 +3,13 @@
 use std::sync::Arc;
 
 use super::PinnedValue;
+use crate::aging::ticks_of;
 use crate::hash::Slot;
 use crate::packing::CompressionTrial;
-use crate::record::{RecordParts, RecordView, TOKEN_STALE, TOKEN_TAKEN};
+use crate::record::{
+    ACCESS_FETCHED, CREDIT_OF_ONE_READ, RecordParts, RecordView, TOKEN_STALE, TOKEN_TAKEN,
+    with_age, with_credit, with_idle_seconds,
+};
 use crate::shared::Shared;
 use crate::time::{Expiry, Seconds};
 use crate::version::Version;
@@ -108,6 +112,20 @@ impl<'r> RecordRef<'r> {
     #[inline]
     pub fn mark_access(&self, now: Seconds) {
         self.view.mark_access(self.shared.clock.hit_stamp(), now);
+    }
+
+    /// Gives a copy from another cache the age of its original, unless it has been read here. It is
+    /// then evicted as if newer records had filled the memory `turnovers` times.
+    pub fn backdate(&self, turnovers: f64, idle_seconds: u32, was_read: bool, now: Seconds) {
+        let (before, clock) = (self.view.access(), &self.shared.clock);
+        if before & ACCESS_FETCHED != 0 {
+            return;
+        }
+        let read = with_credit(before, CREDIT_OF_ONE_READ) | ACCESS_FETCHED;
+        let aged =
+            with_age(if was_read { read } else { before }, ticks_of(turnovers), clock.tick());
+        self.view.update_access(before, with_idle_seconds(aged, idle_seconds, now));
+        clock.excuse(self.view.total() as u64, self.shared.pool.limit());
     }
 
     /// State of the win token.

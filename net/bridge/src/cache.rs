@@ -39,8 +39,8 @@ use serde::Deserialize;
 pub(crate) use self::bulk::{CacheSession, ExistingKeys, StoreCounts};
 pub(crate) use self::clear::{FILE_ERROR, list as list_keys, read_key, write_key};
 pub(crate) use self::connection::{
-    CacheConnection, INVALID_KEY, RELATIVE_SECONDS_MAX, dumped_key, push_command, push_number,
-    push_store,
+    CacheConnection, INVALID_KEY, Primaries, RELATIVE_SECONDS_MAX, dumped_key, push_command,
+    push_number, push_store,
 };
 pub(crate) use self::inventory::CacheInventory;
 pub(crate) use self::locks::RESERVED_FOR_LOCKS;

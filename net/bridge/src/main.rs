@@ -17,7 +17,8 @@
 //! endpoints config server_url                     the configuration file, and URLs in arguments
 //! checkpoint delivery runner metrics supervisor   the commands `run` and `check`
 //! backup                                          the commands for backups
-//! compare migrate tunnel                          the other commands
+//! fleet                                           the keys of running servers
+//! compare migrate trial tunnel                    the other commands
 //! ```
 
 #![forbid(unsafe_code)]
@@ -35,6 +36,7 @@ mod delivery;
 mod endpoints;
 mod error;
 mod files;
+mod fleet;
 mod gap;
 mod json;
 mod manifest;
@@ -55,6 +57,7 @@ mod subscription;
 mod supervisor;
 mod template;
 mod tls;
+mod trial;
 mod tunnel;
 
 use std::path::PathBuf;
@@ -107,6 +110,8 @@ enum Command {
     List(backup::PlaceOptions),
     /// Delete all but the newest backups in a folder or below s3://BUCKET/PATH
     Prune(backup::PruneOptions),
+    /// Forecast the hits and the memory of Ringcache from the traffic of running memcached servers
+    Trial(trial::TrialOptions),
     /// Copy running memcached, Redis or Valkey servers into a cache, and follow their changes
     Migrate(migrate::MigrateOptions),
     /// Carry replication links between distant sites over QUIC
@@ -147,6 +152,7 @@ async fn execute(command: Command) -> Result<ExitCode> {
         Command::Restore(options) => return backup::restore(&options).await,
         Command::List(options) => backup::list(&options).await,
         Command::Prune(options) => backup::prune(&options).await,
+        Command::Trial(options) => trial::run(&options).await,
         Command::Migrate(options) => migrate::run(options).await,
         Command::Tunnel(options) => tunnel::run(options).await,
     };

@@ -1,127 +1,84 @@
 //! `migrate`: copies running memcached, Redis or Valkey servers into a cache, and follows them.
 //!
 //! These servers have no record versions. They only report which keys exist and which have changed.
-//! Copying, following and verifying are therefore one operation: read a page of keys from both
-//! sides, and correct the copies that differ (`copies`). docs/decisions/0057-migration.md has the
-//! reasons.
+//! Copying, following and verifying are therefore one operation (`copier`): read a page of keys
+//! from both sides, decide each for the whole fleet (`key_state`), and correct the copies that
+//! differ. A pass (`session`) lists both sides, and reads the keys that differ from the `ledger`.
+//! docs/decisions/0057-migration.md has the reasons.
 
+mod ages;
 mod changed_keys;
+mod copier;
 mod copies;
-mod journal;
-mod key_dump;
-mod key_file;
+mod key_state;
+mod ledger;
 mod leftovers;
+mod marks;
 mod memcached;
 mod new_cache;
+mod old_fleet;
 mod old_server;
+mod options;
 mod pass_progress;
+mod plan;
 mod redis;
 mod session;
 mod survey;
 mod totals;
 
 use std::cell::Cell;
-use std::num::NonZeroU32;
-use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use futures_util::future::try_join_all;
+use ringcache_monitor::units;
 use tokio::sync::watch;
 
 use crate::backoff::Backoff;
-use crate::backup::{self, BackupOptions, StoreOptions};
+use crate::change::unix_time;
 use crate::error::{Error, Result, with_timeout};
-use crate::metrics;
+use crate::fleet::{ClientList, KeyFilter, Router};
 use crate::pipeline::PipelineContext;
+use crate::progress::PipelineCounts;
 use crate::server_url::{self, ServerUrl};
 use crate::supervisor::{StopSignals, log_progress};
-use crate::tls::TlsConfig;
-use journal::CopyJournal;
+use crate::{backup, metrics};
+use ledger::Ledger;
 use leftovers::{Leftover, LeftoverReason};
+use marks::CopyMarks;
 use new_cache::NewCacheState;
-use session::{PassResult, Session};
+pub(crate) use options::MigrateOptions;
+use session::Session;
+use totals::KeyTotals;
 
-#[derive(clap::Args)]
-pub(crate) struct MigrateOptions {
-    /// The old servers: memcached://, redis:// or `valkey://[USER:PASSWORD@]HOST[:PORT][/DB]`. For
-    /// TLS, add an s to the scheme. The bridge expands ${VARIABLE}
-    #[arg(long, value_name = "URL", num_args = 1.., required = true)]
-    from: Vec<String>,
-    /// Nodes of the new cache: HOST:PORT, or a memcached:// URL. One node is used at a time
-    #[arg(long, value_name = "NODE", num_args = 1.., default_value = "127.0.0.1:11211")]
-    to: Vec<String>,
-    /// Copy only keys that begin with one of these
-    #[arg(long, num_args = 1..)]
-    prefix: Vec<String>,
-    /// Copy and exit, instead of following changes until SIGINT or SIGTERM
-    #[arg(long)]
-    once: bool,
-    /// Compare both sides without changing anything, and fail if they differ
-    #[arg(long, visible_alias = "dry-run", conflicts_with = "once")]
-    verify: bool,
-    /// Exit with 0 although keys are left behind for these reasons
-    #[arg(long, value_name = "REASON", num_args = 1.., value_delimiter = ',')]
-    leave_behind: Vec<LeftoverReason>,
-    /// Pause between two checks of all copies, which find changes that a server does not report
-    #[arg(long, value_name = "SECONDS", default_value = "60")]
-    check_every: NonZeroU32,
-    /// Copy or check at most this number of keys per second and server
-    #[arg(long, value_name = "KEYS")]
-    rate: Option<NonZeroU32>,
-    /// Leave values above this size behind
-    #[arg(long, value_name = "BYTES", default_value_t = 1 << 20)]
-    max_value_size: usize,
-    /// Timeout of one request to a server
-    #[arg(long, value_name = "SECONDS", default_value = "30")]
-    timeout: NonZeroU32,
-    /// Give up after failures have lasted this long
-    #[arg(long, value_name = "SECONDS", default_value_t = 300)]
-    retry_for: u32,
-    /// First save the new cache to this folder or s3://BUCKET/PATH, as `backup` does
-    #[arg(long, value_name = "DESTINATION", requires = "backup_nodes", conflicts_with = "verify")]
-    backup: Option<String>,
-    /// For --backup: replication ports of the new cache
-    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', requires = "backup")]
-    backup_nodes: Vec<String>,
-    /// For --backup: the --replication-secret of the new cache
-    #[arg(long, value_name = "FILE", requires = "backup")]
-    secret: Option<PathBuf>,
-    /// For --backup: the replication ports use TLS
-    #[arg(long, requires = "backup")]
-    backup_tls: bool,
-    #[command(flatten)]
-    store: StoreOptions,
-    /// Serve metrics on this address
-    #[arg(long, value_name = "HOST:PORT")]
-    http: Option<String>,
-    /// For TLS: the CA certificates to trust instead of the system's (PEM)
-    #[arg(long, value_name = "FILE")]
-    ca: Option<PathBuf>,
-    /// For TLS: a client certificate (PEM)
-    #[arg(long, value_name = "FILE", requires = "key")]
-    cert: Option<PathBuf>,
-    /// For TLS: the private key of --cert (PEM)
-    #[arg(long, value_name = "FILE", requires = "cert")]
-    key: Option<PathBuf>,
+/// An entry of `--from`.
+struct MigrationSource {
+    url: ServerUrl,
+    cx: PipelineContext,
+    /// Whether another source is a database of the same Redis, whose reports name no database.
+    is_vague: bool,
 }
 
-/// The migration of one server.
+/// The state that outlasts broken connections.
 struct Migration<'m> {
     options: &'m MigrateOptions,
-    from: ServerUrl,
+    sources: Vec<MigrationSource>,
     to: ServerUrl,
-    /// The state of the new cache before the first write.
-    new_cache: Cell<NewCacheState>,
-    journal: CopyJournal,
-    cx: PipelineContext,
+    timeout: Duration,
+    selects: KeyFilter,
+    client_list: ClientList,
+    router: Option<Router>,
+    marks: CopyMarks,
+    ledger: Ledger,
+    /// Whether an attempt has connected to both sides.
+    has_begun: Cell<bool>,
     /// Becomes true when the operator switches over.
     is_switching_over: watch::Receiver<bool>,
 }
 
-/// Migrates all servers at the same time.
+/// Migrates the fleet.
 pub(crate) async fn run(options: MigrateOptions) -> Result<()> {
     let (end, is_switching_over) = watch::channel(false);
-    let migrations = options.migrations(&is_switching_over)?;
+    let migration = Migration::new(&options, is_switching_over)?;
     if let Some(options) = options.backup_options() {
         let context = "nothing was migrated (omit --backup if the new cache is saved already)";
         let code = backup::take(&options).await.map_err(|error| error.context(context))?;
@@ -130,7 +87,7 @@ pub(crate) async fn run(options: MigrateOptions) -> Result<()> {
         }
     }
     let mut signals = StopSignals::new()?;
-    let contexts: Vec<_> = migrations.iter().map(|migration| migration.cx.clone()).collect();
+    let contexts: Vec<_> = migration.sources.iter().map(|source| source.cx.clone()).collect();
     if let Some(address) = &options.http {
         metrics::serve(address, contexts.clone())?;
     }
@@ -144,195 +101,183 @@ pub(crate) async fn run(options: MigrateOptions) -> Result<()> {
         }
     };
     tokio::select! {
-        result = migrate(&options, &migrations) => result,
+        result = migration.run() => result,
         () = interruption => Err(Error::fatal("interrupted: run the same command again to resume")),
     }
 }
 
-/// Copies or compares all servers, and fails unless the result is complete.
-async fn migrate(options: &MigrateOptions, migrations: &[Migration<'_>]) -> Result<()> {
-    let mut leftovers = inspect_new_cache(migrations).await?;
-    if options.follows() {
+impl<'m> Migration<'m> {
+    fn new(options: &'m MigrateOptions, is_switching_over: watch::Receiver<bool>) -> Result<Self> {
+        let (tls, timeout) = (options.tls(), seconds(options.timeout.get()));
+        let to =
+            server_url::parse_nodes(&options.to, &tls).map_err(|error| error.context("--to"))?;
+        let urls = server_url::parse_fleet(&options.from, &tls)?;
+        let source = |url: &ServerUrl| {
+            let (name, dry_run) = (url.name(), options.verify);
+            let cx = PipelineContext { name, dry_run, timeout, progress: <_>::default() };
+            cx.progress.update(|counts| counts.is_incomplete = true);
+            let is_vague = urls.iter().filter(|it| it.address() == url.address()).count() > 1;
+            MigrationSource { url: url.clone(), cx, is_vague }
+        };
+        let sources = Vec::from_iter(urls.iter().map(source));
+        let client_list = options.placement.list(&urls)?;
+        Ok(Self {
+            options,
+            marks: CopyMarks::new(sources.iter().map(|source| &*source.cx.name)),
+            sources,
+            to,
+            timeout,
+            selects: options.key_filter(),
+            router: options.client_hashing.as_ref().map(|it| client_list.router(it)).transpose()?,
+            client_list,
+            ledger: Ledger::new()?,
+            has_begun: Cell::new(false),
+            is_switching_over,
+        })
+    }
+
+    fn source(&self, server: u16) -> &MigrationSource {
+        &self.sources[usize::from(server)]
+    }
+
+    /// The server to which the clients send `key`, if that is known.
+    fn owner(&self, key: &[u8]) -> Option<u16> {
+        self.router.as_ref().map(|route| route(key))
+    }
+
+    fn update_all(&self, change: impl Fn(&mut PipelineCounts)) {
+        self.sources.iter().for_each(|source| source.cx.progress.update(&change));
+    }
+
+    /// Copies or compares all servers, and fails unless the result is complete.
+    async fn run(&self) -> Result<()> {
+        let Self { options, to, timeout, .. } = self;
+        let cache = self.retry(async || NewCacheState::read(to, *timeout).await).await?;
+        let mut leftovers = Vec::new();
+        if cache.forbids_dumps {
+            let cause = "the new cache forbids dumps of its keys (--disable-admin or -X)";
+            tracing::warn!(
+                "{}: {cause}: only this run's copies are checked for deletes",
+                to.address()
+            );
+            let old_copies = Leftover::new(to.address(), LeftoverReason::OldCopies, None);
+            leftovers.extend(cache.has_records.then_some(old_copies));
+        }
+        let unnamed = self.retry(async || self.find_unnamed().await).await?;
         // The operator must learn of these long before the switch-over.
-        for leftover in leftovers.iter().chain(&find_unnamed(migrations).await?) {
+        for leftover in leftovers.iter().chain(&unnamed).filter(|_| options.follows()) {
             leftover.log(&options.leave_behind);
         }
-    }
-    let mut results = try_join_all(migrations.iter().map(Migration::run)).await?;
-    // The copies of one server can evict those of another, so all must have finished.
-    let pairs = migrations.iter().zip(&mut results);
-    try_join_all(pairs.map(|(migration, result)| migration.conclude(result))).await?;
-    leftovers.extend(find_unnamed(migrations).await?);
-    let mut differences = 0;
-    for (Migration { cx, new_cache, .. }, result) in migrations.iter().zip(results) {
-        leftovers.extend(result.leftovers(&cx.name));
-        if options.verify {
-            differences += result.totals.differences();
-            let missing = result.totals.missing;
-            if missing > 0 && new_cache.get().has_evicted {
-                leftovers.push(Leftover::new(&cx.name, LeftoverReason::NoRoom, Some(missing)));
-                if options.leave_behind.contains(&LeftoverReason::NoRoom) {
-                    differences -= missing;
+        let attempt = async || {
+            let mut session = Session::open(self).await?;
+            let result = self.attempt(&mut session).await;
+            session.copier.save_reports().and(result)
+        };
+        let totals = self.retry(attempt).await?;
+        leftovers.extend(self.retry(async || self.find_unnamed().await).await?);
+        let mut differences = 0;
+        for (MigrationSource { cx, .. }, totals) in self.sources.iter().zip(totals) {
+            leftovers.extend(totals.leftovers(&cx.name));
+            if options.verify {
+                differences += totals.differences();
+                if totals.missing > 0 && cache.evictions > 0 {
+                    leftovers.push(Leftover::new(
+                        &cx.name,
+                        LeftoverReason::NoRoom,
+                        Some(totals.missing),
+                    ));
+                    if options.leave_behind.contains(&LeftoverReason::NoRoom) {
+                        differences -= totals.missing;
+                    }
                 }
             }
         }
-    }
-    leftovers::judge(differences, leftovers, &options.leave_behind)
-}
-
-/// Tells each migration the state of the new cache. Returns what cannot be found out in it.
-async fn inspect_new_cache(migrations: &[Migration<'_>]) -> Result<Vec<Leftover>> {
-    let Some(first @ Migration { to, cx, .. }) = migrations.first() else { return Ok(Vec::new()) };
-    let state = first.retry(async |_| NewCacheState::read(to, cx.timeout).await).await?;
-    migrations.iter().for_each(|migration| migration.new_cache.set(state));
-    if state.forbids_dumps {
-        let cause = "the new cache forbids dumps of its keys (--disable-admin or -X)";
-        tracing::warn!("{}: {cause}: only this run's copies are checked for deletes", to.address());
-    }
-    let old_copies = || Leftover::new(to.address(), LeftoverReason::OldCopies, None);
-    Ok(Vec::from_iter((state.forbids_dumps && state.has_records).then(old_copies)))
-}
-
-/// Returns the keys in databases and on primaries that no migration covers.
-async fn find_unnamed(migrations: &[Migration<'_>]) -> Result<Vec<Leftover>> {
-    let surveys = migrations.iter().map(|migration| {
-        let Migration { from, cx, .. } = migration;
-        migration.retry(async move |_| {
-            let mut server = old_server::connect(from, cx.timeout, None).await?;
-            Ok((from, with_timeout(cx.timeout, "the old server", server.survey()).await?))
-        })
-    });
-    Ok(survey::find_unnamed(&try_join_all(surveys).await?).await)
-}
-
-impl MigrateOptions {
-    fn migrations(&self, is_switching_over: &watch::Receiver<bool>) -> Result<Vec<Migration<'_>>> {
-        let tls = self.tls();
-        let to = server_url::parse_nodes(&self.to, &tls).map_err(|error| error.context("--to"))?;
-        let migration = |text: &String| {
-            let from = ServerUrl::parse(text, &tls).map_err(|error| error.context("--from"))?;
-            let (name, timeout) = (from.name(), seconds(self.timeout.get()));
-            let cx =
-                PipelineContext { name, dry_run: self.verify, timeout, progress: <_>::default() };
-            cx.progress.update(|counts| counts.is_incomplete = true);
-            Ok(Migration {
-                options: self,
-                from,
-                to: to.clone(),
-                new_cache: Cell::default(),
-                journal: CopyJournal::default(),
-                cx,
-                is_switching_over: is_switching_over.clone(),
-            })
-        };
-        self.from.iter().map(migration).collect()
+        leftovers::judge(differences, leftovers, &options.leave_behind)
     }
 
-    fn tls(&self) -> TlsConfig {
-        TlsConfig { ca: self.ca.clone(), cert: self.cert.clone(), key: self.key.clone() }
-    }
-
-    fn backup_options(&self) -> Option<BackupOptions> {
-        let tls = if self.backup_tls { self.tls() } else { TlsConfig::default() };
-        Some(BackupOptions {
-            destination: self.backup.clone()?,
-            nodes: self.backup_nodes.clone(),
-            secret: self.secret.clone(),
-            no_compress: false,
-            resume_within: backup::RESUME_WITHIN_DEFAULT,
-            transfer: backup::TransferOptions {
-                part: backup::Share::ALL,
-                parallel: backup::PARALLEL_DEFAULT,
-                timeout: self.timeout,
-                retry_for: self.retry_for,
-                store: self.store.clone(),
-                tls: self.backup_tls,
-                ca: tls.ca,
-                cert: tls.cert,
-                key: tls.key,
-            },
-        })
-    }
-
-    fn follows(&self) -> bool {
-        !self.once && !self.verify
-    }
-
-    fn selects(&self, key: &[u8]) -> bool {
-        let has_prefix = self.prefix.iter().any(|prefix| key.starts_with(prefix.as_bytes()));
-        has_prefix || self.prefix.is_empty()
-    }
-}
-
-impl Migration<'_> {
-    /// Returns the result of the last pass over all keys.
-    async fn run(&self) -> Result<PassResult> {
-        self.retry(async |backoff| self.attempt(backoff).await).await
+    /// Returns the keys in databases and on primaries that `--from` does not cover.
+    async fn find_unnamed(&self) -> Result<Vec<Leftover>> {
+        let surveys = self.sources.iter().map(async |MigrationSource { url, cx, .. }| {
+            let asking = async { old_server::connect(url, cx.timeout, None).await?.survey().await };
+            let survey = with_timeout(cx.timeout, "the old server", asking).await;
+            let survey = survey.map_err(|error| error.context(&cx.name))?;
+            if survey.disturbs_eviction && !self.has_begun.get() {
+                tracing::warn!(
+                    "{}: it refuses CLIENT NO-TOUCH (Redis 7.2), so the migration makes all keys \
+                     look used, and the server may evict the wrong ones: read from a replica",
+                    cx.name
+                );
+            }
+            Ok::<_, Error>((url, survey))
+        });
+        Ok(survey::find_unnamed(&try_join_all(surveys).await?).await)
     }
 
     /// Repeats `attempt` after transient errors, for `--retry-for`.
-    async fn retry<T>(&self, mut attempt: impl AsyncFnMut(&mut Backoff) -> Result<T>) -> Result<T> {
+    async fn retry<T>(&self, mut attempt: impl AsyncFnMut() -> Result<T>) -> Result<T> {
+        let first = &self.sources[0].cx;
+        let cx = PipelineContext { name: "migration".into(), progress: <_>::default(), ..*first };
         let mut backoff = Backoff::new(seconds(self.options.retry_for));
         loop {
             let started = Instant::now();
-            match attempt(&mut backoff).await {
+            let error = match attempt().await {
                 Ok(result) => return Ok(result),
-                Err(error) => {
-                    // An attempt that lasted several timeouts has made progress: reset the backoff.
-                    if started.elapsed() > self.cx.timeout * 4 {
-                        backoff.reset(&self.cx);
-                    }
-                    self.cx.progress.update(|counts| counts.is_incomplete = true);
-                    backoff
-                        .wait(error, &self.cx)
-                        .await
-                        .map_err(|error| error.context(&self.cx.name))?;
-                }
+                Err(error) => error,
+            };
+            // An attempt that was ready, or has lasted several timeouts, has made progress.
+            if !first.progress.counts().is_incomplete || started.elapsed() > self.timeout * 4 {
+                backoff = Backoff::new(seconds(self.options.retry_for));
             }
+            self.update_all(|counts| {
+                counts.retries += 1;
+                (counts.is_up, counts.is_incomplete) = (false, true);
+            });
+            backoff.wait(error, &cx).await?;
         }
     }
 
-    async fn attempt(&self, backoff: &mut Backoff) -> Result<PassResult> {
-        let Self { options, cx, .. } = self;
-        let name = &cx.name;
-        let mut session = Session::open(self, options.follows()).await?;
-        cx.progress.update(|counts| counts.is_up = true);
-        let mut result = session.copy_all().await?;
-        if !options.follows() {
-            return Ok(result);
+    /// Returns the result of the last pass over all keys.
+    async fn attempt(&self, session: &mut Session<'_>) -> Result<Vec<KeyTotals>> {
+        self.update_all(|counts| counts.is_up = true);
+        if self.options.verify {
+            return session.verify().await.inspect(|totals| self.log("compared", totals));
         }
-        session.confirm(&mut result).await?;
-        tracing::info!("{name}: copied: {}", result.totals.describe(true));
-        let mut leftovers = result.leftovers(name);
-        leftovers.retain(|leftover| !leftover.log(&options.leave_behind));
-        drop(result);
-        backoff.reset(cx);
-        cx.progress.update(|counts| counts.is_incomplete = false);
-        let exception = if leftovers.is_empty() { "" } else { ", except for the keys left behind" };
-        tracing::info!("{name}: following changes; ready to switch over{exception}");
-        while !session.follow().await? {
-            let totals = session.check().await?;
-            tracing::info!("{name}: checked: {}", totals.describe(true));
+        let mut totals = session.copy_all().await?;
+        session.confirm(&mut totals).await?;
+        self.log("copied", &totals);
+        if self.options.once {
+            return Ok(totals);
         }
-        session.finish().await
+        self.update_all(|counts| counts.is_incomplete = false);
+        for (MigrationSource { cx, .. }, totals) in self.sources.iter().zip(totals) {
+            let mut leftovers = totals.leftovers(&cx.name);
+            leftovers.retain(|leftover| !leftover.log(&self.options.leave_behind));
+            let exception =
+                if leftovers.is_empty() { "" } else { ", except for the keys left behind" };
+            tracing::info!("{}: following changes; ready to switch over{exception}", cx.name);
+        }
+        loop {
+            let pause = units::seconds(session.expected_pause.as_secs() + 1);
+            tracing::info!("a switch-over would pause the writes for about {pause}");
+            if session.follow().await? {
+                return session.finish().await.inspect(|totals| self.log("checked", totals));
+            }
+            self.log("checked", &session.check().await?);
+        }
     }
 
-    /// Completes `result` with the copies that have disappeared, and logs it.
-    async fn conclude(&self, result: &mut PassResult) -> Result<()> {
-        let Self { options, cx, .. } = self;
-        if !options.verify {
-            self.retry(async |_| Session::open(self, false).await?.confirm(result).await).await?;
+    fn log(&self, verb: &str, totals: &[KeyTotals]) {
+        for (source, totals) in self.sources.iter().zip(totals) {
+            tracing::info!("{}: {verb}: {}", source.cx.name, totals.describe(!self.options.verify));
         }
-        let verb = match (options.verify, options.once) {
-            (true, _) => "compared",
-            (_, true) => "copied",
-            _ => "checked",
-        };
-        tracing::info!("{}: {verb}: {}", cx.name, result.totals.describe(!options.verify));
-        Ok(())
     }
 }
 
 fn seconds(count: u32) -> Duration {
     Duration::from_secs(count.into())
+}
+
+/// The Unix time in seconds.
+fn now() -> u32 {
+    unix_time().as_secs() as u32
 }

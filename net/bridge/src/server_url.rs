@@ -80,6 +80,18 @@ impl ServerUrl {
     }
 }
 
+/// Parses the arguments of `--from`. A server that is named twice counts once.
+pub(crate) fn parse_fleet(servers: &[String], tls: &TlsConfig) -> Result<Vec<ServerUrl>> {
+    let mut urls = Vec::<ServerUrl>::new();
+    for text in servers {
+        let url = ServerUrl::parse(text, tls).map_err(|error| error.context("--from"))?;
+        if urls.iter().all(|other| other.name() != url.name()) {
+            urls.push(url);
+        }
+    }
+    Ok(urls)
+}
+
 /// Parses the arguments of `--to`. The credentials of the first node are used for all nodes.
 pub(crate) fn parse_nodes(nodes: &[String], tls: &TlsConfig) -> Result<ServerUrl> {
     let nodes: Vec<_> =

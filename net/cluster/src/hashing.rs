@@ -12,7 +12,7 @@ use crate::topology::SlotRange;
 use crate::topology::limits::SLOTS;
 
 /// The points of a ring with this number of servers still fit into the slots.
-pub(crate) const SERVERS_MAX: usize = 100;
+pub const SERVERS_MAX: usize = 100;
 const ALL: usize = SLOTS as usize;
 
 /// The slot of each key in a cluster with `--client-hashing`. It never changes.
@@ -92,6 +92,17 @@ impl SlotRule {
         }
     }
 
+    /// Returns a function from a key to the position of its server in the first list.
+    pub fn into_router(self) -> impl Fn(&[u8]) -> usize {
+        let servers = match self.distribution {
+            Distribution::Rendezvous(_) => {
+                (0..self.first.len()).flat_map(|at| self.first_range(at).map(move |_| at)).collect()
+            }
+            _ => self.servers_of_slots(&self.first),
+        };
+        move |key| servers[usize::from(self.slot(key))]
+    }
+
     fn first_range(&self, server: usize) -> std::ops::Range<usize> {
         server * ALL / self.first.len()..(server + 1) * ALL / self.first.len()
     }
@@ -107,9 +118,8 @@ impl SlotRule {
         }
     }
 
-    /// All slots in order, each range with the position of its server in `list`.
-    pub(crate) fn divide(&self, list: &[String]) -> Vec<(SlotRange, usize)> {
-        let servers = match self.distribution {
+    fn servers_of_slots(&self, list: &[String]) -> Vec<usize> {
+        match self.distribution {
             Distribution::Remainder(_) if self.suits(list) => self.by_piece(|it| it % list.len()),
             Distribution::Ring(_, points) => {
                 let ring = ServerRing::of(list, points);
@@ -117,7 +127,12 @@ impl SlotRule {
                 self.by_piece(|piece| ring.server(self.starts[piece].midpoint(end(piece))))
             }
             _ => self.equal_shares(list),
-        };
+        }
+    }
+
+    /// All slots in order, each range with the position of its server in `list`.
+    pub(crate) fn divide(&self, list: &[String]) -> Vec<(SlotRange, usize)> {
+        let servers = self.servers_of_slots(list);
         let ranges = servers.chunk_by(|a, b| a == b).scan(0, |first, same| {
             let range = SlotRange { first: *first, count: same.len() as u16 };
             *first = range.end();

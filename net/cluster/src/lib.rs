@@ -104,7 +104,7 @@ pub use format::{
     FormatMismatch, FormatRange, HeartbeatFields, MemberFields, OptionalFields,
     READS as READS_FORMAT, SettingFields, TopologyFields, WIDE as FIELDS_FORMAT,
 };
-pub use hashing::SlotRule;
+pub use hashing::{SERVERS_MAX, SlotRule};
 pub use heartbeat::{
     CopyProgress, Heartbeat, HeartbeatAnswer, InSyncRequest, Intent, NodeActivity, NodeLoad,
     NodeReport, RequestRate, SettingsRequest, Silence,

@@ -50,10 +50,45 @@ fn needs_base64(key: &[u8]) -> bool {
     key.iter().any(|byte| matches!(byte, b' ' | b'\r' | b'\n' | 0))
 }
 
+/// The flag `A` of `me`, with which a copy gets the age of its original.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct CopyAge {
+    /// The CAS unique of the copy. Any other record stays as it is.
+    pub unique: u64,
+    /// The size of all records that were used more recently, in percent of the cache's memory.
+    pub newer_percent: u16,
+    /// The time since the last use.
+    pub idle_seconds: u32,
+    /// Whether the original was read.
+    pub was_read: bool,
+}
+
+impl CopyAge {
+    /// Appends a space and the flag.
+    pub fn append_to(self, out: &mut Vec<u8>) {
+        out.extend_from_slice(b" A");
+        push_u64(out, self.unique);
+        for number in [self.newer_percent.into(), self.idle_seconds.into(), self.was_read.into()] {
+            out.push(b',');
+            push_u64(out, number);
+        }
+    }
+
+    pub(crate) fn parse(flag: &[u8]) -> Option<Self> {
+        let mut numbers = flag.strip_prefix(b"A")?.split(|byte| *byte == b',');
+        Some(Self {
+            unique: number(numbers.next()?)?,
+            newer_percent: number(numbers.next()?)?,
+            idle_seconds: number(numbers.next()?)?,
+            was_read: numbers.next()? == b"1",
+        })
+    }
+}
+
 /// The first word of a reply to a meta command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MetaCode {
-    /// `HD`
+    /// `HD`, or `OK` from a memcached before 1.6.10
     Done,
     /// `VA`, with the length of the value that follows the line.
     Value(u32),
@@ -85,7 +120,7 @@ impl<'a> MetaReply<'a> {
     pub fn parse(line: &'a [u8]) -> Self {
         let mut flags = line;
         let code = match take_word(&mut flags) {
-            b"HD" => MetaCode::Done,
+            b"HD" | b"OK" => MetaCode::Done,
             b"VA" => number(take_word(&mut flags)).map_or(MetaCode::Other, MetaCode::Value),
             b"EN" => MetaCode::Miss,
             b"NF" => MetaCode::NotFound,

@@ -14,6 +14,7 @@ use super::{CacheConfig, MARKER_PREFIX};
 use crate::change::{Action, Change, Condition, expires_after, unix_time};
 use crate::error::{Error, Result};
 use crate::socket::BufferedSocket;
+use crate::tls::Stream;
 
 /// The largest value that any cache can be configured for.
 pub(super) const VALUE_BYTES_MAX: usize = 1 << 30;
@@ -47,14 +48,7 @@ pub(crate) struct CacheConnection {
 
 impl CacheConnection {
     pub(crate) async fn open(config: &CacheConfig, address: &str) -> Result<Self> {
-        let stream = config.dial(address).await?;
-        let socket = BufferedSocket::new(address, stream);
-        let mut connection = Self {
-            socket,
-            expires_max: u32::MAX,
-            stores_versions: true,
-            locks: LockPrefixes::default(),
-        };
+        let mut connection = Self::over(address, config.dial(address).await?);
         connection.log_in(config).await?;
         // Behind a forwarded port, an address that a node announces can lead to another cache.
         if config.cluster.is_some()
@@ -64,6 +58,17 @@ impl CacheConnection {
             return Err(Error::transient(format!("{address} belongs to another cache: {advice}")));
         }
         Ok(connection)
+    }
+
+    /// For a server that needs no login.
+    pub(crate) fn over(address: &str, stream: Box<dyn Stream>) -> Self {
+        let socket = BufferedSocket::new(address, stream);
+        Self {
+            socket,
+            expires_max: u32::MAX,
+            stores_versions: true,
+            locks: LockPrefixes::default(),
+        }
     }
 
     /// Asks the server which keys are locks.
@@ -102,7 +107,9 @@ impl CacheConnection {
         }
         // A server without meta commands would execute values as commands.
         if self.request(b"mn\r\n").await? != "MN" {
-            return Err(Error::fatal("needs Ringcache or memcached 1.6").context(self.address()));
+            let advice =
+                "needs Ringcache or memcached 1.6 (`ringcached --warm-from` reads 1.5 too)";
+            return Err(Error::fatal(advice).context(self.address()));
         }
         Ok(())
     }

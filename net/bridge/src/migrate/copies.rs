@@ -1,41 +1,21 @@
-//! Compares the records of one old server with their copies in the new cache, and corrects the
-//! copies.
-//!
-//! A copy is marked by its CAS unique. Any write by a client replaces the mark, except for a touch,
-//! which shows in the expiry. A migration therefore changes only its own copies, and recognizes
-//! them after a restart. Marks are lower than the versions that nodes issue.
-//!
-//! ```text
-//! hash of the server's name and the key (32 bits), expiry (14), counter (10)
-//! ```
-//!
-//! The marks of earlier releases have another hash of 36 bits, and a counter.
+//! Compares originals with their copies in the new cache, and corrects the copies.
 
 use bytes::Bytes;
-use ringcache_protocol::client::{MetaCode, MetaReply};
-use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+use ringcache_protocol::client::{CopyAge, MetaCode, MetaReply};
+use serde::{Deserialize, Serialize};
 
 use super::leftovers::LeftoverReason;
+use super::marks::{CopyMarks, EXPIRY_TOLERANCE_SECONDS, MARKS};
 use super::old_server::Original;
 use crate::cache::{CacheConnection, push_command, push_number, push_store};
 use crate::change::{Action, unix_time};
 use crate::error::Result;
 
-const MARK_BITS: u32 = 56;
-const HASH_BITS: u32 = 32;
-const EARLIER_HASH_BITS: u32 = 36;
-const COUNTER_BITS: u32 = 10;
-/// A mark has the remainder of its expiry by this number, or the number itself for none.
-const EXPIRIES: u64 = (1 << (MARK_BITS - HASH_BITS - COUNTER_BITS)) - 1;
-/// Almost all marks are in this range. A memcached counts its CAS uniques from 1 and stays below.
-const MARKS: std::ops::Range<u64> = 1 << 40..1 << MARK_BITS;
-/// Servers count time in whole seconds, each with its own clock.
-pub(super) const EXPIRY_TOLERANCE_SECONDS: u32 = 3;
-
-/// How a key in the new cache compares with the old server.
-#[derive(Clone, Copy, Debug, PartialEq)]
+/// How a key in the new cache compares with the old servers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) enum KeyStatus {
     /// Neither has the key.
+    #[default]
     Absent,
     Equal,
     Missing,
@@ -44,6 +24,8 @@ pub(super) enum KeyStatus {
     Deleted,
     /// The record differs, and was written by a client.
     Foreign,
+    /// The record was evicted or deleted in the new cache, and is not copied again.
+    Gone,
     Skipped(LeftoverReason),
 }
 
@@ -51,42 +33,44 @@ impl KeyStatus {
     pub fn is_difference(self) -> bool {
         matches!(self, Self::Missing | Self::Outdated | Self::Deleted)
     }
+
+    /// The status after a correction.
+    pub fn corrected(self) -> Self {
+        match self {
+            Self::Missing | Self::Outdated => Self::Equal,
+            Self::Deleted => Self::Absent,
+            status => status,
+        }
+    }
 }
 
 /// The result of comparing one key on both sides.
 pub(super) struct Comparison {
     pub key: Bytes,
     pub status: KeyStatus,
+    /// The server of the original.
+    pub server: u16,
+    /// The CAS unique of the record in the new cache. A correction updates it.
+    pub unique: Option<u64>,
+    pub sent_bytes: usize,
     original: Action,
     /// The CAS unique of the copy, if there is one.
     mark: Option<u64>,
 }
 
-/// Access to one old server's copies in the new cache.
-pub(super) struct Copies {
+/// Access to the copies in the new cache.
+pub(super) struct Copies<'m> {
     pub connection: CacheConnection,
-    seed: u64,
-    /// The size of all writes that were sent since the caller last reset this field.
-    pub sent_bytes: u64,
+    pub marks: &'m CopyMarks,
 }
 
-impl Copies {
-    pub fn new(connection: CacheConnection, server: &str) -> Self {
-        Self { connection, seed: xxh3_64(server.as_bytes()), sent_bytes: 0 }
-    }
-
-    /// Returns the keys whose record in the new cache is a copy from this server, and the others.
-    pub async fn partition(&mut self, keys: &[Bytes]) -> Result<(Vec<Bytes>, Vec<Bytes>)> {
-        let mut uniques = self.connection.cas_uniques(keys).await?.into_iter();
-        Ok(keys.iter().cloned().partition(|key| self.mark(key, uniques.next().flatten()).is_some()))
-    }
-
+impl Copies<'_> {
     /// Compares each key's state in the new cache with the element of `originals` at the same
     /// index. Reads only values that are as large as their originals.
     pub async fn compare(
         &mut self,
         keys: &[Bytes],
-        originals: Vec<Original>,
+        (servers, originals): (Vec<u16>, Vec<Original>),
     ) -> Result<Vec<Comparison>> {
         let records = self.connection.uniques_and_sizes(keys).await?;
         let may_be_same = |at: &usize| match (&originals[*at], records[*at]) {
@@ -104,7 +88,8 @@ impl Copies {
             }
         }
         let unique = |at: usize| records[at].map(|(unique, _)| unique);
-        let mut marks = Vec::from_iter((0..keys.len()).map(|at| self.mark(&keys[at], unique(at))));
+        let mark = |at| unique(at).filter(|it| self.marks.server_of(&keys[at], *it).is_some());
+        let mut marks = Vec::from_iter((0..keys.len()).map(mark));
         // A new value on the old server still replaces a touched copy.
         let is_at_risk =
             |at: &usize| !is_equal[*at] && (has_value[*at] || originals[*at] == Ok(Action::Delete));
@@ -131,7 +116,8 @@ impl Copies {
                 _ if mark.is_some() => KeyStatus::Deleted,
                 _ => KeyStatus::Foreign,
             };
-            Comparison { key, status, original: original.unwrap_or(Action::Delete), mark }
+            let (server, original) = (servers[at], original.unwrap_or(Action::Delete));
+            Comparison { key, status, server, unique, sent_bytes: 0, original, mark }
         };
         Ok(originals.into_iter().enumerate().map(compare).collect())
     }
@@ -140,19 +126,13 @@ impl Copies {
     async fn find_touched(
         &mut self,
         keys: &[Bytes],
-        mut copies: Vec<(usize, u64)>,
+        copies: Vec<(usize, u64)>,
     ) -> Result<Vec<usize>> {
-        copies.retain(|(at, mark)| mark >> (MARK_BITS - HASH_BITS) == self.hash(&keys[*at]));
         let wanted: Vec<_> = copies.iter().map(|(at, _)| keys[*at].clone()).collect();
-        let is_touched = |mark: u64, expires: u32| {
-            let (marked, found) = (mark >> COUNTER_BITS & EXPIRIES, expiry_bits(expires));
-            let distance = marked.abs_diff(found);
-            (marked == EXPIRIES) != (expires == 0)
-                || distance.min(EXPIRIES - distance) > EXPIRY_TOLERANCE_SECONDS.into()
-        };
         let found = copies.into_iter().zip(self.connection.expiries(&wanted).await?);
-        let touched =
-            found.filter(|((_, mark), expires)| expires.is_some_and(|it| is_touched(*mark, it)));
+        let touched = found.filter(|((at, mark), expires)| {
+            expires.is_some_and(|it| self.marks.is_touched(&keys[*at], *mark, it))
+        });
         Ok(touched.map(|((at, _), _)| at).collect())
     }
 
@@ -162,8 +142,7 @@ impl Copies {
         let mut pending: Vec<_> = comparisons.iter_mut().filter(|key| key.needs_write()).collect();
         while !pending.is_empty() {
             let mut requests = Vec::new();
-            pending.iter().for_each(|comparison| self.encode(comparison, &mut requests));
-            self.sent_bytes += requests.len() as u64;
+            pending.iter_mut().for_each(|comparison| self.encode(comparison, &mut requests));
             self.connection.send(&requests).await?;
             for key in std::mem::take(&mut pending) {
                 let line = &self.connection.line().await?;
@@ -182,8 +161,24 @@ impl Copies {
         Ok(())
     }
 
-    fn encode(&self, comparison: &Comparison, out: &mut Vec<u8>) {
-        let Comparison { key, original, mark, .. } = comparison;
+    /// Gives new copies the ages of their originals.
+    pub async fn backdate(&mut self, copies: &[(&Bytes, CopyAge)]) -> Result<()> {
+        let mut requests = Vec::new();
+        for (key, age) in copies {
+            push_command(&mut requests, b"me ", key, None);
+            age.append_to(&mut requests);
+            requests.extend_from_slice(b"\r\n");
+        }
+        self.connection.send(&requests).await?;
+        for _ in copies {
+            self.connection.parse_line(|_| ()).await?;
+        }
+        Ok(())
+    }
+
+    fn encode(&self, comparison: &mut Comparison, out: &mut Vec<u8>) {
+        let (Comparison { key, server, original, mark, .. }, start) = (&*comparison, out.len());
+        let mut unique = None;
         let condition = |out: &mut Vec<u8>| match mark {
             Some(mark) => push_number(out, b" C", *mark),
             None => out.extend_from_slice(b" ME"),
@@ -192,9 +187,11 @@ impl Copies {
             // Clients that use `cas` must see a new unique for each value.
             let counter = mark.map_or_else(|| unix_time().as_micros() as u64, |mark| mark + 1);
             push_store(out, key, value.len(), *flags, *expires);
-            let high =
-                self.hash(key) << (MARK_BITS - HASH_BITS) | expiry_bits(*expires) << COUNTER_BITS;
-            push_number(out, b" E", high + counter % (1 << COUNTER_BITS));
+            push_number(
+                out,
+                b" E",
+                *unique.insert(self.marks.create(*server, key, *expires, counter)),
+            );
             condition(out);
             out.extend_from_slice(b"\r\n");
             out.extend_from_slice(value);
@@ -203,34 +200,14 @@ impl Copies {
             condition(out);
         }
         out.extend_from_slice(b"\r\n");
+        (comparison.unique, comparison.sent_bytes) = (unique, out.len() - start);
     }
-
-    fn mark(&self, key: &[u8], unique: Option<u64>) -> Option<u64> {
-        let earlier =
-            || (xxh3_64_with_seed(key, self.seed) >> (u64::BITS - EARLIER_HASH_BITS)).max(1);
-        unique.filter(|unique| {
-            unique >> (MARK_BITS - HASH_BITS) == self.hash(key)
-                || unique >> (MARK_BITS - EARLIER_HASH_BITS) == earlier()
-        })
-    }
-
-    fn hash(&self, key: &[u8]) -> u64 {
-        (xxh3_64_with_seed(key, !self.seed) >> (u64::BITS - HASH_BITS)).max(1)
-    }
-}
-
-fn expiry_bits(expires: u32) -> u64 {
-    if expires == 0 { EXPIRIES } else { u64::from(expires) % EXPIRIES }
 }
 
 impl Comparison {
-    /// The expiry time of the record that the new cache should have, unless it should have none.
-    pub fn expires(&self) -> Option<u32> {
-        match (&self.original, self.status) {
-            (_, KeyStatus::Skipped(_)) => None,
-            (Action::Set { expires, .. }, _) => Some(*expires),
-            _ => None,
-        }
+    /// The expiry time of the original, or 0.
+    pub fn expires(&self) -> u32 {
+        if let Action::Set { expires, .. } = self.original { expires } else { 0 }
     }
 
     pub fn needs_write(&self) -> bool {
@@ -249,7 +226,7 @@ fn refusal(reply: &[u8]) -> Option<LeftoverReason> {
 }
 
 /// Returns the seconds between the expiries of two records, if they are equal otherwise.
-fn expiry_distance(one: &Action, other: &Action) -> Option<u32> {
+pub(super) fn expiry_distance(one: &Action, other: &Action) -> Option<u32> {
     let (Action::Set { value, flags, expires }, Action::Set { expires: other_expires, .. }) =
         (one, other)
     else {

@@ -4,11 +4,12 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use clap::ValueEnum;
+use serde::{Deserialize, Serialize};
 
 use crate::error::{Error, Result};
 
 /// Why keys are not in the new cache: the values of `--leave-behind`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum, Serialize, Deserialize)]
 pub(super) enum LeftoverReason {
     /// Keys in Redis databases that --from does not name
     OtherDatabases,
@@ -30,6 +31,8 @@ pub(super) enum LeftoverReason {
     OldCopies,
     /// Keys with a --lock-prefix of the old or the new cache
     Locks,
+    /// Keys on other servers than --client-hashing says, if the fleet does not confirm that rule
+    Misplaced,
 }
 
 impl LeftoverReason {
@@ -45,8 +48,12 @@ impl LeftoverReason {
             Self::LongKeys => crate::cache::INVALID_KEY,
             Self::Locks => crate::cache::RESERVED_FOR_LOCKS,
             Self::Duplicates => {
-                "the new cache has a different copy from another server or database: delete the \
-                 outdated key there, and spell each address as in earlier runs"
+                "another server or database has a different value: add --client-hashing, or delete \
+                 the outdated key, and spell each address as in earlier runs"
+            }
+            Self::Misplaced => {
+                "the keys are not where --client-hashing puts them: check its name, the order of \
+                 --from, and --client-servers"
             }
             Self::NoRoom => {
                 "the new cache has evicted, lost or refused the copy: raise its -m, and run again"

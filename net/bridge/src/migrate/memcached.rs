@@ -1,20 +1,21 @@
 //! A memcached as the old server: `lru_crawler` lists its keys, and `watch` reports changes.
 
-use std::sync::Arc;
+use std::num::NonZeroU32;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use tokio::task::JoinSet;
 
-use super::changed_keys::ChangedKeys;
-use super::key_dump::{KeyDump, key_field};
+use super::changed_keys::Reporter;
 use super::leftovers::LeftoverReason;
-use super::old_server::{KeyList, OldServer, Original};
+use super::old_server::{OldServer, Original};
 use super::survey::{OldPrimary, Survey};
 use crate::cache::{CacheConfig, CacheConnection};
 use crate::change::{Action, Change};
 use crate::error::Result;
+use crate::fleet::{KeySink, dump_keys, field, key_field, start_watching};
 use crate::server_url::ServerUrl;
 
 pub(super) struct Memcached {
@@ -32,7 +33,7 @@ impl Memcached {
     pub async fn connect(
         url: &ServerUrl,
         timeout: Duration,
-        changed: Option<Arc<ChangedKeys>>,
+        changed: Option<Reporter>,
     ) -> Result<Self> {
         let config = url.access.clone();
         let connection = config.connect().await?.with_lock_prefixes().await?;
@@ -45,20 +46,18 @@ impl Memcached {
         Ok(server)
     }
 
-    async fn watch(&mut self, changed: Arc<ChangedKeys>) -> Result<()> {
-        let mut log = self.config.connect().await?;
-        if log.request(b"watch mutations deletions\r\n").await? != "OK" {
-            let reply = log.request(b"watch mutations\r\n").await?;
-            if reply != "OK" {
-                return Err(log.unexpected(&reply).context("cannot follow changes (use --once)"));
-            }
+    async fn watch(&mut self, changed: Reporter) -> Result<()> {
+        let advice = "cannot follow changes (use --once)";
+        let (mut log, has_deletes) =
+            start_watching(&self.config, "mutations evictions", advice).await?;
+        if !has_deletes {
             let effect = "copies of deleted keys stay until the next check";
             tracing::warn!("{}: this memcached does not report deletes: {effect}", log.address());
         }
         self.watcher.spawn(async move {
             while let Ok(line) = log.line().await {
                 match key_field(&line) {
-                    Some(key) => changed.add(&key),
+                    Some(key) => changed.add(key, field(&line, "type=") == Some(b"eviction")),
                     // A line without a key reports that events were dropped.
                     None => changed.note_gap(),
                 }
@@ -97,13 +96,21 @@ impl OldServer for Memcached {
         Ok(read_stats(&mut self.connection, ["curr_items"]).await?[0])
     }
 
-    fn keys(&self) -> Box<dyn KeyList> {
-        Box::new(KeyDump::start(&self.config, self.connection.address(), self.timeout))
+    async fn has_lagging_follower(&mut self) -> Result<bool> {
+        // Older versions do not count their watchers.
+        let names = ["log_watchers", "log_watcher_sent"];
+        let [watchers, sent] = read_stats(&mut self.connection, names).await?;
+        Ok(watchers.or(sent) > Some(0))
     }
 
-    async fn sizes(&mut self, keys: &[Bytes]) -> Result<Vec<usize>> {
+    fn keys(&self, sink: KeySink, _: Option<NonZeroU32>) -> BoxFuture<'static, Result<()>> {
+        let address = self.connection.address().to_owned();
+        Box::pin(dump_keys(self.config.clone(), address, self.timeout, sink))
+    }
+
+    async fn uniques_and_sizes(&mut self, keys: &[Bytes]) -> Result<Vec<(u64, usize)>> {
         let records = self.connection.uniques_and_sizes(keys).await?;
-        Ok(records.into_iter().map(|record| record.map_or(0, |(_, size)| size)).collect())
+        Ok(records.into_iter().map(Option::unwrap_or_default).collect())
     }
 
     async fn fetch(&mut self, keys: &[Bytes], _: usize) -> Result<Vec<Original>> {
@@ -117,7 +124,7 @@ impl OldServer for Memcached {
 }
 
 /// Returns the counters of `stats` with these names, where the server has them.
-pub(super) async fn read_stats<const N: usize>(
+async fn read_stats<const N: usize>(
     connection: &mut CacheConnection,
     names: [&str; N],
 ) -> Result<[Option<u64>; N]> {

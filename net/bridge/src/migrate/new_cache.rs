@@ -1,19 +1,26 @@
-//! The state of the new cache before a migration writes to it.
+//! The state of the new cache as a whole.
 
 use std::time::Duration;
 
-use super::memcached::read_stats;
-use crate::cache::{CacheConfig, CacheConnection, DUMP_PROBE};
+use crate::cache::{CacheConfig, CacheConnection, DUMP_PROBE, Primaries};
 use crate::error::{Result, with_timeout};
 use crate::server_url::ServerUrl;
 
 /// The state of all primaries of the new cache together.
-#[derive(Clone, Copy, Default)]
+#[derive(Default)]
 pub(super) struct NewCacheState {
+    /// It leads to this cluster only.
+    pub access: CacheConfig,
+    pub primaries: Primaries,
     /// The cache's keys cannot be listed, so a migration finds only the copies that it remembers.
     pub forbids_dumps: bool,
+    /// Whether it has `-M`.
+    pub refuses_when_full: bool,
+    pub is_ringcache: bool,
     pub has_records: bool,
-    pub has_evicted: bool,
+    pub memory_bytes: u64,
+    pub evictions: u64,
+    flushes: u64,
 }
 
 impl NewCacheState {
@@ -25,19 +32,29 @@ impl NewCacheState {
         };
         let found = with_timeout(timeout, "the new cache", finding).await;
         let (primaries, access) = found.map_err(|error| url.explain(error))?;
-        let mut state = Self::default();
-        for address in primaries.addresses {
-            with_timeout(timeout, &address, state.add_node(&access, &address)).await?;
+        let mut state = Self { access, ..Self::default() };
+        for address in &primaries.addresses {
+            with_timeout(timeout, address, state.add_node(address)).await?;
         }
-        Ok(state)
+        Ok(Self { primaries, ..state })
     }
 
-    async fn add_node(&mut self, access: &CacheConfig, address: &str) -> Result<()> {
-        let mut node = CacheConnection::open(access, address).await?;
-        let names = ["curr_items", "evictions", "extstore_objects_evicted"];
-        let [records, evictions, dropped] = read_stats(&mut node, names).await?;
-        self.has_records |= records != Some(0);
-        self.has_evicted |= evictions.max(dropped) > Some(0);
+    /// Whether there was no eviction, flush, failover or move since `earlier`.
+    pub fn has_kept_all_since(&self, earlier: &Self) -> bool {
+        (self.evictions, self.flushes) == (earlier.evictions, earlier.flushes)
+            && self.primaries == earlier.primaries
+    }
+
+    async fn add_node(&mut self, address: &str) -> Result<()> {
+        let mut node = CacheConnection::open(&self.access, address).await?;
+        let (stats, settings) = (node.stats("stats").await?, node.stats("stats settings").await?);
+        let number = |name| stats.number(name).unwrap_or(0);
+        self.refuses_when_full |= settings.text("evictions") == Some("off");
+        self.is_ringcache = stats.text("ringcache_version").is_some();
+        self.has_records |= stats.number("curr_items") != Some(0);
+        self.memory_bytes += number("limit_maxbytes");
+        self.evictions += number("evictions") + number("extstore_objects_evicted");
+        self.flushes += number("cmd_flush");
         let reply = node.request(DUMP_PROBE).await?;
         self.forbids_dumps |= reply.starts_with(b"CLIENT_ERROR") || reply.ends_with(b"not allowed");
         Ok(())

@@ -8,16 +8,16 @@ const INTERVAL: Duration = Duration::from_secs(5);
 
 /// The progress of one pass.
 pub(super) struct PassProgress {
-    label: String,
+    label: &'static str,
     started: Instant,
     due: Duration,
     done: u64,
-    total: Option<u64>,
+    total: u64,
 }
 
 impl PassProgress {
-    /// Starts the clock for about `total` keys. Log lines begin with `label`.
-    pub fn start(label: String, total: Option<u64>) -> Self {
+    /// Starts the clock for `total` keys. Log lines begin with `label`.
+    pub fn start(label: &'static str, total: u64) -> Self {
         Self { label, started: Instant::now(), due: FIRST_DELAY, done: 0, total }
     }
 
@@ -32,9 +32,7 @@ impl PassProgress {
     }
 }
 
-fn describe(done: u64, total: Option<u64>, elapsed: Duration) -> String {
-    // A server can gain keys during the pass.
-    let Some(total) = total.filter(|total| *total >= done) else { return format!("{done} keys") };
+fn describe(done: u64, total: u64, elapsed: Duration) -> String {
     let left = match (elapsed.as_secs_f64() * (total - done) as f64 / done as f64).ceil() as u64 {
         seconds @ ..120 => format!("{seconds} s"),
         seconds @ ..7200 => format!("{} min", seconds / 60),
@@ -50,9 +48,8 @@ mod tests {
     #[test]
     fn the_time_left_follows_from_the_speed_so_far() {
         let after = |done, total, seconds| describe(done, total, Duration::from_secs(seconds));
-        assert_eq!(after(25, Some(100), 10), "25% (25 of 100 keys), about 30 s left");
-        assert_eq!(after(1, Some(101), 6), "0% (1 of 101 keys), about 10 min left");
-        assert_eq!(after(1, Some(2), 7500), "50% (1 of 2 keys), about 2 h 5 min left");
-        assert_eq!([after(3, Some(0), 1), after(3, None, 1)], ["3 keys"; 2]);
+        assert_eq!(after(25, 100, 10), "25% (25 of 100 keys), about 30 s left");
+        assert_eq!(after(1, 101, 6), "0% (1 of 101 keys), about 10 min left");
+        assert_eq!(after(1, 2, 7500), "50% (1 of 2 keys), about 2 h 5 min left");
     }
 }

@@ -3,11 +3,12 @@
 
 mod layout;
 
-use std::sync::Arc;
+use std::num::NonZeroU32;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use redis::aio::MultiplexedConnection;
 use redis::{
     AsyncConnectionConfig, ErrorKind, Pipeline, ProtocolVersion, PushInfo, PushKind,
@@ -15,12 +16,13 @@ use redis::{
 };
 use tokio::task::JoinSet;
 
-use super::changed_keys::ChangedKeys;
+use super::changed_keys::Reporter;
 use super::leftovers::LeftoverReason;
-use super::old_server::{KeyList, OldServer, Original, PAGE_KEYS};
+use super::old_server::{OldServer, Original};
 use super::survey::Survey;
 use crate::change::{Action, expires_after};
 use crate::error::{Error, Result};
+use crate::fleet::{KeySink, ListedKey, PAGE_KEYS};
 use crate::server_url::ServerUrl;
 use crate::tls::connect;
 
@@ -28,17 +30,15 @@ use crate::tls::connect;
 const NO_EXPIRY: i64 = -1;
 /// The reply of `PTTL` for a key that does not exist.
 const NO_KEY: i64 = -2;
+/// The approximate memory of a record without its key and value.
+const RECORD_OVERHEAD_BYTES: u32 = 48;
 
 pub(super) struct Redis {
     connection: MultiplexedConnection,
     database: u16,
+    /// Whether the reads of this connection count as uses of a key.
+    touches_keys: bool,
     _driver: JoinSet<()>,
-}
-
-struct Scan {
-    connection: MultiplexedConnection,
-    cursor: Option<u64>,
-    total: Option<u64>,
 }
 
 impl Redis {
@@ -47,7 +47,7 @@ impl Redis {
     pub async fn connect(
         url: &ServerUrl,
         timeout: Duration,
-        changed: Option<Arc<ChangedKeys>>,
+        changed: Option<Reporter>,
     ) -> Result<Self> {
         let mut login = login(url);
         let mut config = AsyncConnectionConfig::new().set_response_timeout(Some(timeout));
@@ -71,7 +71,51 @@ impl Redis {
         }
         // A replica in a cluster serves keys only after this command. Other servers may refuse it.
         let _ = cmd("READONLY").exec_async(&mut connection).await;
-        Ok(Self { connection, database: url.database.unwrap_or(0), _driver: driver })
+        let no_touch = cmd("CLIENT").arg(&["NO-TOUCH", "ON"]).exec_async(&mut connection).await;
+        let (database, touches_keys) = (url.database.unwrap_or(0), no_touch.is_err());
+        Ok(Self { connection, database, touches_keys, _driver: driver })
+    }
+
+    async fn scan(mut self, sink: KeySink, rate: Option<NonZeroU32>) -> Result<()> {
+        let (mut cursor, mut usage) = (0, "IDLETIME");
+        loop {
+            let mut scan = cmd("SCAN");
+            let reply =
+                scan.arg(cursor).arg("COUNT").arg(PAGE_KEYS).query_async(&mut self.connection);
+            let (next, mut keys): (u64, Vec<Vec<u8>>) = reply.await.map_err(classify)?;
+            let pause = rate.map(|rate| Duration::from_secs(keys.len() as u64) / rate.get());
+            keys.retain(|key| sink.selects(key));
+            let mut commands = Pipeline::new();
+            for key in &keys {
+                commands.cmd("OBJECT").arg(usage).arg(key).strlen(key);
+            }
+            let replies = self.request(&commands).await?;
+            let is_lfu = |reply: &Value| match reply {
+                Value::ServerError(error) => error.details().is_some_and(|it| it.contains("LFU")),
+                _ => false,
+            };
+            if usage == "IDLETIME" && replies.iter().any(is_lfu) {
+                usage = "FREQ";
+                continue;
+            }
+            let listed = |(key, replies): (Vec<u8>, &[Value])| {
+                let [used, size] =
+                    [0, 1].map(|at| redis::from_redis_value_ref(&replies[at]).unwrap_or(0_u32));
+                // A frequency is no time, but gives the order in which the server would evict.
+                let idle_seconds =
+                    if usage == "FREQ" { 255_u32.saturating_sub(used) } else { used };
+                let bytes = size.saturating_add(key.len() as u32 + RECORD_OVERHEAD_BYTES);
+                ListedKey { key: key.into(), idle_seconds, bytes, ..ListedKey::default() }
+            };
+            sink.add(keys.into_iter().zip(replies.chunks(2)).map(listed).collect()).await;
+            if next == 0 {
+                return Ok(());
+            }
+            cursor = next;
+            if let Some(pause) = pause {
+                tokio::time::sleep(pause).await;
+            }
+        }
     }
 
     /// Reads the keys with `GET`, or with `GETRANGE` up to and including the byte at `last`.
@@ -104,12 +148,12 @@ fn login(url: &ServerUrl) -> RedisConnectionInfo {
     url.access.password.iter().fold(login, RedisConnectionInfo::set_password)
 }
 
-fn note_push(push: PushInfo, changed: &ChangedKeys) {
+fn note_push(push: PushInfo, changed: &Reporter) {
     match (push.kind, push.data.into_iter().next()) {
         (PushKind::Disconnection, _) => changed.close(),
         (PushKind::Invalidate, Some(Value::Array(keys))) => {
             let keys = keys.into_iter().flat_map(redis::from_redis_value::<Vec<u8>>);
-            keys.for_each(|key| changed.add(&key));
+            keys.for_each(|key| changed.add(key.into(), false));
         }
         (PushKind::Invalidate, _) => changed.note_gap(),
         _ => {}
@@ -123,22 +167,23 @@ impl OldServer for Redis {
     }
 
     async fn key_count(&mut self) -> Result<Option<u64>> {
-        Ok(key_count(&mut self.connection).await)
+        Ok(cmd("DBSIZE").query_async(&mut self.connection).await.ok())
     }
 
-    fn keys(&self) -> Box<dyn KeyList> {
-        Box::new(Scan { connection: self.connection.clone(), cursor: Some(0), total: None })
+    fn keys(&self, sink: KeySink, rate: Option<NonZeroU32>) -> BoxFuture<'static, Result<()>> {
+        let lister = Self { connection: self.connection.clone(), _driver: JoinSet::new(), ..*self };
+        Box::pin(lister.scan(sink, rate))
     }
 
-    async fn sizes(&mut self, keys: &[Bytes]) -> Result<Vec<usize>> {
+    async fn uniques_and_sizes(&mut self, keys: &[Bytes]) -> Result<Vec<(u64, usize)>> {
         let mut commands = Pipeline::new();
         for key in keys {
             commands.strlen(&key[..]);
         }
         let size = |reply| match reply {
-            Value::Int(size) => Ok(size as usize),
-            Value::ServerError(error) => obstacle(error.into()).map(|_| 0),
-            _ => Ok(0),
+            Value::Int(size) => Ok((0, size as usize)),
+            Value::ServerError(error) => obstacle(error.into()).map(|_| (0, 0)),
+            _ => Ok((0, 0)),
         };
         self.request(&commands).await?.into_iter().map(size).collect()
     }
@@ -154,11 +199,6 @@ impl OldServer for Redis {
         }
         replies.into_iter().map(original).collect()
     }
-}
-
-/// Returns the number of keys, unless `DBSIZE` fails.
-async fn key_count(connection: &mut MultiplexedConnection) -> Option<u64> {
-    cmd("DBSIZE").query_async(connection).await.ok()
 }
 
 /// Whether `GETRANGE` was refused, or has returned the empty range, which can also mean that the
@@ -194,25 +234,6 @@ fn original(replies: (Value, Value)) -> Result<Original> {
         _ => return Ok(Ok(Action::Delete)),
     };
     Ok(Ok(Action::Set { value: value.into(), flags: 0, expires }))
-}
-
-#[async_trait(?Send)]
-impl KeyList for Scan {
-    async fn next_page(&mut self) -> Result<Option<Vec<Bytes>>> {
-        let Some(cursor) = self.cursor else { return Ok(None) };
-        if cursor == 0 {
-            self.total = key_count(&mut self.connection).await;
-        }
-        let mut scan = cmd("SCAN");
-        let reply = scan.arg(cursor).arg("COUNT").arg(PAGE_KEYS).query_async(&mut self.connection);
-        let (next, keys): (u64, Vec<Vec<u8>>) = reply.await.map_err(classify)?;
-        self.cursor = Some(next).filter(|next| *next != 0);
-        Ok(Some(keys.into_iter().map(Bytes::from).collect()))
-    }
-
-    fn total(&self) -> Option<u64> {
-        self.total
-    }
 }
 
 /// Classifies an error as transient or fatal, and adds advice for the user.

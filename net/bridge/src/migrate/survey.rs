@@ -24,6 +24,8 @@ pub(super) struct Survey {
     pub primary_id: Option<String>,
     /// Reasons for which an unknown number of keys may be out of reach, with advice.
     pub doubts: Vec<(LeftoverReason, &'static str)>,
+    /// Whether the migration's reads may change which keys the server evicts.
+    pub disturbs_eviction: bool,
 }
 
 /// A primary of an old cluster.

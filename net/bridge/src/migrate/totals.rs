@@ -6,16 +6,21 @@ use super::copies::KeyStatus;
 use super::leftovers::{Leftover, LeftoverReason};
 
 /// The number of keys with each [`KeyStatus`], as the comparison found them.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct KeyTotals {
     equal: u64,
     pub missing: u64,
     outdated: u64,
-    pub deleted: u64,
+    deleted: u64,
     foreign: u64,
     skipped: BTreeMap<LeftoverReason, u64>,
-    /// The copies that have disappeared from the new cache since the pass.
-    evicted: u64,
+    gone: u64,
+    /// For `--verify`: keys that keep changing, and whose copies follow.
+    pub lagging: u64,
+    /// Keys that the clients hash to another server.
+    pub misplaced: u64,
+    /// Whether reports were lost during the last pass of a switch-over.
+    pub has_gap: bool,
 }
 
 impl KeyTotals {
@@ -27,30 +32,19 @@ impl KeyTotals {
             KeyStatus::Outdated => self.outdated += 1,
             KeyStatus::Deleted => self.deleted += 1,
             KeyStatus::Foreign => self.foreign += 1,
+            KeyStatus::Gone => self.gone += 1,
             KeyStatus::Skipped(reason) => *self.skipped.entry(reason).or_default() += 1,
         }
     }
 
-    /// Replaces the duplicates with the results of a second attempt to copy them.
-    pub fn replace_duplicates(&mut self, retried: Self) {
-        self.skipped.remove(&LeftoverReason::Duplicates);
-        for (reason, keys) in retried.skipped {
-            *self.skipped.entry(reason).or_default() += keys;
-        }
-        self.equal += retried.equal;
-        self.missing += retried.missing;
-        self.outdated += retried.outdated;
-        self.foreign += retried.foreign;
+    /// The new cache has lost nothing, so clients have deleted the records that are gone.
+    pub fn excuse_gone(&mut self) {
+        self.foreign += std::mem::take(&mut self.gone);
     }
 
-    /// Adds the findings of a later look at the keys that this pass has copied.
-    pub fn amend(&mut self, later: &Self) {
-        self.evicted += later.missing;
-        // A write that has lost the race against another server's copy was counted as foreign.
-        if let Some(duplicates) = later.skipped.get(&LeftoverReason::Duplicates) {
-            *self.skipped.entry(LeftoverReason::Duplicates).or_default() += duplicates;
-            self.foreign = self.foreign.saturating_sub(*duplicates);
-        }
+    /// The clients may read the misplaced keys after all.
+    pub fn doubt_misplaced(&mut self) {
+        self.skipped.insert(LeftoverReason::Misplaced, std::mem::take(&mut self.misplaced));
     }
 
     pub fn differences(&self) -> u64 {
@@ -59,21 +53,29 @@ impl KeyTotals {
 
     pub fn leftovers(&self, server: &str) -> Vec<Leftover> {
         let mut counts = self.skipped.clone();
-        *counts.entry(LeftoverReason::NoRoom).or_default() += self.evicted;
+        *counts.entry(LeftoverReason::NoRoom).or_default() += self.gone;
         counts.retain(|_, keys| *keys > 0);
-        counts.into_iter().map(|(reason, keys)| Leftover::new(server, reason, Some(keys))).collect()
+        let counted = counts.into_iter().map(|(reason, keys)| (reason, Some(keys)));
+        let all = counted.chain(self.has_gap.then_some((LeftoverReason::LostChanges, None)));
+        all.map(|(reason, keys)| Leftover::new(server, reason, keys)).collect()
     }
 
     /// Describes the differences, or with `is_corrected` what was done about them.
     pub fn describe(&self, is_corrected: bool) -> String {
-        let Self { equal, missing, outdated, deleted, foreign, evicted, .. } = self;
+        let Self { equal, missing, outdated, deleted, foreign, .. } = self;
         let (new, changed) =
             if is_corrected { ("copied", "updated") } else { ("missing", "outdated") };
         let skipped: u64 = self.skipped.values().sum();
-        let evicted = if *evicted > 0 { format!(", {evicted} evicted") } else { String::new() };
+        let rare = [
+            (self.gone, "evicted"),
+            (self.lagging, "changing"),
+            (self.misplaced, "hashed to another server"),
+        ];
+        let rare = rare.iter().filter(|(keys, _)| *keys > 0);
+        let rare = String::from_iter(rare.map(|(keys, name)| format!(", {keys} {name}")));
         format!(
             "{equal} equal, {missing} {new}, {outdated} {changed}, {deleted} deleted, \
-             {foreign} written by others, {skipped} skipped{evicted}"
+             {foreign} written by others, {skipped} skipped{rare}"
         )
     }
 }

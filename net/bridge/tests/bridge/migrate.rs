@@ -1,8 +1,10 @@
-//! `migrate` from memcached and Redis. `RINGCACHE_MEMCACHED` and `RINGCACHE_REDIS` name other
-//! programs, such as Valkey's.
+//! `migrate` from memcached and Redis, and `trial`. `RINGCACHE_MEMCACHED` and `RINGCACHE_REDIS`
+//! name other programs, such as Valkey's.
 
+mod fleet;
 mod leftovers;
 mod memory;
+mod trial;
 
 use std::net::TcpStream;
 use std::process::Command;
@@ -27,9 +29,23 @@ struct OldServer {
 
 impl OldServer {
     fn memcached(folder: &Directory) -> Option<Self> {
+        Self::memcached_with(folder, "-t 2 -I 4m -m 512")
+    }
+
+    /// Servers that drop no events, even if this machine is busy.
+    fn fleet(folder: &Directory, count: usize, flags: &str) -> Option<Vec<Self>> {
+        let flags = format!("-t 1 -o worker_logbuf_size=8192,watcher_logbuf_size=16384 {flags}");
+        (0..count).map(|_| Self::memcached_with(folder, &flags)).collect()
+    }
+
+    fn connect(&self) -> Connection {
+        Connection::to_port(self.port)
+    }
+
+    fn memcached_with(folder: &Directory, flags: &str) -> Option<Self> {
         let program = std::env::var("RINGCACHE_MEMCACHED").unwrap_or("memcached".into());
         let (mut command, port) = (Command::new(installed(&program)?), free_port());
-        command.args(format!("-u nobody -t 2 -I 4m -m 512 -l 127.0.0.1 -p {port}").split(' '));
+        command.args(format!("-u nobody {flags} -l 127.0.0.1 -p {port}").split(' '));
         let (process, url) =
             (Process::spawn(folder.path(), command), format!("memcached://127.0.0.1:{port}"));
         Some(Self { process, port, url, command: rounds::command }.ready())
@@ -61,6 +77,23 @@ fn migrate(folder: &Directory, from: &str, to: &Node, flags: &str) -> Bridge {
     let mut command = Bridge::command();
     command.args(format!("migrate --from {from} --to {} {flags}", to.address()).split_whitespace());
     Bridge { process: Process::spawn(folder.path(), command) }
+}
+
+fn urls(servers: &[OldServer]) -> String {
+    Vec::from_iter(servers.iter().map(|server| &*server.url)).join(" ")
+}
+
+/// The server to which gomemcache sends a key.
+fn home(key: &str, servers: usize) -> usize {
+    let mut checksum = flate2::Crc::new();
+    checksum.update(key.as_bytes());
+    checksum.sum() as usize % servers
+}
+
+fn switch_over(mut bridge: Bridge) -> Bridge {
+    bridge.process.wait_for_log(READY);
+    bridge.process.signal(Signal::INT);
+    bridge
 }
 
 fn seconds_left(client: &mut Connection, key: &str) -> u32 {
@@ -168,6 +201,23 @@ fn redis_is_followed_with_login_and_tls() {
     source.ask("FLUSHALL");
     wait_for("the flush", || target.get("a1").is_none());
     assert_eq!(target.get("a3").as_deref(), Some("of a client"));
+}
+
+#[test]
+fn redis_keeps_its_idle_times_or_the_user_is_warned() {
+    let folder = Directory::create();
+    let Some(old) = OldServer::redis(&folder, "--maxmemory-policy allkeys-lru") else { return };
+    let (node, mut source) = (Node::start(&folder, &[]), old.connect());
+    let restore = "redis.call('RESTORE', 'a', 0, redis.call('DUMP', 'b'), 'IDLETIME', 5000)";
+    source.ask("SET b 1");
+    assert_eq!(source.ask(&format!("EVAL \"return {restore}\" 0")), "+OK");
+    let log = migrate(&folder, &old.url, &node, "--once").succeeds();
+    let is_touched = source.ask("OBJECT IDLETIME a")[1..].parse::<u32>().unwrap() < 5000;
+    assert_eq!(is_touched, source.ask("CLIENT NO-TOUCH ON") != "+OK");
+    assert_eq!(is_touched, log.contains("NO-TOUCH"));
+    assert!(node.connect().ask("mg a l u")["HD l".len()..].parse::<u32>().unwrap() >= 4999);
+    source.ask("CONFIG SET maxmemory-policy allkeys-lfu");
+    migrate(&folder, &old.url, &node, "--verify").succeeds();
 }
 
 #[test]

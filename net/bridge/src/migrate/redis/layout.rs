@@ -18,7 +18,7 @@ impl Redis {
         commands.cmd("INFO").cmd("CLUSTER").arg("NODES");
         let mut replies = self.request(&commands).await?.into_iter();
         let (info, nodes) = (replies.next().unwrap_or(Value::Nil), replies.next());
-        let mut survey = Survey::default();
+        let mut survey = Survey { disturbs_eviction: self.touches_keys, ..Survey::default() };
         match from_redis_value::<InfoDict>(info) {
             Ok(info) => add_info(&info, &mut survey),
             Err(_) => self.try_databases(&mut survey).await?,
@@ -80,6 +80,8 @@ fn add_info(info: &InfoDict, survey: &mut Survey) {
     };
     survey.databases = info.keys().filter_map(database).collect();
     survey.databases.sort_unstable();
+    let policy = info.get::<String>("maxmemory_policy");
+    survey.disturbs_eviction &= policy.is_none_or(|it| it.ends_with("lru") || it.ends_with("lfu"));
     if info.get::<String>("master_link_status").is_some_and(|status| status != "up") {
         let advice = "this replica has no link to its primary: name the primary in --from";
         survey.doubts.push((LeftoverReason::LostChanges, advice));

@@ -6,9 +6,8 @@ use std::net::TcpStream;
 use ringcache_test_support::ports::free_port;
 use ringcache_test_support::process::Process;
 use ringcache_test_support::server::{Connection, Directory};
-use rustix::process::Signal;
 
-use super::{OldServer, READY, migrate};
+use super::{OldServer, READY, migrate, switch_over};
 use crate::harness::{Bridge, Node, millis, wait_for};
 
 fn send(client: &mut Connection, requests: &str) {
@@ -33,12 +32,6 @@ fn remedy(mut bridge: Bridge, texts: &[&str]) -> String {
     let log = bridge.process.log();
     texts.iter().for_each(|text| assert!(log.contains(text), "`{text}` is not in {log}"));
     log.rsplit_once("accept that with ").unwrap().1.trim().to_owned()
-}
-
-fn switch_over(mut bridge: Bridge) -> Bridge {
-    bridge.process.wait_for_log(READY);
-    bridge.process.signal(Signal::INT);
-    bridge
 }
 
 #[test]
@@ -75,8 +68,9 @@ fn every_key_that_stays_in_redis_is_counted() {
     remedy(run(&plain, "--verify --prefix a"), &["add database 3"]);
 
     let both = format!("{0} {0}/3", old.url);
-    let texts = ["1 key left behind: the new cache has a different copy"];
+    let texts = ["1 key left behind: another server or database has a different value"];
     assert_eq!(remedy(run(&both, "--once --prefix a b"), &texts), "--leave-behind duplicates");
+    assert_eq!(node.connect().get("a"), None);
     send(&mut source, "SELECT 0;DEL a");
     run(&both, "--once --prefix a b").succeeds();
     assert_eq!(["a", "b"].map(|key| node.connect().get(key).unwrap()), ["2", "1"]);
@@ -137,7 +131,7 @@ fn the_keys_of_a_resynchronization_are_copied() {
 }
 
 #[test]
-fn a_switch_over_finds_unreported_keys_and_lost_copies() {
+fn a_switch_over_finds_unreported_keys_and_keeps_the_deletes_of_clients() {
     let folder = Directory::create();
     let Some(old) = OldServer::redis(&folder, "") else { return };
     let (node, mut source) = (Node::start(&folder, &[]), Connection::to_port(old.port));
@@ -148,7 +142,22 @@ fn a_switch_over_finds_unreported_keys_and_lost_copies() {
     send(&mut source, "SWAPDB 0 1");
     assert_eq!(node.connect().ask("md a"), "HD");
     switch_over(bridge).succeeds();
-    assert_eq!(["a", "b"].map(|key| node.connect().get(key).unwrap()), ["1", "2"]);
+    assert_eq!(["a", "b"].map(|key| node.connect().get(key)), [None, Some("2".into())]);
+}
+
+#[test]
+fn a_restarted_cache_is_filled_again_and_a_flushed_one_is_reported() {
+    let folder = Directory::create();
+    let Some(old) = OldServer::redis(&folder, "") else { return };
+    let mut node = Node::start(&folder, &[]);
+    send(&mut old.connect(), "SET a 1");
+    let mut bridge = migrate(&folder, &old.url, &node, "--check-every 1");
+    bridge.process.wait_for_log(READY);
+    node.restart();
+    wait_for("the second copy", || bridge.process.log().matches(READY).count() == 2);
+    node.wait_for_value("a", Some("1"));
+    assert_eq!(node.connect().ask("flush_all"), "OK");
+    assert_eq!(remedy(switch_over(bridge), &["1 key left behind"]), "--leave-behind no-room");
 }
 
 #[test]

@@ -1,9 +1,11 @@
-//! `me <key> [b]`: shows a record's metadata without marking the record as used.
+//! `me <key> [b] [A<age>]`: shows a record's metadata without marking the record as used. With `A`,
+//! it first backdates the record.
 
 use ringcache_engine::limits::KEY_BYTES_MAX;
 use ringcache_engine::send_buffer::SendBuffer;
 use ringcache_engine::{KeyHash, Lookup, RecordRef};
 
+use crate::client::CopyAge;
 use crate::context::{CommandContext, Flow};
 use crate::reply::{BAD_FORMAT, ReadContext};
 use crate::wire::base64;
@@ -38,6 +40,17 @@ pub fn debug(context: &mut CommandContext<'_, '_, '_>, command: CommandLine<'_>)
     read_context.counters.cmd_meta.add(1);
     match found {
         Lookup::Hit(record) => {
+            if let Some(age) = Tokens::of(tokens.rest()).find_map(CopyAge::parse)
+                && age.unique == record.cas()
+            {
+                let turnovers = f64::from(age.newer_percent) / 100.0;
+                record.backdate(
+                    turnovers,
+                    age.idle_seconds,
+                    age.was_read,
+                    read_context.now.seconds,
+                );
+            }
             let has_site = context.session.shard.site().is_some();
             push_record(&record, key_token, has_site, read_context, context.sink())
         }

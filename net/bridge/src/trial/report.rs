@@ -1,0 +1,213 @@
+//! The result of a trial, as JSON and as one screen.
+
+use std::fmt;
+
+use ringcache_monitor::units::{bytes, count, counted, percent};
+use serde::Serialize;
+
+use super::forecast::{FleetCounts, Forecast};
+use super::server::WatchedServer;
+use crate::fleet::DetectedHashing;
+
+/// From docs/benchmarks.md, "The trial".
+pub(super) const USUAL_COST: &str = "a third";
+/// A smaller saving is within the error of a forecast.
+const MEMORY_SHARE_MAX: f64 = 0.9;
+/// Clients count as compressing from this part of the bytes on.
+const COMPRESSED_SHARE_MIN: f64 = 0.2;
+/// Commands with a smaller part of the reads cannot change a forecast noticeably.
+const NOTABLE_SHARE: f64 = 0.005;
+const MIB: u64 = 1 << 20;
+
+#[derive(Clone, Copy, Serialize)]
+#[serde(rename_all = "snake_case")]
+enum TrialVerdict {
+    Gain,
+    GainWithoutReplicas,
+    NoGain,
+}
+
+/// docs/evaluating.md describes the fields.
+#[derive(Serialize)]
+pub(super) struct TrialReport {
+    verdict: TrialVerdict,
+    servers: u64,
+    memory_bytes: u64,
+    reads: u64,
+    share: f64,
+    hit_ratio_today: f64,
+    with_replicas: SetupForecast,
+    without_replicas: SetupForecast,
+    clients_compress: bool,
+    incompressible_share: f64,
+    client_hashing: Option<DetectedHashing>,
+    flags: Vec<String>,
+    /// The servers' CPU time per request, relative to that before the trial.
+    cpu_ratio: Option<f64>,
+    unseen: Vec<String>,
+}
+
+#[derive(Serialize)]
+struct SetupForecast {
+    hit_ratio: f64,
+    is_lower_bound: bool,
+    least_memory_bytes: Option<u64>,
+}
+
+impl TrialReport {
+    pub fn new(
+        servers: &[WatchedServer],
+        forecast: Forecast,
+        (incompressible_share, client_hashing): (f64, Option<DetectedHashing>),
+        watched: &FleetCounts,
+        unwatched: &FleetCounts,
+    ) -> Self {
+        let (memory_bytes, least) =
+            (servers.iter().map(|it| it.memory_bytes).sum(), forecast.least_share());
+        let setup = |replicas: usize| {
+            let (hit_ratio, is_lower_bound) = forecast.hit_ratios[replicas];
+            let least_memory_bytes =
+                least.map(|it| (it * memory_bytes as f64) as u64 * (1 + replicas as u64));
+            SetupForecast { hit_ratio, is_lower_bound, least_memory_bytes }
+        };
+        let cost = |counts: &FleetCounts| {
+            let requests = counts.reads() + counts.stores;
+            (requests >= 1000.0 && counts.cpu_seconds > 0.0).then(|| counts.cpu_seconds / requests)
+        };
+        // Each machine runs a primary and a replica, with today's memory unless that loses hits.
+        let node_bytes =
+            (least.unwrap_or(1.0).max(0.5) * memory_bytes as f64) as u64 / servers.len() as u64;
+        let item_bytes = servers.iter().map(|it| it.item_bytes_max).max().filter(|it| *it > MIB);
+        let mut flags = vec![format!("-m {}", node_bytes.div_ceil(MIB))];
+        flags.extend(item_bytes.map(|it| format!("-I {}m", it.div_ceil(MIB))));
+        flags.push("--replicas 1".into());
+        flags.extend((incompressible_share < 0.9).then(|| "--compress".into()));
+        flags.extend(client_hashing.as_ref().map(|it| format!("--client-hashing {}", it.name)));
+        Self {
+            verdict: match least {
+                Some(share) if share <= 0.5 => TrialVerdict::Gain,
+                Some(share) if share <= MEMORY_SHARE_MAX => TrialVerdict::GainWithoutReplicas,
+                _ => TrialVerdict::NoGain,
+            },
+            servers: servers.len() as u64,
+            memory_bytes,
+            reads: watched.reads() as u64,
+            share: forecast.share,
+            hit_ratio_today: forecast.hit_ratio_today,
+            with_replicas: setup(1),
+            without_replicas: setup(0),
+            clients_compress: incompressible_share >= COMPRESSED_SHARE_MIN,
+            incompressible_share,
+            flags: flags
+                .into_iter()
+                .chain(
+                    client_hashing
+                        .as_ref()
+                        .map(|it| format!("--client-servers {}", it.servers.join(","))),
+                )
+                .collect(),
+            client_hashing,
+            cpu_ratio: cost(watched).zip(cost(unwatched)).map(|(during, before)| during / before),
+            unseen: unseen(watched, &forecast),
+        }
+    }
+
+    fn describe_clients(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let share = percent(self.incompressible_share);
+        match self.clients_compress {
+            true => writeln!(
+                out,
+                "The clients compress or encrypt: {share} of the bytes do not shrink.\n\
+                 A threshold of 16 KB in the clients would leave more to gain."
+            )?,
+            false => {
+                writeln!(out, "The clients hardly compress: {share} of the bytes do not shrink.")?
+            }
+        }
+        match &self.client_hashing {
+            Some(it) => {
+                writeln!(out, "They hash like {}, for {} of the keys.", it.name, percent(it.share))
+            }
+            None if self.servers == 1 => writeln!(out, "One server does not show how they hash."),
+            None => writeln!(
+                out,
+                "Their hashing is unknown: name all servers, and spell them as the clients do."
+            ),
+        }
+    }
+}
+
+fn unseen(counts: &FleetCounts, forecast: &Forecast) -> Vec<String> {
+    let is_notable = |commands: f64| commands > NOTABLE_SHARE * counts.reads();
+    let is_filling = forecast.hit_ratios[0].1;
+    let reaches_end =
+        forecast.least_share() == Some(0.5_f64.powi(forecast.hit_ratios.len() as i32 - 1));
+    let dropped =
+        format!("{} of the events, which the servers dropped", percent(counts.dropped_share()));
+    let all = [
+        (true, "the traffic of other hours, and Ringcache's CPU time and latency"),
+        (true, "whether the application can rebuild every record that it misses"),
+        (is_filling, "all hits of the larger nodes, which were still filling: raise --duration"),
+        (reaches_end, "whether even less memory would do"),
+        (counts.evictions == 0.0, "what memcached would lose with less memory: it evicted nothing"),
+        (
+            is_notable(counts.touches),
+            "the new expiry of touched records, which lowers the forecast",
+        ),
+        (is_notable(counts.counter_updates), "incr and decr, which memcached reports as reads"),
+        (
+            is_notable(counts.hidden_deletes),
+            "deletes of missing keys, which memcached reports as reads",
+        ),
+        (counts.dropped_share() >= 0.001, &dropped),
+    ];
+    all.into_iter().filter(|(applies, _)| *applies).map(|(_, text)| text.to_owned()).collect()
+}
+
+impl fmt::Display for TrialReport {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let memory = bytes(self.memory_bytes as f64);
+        let verdict = match self.verdict {
+            TrialVerdict::Gain => "A cluster with replicas keeps today's hits in today's memory.",
+            TrialVerdict::GainWithoutReplicas => {
+                "A switch saves memory only without replicas. With them, it needs more."
+            }
+            TrialVerdict::NoGain => {
+                "A switch gains nothing in hits or memory, and replicas need twice as much."
+            }
+        };
+        let title = format!("HITS WITH {memory}");
+        writeln!(out, "{verdict}\n\n{title:>48}  LEAST MEMORY FOR TODAY'S HITS")?;
+        writeln!(out, "{:<28}{:>20}", "memcached today", percent(self.hit_ratio_today))?;
+        for (name, setup, copies) in
+            [("with", &self.with_replicas, 2), ("without", &self.without_replicas, 1)]
+        {
+            let bound = if setup.is_lower_bound { "at least " } else { "" };
+            let over = format!("over {}", bytes((self.memory_bytes * copies) as f64));
+            let least = setup.least_memory_bytes.map_or(over, |it| bytes(it as f64));
+            let (name, hits) = (
+                format!("Ringcache {name} replicas"),
+                format!("{bound}{}", percent(setup.hit_ratio)),
+            );
+            writeln!(out, "{name:<28}{hits:>20}  {least}")?;
+        }
+        writeln!(out)?;
+        self.describe_clients(out)?;
+        writeln!(
+            out,
+            "\nStart with {} nodes, a primary and a replica for each server:",
+            2 * self.servers
+        )?;
+        writeln!(out, "  {}\n\nThe trial could not see:", self.flags.join(" "))?;
+        self.unseen.iter().try_for_each(|text| writeln!(out, "- {text}"))?;
+        let (reads, servers) = (count(self.reads as f64), counted(self.servers, "server"));
+        writeln!(
+            out,
+            "\nFrom {reads} reads at {servers}, with {} of the keys.",
+            percent(self.share)
+        )?;
+        self.cpu_ratio.map_or(Ok(()), |it| {
+            writeln!(out, "A request took {it:.2} times the CPU time of before.")
+        })
+    }
+}

@@ -1,0 +1,96 @@
+//! `trial` beside real memcached servers.
+
+use std::fs;
+
+use ringcache_test_support::process::Process;
+use ringcache_test_support::random::Random;
+use ringcache_test_support::server::{Connection, Directory};
+use rustix::process::Signal;
+use serde_json::Value;
+
+use super::{OldServer, home, urls};
+use crate::harness::{Bridge, wait_for};
+
+fn trial(folder: &Directory, servers: &[OldServer], flags: &str) -> Bridge {
+    let (mut command, temporary) = (Bridge::command(), folder.path().join("tmp"));
+    fs::create_dir_all(&temporary).unwrap();
+    command.args(format!("trial --from {} {flags}", urls(servers)).split_whitespace());
+    command.env("TMPDIR", temporary);
+    Bridge { process: Process::spawn(folder.path(), command) }
+}
+
+/// An application that reads 4,000 keys equally often, of which the servers hold under a half.
+fn read_through(servers: &mut [Connection], random: &mut Random, reads: u32, is_text: bool) {
+    for _ in 0..reads {
+        let key = format!("page:{}", random.below(4000));
+        let server = &mut servers[home(&key, 2)];
+        if server.get_bytes(&key).is_none() {
+            let noise =
+                (0..if is_text { 20 } else { 1000 }).flat_map(|_| random.next().to_le_bytes());
+            let mut value = Vec::from_iter(noise);
+            value.resize(8000, b' ');
+            server.set(&key, value);
+        }
+    }
+}
+
+#[test]
+fn a_forecast_follows_the_values() {
+    for is_text in [true, false] {
+        let (folder, mut random) = (Directory::create(), Random(1));
+        let Some(old) = OldServer::fleet(&folder, 2, "-m 8") else { return };
+        let mut servers = Vec::from_iter(old.iter().map(OldServer::connect));
+        read_through(&mut servers, &mut random, 4000, is_text);
+        let mut bridge = trial(&folder, &old, "--share 0.5 --json");
+        bridge.process.wait_for_log("watching");
+        // Two more lines of progress show that the replay has caught up.
+        read_through(&mut servers, &mut random, 24_000, is_text);
+        let lines = || bridge.process.log().matches(" left: ").count();
+        let before = lines();
+        wait_for("the progress", || {
+            read_through(&mut servers, &mut random, 50, is_text);
+            lines() > before + 1
+        });
+        bridge.process.signal(Signal::INT);
+        let log = bridge.succeeds();
+        let report: Value =
+            serde_json::from_str(&log[log.find('{').unwrap()..=log.rfind('}').unwrap()]).unwrap();
+        let ratio = |pointer| report.pointer(pointer).unwrap().as_f64().unwrap();
+        assert!((0.30..0.50).contains(&ratio("/hit_ratio_today")), "{log}");
+        let expected = if is_text { 0.9..=1.0 } else { 0.18..=0.29 };
+        assert!(expected.contains(&ratio("/with_replicas/hit_ratio")), "{log}");
+        assert_eq!(
+            (report["verdict"] == "gain", report["clients_compress"] == false),
+            (is_text, is_text)
+        );
+        assert_eq!(report["client_hashing"]["name"], "gomemcache");
+    }
+}
+
+#[test]
+fn a_doubt_gives_no_verdict_and_nothing_is_left_behind() {
+    let folder = Directory::create();
+    let Some(mut old) = OldServer::fleet(&folder, 2, "-m 64") else { return };
+    let closed = OldServer::fleet(&folder, 1, "-W").unwrap();
+    let [idle, refused] = [&old, &closed].map(|it| trial(&folder, it, "--duration 1"));
+    let mut others = [&old[..1], &old[1..], &old].map(|it| trial(&folder, it, ""));
+    idle.fails_with("no verdict: too little traffic");
+    refused.fails_with("no verdict: a trial needs `watch`");
+    others.iter_mut().for_each(|it| it.process.wait_for_log("watching"));
+    let nodes = || {
+        let commands = fs::read_dir("/proc")
+            .unwrap()
+            .flatten()
+            .flat_map(|it| fs::read_to_string(it.path().join("cmdline")));
+        commands.filter(|it| it.contains(&format!("{}/tmp/", folder.path().display()))).count()
+    };
+    assert_eq!(nodes(), 15);
+    let [restarted, flushed, mut killed] = others;
+    killed.process.kill();
+    old[0].process.kill();
+    old[1].connect().ask("flush_all");
+    restarted.fails_with("has restarted");
+    flushed.fails_with("was flushed");
+    wait_for("the end of the nodes", || nodes() == 0);
+    assert_eq!(fs::read_dir(folder.path().join("tmp")).unwrap().count(), 0);
+}
