@@ -19,6 +19,7 @@ mod new_cache;
 mod old_fleet;
 mod old_server;
 mod options;
+mod owners;
 mod pass_progress;
 mod plan;
 mod redis;
@@ -36,7 +37,7 @@ use tokio::sync::watch;
 use crate::backoff::Backoff;
 use crate::change::unix_time;
 use crate::error::{Error, Result, with_timeout};
-use crate::fleet::{ClientList, KeyFilter, Router};
+use crate::fleet::KeyFilter;
 use crate::pipeline::PipelineContext;
 use crate::progress::PipelineCounts;
 use crate::server_url::{self, ServerUrl};
@@ -47,6 +48,7 @@ use leftovers::{Leftover, LeftoverReason};
 use marks::CopyMarks;
 use new_cache::NewCacheState;
 pub(crate) use options::MigrateOptions;
+use owners::KeyOwners;
 use session::Session;
 use totals::KeyTotals;
 
@@ -65,8 +67,7 @@ struct Migration<'m> {
     to: ServerUrl,
     timeout: Duration,
     selects: KeyFilter,
-    client_list: ClientList,
-    router: Option<Router>,
+    owners: KeyOwners<'m>,
     marks: CopyMarks,
     ledger: Ledger,
     /// Whether an attempt has connected to both sides.
@@ -128,8 +129,7 @@ impl<'m> Migration<'m> {
             to,
             timeout,
             selects: options.key_filter(),
-            router: options.client_hashing.as_ref().map(|it| client_list.router(it)).transpose()?,
-            client_list,
+            owners: KeyOwners::new(options.client_hashing.as_deref(), client_list)?,
             ledger: Ledger::new()?,
             has_begun: Cell::new(false),
             is_switching_over,
@@ -138,11 +138,6 @@ impl<'m> Migration<'m> {
 
     fn source(&self, server: u16) -> &MigrationSource {
         &self.sources[usize::from(server)]
-    }
-
-    /// The server to which the clients send `key`, if that is known.
-    fn owner(&self, key: &[u8]) -> Option<u16> {
-        self.router.as_ref().map(|route| route(key))
     }
 
     fn update_all(&self, change: impl Fn(&mut PipelineCounts)) {

@@ -115,11 +115,12 @@ async fn evaluate(options: &TrialOptions) -> Result<TrialReport> {
     let mut signals = StopSignals::new()?;
     let nodes =
         LocalNodes::start(options.ringcached.as_deref(), memory * share, item_bytes).await?;
+    // The figures are those of docs/benchmarks.md.
     tracing::info!(
-        "in {} s, the servers start to report each request, which costs them about {} more CPU \
-         time; this machine needs up to {} for {} of the keys; Ctrl-C stops the trial",
+        "in {} s, the servers start to report each request, which costs a busy one about 30 % more \
+         CPU time, and a quiet one 5 % of a core; this machine needs about {} for {} of the keys; \
+         Ctrl-C stops the trial",
         NOTICE_TIME.as_secs(),
-        report::USUAL_COST,
         units::bytes(2.0 * memory * share),
         units::percent(share),
     );

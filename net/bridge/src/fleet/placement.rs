@@ -11,10 +11,9 @@ use crate::error::{Error, Result};
 use crate::server_url::ServerUrl;
 
 const SAMPLED_KEYS: usize = 4096;
-/// Any seed but that with which a trial chooses its keys.
-const SAMPLE_SEED: u64 = 1;
 /// The standard deviations by which a rule must be better than chance.
 const SIGNIFICANCE: f64 = 5.0;
+const CONCLUSIVE_SHARE: f64 = 0.99;
 
 /// Returns the position in `--from` of the server to which clients send a key.
 pub(crate) type Router = Box<dyn Fn(&[u8]) -> u16>;
@@ -50,9 +49,17 @@ impl ClientList {
         let route = rule.into_router();
         Ok(Box::new(move |key| route(key) as u16))
     }
+
+    /// For a list in the order that was `found`.
+    pub fn router_of(&self, found: &DetectedHashing) -> Result<Router> {
+        let position = |server| self.0.iter().position(|it| it == server).unwrap_or(0) as u16;
+        let (route, positions) =
+            (self.router(found.name)?, Vec::from_iter(found.servers.iter().map(position)));
+        Ok(Box::new(move |key| positions[usize::from(route(key))]))
+    }
 }
 
-/// A uniform sample of distinct keys, each with the server that had it last.
+/// A uniform sample of distinct pairs of a key and its server.
 #[derive(Default)]
 pub(crate) struct PlacementSample(BTreeMap<u64, (Bytes, u16)>);
 
@@ -64,13 +71,18 @@ pub(crate) struct DetectedHashing {
     pub servers: Vec<String>,
     /// The part of the sample that it explains, from 0 to 1.
     pub share: f64,
+    /// Whether it explains nearly all keys of some server. The other keys are then leftovers,
+    /// because a second kind of client would have keys everywhere.
+    #[serde(skip)]
+    pub is_conclusive: bool,
 }
 
 impl PlacementSample {
-    pub fn add(&mut self, key: &Bytes, server: u16) {
-        let hash = xxh3_64_with_seed(key, SAMPLE_SEED);
+    pub fn add(&mut self, key: &[u8], server: u16) {
+        // A trial chooses its keys with the seed 0.
+        let hash = xxh3_64_with_seed(key, 1 + u64::from(server));
         if self.0.len() < SAMPLED_KEYS || self.0.last_key_value().is_some_and(|it| hash < *it.0) {
-            self.0.insert(hash, (key.clone(), server));
+            self.0.insert(hash, (Bytes::copy_from_slice(key), server));
         }
         if self.0.len() > SAMPLED_KEYS {
             self.0.pop_last();
@@ -99,7 +111,7 @@ impl PlacementSample {
             held[usize::from(*server)] += 1.0;
         }
         let (all, mut servers) = (self.0.len() as f64, Vec::new());
-        let (mut explained, mut by_chance) = (0.0, 0.0);
+        let (mut explained, mut by_chance, mut is_conclusive) = (0.0, 0.0, false);
         for row in keys {
             let expected = |at: usize| row.iter().sum::<f64>() * held[at] / all;
             let excess = |at: &usize| row[*at] - expected(*at);
@@ -108,10 +120,16 @@ impl PlacementSample {
                 return None;
             }
             (explained, by_chance) = (explained + row[best], by_chance + expected(best));
+            is_conclusive |= row[best] > CONCLUSIVE_SHARE * held[best];
             servers.push(list.0[best].clone());
         }
         let is_significant = explained - by_chance > SIGNIFICANCE * f64::sqrt(by_chance);
-        is_significant.then(|| DetectedHashing { name, servers, share: explained / all })
+        is_significant.then(|| DetectedHashing {
+            name,
+            servers,
+            share: explained / all,
+            is_conclusive,
+        })
     }
 }
 

@@ -141,7 +141,7 @@ impl<'m> Copier<'m> {
         if keys.is_empty() {
             return Ok(Vec::new());
         }
-        let voters = |due: &DueKey<'_>| due.state.voters(self.migration.owner(&due.key));
+        let voters = |due: &DueKey<'_>| due.state.voters(self.migration.owners.of(&due.key));
         let wanted = keys.iter().flat_map(|due| voters(due).into_iter().map(|it| (it, &due.key)));
         let probes = self.old.probe(wanted.collect()).await?;
         let (mut found, mut start, mut end, mut bytes) = (Vec::new(), 0, 0, 0);
@@ -165,7 +165,8 @@ impl<'m> Copier<'m> {
         let migration @ Migration { options, ledger, timeout, .. } = self.migration;
         let mut readings = self.old.read(probes).await?.into_iter();
         let decide = |(due, probes): (&mut DueKey<'_>, &[Probe])| {
-            let (votes, owner) = (readings.by_ref().take(probes.len()), migration.owner(&due.key));
+            let (votes, owner) =
+                (readings.by_ref().take(probes.len()), migration.owners.of(&due.key));
             let it = due.state.decide(votes.collect(), owner, |at| migration.source(at).is_vague);
             ((due.key.clone(), it.digest), (it.server, it.original))
         };

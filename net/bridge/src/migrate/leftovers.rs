@@ -48,8 +48,9 @@ impl LeftoverReason {
             Self::LongKeys => crate::cache::INVALID_KEY,
             Self::Locks => crate::cache::RESERVED_FOR_LOCKS,
             Self::Duplicates => {
-                "another server or database has a different value: add --client-hashing, or delete \
-                 the outdated key, and spell each address as in earlier runs"
+                "another server or database has a different value, or gets the key's requests: \
+                 check --client-hashing, or delete the outdated key, and spell each address as in \
+                 earlier runs"
             }
             Self::Misplaced => {
                 "the keys are not where --client-hashing puts them: check its name, the order of \

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use ringcache_cluster::SlotRule;
 
 use super::leftovers::LeftoverReason;
+use super::owners::NO_HASHING;
 use crate::backup::{self, BackupOptions, StoreOptions};
 use crate::fleet::{KeyFilter, PlacementOptions};
 use crate::tls::TlsConfig;
@@ -21,8 +22,9 @@ pub(crate) struct MigrateOptions {
     #[arg(long, value_name = "NODE", num_args = 1.., default_value = "127.0.0.1:11211")]
     pub(super) to: Vec<String>,
     /// The library with which the clients choose among the servers of --from, in that order. A key
-    /// on another server is a leftover, and is not copied
-    #[arg(long, value_name = "NAME", value_parser = SlotRule::names())]
+    /// on another server is a leftover, and is not copied [default: one that explains the keys]
+    #[arg(long, value_name = "NAME")]
+    #[arg(value_parser = [&SlotRule::names()[..], &[NO_HASHING]].concat())]
     pub(super) client_hashing: Option<String>,
     #[command(flatten)]
     pub(super) placement: PlacementOptions,

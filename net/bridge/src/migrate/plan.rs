@@ -5,12 +5,14 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::ages::BytesByAge;
+use super::copies::KeyStatus;
 use super::key_state::KeyState;
 use super::ledger::successor;
+use super::leftovers::LeftoverReason;
 use super::totals::KeyTotals;
 use super::{Migration, now};
 use crate::error::Result;
-use crate::fleet::{ListedKey, PAGE_KEYS, PlacementSample};
+use crate::fleet::{ListedKey, PAGE_KEYS};
 
 /// The [`ListedKey::server`] of the new cache.
 pub(super) const NEW_CACHE: u16 = u16::MAX;
@@ -30,8 +32,8 @@ pub(super) struct Plan<'m> {
     /// By server: the keys that need not be read.
     pub totals: Vec<KeyTotals>,
     pub ages: BytesByAge,
-    placement: PlacementSample,
-    has_duplicates: bool,
+    /// Why keys on other servers than their owners count as left behind.
+    doubt: Option<LeftoverReason>,
 }
 
 impl<'m> Plan<'m> {
@@ -45,8 +47,7 @@ impl<'m> Plan<'m> {
             unversioned_keys: 0,
             totals: vec![KeyTotals::default(); migration.sources.len()],
             ages: BytesByAge::default(),
-            placement: PlacementSample::default(),
-            has_duplicates: false,
+            doubt: migration.owners.judge(),
         }
     }
 
@@ -73,29 +74,6 @@ impl<'m> Plan<'m> {
         Ok(Some(due))
     }
 
-    /// A wrong `--client-hashing` would drop most keys, and a missing one can copy leftovers.
-    pub fn judge_placement(&mut self, may_advise: bool) {
-        let Migration { options, client_list, .. } = self.migration;
-        match &options.client_hashing {
-            Some(name) if self.placement.confirms(name, client_list) => return,
-            Some(_) => self.totals.iter_mut().for_each(KeyTotals::doubt_misplaced),
-            None => {}
-        }
-        if may_advise
-            && self.totals.len() > 1
-            && let Some(found) = self.placement.detect(client_list)
-            && (found.share < 1.0 || self.has_duplicates || options.client_hashing.is_some())
-        {
-            tracing::warn!(
-                "{} of the keys are where --client-hashing {} puts them, with --from in the order \
-                 {}; if the clients hash like that, use it, because other keys may be outdated",
-                ringcache_monitor::units::percent(found.share),
-                found.name,
-                found.servers.join(" ")
-            );
-        }
-    }
-
     fn merge_key(
         &mut self,
         key: Bytes,
@@ -105,12 +83,14 @@ impl<'m> Plan<'m> {
         let Migration { options, ledger, marks, .. } = self.migration;
         let (records, old): (Vec<_>, Vec<_>) =
             entries.iter().partition(|it| it.server == NEW_CACHE);
-        let (mut state, owner) = (before.clone(), self.migration.owner(&key));
+        let (mut state, owner) = (before.clone(), self.migration.owners.of(&key));
         let latest = old.iter().min_by_key(|it| it.idle_seconds);
-        latest.inspect(|it| self.placement.add(&key, it.server));
-        self.has_duplicates |= old.iter().any(|it| it.server != old[0].server);
         for misplaced in old.iter().filter(|it| owner.is_some_and(|owner| owner != it.server)) {
-            self.totals[usize::from(misplaced.server)].misplaced += 1;
+            let totals = &mut self.totals[usize::from(misplaced.server)];
+            match self.doubt {
+                Some(reason) => totals.count(KeyStatus::Skipped(reason)),
+                None => totals.misplaced += 1,
+            }
         }
         state.note_listing(&old, self.is_baseline, now());
         let unique = records.first().map(|record| record.unique);

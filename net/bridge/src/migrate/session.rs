@@ -228,7 +228,6 @@ impl<'m> Session<'m> {
         }
         let ages = std::mem::take(&mut plan.ages).rank(self.cache.memory_bytes);
         self.copier.ages = self.cache.is_ringcache.then_some(ages);
-        plan.judge_placement(!self.has_passed);
         let count = plan.due_keys;
         Ok((plan, (due.sorted(), count)))
     }
@@ -244,13 +243,15 @@ impl<'m> Session<'m> {
                 return Ok(sorter.sorted());
             }
             let sorter = KeySorter::new(KeyOrder::Alphabetical)?;
-            let sink = |server| sorter.sink(server, Arc::clone(selects));
+            let sink =
+                |server| sorter.sink(server, self.migration.owners.sampling(server, selects));
             let servers = (0..).zip(&self.copier.old.servers);
             let mut listings =
                 Vec::from_iter(servers.map(|(at, it)| it.keys(sink(at), options.rate)));
             for node in primaries.addresses.iter().filter(|_| !self.cache.forbids_dumps) {
-                let access = self.cache.access.clone();
-                listings.push(Box::pin(dump_keys(access, node.clone(), *timeout, sink(NEW_CACHE))));
+                let (access, sink) =
+                    (self.cache.access.clone(), sorter.sink(NEW_CACHE, Arc::clone(selects)));
+                listings.push(Box::pin(dump_keys(access, node.clone(), *timeout, sink)));
             }
             self.copier.follow_until(run_listings(listings)).await??;
             listed = Some((primaries, sorter));

@@ -42,11 +42,6 @@ impl KeyTotals {
         self.foreign += std::mem::take(&mut self.gone);
     }
 
-    /// The clients may read the misplaced keys after all.
-    pub fn doubt_misplaced(&mut self) {
-        self.skipped.insert(LeftoverReason::Misplaced, std::mem::take(&mut self.misplaced));
-    }
-
     pub fn differences(&self) -> u64 {
         self.missing + self.outdated + self.deleted
     }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::rules::Rule;
 use super::wire::Oid;
 
 /// The shape of the relation `c` as JSON.
@@ -83,18 +84,17 @@ impl TableShape {
         }
     }
 
-    /// Says why values may differ from those `before`.
-    pub(super) fn change_since(
-        &self,
-        before: &Self,
-        uses_all_columns: bool,
-    ) -> Option<&'static str> {
+    /// Says why the values of `rule` may differ from those `before`.
+    pub(super) fn change_since(&self, before: &Self, rule: &Rule) -> Option<&'static str> {
         let (old, new) = (&before.root, &self.root);
         let kept = || before.partitions.iter().map(|(id, old)| (old, self.partitions.get(id)));
         let is_rewritten = old.file != new.file
             || kept().any(|(old, new)| new.is_some_and(|new| new.file != old.file));
         let is_converted = |(name, old): (&String, &ColumnShape)| {
-            new.columns.get(name).is_none_or(|new| {
+            // Only a query can put the name into a value.
+            let renamed =
+                || new.columns.values().find(|it| it.kind == old.kind && rule.refresh.is_none());
+            new.columns.get(name).or_else(renamed).is_none_or(|new| {
                 new.kind != old.kind || is_rewritten && new.version != old.version
             })
         };
@@ -104,7 +104,7 @@ impl TableShape {
         let mut added = self.partitions.iter().filter(|it| !before.partitions.contains_key(it.0));
         if old.columns.iter().any(is_converted) {
             Some("has a column that was converted, renamed or dropped")
-        } else if uses_all_columns && new.columns.len() > old.columns.len() {
+        } else if rule.may_use_all_columns() && new.columns.len() > old.columns.len() {
             Some("has a new column")
         } else if old.labels.iter().any(|label| !new.labels.contains(label)) {
             Some("has an enum whose value was renamed")

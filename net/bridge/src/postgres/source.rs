@@ -284,7 +284,7 @@ impl PostgresSource {
                 let event = match self.position.stamps.get(&table) {
                     _ if self.position.has_gap => Some("has changes that the cache may lack"),
                     Some(old) if old != stamp => Some("or its publication was replaced or altered"),
-                    _ => earlier.and_then(|it| shape.change_since(&it, rule.may_use_all_columns())),
+                    _ => earlier.and_then(|it| shape.change_since(&it, rule)),
                 };
                 if let Some(event) = event {
                     add_missed_keys(cx, rule, at, event);

@@ -36,13 +36,23 @@ macro_rules! fleet_counts {
 }
 
 fleet_counts! {
-    hits, misses, stores, touches, counter_updates, hidden_deletes, evictions, bytes, cpu_seconds,
+    hits, misses, stores, touches, counter_updates, hidden_deletes, evictions, bytes,
+    touch_hits, cpu_seconds,
     events, dropped_events, failed_lookups, sampled_failed_lookups, sampled_reads, overflows,
 }
 
 impl FleetCounts {
     pub fn reads(&self) -> f64 {
-        self.hits + self.misses
+        self.hits + self.misses + if self.reads_by_touching() { self.touches } else { 0.0 }
+    }
+
+    fn hit_ratio(&self) -> f64 {
+        (self.hits + if self.reads_by_touching() { self.touch_hits } else { 0.0 }) / self.reads()
+    }
+
+    /// memcached counts `gat` as `touch`. With far more of these than gets, they are the reads.
+    fn reads_by_touching(&self) -> bool {
+        self.touches > 2.0 * (self.hits + self.misses)
     }
 
     pub fn dropped_share(&self) -> f64 {
@@ -53,6 +63,8 @@ impl FleetCounts {
 /// The counters of a local node.
 #[derive(Clone, Copy)]
 pub(super) struct SizeCounts {
+    /// The part of the servers' memory that it represents.
+    pub size: f64,
     pub extra_hits: i64,
     pub records: u64,
     pub is_full: bool,
@@ -82,9 +94,17 @@ pub(super) struct TrialWindow {
 pub(super) struct Forecast {
     pub share: f64,
     pub hit_ratio_today: f64,
-    /// For one copy of each record in the servers' memory, in half of it, a quarter, and so on.
-    /// Each says whether it is a lower bound, because its node was still filling.
-    pub hit_ratios: Vec<(f64, bool)>,
+    /// One for each node, the largest first.
+    pub points: Vec<CurvePoint>,
+}
+
+/// The hits with one copy of each record in a part of the servers' memory.
+#[derive(Clone, Copy)]
+pub(super) struct CurvePoint {
+    pub size: f64,
+    pub hit_ratio: f64,
+    /// Whether the ratio is a lower bound, because the node had room for more.
+    pub is_filling: bool,
 }
 
 impl History {
@@ -102,11 +122,13 @@ impl History {
 
     pub fn window(&self) -> Option<TrialWindow> {
         let end = self.last.as_ref()?;
-        let half = self.kept.first()?.fleet.reads().midpoint(end.fleet.reads());
-        let start = self.kept.iter().rfind(|it| it.fleet.reads() <= half)?;
+        let lookups = |it: &Snapshot| it.fleet.hits + it.fleet.misses + it.fleet.touches;
+        let half = lookups(self.kept.first()?).midpoint(lookups(end));
+        let start = self.kept.iter().rfind(|it| lookups(it) <= half)?;
         let sizes = start.sizes.iter().zip(&end.sizes).map(|(start, end)| SizeCounts {
             extra_hits: end.extra_hits - start.extra_hits,
             is_full: start.is_full,
+            size: start.size.midpoint(end.size),
             ..*end
         });
         let fleet = end.fleet.since(&start.fleet);
@@ -119,20 +141,21 @@ impl TrialWindow {
     pub fn forecast(&self, share: f64) -> Result<Forecast, String> {
         self.check()?;
         let fleet = &self.fleet;
-        let today = fleet.hits / fleet.reads();
+        let today = fleet.hit_ratio();
         // A few hot keys have many of the hits, and are in the sample by chance. So only the
         // differences are scaled, by the sample's part of the misses.
         let scale = (fleet.failed_lookups + PRIOR_LOOKUPS / share)
             / (fleet.sampled_failed_lookups + PRIOR_LOOKUPS);
         let scale = scale.clamp(0.8 / share, 1.25 / share) / fleet.reads();
-        let ratio = |size: &SizeCounts| {
-            let is_filling = !size.is_full && fleet.evictions > 0.0;
-            ((today + size.extra_hits as f64 * scale).clamp(0.0, 1.0), is_filling)
+        let point = |node: &SizeCounts| CurvePoint {
+            size: node.size,
+            hit_ratio: (today + node.extra_hits as f64 * scale).clamp(0.0, 1.0),
+            is_filling: !node.is_full && fleet.evictions > 0.0,
         };
         Ok(Forecast {
             share,
             hit_ratio_today: today,
-            hit_ratios: self.sizes.iter().map(ratio).collect(),
+            points: self.sizes.iter().map(point).collect(),
         })
     }
 
@@ -171,7 +194,7 @@ impl TrialWindow {
             Ok(forecast) => format!(
                 "{} hits today, {} in a cluster with replicas ({} reads)",
                 percent(forecast.hit_ratio_today),
-                percent(forecast.hit_ratios[1].0),
+                percent(forecast.hit_ratio_at(0.5)),
                 count(self.fleet.reads())
             ),
             Err(reason) => format!("so far, {reason}"),
@@ -180,15 +203,26 @@ impl TrialWindow {
 }
 
 impl Forecast {
+    /// The hits with one copy of each record in this part of the servers' memory.
+    pub fn hit_ratio_at(&self, size: f64) -> f64 {
+        let below =
+            self.points.partition_point(|it| it.size >= size).clamp(1, self.points.len() - 1);
+        let (large, small) = (self.points[below - 1], self.points[below]);
+        let part = (size / small.size).log(large.size / small.size).min(1.0);
+        (small.hit_ratio + part * (large.hit_ratio - small.hit_ratio)).max(0.0)
+    }
+
     /// The least part of the servers' memory with which one copy of each record has today's hits.
     /// It is never below that of the smallest node.
     pub fn least_share(&self) -> Option<f64> {
         let goal = self.hit_ratio_today - HIT_RATIO_TOLERANCE;
-        let last = self.hit_ratios.iter().take_while(|it| it.0 >= goal).count().checked_sub(1)?;
-        let enough = self.hit_ratios[last].0;
-        let spare =
-            self.hit_ratios.get(last + 1).map_or(0.0, |it| (enough - goal) / (enough - it.0));
-        Some((1.0 - spare / 2.0) / f64::from(1 << last))
+        let last =
+            self.points.iter().take_while(|it| it.hit_ratio >= goal).count().checked_sub(1)?;
+        let CurvePoint { size, hit_ratio, .. } = self.points[last];
+        let between = |small: &CurvePoint| {
+            size * (small.size / size).powf((hit_ratio - goal) / (hit_ratio - small.hit_ratio))
+        };
+        Some(self.points.get(last + 1).map_or(size, between))
     }
 }
 
@@ -208,9 +242,16 @@ mod tests {
         change(&mut step);
         let (mut history, mut fleet) = (History::default(), FleetCounts::default());
         for time in -8000..=8000_i64 {
-            let size =
-                |gain| SizeCounts { extra_hits: gain * time.max(0), records: 999, is_full: true };
-            history.add(Snapshot { fleet: fleet.clone(), sizes: [2, 1, -1].map(size).into() });
+            let size = |(size, gain)| SizeCounts {
+                size,
+                extra_hits: gain * time.max(0),
+                records: 999,
+                is_full: true,
+            };
+            history.add(Snapshot {
+                fleet: fleet.clone(),
+                sizes: [(1.0, 2), (0.5, 1), (0.25, -1)].map(size).into(),
+            });
             fleet = fleet.plus(&step);
         }
         assert!(history.kept.len() < SNAPSHOTS_MAX);
@@ -220,10 +261,9 @@ mod tests {
     #[test]
     fn differences_are_scaled_and_doubts_give_no_verdict() {
         let sound = forecast(|_| {}).unwrap();
-        assert!(
-            sound.hit_ratios.iter().map(|it| percent(it.0)).eq(["100.0 %", "90.0 %", "70.0 %"])
-        );
-        assert!((0.37..0.38).contains(&sound.least_share().unwrap()));
+        let ratios = [1.0, 0.707, 0.5, 0.25].map(|size| percent(sound.hit_ratio_at(size)));
+        assert_eq!(ratios, ["100.0 %", "95.0 %", "90.0 %", "70.0 %"]);
+        assert!((0.35..0.36).contains(&sound.least_share().unwrap()));
         let reason = |change| forecast(change).err().unwrap();
         assert!(reason(|it| it.dropped_events = 5.0).contains("dropped 5.0 %"));
         assert!(reason(|it| it.overflows = 1.0).contains("too slow"));

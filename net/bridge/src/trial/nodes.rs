@@ -20,14 +20,18 @@ const NAME: &str = "a local node";
 const SIZES: u32 = 5;
 /// A smaller node holds too few records for its memory to represent a real one.
 const NODE_BYTES_MIN: u64 = 1 << 20;
-/// A small node loses about a sixteenth more of its memory to reserves and dictionaries than a real
-/// one, so it gets that in addition, up to this size.
-const ALLOWANCE_BYTES_MAX: u64 = 1 << 20;
+/// Records and their index fill this part of a node of an ordinary size. A small one keeps up to
+/// [`RESERVE_BYTES_MAX`] more free, so it gets additional memory, and is judged by what it holds.
+const USUAL_FILL: f64 = 0.94;
+const RESERVE_BYTES_MAX: u64 = 2 << 20;
+const INDEX_BYTES_PER_KEY: u64 = 12;
 
 pub(super) struct LocalNodes(pub Vec<LocalNode>);
 
 pub(super) struct LocalNode {
     connection: CacheConnection,
+    /// The memory that it represents.
+    bytes: u64,
     /// Its hits minus those of the servers.
     pub extra_hits: i64,
     _process: NodeProcess,
@@ -62,11 +66,18 @@ impl LocalNodes {
     }
 
     pub async fn count(&mut self) -> Result<Vec<SizeCounts>> {
+        let whole = self.0[0].bytes as f64;
         let counting = self.0.iter_mut().map(async |node| {
             let stats = with_timeout(TIMEOUT, NAME, node.connection.stats("stats")).await?;
-            let [evictions, records] =
-                ["evictions", "curr_items"].map(|it| stats.number(it).unwrap_or(0));
-            Ok(SizeCounts { extra_hits: node.extra_hits, records, is_full: evictions > 0 })
+            let [evictions, records, bytes, limit] =
+                ["evictions", "curr_items", "bytes", "limit_maxbytes"]
+                    .map(|it| stats.number(it).unwrap_or(0));
+            let (is_full, held) =
+                (evictions > 0, (bytes + records * INDEX_BYTES_PER_KEY) as f64 / USUAL_FILL);
+            let least =
+                if is_full { limit.saturating_sub(reserve(node.bytes)) } else { node.bytes };
+            let size = held.min(limit as f64).max(least as f64) / whole;
+            Ok(SizeCounts { size, extra_hits: node.extra_hits, records, is_full })
         });
         try_join_all(counting).await
     }
@@ -80,7 +91,7 @@ impl LocalNode {
         let [socket, log] = ["socket", "log"].map(|name| folder.path().join(name));
         let flags = format!(
             "-t 1 -c 32 -m {}k -I {} --compress --admin-socket off -s",
-            (bytes + ALLOWANCE_BYTES_MAX.min(bytes / 16)) >> 10,
+            (bytes + reserve(bytes) / 2) >> 10,
             item_bytes.min(bytes / 4)
         );
         let mut command = Command::new(program);
@@ -95,7 +106,7 @@ impl LocalNode {
             if let Ok(stream) = UnixStream::connect(&socket).await {
                 let mut connection = CacheConnection::over(NAME, Box::new(stream));
                 if connection.request(b"mn\r\n").await.is_ok() {
-                    return Ok(Self { connection, extra_hits: 0, _process: process });
+                    return Ok(Self { connection, bytes, extra_hits: 0, _process: process });
                 }
             }
             tokio::time::sleep(ROUND).await;
@@ -116,4 +127,8 @@ impl LocalNode {
         };
         with_timeout(TIMEOUT, NAME, executing).await
     }
+}
+
+fn reserve(bytes: u64) -> u64 {
+    RESERVE_BYTES_MAX.min(bytes / 2)
 }

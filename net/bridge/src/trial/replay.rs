@@ -10,13 +10,13 @@ use ringcache_protocol::client::MetaRequest;
 use super::application::{EvictedKeys, NodeCommand};
 use super::nodes::LocalNodes;
 use super::server::WatchedServer;
-use crate::cache::{push_command, push_store};
+use crate::cache::{push_command, push_number, push_store};
 use crate::change::{Action, expires_after};
 use crate::error::Result;
 use crate::fleet::{ListedKey, PAGE_KEYS, PlacementSample};
 
 /// The values of a batch. A node gets its missing records only at the end of one.
-const BATCH_BYTES: usize = 512 << 10;
+const BATCH_BYTES: usize = 256 << 10;
 /// A value that was gone before it could be read is replaced by an empty one for this long.
 const PLACEHOLDER_SECONDS: u32 = 5;
 
@@ -144,12 +144,15 @@ fn score(steps: &[ReplayStep], results: Vec<bool>, extra_hits: &mut i64) -> Vec<
     repairs
 }
 
-/// Reads the records that `steps` store.
+/// Reads the records that `steps` store, or may have touched.
 async fn fetch(servers: &mut [WatchedServer], steps: &[ReplayStep]) -> Result<Records> {
     let mut keys = vec![HashSet::new(); servers.len()];
-    for step in
-        steps.iter().filter(|it| matches!(it.command, NodeCommand::Set | NodeCommand::Refill))
-    {
+    let is_needed = |step: &&ReplayStep| match step.command {
+        NodeCommand::Set | NodeCommand::Refill => true,
+        NodeCommand::Read(was_hit) => was_hit && servers[usize::from(step.server)].has_touches,
+        NodeCommand::Delete => false,
+    };
+    for step in steps.iter().filter(is_needed) {
         keys[usize::from(step.server)].insert(step.key.clone());
     }
     let reading =
@@ -164,15 +167,20 @@ fn encode(steps: &[ReplayStep], records: &Records) -> Vec<u8> {
         match command {
             NodeCommand::Read(was_hit) => {
                 push_command(&mut out, b"mg ", key, None);
-                // The `add` after a miss counts as a use already.
-                out.extend_from_slice(if *was_hit { b"" } else { b" u" });
+                match records.get(key) {
+                    // The `add` after a miss counts as a use already.
+                    _ if !was_hit => out.extend_from_slice(b" u"),
+                    Some(Action::Set { expires, .. }) => {
+                        push_number(&mut out, b" T", local_expiry(*expires).into())
+                    }
+                    _ => {}
+                }
             }
             NodeCommand::Delete => push_command(&mut out, b"md ", key, None),
             NodeCommand::Set | NodeCommand::Refill => {
                 let (value, flags, expires) = match records.get(key) {
-                    // Clocks tick apart, and the server reports when its record has expired.
                     Some(Action::Set { value, flags, expires }) => {
-                        (&value[..], *flags, expires.saturating_add((*expires > 0).into()))
+                        (&value[..], *flags, local_expiry(*expires))
                     }
                     _ => (&[][..], 0, expires_after(PLACEHOLDER_SECONDS)),
                 };
@@ -188,4 +196,9 @@ fn encode(steps: &[ReplayStep], records: &Records) -> Vec<u8> {
         out.extend_from_slice(b"\r\n");
     }
     out
+}
+
+/// A second later, because clocks tick apart, and the server reports when its record has expired.
+fn local_expiry(expires: u32) -> u32 {
+    expires.saturating_add((expires > 0).into())
 }

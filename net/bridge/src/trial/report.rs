@@ -9,8 +9,6 @@ use super::forecast::{FleetCounts, Forecast};
 use super::server::WatchedServer;
 use crate::fleet::DetectedHashing;
 
-/// From docs/benchmarks.md, "The trial".
-pub(super) const USUAL_COST: &str = "a third";
 /// A smaller saving is within the error of a forecast.
 const MEMORY_SHARE_MAX: f64 = 0.9;
 /// Clients count as compressing from this part of the bytes on.
@@ -65,7 +63,8 @@ impl TrialReport {
         let (memory_bytes, least) =
             (servers.iter().map(|it| it.memory_bytes).sum(), forecast.least_share());
         let setup = |replicas: usize| {
-            let (hit_ratio, is_lower_bound) = forecast.hit_ratios[replicas];
+            let hit_ratio = forecast.hit_ratio_at(1.0 / (1 + replicas) as f64);
+            let is_lower_bound = forecast.points[replicas].is_filling;
             let least_memory_bytes =
                 least.map(|it| (it * memory_bytes as f64) as u64 * (1 + replicas as u64));
             SetupForecast { hit_ratio, is_lower_bound, least_memory_bytes }
@@ -139,9 +138,8 @@ impl TrialReport {
 
 fn unseen(counts: &FleetCounts, forecast: &Forecast) -> Vec<String> {
     let is_notable = |commands: f64| commands > NOTABLE_SHARE * counts.reads();
-    let is_filling = forecast.hit_ratios[0].1;
-    let reaches_end =
-        forecast.least_share() == Some(0.5_f64.powi(forecast.hit_ratios.len() as i32 - 1));
+    let is_filling = forecast.points[0].is_filling;
+    let reaches_end = forecast.least_share() == forecast.points.last().map(|it| it.size);
     let dropped =
         format!("{} of the events, which the servers dropped", percent(counts.dropped_share()));
     let all = [
@@ -150,10 +148,7 @@ fn unseen(counts: &FleetCounts, forecast: &Forecast) -> Vec<String> {
         (is_filling, "all hits of the larger nodes, which were still filling: raise --duration"),
         (reaches_end, "whether even less memory would do"),
         (counts.evictions == 0.0, "what memcached would lose with less memory: it evicted nothing"),
-        (
-            is_notable(counts.touches),
-            "the new expiry of touched records, which lowers the forecast",
-        ),
+        (is_notable(counts.touches), "which touches were reads (gat)"),
         (is_notable(counts.counter_updates), "incr and decr, which memcached reports as reads"),
         (
             is_notable(counts.hidden_deletes),

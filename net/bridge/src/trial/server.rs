@@ -26,6 +26,8 @@ pub(super) struct WatchedServer {
     pub item_bytes_max: u64,
     /// Whether clients delete missing keys, which the server reports like failed reads.
     pub has_hidden_deletes: bool,
+    /// Whether clients change expiry times, which it also reports like reads.
+    pub has_touches: bool,
     last_stats: ServerStats,
     own_key: Bytes,
     /// The trial's hits and misses, which are in the server's statistics too.
@@ -64,6 +66,7 @@ impl WatchedServer {
             memory_bytes,
             item_bytes_max: settings.number("item_size_max").unwrap_or(1 << 20),
             has_hidden_deletes: false,
+            has_touches: false,
             last_stats: stats,
             own_key: format!("~bridge:trial:{}", RandomState::new().hash_one(())).into(),
             own_reads: [0; 2],
@@ -122,15 +125,17 @@ impl WatchedServer {
             return Err(error.context(self.connection.address()));
         }
         self.has_hidden_deletes |= change("delete_misses").is_gt();
+        self.has_touches |= change("touch_hits").is_gt();
         let sum = |names: &[&str]| -> f64 {
             names.iter().filter_map(|name| stats.text(name)?.parse::<f64>().ok()).sum()
         };
         let events = self.with_log(|log| log.counts);
         let counts = FleetCounts {
-            hits: sum(&["get_hits", "touch_hits"]) - self.own_reads[0] as f64,
-            misses: sum(&["get_misses", "touch_misses"]) - self.own_reads[1] as f64,
+            hits: sum(&["get_hits"]) - self.own_reads[0] as f64,
+            misses: sum(&["get_misses"]) - self.own_reads[1] as f64,
             stores: sum(&["cmd_set"]),
             touches: sum(&["cmd_touch"]),
+            touch_hits: sum(&["touch_hits"]),
             counter_updates: sum(&["incr_hits", "incr_misses", "decr_hits", "decr_misses"]),
             hidden_deletes: sum(&["delete_misses"]),
             evictions: sum(&["evictions"]),

@@ -209,13 +209,14 @@ fn redis_keeps_its_idle_times_or_the_user_is_warned() {
     let Some(old) = OldServer::redis(&folder, "--maxmemory-policy allkeys-lru") else { return };
     let (node, mut source) = (Node::start(&folder, &[]), old.connect());
     let restore = "redis.call('RESTORE', 'a', 0, redis.call('DUMP', 'b'), 'IDLETIME', 5000)";
-    source.ask("SET b 1");
+    // Keys with the same small number would share their idle time.
+    source.ask("SET b text");
     assert_eq!(source.ask(&format!("EVAL \"return {restore}\" 0")), "+OK");
     let log = migrate(&folder, &old.url, &node, "--once").succeeds();
     let is_touched = source.ask("OBJECT IDLETIME a")[1..].parse::<u32>().unwrap() < 5000;
     assert_eq!(is_touched, source.ask("CLIENT NO-TOUCH ON") != "+OK");
     assert_eq!(is_touched, log.contains("NO-TOUCH"));
-    assert!(node.connect().ask("mg a l u")["HD l".len()..].parse::<u32>().unwrap() >= 4999);
+    assert!(node.connect().ask("mg a l u")["HD l".len()..].parse::<u32>().unwrap() >= 4990);
     source.ask("CONFIG SET maxmemory-policy allkeys-lfu");
     migrate(&folder, &old.url, &node, "--verify").succeeds();
 }

@@ -102,8 +102,9 @@ fn no_replaced_or_deleted_value_returns() {
         for key in keys.iter().step_by(1 + usize::from(knows_hashing)) {
             clients.write(key, Some(home(key, 3)));
         }
-        let hashing = if knows_hashing { "--client-hashing gomemcache" } else { "" };
-        let flags = format!("{hashing} --check-every 1 --leave-behind duplicates,no-room");
+        let hashing = if knows_hashing { "gomemcache" } else { "none" };
+        let flags =
+            format!("--client-hashing {hashing} --check-every 1 --leave-behind duplicates,no-room");
         let mut bridge = migrate(&folder, &urls(&old), &node, &flags);
         bridge.process.wait_for_log(READY);
         for _ in 0..6 {
@@ -132,9 +133,8 @@ fn a_report_or_the_hashing_decides_between_servers() {
     keys[..2].iter().for_each(|key| sources[(home(key, 3) + 1) % 3].set(key, "old"));
     let (node, from) = (Node::start(&folder, &[]), urls(&old));
     let run = |flags| migrate(&folder, &from, &node, flags);
-    let mut bridge = run("");
+    let mut bridge = run("--client-hashing none");
     bridge.process.wait_for_log(READY);
-    assert!(bridge.process.log().contains("--client-hashing gomemcache"));
     assert_eq!(present(&mut node.connect(), &keys), 598);
     sources[home("k0", 3)].set("k0", "newest");
     switch_over(bridge).fails_with("ERROR 1 key left behind");
@@ -142,6 +142,12 @@ fn a_report_or_the_hashing_decides_between_servers() {
     run("--once --client-hashing gomemcache").succeeds();
     assert_eq!(node.connect().get("k1").as_deref(), Some("current"));
     run("--verify --client-hashing gomemcache").succeeds();
+    // The library is recognized, also in another order, so a leftover is not taken for the value.
+    sources[home("k1", 3)].ask("delete k1");
+    let (rotated, empty) =
+        (format!("{} {}", urls(&old[1..]), old[0].url), Node::start(&folder, &[]));
+    migrate(&folder, &rotated, &empty, "--once").fails_with("--leave-behind duplicates");
+    assert_eq!((present(&mut empty.connect(), &keys), empty.connect().get("k1")), (599, None));
     run("--once --client-hashing dalli").fails_with("--leave-behind misplaced");
 }
 

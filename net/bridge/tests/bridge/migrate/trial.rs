@@ -9,7 +9,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use super::{OldServer, home, urls};
-use crate::harness::{Bridge, wait_for};
+use crate::harness::{Bridge, millis, wait_for};
 
 fn trial(folder: &Directory, servers: &[OldServer], flags: &str) -> Bridge {
     let (mut command, temporary) = (Bridge::command(), folder.path().join("tmp"));
@@ -19,7 +19,35 @@ fn trial(folder: &Directory, servers: &[OldServer], flags: &str) -> Bridge {
     Bridge { process: Process::spawn(folder.path(), command) }
 }
 
-/// An application that reads 4,000 keys equally often, of which the servers hold under a half.
+fn conclude(bridge: Bridge) -> Value {
+    bridge.process.signal(Signal::INT);
+    let log = bridge.succeeds();
+    serde_json::from_str(&log[log.find('{').unwrap()..=log.rfind('}').unwrap()]).unwrap()
+}
+
+#[test]
+fn touched_sessions_do_not_expire_in_the_forecast() {
+    let folder = Directory::create();
+    let Some(old) = OldServer::fleet(&folder, 1, "-m 8") else { return };
+    let (mut server, mut bridge) = (old[0].connect(), trial(&folder, &old, "--json"));
+    bridge.process.wait_for_log("watching");
+    wait_for("several lifetimes", || {
+        for key in 0..500 {
+            match &*server.ask(&format!("mg {key}")) {
+                "HD" => server.ask(&format!("touch {key} 3")),
+                _ => server.ask(&format!("ms {key} 1 T3\r\n1")),
+            };
+        }
+        std::thread::sleep(millis(200));
+        bridge.process.log().matches("hits today").count() >= 2
+    });
+    let report = conclude(bridge);
+    let ratios = [&report["hit_ratio_today"], &report["with_replicas"]["hit_ratio"]];
+    let [today, forecast] = ratios.map(|it| it.as_f64().unwrap());
+    assert!(today - forecast < 0.02, "{report}");
+}
+
+/// An application that reads 4,000 keys equally often, of which the servers hold about half.
 fn read_through(servers: &mut [Connection], random: &mut Random, reads: u32, is_text: bool) {
     for _ in 0..reads {
         let key = format!("page:{}", random.below(4000));
@@ -51,14 +79,13 @@ fn a_forecast_follows_the_values() {
             read_through(&mut servers, &mut random, 50, is_text);
             lines() > before + 1
         });
-        bridge.process.signal(Signal::INT);
-        let log = bridge.succeeds();
-        let report: Value =
-            serde_json::from_str(&log[log.find('{').unwrap()..=log.rfind('}').unwrap()]).unwrap();
+        let report = conclude(bridge);
         let ratio = |pointer| report.pointer(pointer).unwrap().as_f64().unwrap();
-        assert!((0.30..0.50).contains(&ratio("/hit_ratio_today")), "{log}");
-        let expected = if is_text { 0.9..=1.0 } else { 0.18..=0.29 };
-        assert!(expected.contains(&ratio("/with_replicas/hit_ratio")), "{log}");
+        let held =
+            servers.iter_mut().flat_map(|it| it.stat("stats", "curr_items")?.parse::<f64>().ok());
+        assert!((ratio("/hit_ratio_today") - held.sum::<f64>() / 4000.0).abs() < 0.03, "{report}");
+        let expected = if is_text { 0.9..=1.0 } else { 0.19..=0.30 };
+        assert!(expected.contains(&ratio("/with_replicas/hit_ratio")), "{report}");
         assert_eq!(
             (report["verdict"] == "gain", report["clients_compress"] == false),
             (is_text, is_text)
