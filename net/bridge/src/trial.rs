@@ -39,6 +39,7 @@ use server::WatchedServer;
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// The time to read the notice about the cost, in which the usual CPU time is measured.
 const NOTICE_TIME: Duration = Duration::from_secs(2);
+const SIGNAL_DELAY_MAX: Duration = Duration::from_secs(1);
 const ROUND: Duration = Duration::from_millis(20);
 const SNAPSHOT_INTERVAL: Duration = Duration::from_millis(500);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
@@ -131,9 +132,13 @@ async fn evaluate(options: &TrialOptions) -> Result<TrialReport> {
         unwatched = trial.begin(&urls, &selects) => unwatched?,
         () = signals.next() => return Err(Error::fatal("stopped too early")),
     };
-    tokio::select! {
-        result = trial.watch(Duration::from_secs(options.duration.get().into()), share) => result?,
-        () = signals.next() => {}
+    let watched = tokio::select! {
+        result = trial.watch(Duration::from_secs(options.duration.get().into()), share) => result,
+        () = signals.next() => Ok(()),
+    };
+    // systemd signals the local nodes too, and their end can be noticed first.
+    if let Err(error) = watched {
+        tokio::time::timeout(SIGNAL_DELAY_MAX, signals.next()).await.or(Err(error))?;
     }
     let Trial { servers, replay, history } = trial;
     let window = history.window().ok_or_else(|| Error::fatal("stopped too early"))?;
