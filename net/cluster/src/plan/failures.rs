@@ -117,9 +117,7 @@ pub(super) fn is_lost(view: &View<'_>, group: &Group, node: NodeId) -> bool {
     else {
         return false;
     };
-    let may_resume = view.is_claimed(node)
-        || member.fields.keeps_records() && restarts::is_expected(view, member);
-    if may_resume && restarts::could_serve(view, group, member) {
+    if restarts::may_return(view, member) && restarts::could_serve(view, group, member) {
         return false;
     }
     // While there was no majority, no node could be marked as up.

@@ -5,6 +5,7 @@ use std::cmp::Reverse;
 
 use super::failures::remove_group;
 use super::{CASES_MAX, View, forming, handovers, restarts, spreading};
+use crate::fields::StopMark;
 use crate::ids::{Epoch, GroupId, NodeId};
 use crate::location::{Crowd, Location};
 use crate::topology::limits::entries_max;
@@ -49,8 +50,9 @@ pub(super) fn remove_replicas(view: &View<'_>, next: &mut Topology) -> bool {
         let (leaving, staying): (Vec<_>, Vec<_>) =
             group.replicas.iter().partition(|id| view.must_leave(**id, group));
         let gone = staying.iter().find(|id| !is_in_sync(id) && is_gone(view, group, **id));
-        let has_surplus = staying.len() > wanted && ranked < CASES_MAX;
-        let surplus = has_surplus.then(|| spreading::surplus(view, group, &staying));
+        let counted = Vec::from_iter(counted_replicas(view, group));
+        let has_surplus = counted.len() > wanted && ranked < CASES_MAX;
+        let surplus = has_surplus.then(|| spreading::surplus(view, group, &counted));
         ranked += usize::from(surplus.flatten().is_some());
         let is_replaced = staying.iter().any(is_in_sync) || staying.is_empty() && !has_spare;
         let left = leaving.iter().find(|id| is_replaced || !is_in_sync(id));
@@ -73,15 +75,34 @@ pub(super) fn remove_replica(group: &mut Group, replica: NodeId, epoch: Epoch) {
     group.term = epoch;
 }
 
+/// The replicas for which the group needs no spare. A spare begins to copy for one that may return
+/// with its records only after a crash, or if writes are refused meanwhile.
+fn counted_replicas(view: &View<'_>, group: &Group) -> impl Iterator<Item = NodeId> {
+    let needs_stand_in = move |node: &Member| {
+        let is_awaited = node.fields.stop_mark() != StopMark::None || view.is_claimed(node.id);
+        let is_urgent = view.topology.lacks_replicas(group) && !node.fields.is_stopped();
+        let has_stand_in = group.replicas.len() > view.topology.settings.replicas.into();
+        !node.is_up
+            && !group.in_sync.contains(&node.id)
+            && (!is_awaited || is_urgent || has_stand_in)
+            && restarts::may_return(view, node)
+    };
+    group.replicas.iter().copied().filter(move |id| {
+        !view.must_leave(*id, group) && !view.topology.node(*id).is_some_and(needs_stand_in)
+    })
+}
+
 /// Whether a replica will not return, or a spare can take its place because it is down or the
-/// primary cannot reach it.
+/// primary cannot reach it. One that may return with its records stays until a spare is in sync.
 fn is_gone(view: &View<'_>, group: &Group, replica: NodeId) -> bool {
     let is_old = view.time_in_state(replica) >= view.topology.settings.removal_timeout;
     let has_spare = view.spares().any(|spare| view.are_linked(spare.id, group.primary));
     let is_replaceable = |node: &Member| match node.is_up {
         true => has_spare && !view.are_linked(replica, group.primary),
-        false if view.is_claimed(replica) => false,
-        false if node.fields.is_stopped() && restarts::is_expected(view, node) => false,
+        false if restarts::may_return(view, node) => {
+            let working = group.in_sync.iter().filter(|it| !view.must_leave(**it, group));
+            working.count() >= view.topology.settings.replicas.into()
+        }
         false => has_spare || is_old || view.was_restarted(node),
     };
     view.topology.node(replica).is_none_or(is_replaceable)
@@ -91,8 +112,7 @@ fn is_gone(view: &View<'_>, group: &Group, replica: NodeId) -> bool {
 /// request that. Ties go to a suitable size, and then to the place with the most spares.
 pub(super) fn add_replica(view: &View<'_>, next: &mut Topology) -> bool {
     let wanted = usize::from(next.settings.replicas);
-    let staying =
-        |group: &Group| group.replicas.iter().filter(|id| !view.must_leave(**id, group)).count();
+    let staying = |group: &Group| counted_replicas(view, group).count();
     let is_lacking =
         |group: &&mut Group| staying(group) < wanted && view.topology.is_up(group.primary);
     let mut lacking: Vec<&mut Group> = next.groups.iter_mut().filter(is_lacking).collect();

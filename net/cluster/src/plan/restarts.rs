@@ -71,9 +71,14 @@ pub(super) fn could_serve(view: &View<'_>, group: &Group, member: &Member) -> bo
     member.id == group.primary || view.topology.settings.is_semi_sync || member.fields.is_stopped()
 }
 
+/// Whether the successor of a member that is down has its records, or may still come with them.
+pub(super) fn may_return(view: &View<'_>, member: &Member) -> bool {
+    view.is_claimed(member.id) || member.fields.keeps_records() && is_expected(view, member)
+}
+
 /// Whether a marked member may still return with its records. Time without a majority does not
 /// count, because no claim could be accepted in it.
-pub(super) fn is_expected(view: &View<'_>, member: &Member) -> bool {
+fn is_expected(view: &View<'_>, member: &Member) -> bool {
     // When many nodes restart, they may exchange their addresses.
     let has_successor = match member.fields.directory() {
         Some(directory) => {
@@ -132,11 +137,12 @@ fn take_place(view: &View<'_>, group: &mut Group, former: &Member, successor: No
     if former.id == group.primary {
         group.primary = successor;
     } else if !is_in_sync && view.topology.is_up(group.primary) {
+        dismiss_stand_in(view, group, former.id);
         group.replicas.insert(successor);
     } else if is_in_sync
         && could_serve(view, group, former)
         && view.can_be_replaced(group.primary)
-        && is_lost(view, group, group.primary)
+        && (is_lost(view, group, group.primary) || may_take_over(view, group))
     {
         change_primary(group, successor);
     } else {
@@ -150,6 +156,35 @@ fn take_place(view: &View<'_>, group: &mut Group, former: &Member, successor: No
         group.in_sync.retain(|replica| !view.topology.node(*replica).is_some_and(is_saved));
     }
     true
+}
+
+/// Whether an in-sync replica that has restarted takes over as if it had kept running. It has every
+/// acknowledged write, so it waits only for a primary that is loading or was stopped with it.
+fn may_take_over(view: &View<'_>, group: &Group) -> bool {
+    view.topology.settings.is_semi_sync
+        && !view.is_claimed(group.primary)
+        && !awaits_primary(view, group)
+        // Otherwise it has got the role in this plan.
+        && view.topology.node(group.primary).is_some()
+}
+
+/// Removes a spare that is still copying in the place of `former`.
+fn dismiss_stand_in(view: &View<'_>, group: &mut Group, former: NodeId) {
+    let is_copying = |id: &NodeId| {
+        *id != former
+            && view.topology.is_up(*id)
+            && !group.in_sync.contains(id)
+            && !view.is_listed(*id)
+    };
+    let others = group
+        .replicas
+        .iter()
+        .filter(|it| view.topology.is_up(**it) && !view.must_leave(**it, group));
+    if others.clone().count() >= view.topology.settings.replicas.into()
+        && let Some(spare) = others.copied().find(is_copying)
+    {
+        group.replicas.remove(&spare);
+    }
 }
 
 fn replace_member(former: &Member, heartbeat: &Heartbeat, next: &mut Topology) {

@@ -146,6 +146,10 @@ fn missing_replicas(sight: &Sight<'_>) -> Option<ClusterProblem> {
             sight.address(group.primary)
         ),
     };
+    let awaited = lacking
+        .filter(|_| sight.has_majority())
+        .and_then(|it| restarts::awaited_replica(sight, it));
+    let advice = awaited.unwrap_or(advice);
     let names = list(short.iter().map(|group| sight.address(group.primary)));
     let text = format!("too few replicas are in sync with {names}");
     (!short.is_empty()).then(|| ClusterProblem::new(Degraded, "replica_missing", text, advice))
@@ -173,6 +177,7 @@ fn absent(sight: &Sight<'_>) -> Option<ClusterProblem> {
         !sight.is_alive(node.id)
             && !sight.is_blocked(node.id)
             && !is_outvoted(sight, node)
+            && (node.is_up || !restarts::RestartStage::has_returned(sight, node.id))
             && (node.is_up || !in_use.contains(&node.address))
             && node.address != *sight.node.address()
     });

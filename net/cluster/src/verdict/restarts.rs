@@ -33,6 +33,11 @@ impl RestartStage {
         }
     }
 
+    /// Whether another process has the member's records.
+    pub fn has_returned(sight: &Sight<'_>, node: NodeId) -> bool {
+        matches!(Self::of(sight, node), Some(Self::Loading | Self::Loaded))
+    }
+
     /// The word for JSON.
     pub fn name(self) -> &'static str {
         match self {
@@ -94,7 +99,15 @@ pub(super) fn outage(sight: &Sight<'_>, group: &Group) -> Option<(String, String
     let has_successor = group.in_sync.iter().any(|replica| sight.is_working(*replica));
     let wait = || "run `ringctl cluster wait`".to_owned();
     let start = || format!("start it again with the same -e. {}", patience(sight));
-    let (state, advice) = match RestartStage::of(sight, group.primary)? {
+    let stage = RestartStage::of(sight, group.primary);
+    if matches!(stage, None | Some(RestartStage::Suspended))
+        && !has_successor
+        && !sight.is_working(group.primary)
+        && let Some(waiting) = returned_replica(sight, group)
+    {
+        return Some(waiting);
+    }
+    let (state, advice) = match stage? {
         RestartStage::Stopped => ("was stopped", start()),
         _ if has_successor || sight.is_working(group.primary) => return None,
         RestartStage::Suspended => ("is suspended", start()),
@@ -102,4 +115,33 @@ pub(super) fn outage(sight: &Sight<'_>, group: &Group) -> Option<(String, String
         RestartStage::Loaded => ("is about to serve its saved records", wait()),
     };
     Some((format!("its primary {} {state}", sight.address(group.primary)), advice))
+}
+
+/// The same for a group without its primary whose replica has returned with its records.
+fn returned_replica(sight: &Sight<'_>, group: &Group) -> Option<(String, String)> {
+    let returned = group.replicas.iter().filter(|it| RestartStage::has_returned(sight, **it));
+    let replica = *returned.max_by_key(|it| group.in_sync.contains(it))?;
+    let advice = match sight.topology.settings.is_semi_sync && group.in_sync.contains(&replica) {
+        true => "wait: with a majority, the replica takes over when it has loaded them".to_owned(),
+        false => format!("start the primary, because these may be outdated. {}", patience(sight)),
+    };
+    let [primary, replica] = [group.primary, replica].map(|node| sight.address(node));
+    let cause =
+        format!("its primary {primary} is down. Its replica {replica} waits with saved records");
+    Some((cause, advice))
+}
+
+/// The advice for a group that keeps the place of a replica which has saved its records.
+pub(super) fn awaited_replica(sight: &Sight<'_>, group: &Group) -> Option<String> {
+    let mut down = group.replicas.iter().filter(|it| !sight.is_working(**it));
+    let replica = *down.find(|it| RestartStage::of(sight, **it).is_some())?;
+    let seconds = sight.topology.settings.fields.restart_wait().as_secs();
+    let name = sight.address(replica);
+    Some(match RestartStage::has_returned(sight, replica) {
+        true => format!("wait until {name} has loaded its records: `ringctl cluster wait`"),
+        false => format!(
+            "start {name} again, which has saved its records. A spare replaces it {seconds} s \
+             after its stop, or after `ringctl cluster drain {name}`"
+        ),
+    })
 }

@@ -29,6 +29,7 @@ pub fn random_options(random: &mut Random) -> WorldOptions {
     }
     WorldOptions {
         machines,
+        keeps_always: false,
         nodes_per_host: 1 + random.index(2),
         zones: [0, 0, 2, 3][random.index(4)],
         listed: 1 + random.index(machines.min(3)),
@@ -50,6 +51,7 @@ fn clusters_survive_random_faults() {
         let mut options = random_options(&mut random);
         let has_restarts = seed / 6 % 3 == 1;
         if has_restarts {
+            options.keeps_always = seed / 18 % 2 == 1;
             settings::set(&mut options.settings, "restart-wait", RESTART_WAIT).expect("valid");
         }
         let options = if seed % 3 == 2 { crate::store::with_store(options) } else { options };

@@ -70,6 +70,7 @@ mod restart_faults;
 mod restarts;
 mod saving;
 mod scenarios;
+mod spares;
 mod store;
 mod threads;
 mod trace;

@@ -21,13 +21,13 @@ fn clusters(machines: usize, replicas: u8) -> impl Iterator<Item = World> {
 }
 
 /// Suspends a node, and returns a copy of its file.
-fn save(world: &mut World, at: usize) -> MemoryFile {
+pub fn save(world: &mut World, at: usize) -> MemoryFile {
     world.suspend(at);
     world.run_until(2_100 * MS, |world| world.machines[at].process.is_none());
     world.machines[at].memory_file.clone().expect("it has saved")
 }
 
-fn set_restart_wait(world: &mut World, at: usize, seconds: &str) {
+pub fn set_restart_wait(world: &mut World, at: usize, seconds: &str) {
     let now = world.machines[at].clock(world.now);
     let node = &mut world.machines[at].process.as_mut().expect("it runs").node;
     let mut wanted = Topology::clone(node.topology().expect("it has joined"));
@@ -40,24 +40,24 @@ fn start_all_but(world: &mut World, missing: usize) {
 }
 
 /// The machines of the primary and of the replica that have the first key.
-fn first_group(world: &World) -> [usize; 2] {
+pub fn first_group(world: &World) -> [usize; 2] {
     let group = newest(world).owner(0).expect("the slot has a group").clone();
     let nodes = [group.primary, *group.in_sync.first().expect("it has a replica")];
     nodes.map(|node| world.machine_of(node).expect("it runs"))
 }
 
-fn fate(world: &World, at: usize) -> Option<Result<(), DropReason>> {
+pub fn fate(world: &World, at: usize) -> Option<Result<(), DropReason>> {
     world.machines[at].process.as_ref().expect("it runs").fate_of_records
 }
 
-fn assert_nothing_is_lost(world: &mut World) {
+pub fn assert_nothing_is_lost(world: &mut World) {
     world.await_healing();
     assert_eq!(versions(world), world.oracle.written);
     world.await_good_verdicts();
 }
 
 #[track_caller]
-fn assert_problem(world: &World, at: usize, kind: &str, text: &str) {
+pub fn assert_problem(world: &World, at: usize, kind: &str, text: &str) {
     let verdict = world.verdict(at);
     let is_named = verdict.problems.iter().any(|it| it.kind == kind && it.text.contains(text));
     assert!(is_named && verdict.restart_waits_for.is_some(), "{verdict:?}");

@@ -16,6 +16,7 @@ pub fn options(machines: usize, replicas: u8, without_majority: WithoutMajority)
     let settings = Settings { replicas, without_majority, ..Settings::default() };
     WorldOptions {
         machines,
+        keeps_always: false,
         nodes_per_host: 1,
         zones: 0,
         shared_name: None,

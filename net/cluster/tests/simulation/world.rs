@@ -28,6 +28,8 @@ const BLOCKED_AFTER: Micros = 1_500 * MS;
 #[derive(Clone, Debug)]
 pub struct WorldOptions {
     pub machines: usize,
+    /// Whether the nodes announce `--keep always`.
+    pub keeps_always: bool,
     /// Nodes with the same host fail together in real life, so roles are spread over hosts.
     pub nodes_per_host: usize,
     /// The hosts take turns in this many zones. 0: no node has `--zone`.
@@ -165,6 +167,7 @@ impl World {
                 .fields
                 .slot_rule()
                 .map(|_| crate::listed::entry(at).into()),
+            survives_crashes: self.options.keeps_always,
             ..NodeProfile::default()
         }
     }
