@@ -22,7 +22,7 @@ use std::sync::atomic::{AtomicU64, compiler_fence};
 
 use crate::checksum::crc32c;
 use crate::limits::{DICTIONARIES_MAX, SHARDS_MAX, SLAB_BYTES_MIN, SLAB_RECORD_BYTES_MAX};
-use crate::memory::{BackingFile, FileLong, FileWords};
+use crate::memory::{BackingFile, FileLong, FileSpace, FileWords};
 pub(crate) use reader::CatalogReader;
 
 const SHARD_FIELDS: usize = 16;
@@ -146,7 +146,7 @@ pub(crate) struct Catalog {
 
 impl Catalog {
     /// Appends an empty catalog to the file of an arena. Returns the access of shard 0.
-    pub(crate) fn create(file: BackingFile, arena_bytes: u64, shards: u16) -> io::Result<Self> {
+    pub(crate) fn create(file: Arc<FileSpace>, arena_bytes: u64, shards: u16) -> io::Result<Self> {
         let table = FileWords::append_to(file, arena_bytes, entry_at(arena_bytes) + ENTRY_BYTES)?;
         table.allocate(0..u64::from(shards) * SHARD_FIELDS as u64 * 8)?;
         let catalog = Self::new(Arc::new(table), 0);
@@ -167,7 +167,11 @@ impl Catalog {
     }
 
     pub(crate) fn file(&self) -> &BackingFile {
-        self.table.file()
+        &self.space().file
+    }
+
+    pub(crate) fn space(&self) -> &Arc<FileSpace> {
+        &self.table.space
     }
 
     #[inline]
@@ -202,6 +206,11 @@ impl Catalog {
     pub(crate) fn make_room(&self, range: Range<u64>) -> bool {
         self.raise(0, Field::End, range.end);
         self.table.allocate(entry_at(range.start)..entry_at(range.end) + ENTRY_BYTES).is_ok()
+    }
+
+    /// Writes a zero to an allocated page that is not in use, if the catalog has this offset.
+    pub(crate) fn touch(&self, offset: u64) {
+        self.table.words().get(offset as usize / 4).inspect(|word| word.store(0, Relaxed));
     }
 
     /// The position of the entry for `start`, in words.
@@ -242,11 +251,21 @@ impl Catalog {
 
     /// Stores a dictionary, or erases it if `saved` is empty. Returns whether that has worked.
     pub(crate) fn set_dictionary(&self, number: usize, saved: &[u8]) -> bool {
-        let head = [saved.len() as u32, crc32c(saved)].map(u32::to_le_bytes);
-        let bytes =
-            if saved.is_empty() { Vec::new() } else { [head.as_flattened(), saved].concat() };
         let start = number as u64 * DICTIONARY_BYTES;
-        bytes.len() as u64 <= DICTIONARY_BYTES
-            && self.table.replace(start..start + DICTIONARY_BYTES, &bytes).is_ok()
+        self.table.erase(start..start + DICTIONARY_BYTES);
+        if saved.is_empty() {
+            return true;
+        }
+        let head = [saved.len() as u32, crc32c(saved)].map(u32::to_le_bytes);
+        let mut bytes = [head.as_flattened(), saved].concat();
+        bytes.resize(bytes.len().next_multiple_of(4), 0);
+        let length = bytes.len() as u64;
+        let has_room =
+            length <= DICTIONARY_BYTES && self.table.allocate(start..start + length).is_ok();
+        if has_room {
+            let words = self.table.words()[start as usize / 4..].iter().zip(bytes.as_chunks().0);
+            words.for_each(|(word, bytes)| word.store(u32::from_ne_bytes(*bytes), Relaxed));
+        }
+        has_room
     }
 }

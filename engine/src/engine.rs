@@ -7,6 +7,7 @@ use crossbeam_utils::CachePadded;
 
 use crate::aging::WriteClock;
 use crate::catalog::Catalog;
+use crate::free_space::FreeSpace;
 use crate::hash::ShardId;
 use crate::index::{IndexShared, buckets_for, table_bytes};
 use crate::limits::{
@@ -17,7 +18,7 @@ use crate::lock::LockUsage;
 use crate::memory::{Arena, AtomicU32Array, address_space_max, page_bytes};
 use crate::packing::Dictionaries;
 use crate::pending_flush::PendingFlush;
-use crate::pool::{FreeSpace, Pool};
+use crate::pool::Pool;
 use crate::reader::Reader;
 use crate::shard::Shard;
 use crate::shared::{EngineOptions, ShardShared, Shared, small_table_bytes};
@@ -197,6 +198,11 @@ impl Engine {
         self.shared.lower_limit();
         self.shared.update_reserve(0);
         is_set
+    }
+
+    /// The limits that [`Engine::set_memory_limit`] accepts.
+    pub fn memory_limits(&self) -> std::ops::RangeInclusive<u64> {
+        self.shared.pool.bytes_min..=self.shared.arena.bytes()
     }
 }
 

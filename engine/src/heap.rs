@@ -20,8 +20,9 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard};
 
+use crate::free_space::FreeSpace;
 use crate::memory::{Arena, HUGE_PAGE_BYTES, UnusedRange, inner_pages, page_bytes, whole_pages};
-use crate::pool::{FreeSpace, Pool};
+use crate::pool::Pool;
 use holes::Holes;
 
 /// Length of a tag.

@@ -20,7 +20,7 @@
 //!
 //! ```text
 //! limits sync stats time expiry hash version turn  limits, counters, and plain values
-//! memory checksum lock                             raw memory; CRC32C; the expiry of locks
+//! free_space memory checksum lock                  raw memory; CRC32C; the expiry of locks
 //! catalog pool table heap                          the limit of the memory, and its allocators
 //! record slab extent home index metadata           record format and record locations
 //! marks aging horizon                              the marks of full copies; what may be evicted
@@ -75,6 +75,7 @@ mod engine;
 mod expiry;
 mod extent;
 mod flash;
+mod free_space;
 mod heap;
 mod home;
 mod horizon;
@@ -145,7 +146,7 @@ pub use slot_cursor::SlotCursor;
 pub use stats::{Counter, EvictionAges, ShardStats};
 pub use time::{Expiry, Now, OncePerSecond, STEADY_EPOCH_SECONDS, Seconds, WALL_SECONDS_MIN};
 pub use version::Version;
-pub use warm::{LoadOptions, MemoryFile, SaveError, StartOutcome};
+pub use warm::{FileAllocator, LoadOptions, MemoryFile, SaveError, StartOutcome};
 pub use write::{
     Arithmetic, Delete, Op, Outcome, Status, Store, StoreMode, Write, WriteRefusal, small_cas,
 };

@@ -16,18 +16,20 @@
 
 mod atomics;
 mod file;
+mod file_space;
 mod mapping;
+mod unused_pages;
 
 use std::io;
 use std::ops::Range;
-use std::os::fd::{AsRawFd, OwnedFd};
-use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU8, AtomicU32, Ordering};
+use std::sync::{Arc, LazyLock};
 
 use memmap2::{Advice, MmapOptions, MmapRaw};
 
 pub(crate) use atomics::{AtomicU32Array, CacheLine, CacheLines, FileLong, FileWords, LINE_BYTES};
 pub(crate) use file::BackingFile;
+pub(crate) use file_space::{FileSpace, SpaceJob};
 pub(crate) use mapping::address_space_max;
 use mapping::{Mapping, release_pages};
 
@@ -69,6 +71,9 @@ fn small_pages(bytes: usize) -> io::Result<MmapRaw> {
 /// The part of a range that [`Arena::populate_start`] allocates.
 const POPULATED_BYTES_MAX: u64 = 2 * HUGE_PAGE_BYTES;
 
+/// How far ahead a file on a disk gets its blocks.
+const PREPARED_BYTES: u64 = 2 << 20;
+
 /// How far ahead [`Arena::prefetch_ahead`] prefetches.
 const PREFETCH_AHEAD_BYTES: u64 = 2048;
 
@@ -104,7 +109,7 @@ pub(crate) struct Arena {
     /// The address of offset 0, inside `map`.
     start: *mut u8,
     bytes: u64,
-    file: Option<OwnedFd>,
+    pub(crate) file: Option<Arc<FileSpace>>,
 }
 
 // SAFETY: the pointers only refer to the mapping, which no thread owns, and they never change.
@@ -134,18 +139,18 @@ impl Arena {
 
     /// Maps a file and sets its length to `bytes`. Only its first `kept` bytes are preserved.
     /// The file is sparse: parts that are not written use no disk space.
-    pub(crate) fn of_file(file: OwnedFd, bytes: u64, kept: u64, huge: bool) -> io::Result<Self> {
+    pub(crate) fn of_file(
+        file: BackingFile,
+        bytes: u64,
+        kept: u64,
+        huge: bool,
+    ) -> io::Result<Self> {
         let len = usize::try_from(bytes).map_err(|_| io::ErrorKind::OutOfMemory)?;
-        let wanted = libc::off_t::try_from(bytes).map_err(|_| io::ErrorKind::OutOfMemory)?;
-        let resize = |length| {
-            // SAFETY: no pointers; the file is not mapped yet.
-            checked(unsafe { libc::ftruncate(file.as_raw_fd(), length) })
-        };
-        resize(kept.cast_signed())?;
-        resize(wanted)?;
-        let map = Mapping::from(MmapOptions::new().len(len).map_raw(&file)?);
+        file.set_len(kept)?;
+        file.set_len(bytes)?;
+        let map = Mapping::from(MmapOptions::new().len(len).map_raw(&file.0)?);
         map.advise(if huge { Advice::HugePage } else { Advice::NoHugePage }, 0, len);
-        Ok(Self { start: map.start, map, bytes, file: Some(file) })
+        Ok(Self { start: map.start, map, bytes, file: Some(Arc::new(FileSpace::new(file, kept))) })
     }
 
     /// Converts an offset to one from the start of `map`.
@@ -158,14 +163,19 @@ impl Arena {
         self.map.advise(advice, self.in_map(offset) as usize, bytes as usize);
     }
 
-    /// Makes sure that a range can be written. For a file, this allocates disk space with one
-    /// system call, so that a full file system causes an error here and not a signal later.
+    /// Makes sure that a range can be written. For a file, this allocates disk space, so that a
+    /// full file system causes an error here and not a signal later.
     #[inline]
     pub(crate) fn commit(&self, offset: u64, bytes: u64) -> bool {
         match &self.file {
-            Some(file) => allocate(file, libc::FALLOC_FL_KEEP_SIZE, offset, bytes).is_ok(),
+            Some(file) => file.take(offset..offset + bytes, PREPARED_BYTES).is_ok(),
             None => self.map.extend(self.in_map(offset + bytes) as usize),
         }
+    }
+
+    /// Announces a [commit](Arena::commit) at `offset`.
+    pub(crate) fn prepare(&self, offset: u64) {
+        self.file.iter().for_each(|file| file.prepare(offset, PREPARED_BYTES));
     }
 
     /// Allocates the pages of a range that will be written soon, with one system call instead of a
@@ -220,14 +230,9 @@ impl Arena {
     /// Writes the label of a file and waits until it is on disk. This is also the first check that
     /// the file system can allocate and release space.
     pub(crate) fn set_label(&mut self, label: &[u8; LABEL_BYTES]) -> io::Result<()> {
-        let file = self.file.as_ref().ok_or(io::ErrorKind::Unsupported)?;
-        allocate(file, libc::FALLOC_FL_KEEP_SIZE, 0, page_bytes())?;
-        allocate(
-            file,
-            libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE,
-            self.bytes,
-            page_bytes(),
-        )?;
+        let space = self.file.as_ref().ok_or(io::ErrorKind::Unsupported)?;
+        space.take(0..page_bytes(), 0)?;
+        space.file.punch(self.bytes..self.bytes + page_bytes())?;
         // SAFETY: every mapping is larger than a label (1); `self` is borrowed exclusively (4).
         unsafe { self.reserved(0, LABEL_BYTES) }.copy_from_slice(label);
         self.map.whole.iter().try_for_each(|map| map.flush_range(0, LABEL_BYTES))
@@ -339,21 +344,12 @@ impl Arena {
         unsafe { std::slice::from_raw_parts_mut(self.pointer(offset, len), len) }
     }
 
-    /// Returns the whole pages inside a range to the kernel; they read as zeros afterwards. Cost:
-    /// one system call.
+    /// Returns the whole pages inside a range to the kernel. Cost: one system call.
     pub(crate) fn decommit(&self, unused: UnusedRange) {
         let UnusedRange { offset, bytes } = unused;
         assert!(offset + bytes <= self.bytes, "clause 1: the range is outside the mapping");
         if let Some(file) = &self.file {
-            // Punches a hole in the file. If this fails, the file only uses more disk space than
-            // necessary.
-            let _ = allocate(
-                file,
-                libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE,
-                offset,
-                bytes,
-            );
-            return;
+            return file.give(offset..offset + bytes);
         }
         // SAFETY: `UnusedRange` guarantees clause 5, so nobody reads the bytes that become zeros.
         unsafe { release_pages(self.map.start, inner_pages(self.in_map(offset), bytes)) };
@@ -380,21 +376,6 @@ impl Arena {
         while at < bytes {
             self.prefetch_ahead(offset + at);
             at += 3 * LINE_BYTES;
-        }
-    }
-}
-
-/// Allocates or releases disk space of a file. Retries if a signal interrupts the call.
-fn allocate(file: &impl AsRawFd, mode: i32, offset: u64, bytes: u64) -> io::Result<()> {
-    loop {
-        // SAFETY: no pointers. A hole turns bytes of a mapping to zeros: only `decommit` punches
-        // one, under clause 5.
-        let done = unsafe {
-            libc::fallocate(file.as_raw_fd(), mode, offset.cast_signed(), bytes.cast_signed())
-        };
-        match checked(done) {
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            result => return result,
         }
     }
 }

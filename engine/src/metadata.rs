@@ -31,10 +31,11 @@ use bytes::{Buf, TryGetError};
 
 use crate::checksum::crc32c;
 use crate::expiry::TTL_CLASSES;
+use crate::free_space::FreeSpace;
 use crate::hash::HashSeed;
 use crate::heap::{HeapKind, Span, TAG_BYTES};
 use crate::limits::{ARENA_BYTES_MAX, ITEM_BYTES_MAX, SHARDS_MAX, SLAB_BYTES_MAX, SLAB_BYTES_MIN};
-use crate::pool::{FreeSpace, SlabNumber};
+use crate::pool::SlabNumber;
 use crate::record::{HEADER_BYTES, RECORD_ALIGN};
 use crate::slab::Queue;
 use crate::time::Seconds;
@@ -123,6 +124,11 @@ impl ShardMetadata {
         }
         let bits = self.slabs.iter().flat_map(|slab| &slab.live);
         bits.map(|bits| u64::from(bits.count_ones())).sum::<u64>() + self.extents().count() as u64
+    }
+
+    /// Call this for the live records of a slab that is removed.
+    pub(crate) fn forget_keys(&mut self, count: u64) {
+        self.listed.iter_mut().for_each(|it| it.keys = it.keys.saturating_sub(count));
     }
 
     pub(crate) fn extents(&self) -> impl Iterator<Item = &SlabMetadata> {

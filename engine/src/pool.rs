@@ -24,20 +24,19 @@
 mod fill_rate;
 mod limit;
 mod lists;
-mod space;
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
 
 use crate::catalog::Catalog;
+use crate::free_space::FreeSpace;
 use crate::limits::{self, OVERDRAFT_SHARE, WARM_BYTES_MAX};
 use crate::memory::{Arena, HUGE_PAGE_BYTES, UnusedRange};
 use crate::time::Seconds;
 use fill_rate::FillRate;
 use limit::Limit;
 use lists::FreeLists;
-pub(crate) use space::FreeSpace;
 
 /// Most slabs of address space that a heap takes at once, unless a record needs more.
 const ZONE_SLABS_MAX: u64 = 512;
@@ -53,7 +52,7 @@ pub(crate) struct Pool {
     zone_slabs: u32,
     limit: Limit,
     /// The lowest limit with which every shard can work.
-    bytes_min: u64,
+    pub(crate) bytes_min: u64,
     /// Maximum bytes by which used, retired, parked and warm memory may exceed the limit.
     overdraft: AtomicU64,
     used: AtomicU64,
@@ -408,6 +407,7 @@ impl Pool {
         self.retry_without_warm(&mut self.lists(), arena, bytes, |free| {
             let mut counts = [self.zone_slabs.max(least), least].into_iter();
             let (first, count) = counts.find_map(|count| Some((free.take(count)?, count)))?;
+            arena.prepare(self.offset(first + count));
             Some(self.offset(first)..self.offset(first + count))
         })
     }
@@ -428,13 +428,7 @@ impl Pool {
     pub(crate) fn commit_pages(&self, arena: &Arena, pages: Range<u64>) -> bool {
         let bytes = pages.end - pages.start;
         let commit = |_: &mut FreeSpace| self.commit(arena, pages.start, bytes).then_some(());
-        let is_committed =
-            self.retry_without_warm(&mut self.lists(), arena, bytes, commit).is_some();
-        if !is_committed {
-            // The file system may have allocated a part of them.
-            arena.decommit(UnusedRange { offset: pages.start, bytes });
-        }
-        is_committed
+        self.retry_without_warm(&mut self.lists(), arena, bytes, commit).is_some()
     }
 
     /// Returns pages of a hole to the kernel. No reader uses a hole.

@@ -9,7 +9,9 @@
 //! The identity changes at every start. Loading checks all records and rebuilds the index.
 //! docs/decisions/0010-warm-restart.md gives the reasons.
 
+mod allocator;
 mod load;
+mod shed;
 #[cfg(test)]
 mod tests;
 
@@ -31,6 +33,7 @@ use crate::shard::Shard;
 use crate::shared::EngineOptions;
 use crate::time::Now;
 
+pub use allocator::FileAllocator;
 use load::load;
 
 /// A file for the memory of a node. No other process may use it.
@@ -48,13 +51,16 @@ pub struct MemoryFile {
 pub struct LoadOptions<'a> {
     /// See [`Engine::open_whole_file`].
     pub loads_all: bool,
+    /// The memory that the file and the index may take. The load first frees the coldest records
+    /// that exceed it, and counts them as lost.
+    pub bytes_max: u64,
     /// Is called on any thread with the percentage that has been loaded.
     pub progress: &'a (dyn Fn(u64) + Sync),
 }
 
 impl Default for LoadOptions<'_> {
     fn default() -> Self {
-        Self { loads_all: false, progress: &|_| () }
+        Self { loads_all: false, bytes_max: u64::MAX, progress: &|_| () }
     }
 }
 
@@ -217,13 +223,11 @@ fn map(
 ) -> Result<(Arena, Catalog), OpenError> {
     let mut arena = reserve(options, |bytes| {
         let bytes = size(bytes).next_multiple_of(u64::from(SLAB_BYTES_MAX)).min(ARENA_BYTES_MAX);
-        Arena::of_file(memory.file.try_clone()?, bytes, kept, options.huge_pages)
+        Arena::of_file(BackingFile(memory.file.try_clone()?), bytes, kept, options.huge_pages)
     })?;
     // First, so that the old metadata never meets the new catalog.
     arena.set_label(&label(memory.identity)).map_err(OpenError::File)?;
-    let catalog = memory
-        .file
-        .try_clone()
-        .and_then(|file| Catalog::create(BackingFile(file), arena.bytes(), options.shards));
+    let space = arena.file.clone().expect("it maps a file");
+    let catalog = Catalog::create(space, arena.bytes(), options.shards);
     Ok((arena, catalog.map_err(OpenError::File)?))
 }

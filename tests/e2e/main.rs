@@ -15,6 +15,8 @@ mod admin;
 mod auth;
 /// The binary protocol.
 mod binary;
+/// `--check`, and a start with the files of a running server.
+mod check;
 /// System clocks that are wrong, or are set while nodes run.
 mod clocks;
 /// Nodes that form a cluster.

@@ -3,6 +3,7 @@
 
 mod bad_files;
 mod campaign;
+mod spares;
 
 use std::path::PathBuf;
 use std::process::Output;

@@ -29,8 +29,11 @@ fn start(folder: &Directory, flags: &[&str]) -> Server {
 }
 
 fn kill_under_writes(flags: &[&str], may_evict: bool) {
-    let (folder, mut random) = (Directory::inside("/dev/shm".as_ref()).unwrap(), Random(1));
-    let mut node = start(&folder, flags);
+    kill_under_writes_in(&Directory::inside("/dev/shm".as_ref()).unwrap(), flags, may_evict);
+}
+
+pub fn kill_under_writes_in(folder: &Directory, flags: &[&str], may_evict: bool) {
+    let (mut node, mut random) = (start(folder, flags), Random(1));
     let writers = Writers::start(
         WriterPlan { may_evict, pause: Duration::ZERO, ..WriterPlan::busy(2, 1) },
         vec![],

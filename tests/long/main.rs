@@ -10,8 +10,9 @@ mod client_hashing;
 mod cluster_restarts;
 /// `--compress`.
 mod compression;
-/// Nodes that leave a cluster.
+/// `--keep always` outside a cluster.
 mod crashes;
+/// Nodes that leave a cluster.
 mod departures;
 /// Clusters whose topology is in etcd.
 mod etcd;
@@ -52,5 +53,7 @@ mod supervisors;
 mod values_in_place;
 /// The health of a cluster in `ringctl`, the probes, the metrics and the log.
 mod verdict;
+/// Memory files on disks that fail and move, and under memory limits that change.
+mod volumes;
 
 use ringcache_test_support::{certificates, ports, server, wait};

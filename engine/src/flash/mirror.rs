@@ -54,9 +54,9 @@ pub(super) struct Mirror {
 
 impl Mirror {
     pub(super) fn create(catalog: Catalog, layout: &Layout) -> io::Result<Self> {
-        let (file, segments) = (catalog.file().try_clone()?, u64::from(layout.segments()));
-        let (offset, region_bytes) = (file.bytes()?, region_bytes(layout.segment_bytes()));
-        let table = FileWords::append_to(file, offset, segments * region_bytes)?;
+        let (space, segments) = (catalog.space().clone(), u64::from(layout.segments()));
+        let (offset, region_bytes) = (space.file.bytes()?, region_bytes(layout.segment_bytes()));
+        let table = FileWords::append_to(space, offset, segments * region_bytes)?;
         catalog.set(Field::Segments, segments << 32 | u64::from(layout.segment_bytes()));
         catalog.set(Field::Mirror, offset);
         Ok(Self { table, catalog, region_bytes, counts: vec![0; segments as usize], bytes: 0 })
@@ -117,8 +117,7 @@ impl Mirror {
         };
         let start = self.start(segment);
         in_order(|| self.table.longs()[start as usize / 8 + WRITTEN].store(0, Relaxed));
-        // If this fails, the file only uses more space.
-        _ = self.table.replace(start..start + bytes, &[]);
+        self.table.erase(start..start + bytes);
         self.bytes -= bytes;
     }
 }

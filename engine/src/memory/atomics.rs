@@ -8,8 +8,7 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use memmap2::{Advice, MmapOptions, MmapRaw};
 
-use super::BackingFile;
-use super::{allocate, inner_pages, page_bytes, release_pages, small_pages, whole_pages};
+use super::{FileSpace, inner_pages, page_bytes, release_pages, small_pages, whole_pages};
 
 /// Tables of at least this size have huge pages, because random accesses to small pages would
 /// nearly always miss the TLB. While such a table is filled, it can use one huge page more than the
@@ -95,10 +94,13 @@ impl AtomicU32Array {
     }
 }
 
+/// How far ahead [`FileWords`] on a disk get their blocks.
+const PREPARED_WORDS_BYTES: u64 = 128 << 10;
+
 /// Atomics in a sparse part of a file. Use each byte with only one width, and only after
 /// [`FileWords::allocate`]: on a full file system, any other access ends the process.
 pub(crate) struct FileWords {
-    file: BackingFile,
+    pub(crate) space: Arc<FileSpace>,
     offset: u64,
     map: MmapRaw,
     /// Nonzero for each page that has space.
@@ -107,12 +109,12 @@ pub(crate) struct FileWords {
 
 impl FileWords {
     /// Appends `bytes` of zeros to a file whose length is `offset`.
-    pub(crate) fn append_to(file: BackingFile, offset: u64, bytes: u64) -> io::Result<Self> {
+    pub(crate) fn append_to(space: Arc<FileSpace>, offset: u64, bytes: u64) -> io::Result<Self> {
         let bytes = whole_pages(bytes);
-        file.set_len(offset + bytes)?;
-        let map = MmapOptions::new().offset(offset).len(bytes as usize).map_raw(&file.0)?;
+        space.file.set_len(offset + bytes)?;
+        let map = MmapOptions::new().offset(offset).len(bytes as usize).map_raw(&space.file.0)?;
         let pages = AtomicU32Array::zeroed((bytes / page_bytes()) as usize)?;
-        Ok(Self { file, offset, map, pages })
+        Ok(Self { space, offset, map, pages })
     }
 
     #[inline]
@@ -133,25 +135,22 @@ impl FileWords {
         let (first, end) = (bytes.start / page_bytes(), bytes.end.div_ceil(page_bytes()));
         let pages = &self.pages.as_slice()[first as usize..end as usize];
         if pages.iter().any(|page| page.load(Ordering::Acquire) == 0) {
-            let (offset, bytes) =
-                (self.offset + first * page_bytes(), (end - first) * page_bytes());
-            allocate(&self.file.0, libc::FALLOC_FL_KEEP_SIZE, offset, bytes)?;
+            self.space
+                .take(self.offset + bytes.start..self.offset + bytes.end, PREPARED_WORDS_BYTES)?;
             pages.iter().for_each(|page| page.store(1, Ordering::Release));
         }
         Ok(())
     }
 
-    /// Frees whole pages, and then writes `bytes` at their start.
-    pub(crate) fn replace(&self, range: Range<u64>, bytes: &[u8]) -> io::Result<()> {
-        let pages = (range.start / page_bytes()) as usize..(range.end / page_bytes()) as usize;
-        self.pages.as_slice()[pages].iter().for_each(|page| page.store(0, Ordering::Relaxed));
-        let mode = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
-        allocate(&self.file.0, mode, self.offset + range.start, range.end - range.start)?;
-        self.file.write_all_at(bytes, self.offset + range.start)
-    }
-
-    pub(crate) fn file(&self) -> &BackingFile {
-        &self.file
+    /// Zeroes and frees the allocated pages at the start of a range.
+    pub(crate) fn erase(&self, bytes: Range<u64>) {
+        let pages = (bytes.start / page_bytes()) as usize..(bytes.end / page_bytes()) as usize;
+        let pages = self.pages.as_slice()[pages].iter();
+        let allocated = pages.take_while(|page| page.swap(0, Ordering::Relaxed) != 0).count();
+        let end = bytes.start + allocated as u64 * page_bytes();
+        let words = &self.words()[bytes.start as usize / 4..end as usize / 4];
+        words.iter().for_each(|word| word.store(0, Ordering::Relaxed));
+        self.space.give(self.offset + bytes.start..self.offset + end);
     }
 }
 

@@ -1,9 +1,10 @@
 //! The descriptor of a memory file, which the caller has opened. The engine knows no paths.
 
 use std::io;
+use std::ops::Range;
 use std::os::fd::{AsRawFd, OwnedFd};
 
-/// Reads and writes without a mapping, where a hole on a full file system would raise SIGBUS.
+/// Reads without a mapping, where a hole on a full file system would raise SIGBUS.
 pub(crate) struct BackingFile(pub OwnedFd);
 
 fn checked(result: i64) -> io::Result<u64> {
@@ -25,10 +26,6 @@ fn complete(length: usize, mut step: impl FnMut(usize) -> isize) -> io::Result<(
 }
 
 impl BackingFile {
-    pub(crate) fn try_clone(&self) -> io::Result<Self> {
-        self.0.try_clone().map(Self)
-    }
-
     pub(crate) fn bytes(&self) -> io::Result<u64> {
         // SAFETY: the call takes no pointer.
         checked(unsafe { libc::lseek(self.0.as_raw_fd(), 0, libc::SEEK_END) })
@@ -52,11 +49,24 @@ impl BackingFile {
         })
     }
 
-    pub(crate) fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        complete(bytes.len(), |done| {
-            let (rest, at) = (&bytes[done..], (offset + done as u64) as i64);
-            // SAFETY: `rest` is readable for its length.
-            unsafe { libc::pwrite(self.0.as_raw_fd(), rest.as_ptr().cast(), rest.len(), at) }
-        })
+    pub(super) fn allocate(&self, bytes: Range<u64>) -> io::Result<()> {
+        self.change_blocks(0, bytes)
+    }
+
+    /// Turns bytes to zeros, also in a mapping. Nobody may use them.
+    pub(super) fn punch(&self, bytes: Range<u64>) -> io::Result<()> {
+        self.change_blocks(libc::FALLOC_FL_PUNCH_HOLE, bytes)
+    }
+
+    fn change_blocks(&self, mode: i32, bytes: Range<u64>) -> io::Result<()> {
+        let (file, mode) = (self.0.as_raw_fd(), mode | libc::FALLOC_FL_KEEP_SIZE);
+        let (offset, length) = (bytes.start.cast_signed(), (bytes.end - bytes.start).cast_signed());
+        loop {
+            // SAFETY: the call takes no pointer, and holes are punched only under clause 5.
+            match checked(unsafe { libc::fallocate(file, mode, offset, length) }.into()) {
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                result => return result.map(drop),
+            }
+        }
     }
 }

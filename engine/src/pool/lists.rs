@@ -1,7 +1,7 @@
 //! Free memory: address space, and slabs that were not returned to the kernel.
 
+use crate::free_space::FreeSpace;
 use crate::memory::{Arena, UnusedRange};
-use crate::pool::FreeSpace;
 
 /// The free lists, protected by the lock.
 pub(super) struct FreeLists {

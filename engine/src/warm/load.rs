@@ -8,16 +8,18 @@ use std::thread;
 
 use crate::catalog::Catalog;
 use crate::engine::{Contents, Engine, build, slabs};
+use crate::free_space::FreeSpace;
 use crate::hash::HashSeed;
+use crate::index::{buckets_for, table_bytes};
 use crate::memory::BackingFile;
 use crate::memory::{Arena, UnusedRange, page_bytes, whole_pages};
 use crate::metadata::{
     Format, LoadRefusal, LoadSummary, Metadata, RecordWalk, ShardMetadata, SlabMetadata,
 };
-use crate::pool::FreeSpace;
 use crate::shard::{Shard, load_dictionaries};
 use crate::shared::EngineOptions;
 use crate::time::Now;
+use crate::warm::shed::{decommit_free, shed};
 use crate::warm::{LoadOptions, MemoryFile, map};
 
 type LoadedEngine = (Engine, Vec<Shard>, LoadSummary);
@@ -48,15 +50,14 @@ pub(super) fn load(
     if metadata.format == Format::Current {
         metadata.read_catalog(&file)?;
     }
-    let progress = &Progress::of(metadata, how.progress);
     let needed = if how.loads_all { memory_needed(metadata) } else { 0 };
     let roomy = EngineOptions { memory_bytes: options.memory_bytes.max(needed), ..options.clone() };
     let has_same_keys = metadata.shards.len() == usize::from(options.shards)
         && metadata.seed == Some(HashSeed::own());
     let (engine, mut shards, loaded) =
         match has_same_keys && metadata.slab_bytes == slab_bytes && has_separate_heaps(metadata) {
-            true => load_in_place(options, readers_max, memory, (metadata, progress), now)?,
-            false => reinstall(&roomy, slab_bytes, readers_max, memory, (metadata, progress), now)?,
+            true => load_in_place(options, readers_max, memory, (metadata, how), now)?,
+            false => reinstall(&roomy, slab_bytes, readers_max, memory, (metadata, how), now)?,
         };
     if roomy.memory_bytes > options.memory_bytes {
         engine.set_memory_limit(options.memory_bytes);
@@ -100,6 +101,10 @@ fn memory_needed(metadata: &Metadata) -> u64 {
     let bytes: u64 = slabs.map(|slab| metadata.range_of(slab)).map(|it| it.end - it.start).sum();
     let keys: u64 = metadata.shards.iter().map(ShardMetadata::keys).sum();
     bytes + bytes / 4 + keys * INDEX_BYTES_PER_KEY
+}
+
+fn index_bytes(metadata: &Metadata) -> u64 {
+    metadata.shards.iter().map(|shard| table_bytes(buckets_for(shard.keys(), 0))).sum()
 }
 
 fn continue_packing(shards: &mut [Shard], metadata: &Metadata) -> Result<(), LoadRefusal> {
@@ -146,12 +151,14 @@ fn load_in_place(
     options: &EngineOptions,
     readers_max: u16,
     memory: &MemoryFile,
-    (metadata, progress): (&mut Metadata, &Progress<'_>),
+    (metadata, how): (&mut Metadata, LoadOptions<'_>),
     now: Now,
 ) -> Result<LoadedEngine, LoadRefusal> {
     let (slab_bytes, end) = (metadata.slab_bytes, metadata.end());
     let (arena, catalog) = open(options, memory, metadata, |bytes| bytes.max(end), now)?;
-    let lost = make_room(&arena, &catalog, metadata);
+    let lost = shed(&arena, metadata, index_bytes(metadata), how.bytes_max)
+        + make_room(&arena, &catalog, metadata);
+    let progress = Progress::of(metadata, how.progress);
     let slabs = slabs(&arena, slab_bytes);
     let free = metadata.free_space(slabs);
     decommit_free(&arena, &free, slab_bytes);
@@ -194,11 +201,14 @@ fn reinstall(
     slab_bytes: u64,
     readers_max: u16,
     memory: &MemoryFile,
-    (metadata, progress): (&mut Metadata, &Progress<'_>),
+    (metadata, how): (&mut Metadata, LoadOptions<'_>),
     now: Now,
 ) -> Result<LoadedEngine, LoadRefusal> {
     let end = metadata.end();
     let (arena, catalog) = open(options, memory, metadata, |bytes| bytes + end, now)?;
+    let stride_bytes = (options.memory_bytes.min(how.bytes_max) / STRIDES_MIN).min(STRIDE_BYTES);
+    let lost = shed(&arena, metadata, index_bytes(metadata), how.bytes_max - stride_bytes);
+    let progress = Progress::of(metadata, how.progress);
     let first = metadata.end().div_ceil(slab_bytes).max(1) as u32;
     let slabs = slabs(&arena, slab_bytes);
     if u64::from(slabs.saturating_sub(first)) * slab_bytes < 2 * options.memory_bytes {
@@ -215,10 +225,10 @@ fn reinstall(
     let built = build(options, slab_bytes, readers_max, (arena, Some(catalog)), contents);
     let (engine, mut shards) = built.map_err(|_| LoadRefusal::Mapping(metadata.end()))?;
     continue_packing(&mut shards, metadata)?;
-    let mut loaded = LoadSummary::default();
+    let mut loaded = LoadSummary { lost, ..LoadSummary::default() };
     shards.iter_mut().for_each(|shard| shard.continue_from(&metadata.shards));
     let mut pages = SavedPages::of(metadata);
-    for stride in strides(metadata, options.memory_bytes / STRIDES_MIN) {
+    for stride in strides(metadata, stride_bytes) {
         loaded = loaded.plus(install_stride(&engine, &mut shards, metadata, &stride, now)?);
         pages.free(&engine.shared.arena, stride.iter().map(|(_, slab)| metadata.range_of(slab)));
         progress.add(stride.iter().map(|(_, slab)| slab.filled).sum());
@@ -230,22 +240,14 @@ fn reinstall(
         offset: page_bytes(),
         bytes: u64::from(first) * slab_bytes - page_bytes(),
     });
-    engine.shared.pool.add_free(1..first);
+    if first > 1 {
+        engine.shared.pool.add_free(1..first);
+    }
     Ok((engine, shards, loaded))
 }
 
-/// Frees the memory of the file that no shard uses: slabs or pages of `unit_bytes`.
-fn decommit_free(arena: &Arena, free: &FreeSpace, unit_bytes: u64) {
-    for (first, count) in free.ranges() {
-        arena.decommit(UnusedRange {
-            offset: u64::from(first) * unit_bytes,
-            bytes: u64::from(count) * unit_bytes,
-        });
-    }
-}
-
 /// Interleaves the saved slabs of all shards, oldest first, and groups them into strides of about
-/// `bytes_max` bytes, or [`STRIDE_BYTES`] if that is less.
+/// `bytes_max` bytes.
 fn strides(metadata: &Metadata, bytes_max: u64) -> Vec<Vec<(&ShardMetadata, &SlabMetadata)>> {
     let longest = metadata.shards.iter().map(|shard| shard.slabs.len()).max().unwrap_or(0);
     let slabs = (0..longest).flat_map(|at| {
@@ -253,7 +255,7 @@ fn strides(metadata: &Metadata, bytes_max: u64) -> Vec<Vec<(&ShardMetadata, &Sla
     });
     let (mut strides, mut bytes) = (vec![Vec::new()], 0);
     for slab in slabs {
-        if bytes > bytes_max.min(STRIDE_BYTES) {
+        if bytes > bytes_max {
             strides.push(Vec::new());
             bytes = 0;
         }

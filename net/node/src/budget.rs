@@ -90,6 +90,26 @@ impl MemoryBudget {
         bytes.next_multiple_of(1 << 20)
     }
 
+    /// Whether `-m auto` may choose this `-m`. Room for stalled clients may lower it to 80 % of a
+    /// large limit, and to half of a small one.
+    pub fn fits(&self, memory_bytes: u64, limit: u64) -> bool {
+        let least = (limit - (limit / 5).max((limit / 2).min(204 << 20))).next_multiple_of(1 << 20);
+        let stalled = if memory_bytes > least { self.stalled_bytes() } else { 0 };
+        self.total(memory_bytes) + stalled <= limit
+    }
+
+    /// The largest `-m` that [fits](Self::fits), or zero.
+    pub fn largest_within(&self, limit: u64) -> u64 {
+        let bits = (20..48).rev().map(|bit| 1 << bit);
+        bits.fold(0, |bytes, bit| if self.fits(bytes + bit, limit) { bytes + bit } else { bytes })
+    }
+
+    /// The most that records and their index can take of `limit` in a node without clients.
+    pub fn idle_room(&self, limit: u64) -> u64 {
+        let tables = limit / TABLES_SHARE + limit / CATALOG_SHARE;
+        limit.saturating_sub(PROGRAM_BYTES + u64::from(self.workers) * WORKER_BYTES + tables)
+    }
+
     /// The part of the total that only the compression of values above 1 MiB takes.
     pub fn long_codec_bytes(&self) -> u64 {
         let longest = self.item_bytes.clamp(USUAL_ITEM_BYTES, PACKED_VALUE_BYTES_MAX as u64);

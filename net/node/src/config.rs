@@ -308,6 +308,7 @@ impl Config {
         self.sessions.dump_enabled = self.sessions.admin_enabled && !flags.given("disable-dumping");
         self.sessions.watch_enabled = self.sessions.admin_enabled && !flags.given("disable-watch");
         self.sessions.shutdown_enabled = flags.given("enable-shutdown");
+        self.process.only_checks = flags.given("check");
         self.process.daemonize = flags.given("daemon");
         self.process.pid_file = flags.path("pidfile");
         self.process.user = flags.text("user").map(str::to_owned);

@@ -85,9 +85,7 @@ impl Replacement {
 
     /// Whether nobody has removed or replaced the temporary file.
     pub fn exists(&self) -> bool {
-        let identity = |metadata: fs::Metadata| (metadata.dev(), metadata.ino());
-        let named = fs::symlink_metadata(&self.temporary).map(identity);
-        named.is_ok_and(|named| self.file.metadata().is_ok_and(|own| identity(own) == named))
+        is_at(&self.temporary, &self.file)
     }
 
     /// Writes the file to disk and renames it to its path.
@@ -113,6 +111,13 @@ impl Drop for Replacement {
     }
 }
 
+/// Whether `path` still leads to an open file.
+pub fn is_at(path: &Path, file: &File) -> bool {
+    let identity = |metadata: fs::Metadata| (metadata.dev(), metadata.ino());
+    let named = fs::symlink_metadata(path).map(identity);
+    named.is_ok_and(|named| file.metadata().is_ok_and(|own| identity(own) == named))
+}
+
 /// Removes a file. Returns false if there is none.
 pub fn remove(path: &Path) -> io::Result<bool> {
     match fs::remove_file(path) {
@@ -131,6 +136,12 @@ pub fn remove(path: &Path) -> io::Result<bool> {
 pub fn sync_directory(path: &Path) -> io::Result<()> {
     let directory = path.parent().expect("a path from the root to a file has a directory");
     File::open(directory)?.sync_all()
+}
+
+/// Errors: the file was removed or replaced, so that no later process will find it.
+pub fn check_at(path: &Path, file: &File) -> io::Result<()> {
+    let gone = || io::Error::other(format!("{} was removed or replaced", path.display()));
+    is_at(path, file).then_some(()).ok_or_else(gone)
 }
 
 /// Mode of private files: their contents belong to clients, or decide what this process does.
@@ -160,16 +171,35 @@ pub enum PrivateFileError {
 ///
 /// Errors: the path is something else, or the file belongs to another user.
 pub fn open_private(path: &Path) -> Result<File, PrivateFileError> {
+    open_own(OpenOptions::new().write(true).create(true).truncate(false).mode(PRIVATE_MODE), path)
+}
+
+/// Like [`open_private`], but only for reading. `None` if there is no such file.
+pub fn inspect_private(path: &Path) -> Result<Option<File>, PrivateFileError> {
+    match open_own(&mut OpenOptions::new(), path) {
+        Err(PrivateFileError::Io(error)) if error.kind() == ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+/// Refuses a file of records that a program without [`lock`] writes to, as memcached does. Call
+/// this before the file is opened for writing.
+///
+/// A label of Ringcache leaves the decision to the lock, because a node releases that long before
+/// its mapping ends. memcached overwrites the label at its start.
+pub fn check_unused(path: &Path) -> Result<(), PrivateFileError> {
+    let Ok(Some(mut file)) = inspect_private(path) else { return Ok(()) };
+    let mut label = [0; 4];
+    if file.read_exact(&mut label).is_ok() && label == *b"RING" {
+        return Ok(());
+    }
+    let check = || if sys::has_writer(&file) { Err(PrivateFileError::Locked) } else { Ok(()) };
+    retry::until_released(check, |_| true)
+}
+
+fn open_own(options: &mut OpenOptions, path: &Path) -> Result<File, PrivateFileError> {
     // O_NONBLOCK: opening a pipe would otherwise wait for its other end.
-    let flags = libc::O_NONBLOCK | libc::O_NOFOLLOW;
-    let mut options = OpenOptions::new();
-    options
-        .read(true)
-        .write(true)
-        .create(true)
-        .truncate(false)
-        .mode(PRIVATE_MODE)
-        .custom_flags(flags);
+    options.read(true).custom_flags(libc::O_NONBLOCK | libc::O_NOFOLLOW);
     let file = options.open(path).map_err(|error| match error.raw_os_error() {
         Some(libc::ELOOP) => PrivateFileError::Link,
         _ => error.into(),

@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! limits retry machine log threads      limits, and modules that use no others
-//! budget                                the memory that a node needs
+//! budget omissions                      the memory that a node needs, and what it lacks
 //! slot_rule                             slots from the clients' hash
 //! files socket_file                     files that other processes may use too
 //! auth certificates peer                who may connect
@@ -38,6 +38,7 @@ pub mod log;
 pub mod machine;
 pub mod node;
 mod node_control;
+pub mod omissions;
 pub mod peer;
 pub mod proxy;
 mod readings;

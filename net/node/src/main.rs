@@ -31,7 +31,10 @@ fn main() {
     if !config.ignored_options.is_empty() {
         tracing::info!("accepted without effect: {}", config.ignored_options.join(" "));
     }
-    let result = server::serve(config);
+    let result = match config.process.only_checks {
+        true => server::check(config).map(|report| _ = io::stdout().write_all(report.as_bytes())),
+        false => server::serve(config),
+    };
     match &result {
         Err(error) if logs_json => tracing::error!("{error}"),
         Err(error) => _ = QueuedStderr.write_all(format!("{error}\n").as_bytes()),

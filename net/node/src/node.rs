@@ -1,7 +1,7 @@
 //! The parts of a running node, assembled from its configuration.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU16};
+use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering};
 use std::time::Instant;
 
 use ringcache_engine::{Engine, OncePerSecond, Seconds};
@@ -24,6 +24,7 @@ use crate::cluster::Cluster;
 use crate::config::Config;
 use crate::health::NodeHealth;
 use crate::machine;
+use crate::omissions::Omissions;
 use crate::proxy::ClusterProxy;
 use crate::stats::NodeStats;
 use reload::Reload;
@@ -39,7 +40,9 @@ pub struct Node {
     /// The records, counters and clocks that the workers share.
     pub shared: Arc<WorkerShared>,
     /// The largest limit that `cache_memlimit` may set.
-    pub memory_bytes_max: u64,
+    pub memory_bytes_max: AtomicU64,
+    /// What the node lacks although its flags ask for it, for the status.
+    pub omissions: Arc<Omissions>,
     /// Users and passwords of `-S` and `-Y`.
     pub auth: Arc<Auth>,
     /// Certificates of `-Z`.
@@ -109,10 +112,12 @@ impl Node {
             saves_records: AtomicBool::new(false),
             draining: AtomicU16::new(workers),
             clients: Clients::new(workers),
-            socket_share: socket_share(&config),
-            spare_bytes: (spare_bytes(&config)
-                + MemoryBudget::socket_bytes(config.memory.bytes) / 2)
-                as usize,
+            socket_share: machine::cgroup_statistics().map(|statistics| SocketShare {
+                statistics,
+                bytes: 0.into(),
+                limit: 0.into(),
+            }),
+            spare_bytes: 0.into(),
             memory_warnings: OncePerSecond::default(),
             tls_warnings: OncePerSecond::default(),
             sessions: SharedState::new(config.session_options(), workers, config.tuning.clone()),
@@ -131,8 +136,9 @@ impl Node {
                 demotes_everything: config.flash.demotes_everything,
             }),
         });
-        Self {
-            memory_bytes_max: machine::memory_bytes().max(config.memory.bytes),
+        let node = Self {
+            memory_bytes_max: 0.into(),
+            omissions: Arc::new(Omissions::new(config.omissions.clone())),
             stats: Arc::new(NodeStats::new(
                 config.clone(),
                 Arc::clone(&shared),
@@ -150,21 +156,22 @@ impl Node {
             reload: parts.reload,
             shared,
             config,
+        };
+        node.divide_memory(machine::memory_bytes());
+        node
+    }
+
+    /// Gives clients and their sockets the part of the process's `limit` that the budget and
+    /// stalled clients leave.
+    pub(crate) fn divide_memory(&self, limit: u64) {
+        let (budget, records) = (self.config.budget(), self.shared.engine.memory_limit());
+        let spare = limit.saturating_sub(budget.total(records) + budget.stalled_bytes());
+        let sockets = MemoryBudget::socket_bytes(records);
+        self.memory_bytes_max.store(limit.max(records), Ordering::Relaxed);
+        self.shared.spare_bytes.store((spare + sockets / 2) as usize, Ordering::Relaxed);
+        if let Some(share) = &self.shared.socket_share {
+            share.bytes.store(sockets + spare, Ordering::Relaxed);
+            share.limit.store(limit, Ordering::Relaxed);
         }
     }
-}
-
-/// The part of the memory limit that the budget and stalled clients leave.
-fn spare_bytes(config: &Config) -> u64 {
-    machine::memory_bytes().saturating_sub(config.needed_bytes() + config.budget().stalled_bytes())
-}
-
-/// Sockets get their part of the budget, and all of the cgroup's limit that the budget leaves.
-fn socket_share(config: &Config) -> Option<SocketShare> {
-    let bytes = MemoryBudget::socket_bytes(config.memory.bytes).saturating_add(spare_bytes(config));
-    Some(SocketShare {
-        statistics: machine::cgroup_statistics()?,
-        bytes,
-        limit: machine::memory_bytes(),
-    })
 }

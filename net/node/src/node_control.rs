@@ -1,6 +1,8 @@
 //! Implements [`NodeControl`]: the client commands that affect the whole node, such as `stats`,
 //! `verbosity` and `shutdown`.
 
+use std::sync::atomic::Ordering;
+
 use ringcache_engine::Now;
 use ringcache_protocol::node_control::{ClockChange, DelayedReply, Misuse, NodeControl, SessionId};
 use ringcache_uring::connection::ConnectionId;
@@ -28,7 +30,8 @@ impl NodeControl for Node {
     }
 
     fn set_memory_limit(&self, bytes: u64) -> bool {
-        bytes <= self.memory_bytes_max && self.shared.engine.set_memory_limit(bytes)
+        bytes <= self.memory_bytes_max.load(Ordering::Relaxed)
+            && self.shared.engine.set_memory_limit(bytes)
     }
 
     fn apply_tuning(&self) {

@@ -56,6 +56,11 @@ pub fn listen(path: &Path, mode: u32) -> io::Result<(UnixListener, SocketFile)> 
 }
 
 fn remove_unused(path: &Path) -> io::Result<()> {
+    check_unused(path).and_then(|()| files::remove(path).map(drop))
+}
+
+/// Errors: something else than an abandoned socket is at `path`.
+pub fn check_unused(path: &Path) -> io::Result<()> {
     let metadata = match fs::symlink_metadata(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         metadata => metadata?,
@@ -69,7 +74,7 @@ fn remove_unused(path: &Path) -> io::Result<()> {
     if is_used(path).or_else(|error| if is_gone(&error) { Ok(false) } else { Err(error) })? {
         return Err(io::Error::new(io::ErrorKind::AddrInUse, "another process listens there"));
     }
-    files::remove(path).map(drop)
+    Ok(())
 }
 
 /// Whether a process has the socket at `path` open. A datagram socket cannot connect to a listening

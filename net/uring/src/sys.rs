@@ -22,8 +22,9 @@ pub use children::{Reaped, adopt_orphans, reap, send_signal};
 pub use clocks::{boot_time, cpu_times, monotonic_millis, thread_cpu_time, unix_millis};
 pub use events::{Poller, await_input, drain_event, event, signal_event};
 pub use files::{
-    free_bytes, ignore_file_size_signal, lock_contents, map_file, overwrite_in_place,
-    reserve_files, reserve_space, set_umask, use_direct_io, use_page_cache,
+    check_writable, file_system, free_bytes, has_writer, ignore_file_size_signal, lock_contents,
+    map_file, overwrite_in_place, reserve_files, reserve_space, set_umask, unique_mount_id,
+    use_direct_io, use_page_cache, writeback_error,
 };
 pub use liveness::{has_hung_up, reset_on_close, set_acknowledge_timeout, set_keepalive};
 pub(crate) use machine::kernel_version;
@@ -38,8 +39,8 @@ pub use resources::{
     run_in_background, use_short_slices,
 };
 pub use sockets::{
-    SocketEnd, acknowledge_now, arrived_bytes, bind_udp, limit_unsent, listen, listen_tcp,
-    peer_user, receive_now, send_buffer_bytes, send_now, socket_address, socket_path,
+    SocketEnd, acknowledge_now, arrived_bytes, bind_tcp, bind_udp, limit_unsent, listen,
+    listen_tcp, peer_user, receive_now, send_buffer_bytes, send_now, socket_address, socket_path,
     unacknowledged_bytes,
 };
 

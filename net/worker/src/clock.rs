@@ -196,6 +196,22 @@ impl Clock {
         })
     }
 
+    /// For how long this machine has run since that clock was saved.
+    pub fn downtime_since(&self, bytes: &[u8]) -> Option<std::time::Duration> {
+        let ([_, unix, monotonic, boot], _) = Self::parse(bytes)?;
+        Some(self.downtime(SystemTime { monotonic, unix }, boot))
+    }
+
+    /// For how long this machine has run since a time in the boot with this id. No program serves
+    /// while it is off. A wall clock that is behind that time is wrong by at least as much.
+    pub fn downtime(&self, since: SystemTime, boot: u64) -> std::time::Duration {
+        let now = read(self.debug.as_ref());
+        std::time::Duration::from_millis(match boot == boot_id() {
+            true => now.monotonic.saturating_sub(since.monotonic),
+            false => now.monotonic.min(now.unix.abs_diff(since.unix)),
+        })
+    }
+
     /// The words of a saved clock, and the bytes after it.
     fn parse(bytes: &[u8]) -> Option<([u64; 4], &[u8])> {
         let (saved, rest) = bytes.split_at_checked(SAVED_BYTES)?;

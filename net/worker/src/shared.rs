@@ -1,7 +1,7 @@
 //! [`WorkerShared`]: everything of the node that a worker can access.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU16};
+use std::sync::atomic::{AtomicBool, AtomicU16, AtomicUsize};
 use std::time::Instant;
 
 use ringcache_engine::{Engine, OncePerSecond, Seconds};
@@ -47,7 +47,7 @@ pub struct WorkerShared {
     pub socket_share: Option<SocketShare>,
     /// The bytes by which the buffers of clients can exceed their limit before the node reaches a
     /// limit of its host.
-    pub spare_bytes: usize,
+    pub spare_bytes: AtomicUsize,
     /// Limits the log lines about clients that were closed to free memory for others.
     pub memory_warnings: OncePerSecond,
     /// Limits the log lines about TLS connections that failed after their handshake.

@@ -9,6 +9,8 @@
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 
 /// Workers check the share whenever they have sent `1 / CHECKS_PER_SHARE` of its size.
 const CHECKS_PER_SHARE: u64 = 4;
@@ -18,9 +20,9 @@ pub struct SocketShare {
     /// The group's `memory.stat`.
     pub statistics: File,
     /// The bytes that sockets may use.
-    pub bytes: u64,
+    pub bytes: AtomicU64,
     /// The group's limit.
-    pub limit: u64,
+    pub limit: AtomicU64,
 }
 
 impl SocketShare {
@@ -42,8 +44,8 @@ impl SocketShare {
     /// must release.
     pub fn dangerous_bytes(&self) -> Option<usize> {
         let (sockets, all) = self.usage()?;
-        let above_limit = (all + sockets).checked_sub(self.limit)? / 2;
-        Some(sockets.checked_sub(self.bytes)?.min(above_limit) as usize)
+        let above_limit = (all + sockets).checked_sub(self.limit.load(Relaxed))? / 2;
+        Some(sockets.checked_sub(self.bytes.load(Relaxed))?.min(above_limit) as usize)
     }
 }
 
@@ -62,8 +64,10 @@ impl SocketGauge {
     #[inline]
     pub fn update(&mut self, share: &SocketShare, workers: usize, sent: u64, second: u32) {
         if sent >= self.due.0 || self.is_exceeded && second != self.due.1 {
-            self.due = (sent + share.bytes / CHECKS_PER_SHARE / workers as u64, second);
-            self.is_exceeded = share.usage().is_some_and(|(sockets, _)| sockets > share.bytes);
+            self.due =
+                (sent + share.bytes.load(Relaxed) / CHECKS_PER_SHARE / workers as u64, second);
+            self.is_exceeded =
+                share.usage().is_some_and(|(sockets, _)| sockets > share.bytes.load(Relaxed));
         }
     }
 }

@@ -17,8 +17,7 @@ const SAME: &str = "-t 2 -m 8";
 fn start(fixture: &Fixture, later: u64, flags: &str) -> PastNode {
     let memory = fixture.path("memory");
     let mut flags: Vec<&str> = ["-e", &memory].into_iter().chain(flags.split(' ')).collect();
-    // Since 0.5.0, the file refers to the state folder of the machine that wrote it.
-    if std::fs::exists(fixture.path("catalog")).expect("the folder is readable") {
+    if later >= DAY && std::fs::exists(fixture.path("catalog")).expect("the folder is readable") {
         flags.extend(["--downtime-max", "0"]);
     }
     PastNode::start(fixture.records("records").time + later, &flags)

@@ -1,4 +1,4 @@
-//! A disk that can pause: a file system on a loop device.
+//! A disk that can pause or fail: a file system on a loop device.
 
 use std::fs::File;
 use std::io::Read;
@@ -10,7 +10,7 @@ use crate::server::{Directory, is_root, peer_program, run};
 /// A mounted ext4. Dropping it unmounts it.
 pub struct Disk {
     folder: Directory,
-    _image: Directory,
+    image: Directory,
 }
 
 impl Disk {
@@ -26,7 +26,15 @@ impl Disk {
         File::create(&image).and_then(|file| file.set_len(mib << 20)).expect("it is writable");
         succeed(Command::new(mkfs).arg("-q").arg(&image));
         succeed(Command::new("mount").arg("-oloop").arg(&image).arg(folder.path()));
-        Some(Disk { folder: folder.clone(), _image: directory })
+        Some(Disk { folder: folder.clone(), image: directory })
+    }
+
+    /// Runs a script. `$0` is the mounted folder, `$1` the file with the disk's blocks, and
+    /// `$device` its device.
+    pub fn run(&self, script: &str) {
+        let script = format!("device=$(findmnt -no SOURCE $0); {script}");
+        let paths = [self.folder.path(), &self.image.path().join("image")];
+        succeed(Command::new("sh").args(["-ec", &script]).args(paths));
     }
 
     /// Blocks all writes while `work` runs.

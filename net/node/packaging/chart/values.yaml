@@ -86,7 +86,8 @@ persistence:
   # Whether global.storageClass or global.defaultStorageClass is the default of that.
   useGlobalClass: true
 
-# Keeps the records of a pod over restarts and crashes. The volume should be a local disk.
+# Keeps the records of a pod over restarts and crashes. The volume should be a fast disk with
+# ext4 or XFS: on NFS and the like, a crash loses them.
 warmRestart:
   enabled: false
 

@@ -238,7 +238,7 @@ impl AdminContext {
             self.logs_changes,
             &self.budget,
             self.credentials.secrets().fingerprints(),
-            self.omissions.clone(),
+            self.omissions.texts(),
         )
     }
 

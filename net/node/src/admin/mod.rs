@@ -134,7 +134,7 @@ pub struct AdminContext {
     /// The flags that decide how much memory the node needs.
     pub budget: MemoryBudget,
     /// What the start has left out.
-    pub omissions: Vec<String>,
+    pub omissions: Arc<crate::omissions::Omissions>,
     /// The kernel's interface that the node uses.
     pub io: IoInterface,
     /// Sends tasks to the workers.

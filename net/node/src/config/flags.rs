@@ -225,7 +225,7 @@ fn memory_flags() -> [Arg; 10] {
             "size",
             "memory for records and their index, in megabytes or with a suffix: 512m, 2g; at \
              least 256 KiB per worker; auto: as much as the limit of the container or cgroup \
-             allows (default: 64)",
+             allows at each time (default: 64)",
         ),
         Arg::new("memory-needed")
             .long("memory-needed")
@@ -325,7 +325,7 @@ fn protocol_flags() -> [Arg; 12] {
     ]
 }
 
-fn operator_flags() -> [Arg; 8] {
+fn operator_flags() -> [Arg; 9] {
     [
         long_only(
             "admin-socket",
@@ -355,8 +355,12 @@ fn operator_flags() -> [Arg; 8] {
             "downtime-max",
             "time",
             "drop saved records if this machine has run for longer since the stop; 0 is no limit; \
-             no effect in a cluster (default: 1h)",
+             no effect in a cluster (default: 1h, and 1m after a crash)",
         ),
+        Arg::new("check")
+            .long("check")
+            .help("test the flags, their files and this machine, change nothing, and exit")
+            .action(ArgAction::SetTrue),
         Arg::new("log-changes")
             .long("log-changes")
             .aliases(["log", "log-"])

@@ -40,18 +40,12 @@ pub(super) fn largest_within(
              set one (resources.limits.memory, docker --memory, MemoryMax=), or give -m a size",
         )
     })?;
-    // Room for stalled clients may lower `-m` to 80 % of a large limit, and to half of a small one.
-    let least = (limit - (limit / 5).max((limit / 2).min(204 << 20))).div_ceil(1 << 20);
     while high - low > 1 {
         let middle = low.midpoint(high);
-        match read(middle << 20)
-            .map(|config| (config.needed_bytes(), config.budget().stalled_bytes()))
-        {
-            Ok((bytes, _)) if bytes > limit => (high, needed) = (middle, bytes),
-            Ok((bytes, stalled))
-                if bytes + stalled > limit
-                    && middle > least
-                    && read((middle - 1) << 20).is_ok() =>
+        match read(middle << 20) {
+            Ok(it) if it.needed_bytes() > limit => (high, needed) = (middle, it.needed_bytes()),
+            Ok(it)
+                if !it.budget().fits(middle << 20, limit) && read((middle - 1) << 20).is_ok() =>
             {
                 high = middle
             }
@@ -98,6 +92,7 @@ impl Config {
 
     pub(super) fn read_memory(&mut self, flags: &Flags, bytes: u64) -> Result<(), ConfigError> {
         self.memory.bytes = bytes;
+        self.memory.is_auto = given_bytes(flags)?.is_none();
         self.memory.compression = compression(flags)?;
         self.memory.keeps_always = keeps_always(flags)?;
         if let Some(text) = flags.text("max-item-size") {

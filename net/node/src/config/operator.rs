@@ -74,6 +74,7 @@ impl Config {
                     0 => Duration::MAX,
                     seconds => Duration::from_secs(seconds.into()),
                 };
+            self.memory.crash_downtime_max = self.memory.downtime_max;
         }
         if let Some(text) = flags.text("hash-seed") {
             let seed = u128::from_str_radix(text, 16);

@@ -50,6 +50,8 @@ impl Default for SocketOptions {
 pub struct MemoryOptions {
     /// `-m`, in bytes.
     pub bytes: u64,
+    /// `-m auto`.
+    pub is_auto: bool,
     /// False with `-M`.
     pub evictions: bool,
     /// With `--compress`: the prefixes of `--compress-except`.
@@ -58,6 +60,8 @@ pub struct MemoryOptions {
     pub file: Option<PathBuf>,
     /// `--downtime-max`: for how long saved records stay valid while the machine runs.
     pub downtime_max: Duration,
+    /// The same after a crash, when nobody has made sure that clients write nowhere else.
+    pub crash_downtime_max: Duration,
     /// `--keep always`.
     pub keeps_always: bool,
     /// `-L`.
@@ -74,10 +78,12 @@ impl Default for MemoryOptions {
     fn default() -> Self {
         Self {
             bytes: 64 << 20,
+            is_auto: false,
             evictions: true,
             compression: None,
             file: None,
             downtime_max: Duration::from_secs(3600),
+            crash_downtime_max: Duration::from_secs(60),
             keeps_always: false,
             huge_pages: false,
             is_locked: false,
@@ -90,6 +96,8 @@ impl Default for MemoryOptions {
 /// The process and its environment.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ProcessOptions {
+    /// `--check`.
+    pub only_checks: bool,
     /// `-d`.
     pub daemonize: bool,
     /// `-P`.

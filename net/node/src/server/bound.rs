@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use ringcache_engine::HashSeed;
+use ringcache_engine::{HashSeed, LoadOptions};
 use ringcache_uring::queued_stderr;
 use ringcache_uring::sys::{self, Daemon};
 use ringcache_worker::clock::Clock;
@@ -32,8 +32,8 @@ use super::memory_file::exposed::ExposedFile;
 use super::serving::{Loaded, Membership};
 use super::worker_parts::WorkerParts;
 use super::{
-    addresses, admin_socket, core_dumps, hash_seed, open_files, permissions, replication, signals,
-    warming, worker_threads,
+    addresses, admin_socket, core_dumps, hash_seed, memory_limit, open_files, permissions,
+    replication, signals, sockets, warming, worker_threads,
 };
 
 /// A node with its sockets and locked files. It has changed no saved record yet.
@@ -59,15 +59,7 @@ impl Bound {
             (config.process.service.notify_socket.clone(), config.memory.keeps_always);
         let start_signals = || signals::start(Arc::clone(&parts.reload), supervisor.clone(), keeps);
         let early_stop = (!config.process.daemonize).then(start_signals).transpose()?;
-        // Read before the privileges are dropped: the user of -u may not be allowed to read the
-        // keys.
-        if config.tls.enabled {
-            parts.tls.load(ReloadCause::Requested)?;
-        }
-        let credentials = read_link_credentials(&config)?;
-        let http_options = config.http.clone().unwrap_or_default();
-        let (auth, tls) = (Arc::clone(&parts.auth), Arc::clone(&parts.tls));
-        let http_access = HttpAccess::read(http_options, &credentials, auth, tls)?;
+        let (credentials, http_access) = read_secrets(&config, &parts)?;
         let (sockets, admin_listener) = open_sockets(&config)?;
         let trace = sockets.trace(&config);
         let warming = WarmingNote::write(&mut config, &trace);
@@ -155,8 +147,10 @@ impl Bound {
         let started = parts.clock.now().seconds;
         let node = Arc::new(Node::from_parts(parts, config, engine, started, emptied_at));
         let Self { worker_parts, admin_listener, start_report, mut warming, .. } = self;
+        memory_limit::follow(&node, memory_file.as_ref().is_some_and(|it| it.recoveries > 0))?;
         let files = SavingFiles::new(&node, memory_file, sources)?;
         self.exposed.map(ExposedFile::outdate).transpose()?;
+        sockets::listen(&worker_parts.listeners, &node.config.sockets)?;
         warming.keep();
         Ok(Some(Loaded {
             node,
@@ -179,7 +173,6 @@ fn prepare_process(config: &mut Config) -> Result<DescriptorShares, ServeError> 
     sys::ignore_file_size_signal();
     // A daemon loses its threads when it forks.
     _ = (!config.process.daemonize).then(queued_stderr::start);
-    config.process.io = Some(worker_threads::choose_io(config.process.io)?);
     let descriptors = fit_to_machine(config)?;
     if config.process.core_dumps {
         core_dumps::allow()?;
@@ -187,11 +180,26 @@ fn prepare_process(config: &mut Config) -> Result<DescriptorShares, ServeError> 
     Ok(descriptors)
 }
 
-fn choose_seed(config: &Config, credentials: &Credentials) -> Option<HashSeed> {
+pub(super) fn choose_seed(config: &Config, credentials: &Credentials) -> Option<HashSeed> {
     config.replication.hash_seed.or_else(|| match config.forwards() {
         true => Some(HashSeed(credentials.secrets().seed())),
         false => hash_seed::of_sources(&config.replication.links, config.workers, credentials),
     })
+}
+
+/// Call this before the privileges are dropped: the user of `-u` may not be allowed to read keys.
+pub(super) fn read_secrets(
+    config: &Config,
+    parts: &NodeParts,
+) -> Result<(Arc<Credentials>, HttpAccess), ServeError> {
+    if config.tls.enabled {
+        parts.tls.load(ReloadCause::Requested)?;
+    }
+    let credentials = read_link_credentials(config)?;
+    let http_options = config.http.clone().unwrap_or_default();
+    let (auth, tls) = (Arc::clone(&parts.auth), Arc::clone(&parts.tls));
+    let http_access = HttpAccess::read(http_options, &credentials, auth, tls)?;
+    Ok((credentials, http_access))
 }
 
 fn read_link_credentials(config: &Config) -> Result<Arc<Credentials>, ServeError> {
@@ -229,7 +237,11 @@ fn prepare_records(
         .transpose()?;
     let flash = FlashFiles::lock(config, file.as_ref())?;
     let memory = config.memory.clone();
-    let sources = RecordSources { options, seed, backups, flash, trace, memory };
+    let mut how = LoadOptions::default();
+    how.loads_all = flash.is_some() || memory.compression.is_some();
+    how.bytes_max =
+        config.budget().idle_room(Capacity::of_process().own_bytes().unwrap_or(u64::MAX));
+    let sources = RecordSources { options, seed, backups, flash, trace, memory, how };
     let records = match file {
         Some(file) => Records::File(file.into()),
         None => Records::anonymous(&sources, clock)?,
@@ -256,7 +268,8 @@ fn become_daemon(config: &Config) -> Result<Option<Daemon>, ServeError> {
 
 /// Removes from the configuration what this machine cannot provide, and warns about what it may
 /// lack later.
-fn fit_to_machine(config: &mut Config) -> Result<DescriptorShares, ServeError> {
+pub(super) fn fit_to_machine(config: &mut Config) -> Result<DescriptorShares, ServeError> {
+    config.process.io = Some(worker_threads::choose_io(config.process.io)?);
     addresses::skip_missing_ipv6(&mut config.sockets.listen);
     let descriptors = open_files::raise_limit(&descriptor_needs(config))?;
     config.clients.connections_max = descriptors.clients;
@@ -277,6 +290,10 @@ fn open_sockets(config: &Config) -> Result<(Sockets, Option<AdminListener>), Ser
         config.tls.enabled,
         process.user.as_deref(),
     )?;
+    // A member refuses clients while it loads its records, because other nodes can answer them.
+    if config.cluster.is_none() || config.memory.file.is_none() {
+        sockets::listen(&sockets.listeners, options)?;
+    }
     let admin_listener = admin_socket::listen(
         &config.admin_socket,
         &sockets,

@@ -300,7 +300,9 @@ impl FlashFiles {
     ) -> Result<(), ServeError> {
         let header = self.header(clock);
         let first = &self.paths[0];
-        let synced = self.files.iter().try_for_each(File::sync_data);
+        let synced = self.paths.iter().zip(&*self.files).try_for_each(|(path, file)| {
+            files::check_at(path, file).and_then(|()| file.sync_data())
+        });
         let saved = synced.and_then(|()| {
             self.index
                 .1
@@ -379,18 +381,35 @@ fn index_bytes_max(config: &Config, options: &FlashOptions) -> u64 {
     entries.min(config.memory.bytes / 2) + segments
 }
 
-fn failed(path: &Path, source: FlashFileError) -> ServeError {
+pub(super) fn failed(path: &Path, source: FlashFileError) -> ServeError {
     ServeError::FlashFile { path: path.display().to_string(), source }
 }
 
-fn lock_one(path: &Path, bytes: u64) -> Result<(PathBuf, File, Label), FlashFileError> {
-    // memcached follows links. One of another user could lead to any file of this one.
+/// The absolute path. memcached follows links, but one of another user could lead to any file of
+/// this one.
+pub(super) fn resolve(path: &Path) -> io::Result<PathBuf> {
     let is_trusted =
         |link: fs::Metadata| link.is_symlink() && [0, sys::user_id()].contains(&link.uid());
-    let path = match fs::symlink_metadata(path).is_ok_and(is_trusted) {
-        true => fs::canonicalize(path)?,
-        false => std::path::absolute(path)?,
-    };
+    match fs::symlink_metadata(path).is_ok_and(is_trusted) {
+        true => fs::canonicalize(path),
+        false => std::path::absolute(path),
+    }
+}
+
+/// Checks the format, and the room for `bytes`. `place` is the file, or else its folder.
+pub(super) fn check(place: &File, bytes: u64) -> Result<(), FlashFileError> {
+    let status = place.metadata()?;
+    status.is_file().then(|| Label::read(place)).transpose()?;
+    let allocated = status.blocks() * STAT_BLOCK_BYTES;
+    match sys::free_bytes(place.as_fd())?.map(|free| free + allocated) {
+        Some(free) if free < bytes => Err(FlashFileError::Full { free, needed: bytes }),
+        _ => Ok(()),
+    }
+}
+
+fn lock_one(path: &Path, bytes: u64) -> Result<(PathBuf, File, Label), FlashFileError> {
+    let path = resolve(path)?;
+    files::check_unused(&path)?;
     let file = files::open_private(&path)?;
     // The first lock is that of Ringcache's files, and the second that of memcached's.
     files::lock(&file)?;
@@ -398,10 +417,7 @@ fn lock_one(path: &Path, bytes: u64) -> Result<(PathBuf, File, Label), FlashFile
     retry::until_released(|| sys::lock_contents(file.as_fd(), true), is_held)
         .map_err(|error| if is_held(&error) { PrivateFileError::Locked } else { error.into() })?;
     let label = Label::read(&file)?;
-    let allocated = file.metadata()?.blocks() * STAT_BLOCK_BYTES;
-    if let Some(free) = sys::free_bytes(file.as_fd())?.filter(|free| free + allocated < bytes) {
-        return Err(FlashFileError::Full { free: free + allocated, needed: bytes });
-    }
+    check(&file, bytes)?;
     if !sys::overwrite_in_place(&file) {
         tracing::warn!(
             file = %path.display(),

@@ -17,11 +17,14 @@ pub(super) fn listen(
     backlog: u32,
 ) -> Result<Vec<OwnedFd>, ServeError> {
     let Some(options) = options else { return Ok(Vec::new()) };
-    let group = match &options.host {
-        Some(host) => AddressGroup::of_host(host, options.port)?,
-        None => AddressGroup::loopback(options.port),
-    };
-    group.open("HTTP", |address| sys::listen_tcp(address, backlog))
+    addresses(options)?.open("HTTP", |address| sys::listen_tcp(address, backlog))
+}
+
+pub(super) fn addresses(options: &HttpOptions) -> Result<AddressGroup, ServeError> {
+    match &options.host {
+        Some(host) => AddressGroup::of_host(host, options.port),
+        None => Ok(AddressGroup::loopback(options.port)),
+    }
 }
 
 /// Starts the thread that serves `site` on `sockets`. It runs until the process ends.

@@ -13,9 +13,12 @@
 //! crash, the note in the file takes its place (`run_note`). Files of a newer or unknown format,
 //! and those of another owner, prevent the start and are not changed.
 
+pub(super) mod allocator;
 pub(super) mod exposed;
 mod formats;
 mod loading;
+pub(super) mod mount;
+mod open;
 mod owner;
 mod reserve;
 pub(super) mod run_note;
@@ -29,12 +32,11 @@ use std::path::{Path, PathBuf};
 
 use ringcache_cluster::Claim;
 use ringcache_engine::{
-    Engine, EngineOptions, HashSeed, LoadSummary, MemoryFile, Shard, UnsupportedFormat,
+    Engine, EngineOptions, HashSeed, LoadOptions, LoadSummary, MemoryFile, Shard, UnsupportedFormat,
 };
 use ringcache_uring::sys;
 use ringcache_worker::clock::Clock;
 use ringcache_worker::identity::random_word;
-use ringcache_worker::shared::WorkerShared;
 
 use super::restart::companion::Companion;
 use super::restart::{Discard, StopTime, TierFiles};
@@ -42,6 +44,7 @@ use super::{ServeError, hash_seed, saved_claim, saved_state};
 use crate::cluster::WrongClaim;
 use crate::files::{self, PrivateFileError, with_suffix};
 use crate::limits::METADATA_BYTES_MIN;
+pub(super) use open::{OpenMemoryFile, abandon};
 use reserve::ReservedMetadata;
 use run_note::RunNote;
 use saved_stop::SavedStop;
@@ -100,33 +103,6 @@ pub enum MemoryFileError {
     /// A system call failed.
     #[error("{0}")]
     Io(#[from] io::Error),
-}
-
-/// Holds the lock on the memory file while the process runs, and writes the metadata at a graceful
-/// stop.
-pub(super) struct OpenMemoryFile {
-    /// The absolute path.
-    pub path: PathBuf,
-    metadata: ReservedMetadata,
-    /// The open file, which holds the lock.
-    pub file: File,
-    /// See [`RunNote::recoveries`].
-    pub recoveries: u32,
-}
-
-impl Drop for OpenMemoryFile {
-    /// Unlocks the file once the workers have ended, so that the next process can open it before
-    /// this one has released all of its memory.
-    fn drop(&mut self) {
-        // The next process reserves its space under the same name.
-        self.metadata.release();
-        if let Err(error) = self.file.unlock() {
-            tracing::warn!(
-                %error,
-                "cannot unlock the memory file: it stays locked until this process ends"
-            );
-        }
-    }
 }
 
 /// The state with which a node starts.
@@ -243,13 +219,12 @@ impl LockedMemoryFile {
     }
 
     /// Opens an engine on the file and loads the records of an earlier process if possible. This
-    /// deletes the metadata, so no other start can load them afterwards. `loads_all`: flash or
-    /// compression makes room for the records that exceed the memory limit.
+    /// deletes the metadata, so no other start can load them afterwards.
     pub(super) fn open(
         self,
         options: &EngineOptions,
         (seed, flash_seed): (Option<HashSeed>, Option<HashSeed>),
-        loads_all: bool,
+        mut how: LoadOptions<'_>,
         clock: &Clock,
     ) -> Result<InitialState, ServeError> {
         let Self { path, metadata, file, claim, may_load, discards, note, recovers, .. } = self;
@@ -286,8 +261,11 @@ impl LockedMemoryFile {
             })
             .unzip();
         hash_seed::set(seed.or_else(|| saved.and_then(Engine::seed_in)).or(flash_seed));
-        let (engine, shards, loaded) =
-            loading::load(&path, options, (memory, saved), loads_all, clock)?;
+        if !mount::is_in_memory(&file) {
+            // The kernel can reclaim the pages of a disk.
+            how.bytes_max = u64::MAX;
+        }
+        let (engine, shards, loaded) = loading::load(&path, options, (memory, saved), how, clock)?;
         if let Some(LoadSummary { records, .. }) = loaded.filter(|_| recovers) {
             tracing::warn!(
                 records,
@@ -305,45 +283,10 @@ impl LockedMemoryFile {
                 path: absolute,
                 metadata,
                 file,
+                allocator: None,
                 recoveries: if recovers && loaded.is_some() { note.recoveries + 1 } else { 0 },
             }),
         })
-    }
-}
-
-impl OpenMemoryFile {
-    /// Saves the records for the next start. On failure it logs an error, and the next start
-    /// recovers them as after a crash.
-    pub(super) fn save(
-        &mut self,
-        shared: &WorkerShared,
-        (stop_clock, claim): (Vec<u8>, Option<Claim>),
-        shards: Vec<Shard>,
-    ) -> io::Result<()> {
-        let now = shared.clock.now();
-        let replication = saved_state::of(shared, &shards);
-        let saved = shared.engine.save(shards, now).map_err(io::Error::other);
-        let saved = saved.and_then(|engine| {
-            self.metadata.write(
-                &SavedStop { clock: &stop_clock, replication, claim, engine: &engine }.to_bytes(),
-            )
-        });
-        match &saved {
-            Ok(()) => {
-                tracing::info!(
-                    metadata = %self.metadata.path.display(),
-                    "saved the records for the next start"
-                )
-            }
-            Err(error) => {
-                tracing::error!(
-                    metadata = %self.metadata.path.display(),
-                    %error,
-                    "cannot save the records: the next start has them only before a reboot"
-                )
-            }
-        }
-        saved
     }
 }
 
@@ -354,6 +297,7 @@ fn refusal(file: &Path, reason: impl ToString) -> MemoryFileError {
 /// Opens or creates the file such that no other user has it open, except for a group that shares
 /// its folder.
 fn open_private(path: &Path) -> Result<File, MemoryFileError> {
+    files::check_unused(path)?;
     let file = files::open_private(path)?;
     if !exposed::is_exposed(path, &file)? {
         return Ok(file);
@@ -375,20 +319,43 @@ fn open_private(path: &Path) -> Result<File, MemoryFileError> {
     Ok(files::open_private(path)?)
 }
 
-/// Opens and locks the file, and checks that the file system has room for `needed` bytes. Saved
-/// records are loaded in any case, because a full file system must not keep a node down.
 fn open_locked(path: &Path, needed: u64) -> Result<File, MemoryFileError> {
     let file = open_private(path)?;
     files::lock(&file)?;
     formats::check(path, &file)?;
+    check_room(path, &file, needed).map(|()| file)
+}
+
+/// Checks that the file system of `place`, the file or its folder, has room for `needed` bytes.
+/// Saved records are loaded in any case, because a full file system must not keep a node down.
+fn check_room(path: &Path, place: &File, needed: u64) -> Result<(), MemoryFileError> {
     let left = reserve::blocks_left_at(&with_suffix(path, METADATA_SUFFIX));
-    let allocated = (file.metadata()?.blocks() + left) * STAT_BLOCK_BYTES;
-    match sys::free_bytes(file.as_fd())? {
-        Some(free) if free + allocated < needed && !formats::has_saved_records(path, &file) => {
+    let allocated = (place.metadata()?.blocks() + left) * STAT_BLOCK_BYTES;
+    match sys::free_bytes(place.as_fd())? {
+        Some(free) if free + allocated < needed && !formats::has_saved_records(path, place) => {
             Err(MemoryFileError::Full { free: free + allocated, needed })
         }
-        _ => Ok(file),
+        _ => Ok(()),
     }
+}
+
+/// The checks of [`LockedMemoryFile::lock`] that need no lock. `place` is the file at `path`, or
+/// its folder if there is none.
+pub(super) fn check(
+    path: &Path,
+    place: &File,
+    needed: u64,
+    cluster_seed: Option<HashSeed>,
+) -> Result<(), MemoryFileError> {
+    let status = place.metadata()?;
+    if status.is_file() {
+        formats::check(path, place)?;
+        let note = RunNote::read(place).filter(|note| note.check(place) == Ok(true));
+        let bytes = read_metadata(&with_suffix(path, METADATA_SUFFIX), status.len())
+            .unwrap_or_else(|_| note.unwrap_or_default().stop);
+        owner::check(&SavedStop::read(&bytes), cluster_seed).map_err(|it| refusal(path, it))?;
+    }
+    check_room(path, place, needed)
 }
 
 /// Reads the metadata and deletes it durably, even if it cannot be read.

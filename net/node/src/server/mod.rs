@@ -6,17 +6,18 @@
 //! - Sockets: `sockets`, with `addresses` and `open_files`.
 //! - Threads: `worker_parts` and `worker_threads` for the workers, `handshakes` for TLS,
 //!   `replication`, `upstream`, `scrubbing` for corrupted memory, `signals`, `reload` (changed
-//!   files), `watchdog` for blocked workers, `compression`, `http`.
+//!   files), `watchdog` for blocked workers, `compression`, `http`, `memory_limit` (`-m auto`).
 //! - Records at the start: `records`, with `restart` (what may be loaded),
 //!   `memory_file` (`-e`), `keeper` (`--keep`), `saved_state` and `saved_claim`
 //!   (the replication state and a cluster's claim in it), `flash_files` (`-o ext_path`),
 //!   `restoring` (`--restore`), `warming` (`--warm-from`), `hash_seed`.
 //! - Operation: `admin_socket` (for `ringctl`), `start_report` (pid file, port file and systemd),
-//!   `permissions` (warnings about unprotected files), `core_dumps`.
+//!   `permissions` (warnings about unprotected files), `core_dumps`, `check` (`--check`).
 
 mod addresses;
 mod admin_socket;
 mod bound;
+mod check;
 mod compression;
 mod core_dumps;
 mod error;
@@ -26,6 +27,7 @@ mod hash_seed;
 mod http;
 mod keeper;
 mod memory_file;
+mod memory_limit;
 mod open_files;
 mod permissions;
 mod records;
@@ -47,6 +49,7 @@ mod worker_parts;
 mod worker_threads;
 
 use crate::config::Config;
+pub use check::check;
 pub use error::ServeError;
 pub use memory_file::run_note::note_panic;
 

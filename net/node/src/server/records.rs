@@ -8,7 +8,7 @@ use std::thread;
 use std::time::Duration;
 
 use ringcache_cluster::Claim;
-use ringcache_engine::{Engine, EngineOptions, HashSeed, OpenError, Shard};
+use ringcache_engine::{Engine, EngineOptions, HashSeed, LoadOptions, OpenError, Shard};
 use ringcache_monitor::admin::SaveOutcome;
 use ringcache_protocol::tuning::Tuning;
 use ringcache_worker::clock::Clock;
@@ -16,6 +16,7 @@ use ringcache_worker::shared::WorkerShared;
 
 use super::flash_files::{FlashFiles, FormerFlash};
 use super::keeper::Keeper;
+use super::memory_file::allocator::AllocatorThread;
 use super::memory_file::run_note::RunNote;
 use super::memory_file::{InitialState, LockedMemoryFile, MemoryFileError, OpenMemoryFile};
 use super::restart::trace::AddressState;
@@ -51,6 +52,7 @@ pub(super) struct RecordSources {
     pub flash: Option<FlashFiles>,
     pub trace: AddressState,
     pub memory: config::MemoryOptions,
+    pub how: LoadOptions<'static>,
 }
 
 impl Records {
@@ -107,17 +109,20 @@ impl Records {
     }
 
     /// Collects what the files show. Also returns a flash file that the flags no longer name.
-    fn facts(&self, sources: &RecordSources) -> (RestartFacts, Option<FormerFlash>) {
+    fn facts(&self, sources: &RecordSources, clock: &Clock) -> (RestartFacts, Option<FormerFlash>) {
         let flash = sources.flash.as_ref();
         let mut facts = RestartFacts {
             flash: flash.map(|flash| flash.found.clone()).unwrap_or_default(),
             outdated: sources.trace.outdated(),
-            expired: sources.trace.expired(sources.memory.downtime_max),
+            expired: sources.trace.expired(clock, sources.memory.downtime_max),
             replicates: flash.is_some_and(FlashFiles::replicates),
             ..RestartFacts::default()
         };
         let Records::File(file) = self else { return (facts, None) };
         facts.memory = file.found.clone();
+        let memory = &sources.memory;
+        let downtime_max =
+            if file.recovers { memory.crash_downtime_max } else { memory.downtime_max };
         // The folder of the trace may be gone, but the saved clock tells the downtime too.
         let stops = [&facts.memory.stop, &facts.flash.stop]
             .into_iter()
@@ -125,16 +130,19 @@ impl Records {
             .filter(|_| file.claim.is_none());
         facts.expired.extend(
             stops
-                .filter(|stop| Clock::uptime_since(&stop.clock) > Some(sources.memory.downtime_max))
+                .filter(|stop| Clock::uptime_since(&stop.clock) > Some(downtime_max))
                 .map(|stop| stop.at),
         );
         if let Some(list) = &file.note.listed_in {
+            let has_moved = AddressState::is_of_machine(list)
+                && facts.memory.stop.as_ref().is_some_and(|stop| {
+                    Clock::uptime_since(&stop.clock).is_none()
+                        && clock.downtime_since(&stop.clock) <= Some(downtime_max)
+                });
             match AddressState::is_outdated(list, file.note.at) {
                 Some(is_outdated) => facts.outdated.extend(is_outdated.then_some(file.note.at)),
-                None => {
-                    facts.unlisted =
-                        Some(file.note.at).filter(|_| sources.memory.downtime_max != Duration::MAX)
-                }
+                None if downtime_max == Duration::MAX || has_moved => {}
+                None => facts.unlisted = Some(file.note.at),
             }
         }
         let Some(companion) = &file.companion else {
@@ -159,10 +167,10 @@ impl Records {
         tuning: &Tuning,
         has_replicas: bool,
     ) -> Result<(InitialState, Continuity), ServeError> {
-        let (facts, former_flash) = self.facts(sources);
+        let (facts, former_flash) = self.facts(sources, clock);
         let facts = RestartFacts { has_replicas, ..facts };
         let plan = facts.plan();
-        let RecordSources { options, seed, backups, flash, trace, memory } = sources;
+        let RecordSources { options, seed, backups, flash, trace, memory, how } = sources;
         former_flash.into_iter().for_each(|former| former.outdate(facts.memory.stop.as_ref()));
         flash.iter_mut().zip(plan.discards_flash).for_each(|(flash, why)| flash.discard(why));
         let mut state = match self {
@@ -177,8 +185,7 @@ impl Records {
             Records::File(mut file) => {
                 file.discards = file.discards.or(plan.discards_memory);
                 let seeds = (*seed, flash.as_ref().and_then(FlashFiles::seed));
-                let loads_all = flash.is_some() || memory.compression.is_some();
-                let mut state = file.open(options, seeds, loads_all, clock)?;
+                let mut state = file.open(options, seeds, *how, clock)?;
                 memory
                     .compression
                     .iter()
@@ -238,16 +245,19 @@ pub(super) struct SavingFiles {
     pub flash: Option<FlashFiles>,
     pub trace: AddressState,
     pub keeper: Option<Arc<Keeper>>,
+    _state_folder: Option<File>,
 }
 
 impl SavingFiles {
     pub fn new(
         node: &Node,
-        memory: Option<OpenMemoryFile>,
+        mut memory: Option<OpenMemoryFile>,
         sources: RecordSources,
     ) -> Result<Self, ServeError> {
         let RecordSources { flash, trace, .. } = sources;
-        let keeper = memory.as_ref().map(|memory| {
+        let keeper = memory.as_mut().map(|memory| {
+            memory.allocator =
+                AllocatorThread::start(&node.shared, &memory.file).map_err(OpenError::File)?;
             let note = RunNote {
                 recoveries: memory.recoveries,
                 flash: flash.as_ref().map(FlashFiles::for_note),
@@ -255,12 +265,18 @@ impl SavingFiles {
             };
             Keeper::start(
                 node,
-                memory.file.try_clone().map_err(OpenError::File)?,
+                (memory.path.clone(), memory.file.try_clone().map_err(OpenError::File)?),
                 note,
                 trace.clone(),
             )
         });
-        Ok(Self { keeper: keeper.transpose()?, memory, flash, trace })
+        Ok(Self {
+            keeper: keeper.transpose()?,
+            _state_folder: trace.hold_folder(),
+            memory,
+            flash,
+            trace,
+        })
     }
 
     /// Saves the clock, and notes the stop in the trace. Returns the clock, its time, and the file

@@ -162,7 +162,7 @@ pub(super) fn open(
 ///
 /// Errors: a name cannot be resolved; other machines could reach an address without a secret or
 /// certificate.
-fn groups(
+pub(super) fn groups(
     listen: &[Listen],
     port: u16,
     requires_authentication: bool,

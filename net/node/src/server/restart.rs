@@ -54,7 +54,10 @@ pub(super) struct RestartFacts {
 pub(super) enum Discard {
     #[error("another process has served this address since they were saved")]
     Served,
-    #[error("they are older than --downtime-max, so another program may have served this address")]
+    #[error(
+        "they are older than --downtime-max (by default 1h, and 1m after a crash), so clients may \
+         have changed their keys on another server"
+    )]
     Expired,
     #[error(
         "the state folder no longer lists them, so another process may have served this address \

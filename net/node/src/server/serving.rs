@@ -228,7 +228,7 @@ fn admin_context(
         socket: config.admin_socket.clone(),
         logs_changes: config.logs_changes(),
         budget: config.budget(),
-        omissions: config.omissions.clone(),
+        omissions: Arc::clone(&node.omissions),
         io: config.process.io_interface(),
         requests: requests.clone(),
         credentials: match membership {

@@ -44,7 +44,7 @@ impl Sockets {
         let http = super::http::listen(http, options.backlog)?;
         let Some(path) = &options.socket_path else {
             let sockets = Self {
-                listeners: listen_tcp(options)?,
+                listeners: bind_tcp(options)?,
                 datagrams: bind_udp(options, workers, has_tls)?,
                 file: None,
                 http,
@@ -82,13 +82,18 @@ impl Sockets {
     }
 }
 
-/// Opens the listening TCP sockets. On a machine without IPv6, the default and host names use IPv4
-/// only.
-fn listen_tcp(options: &SocketOptions) -> Result<Vec<Listener>, ServeError> {
+/// Lets clients connect. Calling it again changes nothing.
+pub(super) fn listen(listeners: &[Listener], options: &SocketOptions) -> Result<(), ServeError> {
+    let result = listeners.iter().try_for_each(|it| sys::listen(&it.socket, options.backlog));
+    result.map_err(|source| ServeError::Listen { what: "the port for clients".to_owned(), source })
+}
+
+/// Binds the TCP sockets. On a machine without IPv6, the default and host names use IPv4 only.
+fn bind_tcp(options: &SocketOptions) -> Result<Vec<Listener>, ServeError> {
     let Some(port) = options.port else { return Ok(Vec::new()) };
     let mut listeners = Vec::new();
     for group in AddressGroup::all(&options.listen, port)? {
-        let sockets = group.open("TCP", |address| sys::listen_tcp(address, options.backlog))?;
+        let sockets = group.open("TCP", sys::bind_tcp)?;
         listeners.extend(
             sockets.into_iter().map(|socket| Listener { socket, settings: group.settings }),
         );
@@ -131,9 +136,7 @@ fn bind_for_each(workers: u16, address: &SocketAddr) -> io::Result<Vec<OwnedFd>>
 fn listen_unix(path: &Path, options: &SocketOptions) -> Result<(OwnedFd, SocketFile), ServeError> {
     let listening = || -> io::Result<_> {
         let (listener, file) = socket_file::listen(path, options.socket_mode)?;
-        let socket = OwnedFd::from(listener);
-        sys::listen(&socket, options.backlog)?;
-        Ok((socket, file))
+        Ok((listener.into(), file))
     };
     listening().map_err(|source| {
         let what = format!("the Unix socket {}", path.display());
@@ -141,7 +144,7 @@ fn listen_unix(path: &Path, options: &SocketOptions) -> Result<(OwnedFd, SocketF
     })
 }
 
-fn drop_privileges(user: Option<&str>) -> Result<(), ServeError> {
+pub(super) fn drop_privileges(user: Option<&str>) -> Result<(), ServeError> {
     let Some(name) = user else {
         if sys::is_root() {
             tracing::warn!("running as root: set a user with -u");

@@ -7,14 +7,14 @@ use std::io;
 use std::os::fd::AsRawFd;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use ringcache_uring::sys::{self, Daemon, SocketEnd};
 
 use super::ServeError;
 use super::sockets::Sockets;
 use crate::config::ProcessOptions;
-use crate::files;
+use crate::{files, retry};
 
 /// The file of `-P`. A daemon removes it when it ends.
 pub(super) struct PidFile(Option<PathBuf>);
@@ -23,7 +23,8 @@ impl PidFile {
     /// Writes the file if `-P` is given. As in memcached, a failure is only a warning.
     fn write(options: &ProcessOptions) -> Self {
         let Some(path) = &options.pid_file else { return Self(None) };
-        if let Err(error) = files::replace(path, &pid_line()) {
+        let unused = retry::until_released(|| check_pid_file(path), |_| true);
+        if let Err(error) = unused.and_then(|()| files::replace(path, &pid_line())) {
             tracing::warn!(path = %path.display(), %error, "cannot write the pid file");
             return Self(None);
         }
@@ -40,6 +41,21 @@ impl Drop for PidFile {
         {
             tracing::warn!(path = %path.display(), %error, "cannot remove the pid file");
         }
+    }
+}
+
+/// Errors: the file names another memcached or ringcached that runs. Any other process has only got
+/// the number of one that has ended.
+fn check_pid_file(path: &Path) -> io::Result<()> {
+    let text = files::read(path, 32).ok().and_then(|it| String::from_utf8(it).ok());
+    let Some(pid) = text.and_then(|it| it.trim().parse::<u32>().ok()) else { return Ok(()) };
+    // It is empty as soon as a process begins to exit.
+    let words = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+    let is_server = words.split('\0').next().is_some_and(|program| program.ends_with("cached"));
+    // In a container, the number of an earlier process is often that of one of this one's threads.
+    match is_server && !Path::new(&format!("/proc/self/task/{pid}")).exists() {
+        true => Err(io::Error::other(format!("it belongs to the running server {pid}"))),
+        false => Ok(()),
     }
 }
 

@@ -5,6 +5,7 @@ use std::fs::File;
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 
 use memmap2::Mmap;
 use rustix::fs::{Advice, AtFlags, FallocateFlags, IFlags, Mode, OFlags, StatxFlags};
@@ -28,6 +29,69 @@ pub fn free_bytes(file: BorrowedFd<'_>) -> io::Result<Option<u64>> {
     Ok((sizes.f_blocks != 0).then(|| sizes.f_bavail.saturating_mul(sizes.f_frsize)))
 }
 
+/// The type of a file's file system, if it is known to be local. statfs(2) lists the numbers.
+pub fn file_system(file: &File) -> Option<&'static str> {
+    Some(match rustix::fs::fstatfs(file).ok()?.f_type as u32 {
+        0x0102_1994 => "tmpfs",
+        0xef53 => "ext4",
+        0x5846_5342 => "xfs",
+        0x9123_683e => "btrfs",
+        0xf2f5_2010 => "f2fs",
+        0x2fc1_2fc1 => "zfs",
+        0xca45_1a4e => "bcachefs",
+        0x794c_7630 => "overlay",
+        _ => return None,
+    })
+}
+
+/// The number of a file's mount, which the kernel never uses again. `None` before Linux 6.8.
+pub fn unique_mount_id(file: &File) -> Option<u64> {
+    const STATX_MNT_ID_UNIQUE: u32 = 0x4000;
+    // SAFETY: all-zero is a valid statx.
+    let mut status: rustix::fs::Statx = unsafe { std::mem::zeroed() };
+    let (file, flags) = (file.as_raw_fd(), libc::AT_EMPTY_PATH);
+    // SAFETY: the path ends with a zero, and `status` is writable. rustix drops this bit of a mask.
+    let result = unsafe {
+        libc::syscall(
+            libc::SYS_statx,
+            file,
+            c"".as_ptr(),
+            flags,
+            STATX_MNT_ID_UNIQUE,
+            &raw mut status,
+        )
+    };
+    (result == 0 && status.stx_mask & STATX_MNT_ID_UNIQUE != 0).then_some(status.stx_mnt_id)
+}
+
+/// Whether any process has a file open or mapped for writing. `file` is open only for reading.
+/// Only the owner and root can tell, and only on a local file system.
+pub fn has_writer(file: &File) -> bool {
+    const F_SETSIG: i32 = 10;
+    // SAFETY: these commands take no pointer.
+    let set = |what, to: i32| super::checked(unsafe { libc::fcntl(file.as_raw_fd(), what, to) });
+    // A process that opens the file during the lease causes a signal, by default a fatal one.
+    let leased = set(F_SETSIG, libc::SIGURG).and_then(|_| set(libc::F_SETLEASE, libc::F_RDLCK));
+    _ = set(libc::F_SETLEASE, libc::F_UNLCK);
+    file_system(file).is_some() && leased.is_err_and(|it| it.kind() == io::ErrorKind::WouldBlock)
+}
+
+/// Reports once that the kernel has failed to write pages of a file. It waits for no disk.
+pub fn writeback_error(file: &File) -> Option<io::Error> {
+    let (file, beyond_end) = (file.as_raw_fd(), 1 << 60);
+    // SAFETY: the call takes no pointer.
+    let result =
+        unsafe { libc::sync_file_range(file, beyond_end, 1, libc::SYNC_FILE_RANGE_WAIT_BEFORE) };
+    super::checked(result)
+        .err()
+        .filter(|it| matches!(it.raw_os_error(), Some(libc::EIO | libc::ENOSPC)))
+}
+
+/// Errors: this process cannot write to the file or folder.
+pub fn check_writable(path: &Path) -> io::Result<()> {
+    Ok(rustix::fs::access(path, rustix::fs::Access::WRITE_OK)?)
+}
+
 /// Reserves disk space for the first `bytes` of a file, and leaves its length and contents.
 pub fn reserve_space(file: &File, bytes: u64) -> io::Result<()> {
     // XFS and ZFS need as much free space as a call covers, even for blocks that the file has.
@@ -45,12 +109,9 @@ pub fn reserve_space(file: &File, bytes: u64) -> io::Result<()> {
 /// Asks the file system to overwrite a file's blocks instead of writing copies, which btrfs does
 /// only for a file that is still empty. Returns false if it will write copies.
 pub fn overwrite_in_place(file: &File) -> bool {
-    const BTRFS: u32 = 0x9123_683e;
-    const ZFS: u32 = 0x2fc1_2fc1;
-    const BCACHEFS: u32 = 0xca45_1a4e;
-    let kind = rustix::fs::fstatfs(file).map_or(0, |it| it.f_type as u32);
-    if kind != BTRFS {
-        return ![ZFS, BCACHEFS].contains(&kind);
+    let kind = file_system(file);
+    if kind != Some("btrfs") {
+        return !matches!(kind, Some("zfs" | "bcachefs"));
     }
     let flags = || rustix::fs::ioctl_getflags(file).unwrap_or(IFlags::empty());
     // It ignores the flag without an error if the file has contents.

@@ -51,17 +51,26 @@ fn socket_for(address: &SocketAddr, kind: SocketType) -> io::Result<OwnedFd> {
 /// Creates a listening TCP socket. Accepted connections inherit `TCP_NODELAY` and keep-alive. An
 /// IPv6 socket accepts only IPv6.
 pub fn listen_tcp(address: &SocketAddr, backlog: u32) -> io::Result<OwnedFd> {
+    let socket = bind_tcp(address)?;
+    listen(&socket, backlog)?;
+    Ok(socket)
+}
+
+/// Like [`listen_tcp`], but connections are refused until [`listen`].
+pub fn bind_tcp(address: &SocketAddr) -> io::Result<OwnedFd> {
     let socket = socket_for(address, SocketType::STREAM)?;
     sockopt::set_socket_reuseaddr(&socket, true)?;
     sockopt::set_socket_keepalive(&socket, true)?;
     sockopt::set_tcp_nodelay(&socket, true)?;
     net::bind(&socket, address)?;
-    listen(&socket, backlog)?;
+    // With this option, another process could listen on the port before this one does.
+    sockopt::set_socket_reuseaddr(&socket, false)?;
     Ok(socket)
 }
 
 /// Starts listening on a bound socket, or changes the backlog of a listening one.
 pub fn listen(socket: &OwnedFd, backlog: u32) -> io::Result<()> {
+    sockopt::set_socket_reuseaddr(socket, true)?;
     Ok(net::listen(socket, i32::try_from(backlog).unwrap_or(i32::MAX))?)
 }
 

@@ -17,20 +17,20 @@ pub(super) fn load(
     path: &Path,
     options: &EngineOptions,
     file: (MemoryFile, Option<&[u8]>),
-    loads_all: bool,
+    how: LoadOptions<'_>,
     clock: &Clock,
 ) -> Result<(Engine, Vec<Shard>, Option<LoadSummary>), OpenError> {
-    let (began, mut how) = (Instant::now(), LoadOptions::default());
+    let (began, mut how) = (Instant::now(), how);
     let progress = |percent: u64| {
         if percent.is_multiple_of(10) && began.elapsed() >= QUIET_TIME {
-            tracing::warn!("clients wait while the saved records are loaded: {percent} %");
+            tracing::warn!("the node serves when the saved records are loaded: {percent} %");
         }
     };
-    (how.loads_all, how.progress) = (loads_all, &progress);
+    how.progress = &progress;
     let (engine, mut shards, outcome) =
         Engine::load_file(options, options.shards, file, how, clock.now())?;
     let loaded = if let StartOutcome::Loaded(summary) = outcome { Some(summary) } else { None };
-    if !loads_all && engine.node_stats().evictions > 0 {
+    if !how.loads_all && engine.node_stats().evictions > 0 {
         finish_evictions(&mut shards, clock);
     }
     log_outcome(path, outcome, engine.node_stats().evictions);

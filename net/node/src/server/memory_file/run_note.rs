@@ -17,6 +17,8 @@ use ringcache_engine::checksum::crc32c;
 use ringcache_worker::clock::{Clock, boot_id};
 use serde::{Deserialize, Serialize};
 
+use super::mount::MountIdentity;
+
 const PANIC_AT: u64 = 512;
 const TEXT_BYTES: usize = 4096 - PANIC_AT as usize - 5;
 /// After this many runs in a row that have crashed soon after their recovery, the records count as
@@ -50,8 +52,10 @@ pub enum Unrecoverable {
     Panicked,
     #[error("the machine has restarted without a graceful stop, or hides its boot id")]
     Rebooted,
-    #[error("the file is a copy that was made without a graceful stop")]
+    #[error("the file is a copy that was made without a graceful stop, or has a new mount")]
     Copied,
+    #[error("its file system may have been mounted again, so the file may lack the last changes")]
+    Remounted,
     #[error("{RELAPSES_MAX} processes in a row have crashed soon after recovering them")]
     Relapsed,
 }
@@ -65,6 +69,8 @@ pub struct RunNote {
     pub listed_in: Option<PathBuf>,
     /// The device and the inode.
     pub file: (u64, u64),
+    #[serde(default)]
+    pub mount: MountIdentity,
     /// The bytes of a `SavedStop`, at most a second old.
     pub stop: Vec<u8>,
     /// The number of recoveries since a process has last run for a while.
@@ -116,6 +122,7 @@ impl RunNote {
             }
             _ if self.file != file_id(file) => Err(Unrecoverable::Copied),
             _ if self.recoveries >= RELAPSES_MAX => Err(Unrecoverable::Relapsed),
+            _ if !self.mount.has_kept(file) => Err(Unrecoverable::Remounted),
             RunPhase::Running => Ok(true),
         }
     }

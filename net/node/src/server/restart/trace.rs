@@ -16,13 +16,15 @@ use std::time::Duration;
 
 use ringcache_engine::checksum::crc32c;
 use ringcache_uring::sys;
-use ringcache_worker::clock::boot_id;
+use ringcache_worker::clock::{Clock, SystemTime, boot_id};
 use serde::{Deserialize, Serialize};
 
 use super::connections;
 use crate::admin::socket_path::is_private;
 use crate::files;
 
+/// Followed by the user's id.
+const USUAL_FOLDER: &str = "/var/tmp/ringcache-";
 const STOPS_MAX: usize = 16;
 const BYTES_MAX: u64 = 4096;
 /// Enough for a million connections.
@@ -46,10 +48,8 @@ impl LastStop {
         serde_json::from_slice(&bytes).ok()
     }
 
-    /// For how long the machine has run since. No program serves while it is off.
-    fn downtime(&self) -> Duration {
-        let before = if self.boot_id == boot_id() { self.uptime_millis } else { 0 };
-        Duration::from_millis(sys::monotonic_millis().saturating_sub(before))
+    fn downtime(&self, clock: &Clock) -> Duration {
+        clock.downtime(SystemTime { monotonic: self.uptime_millis, unix: self.at }, self.boot_id)
     }
 }
 
@@ -83,7 +83,7 @@ impl AddressState {
         });
         let socket = socket.map(|path| crc32c(path.as_os_str().as_bytes()));
         let addresses = names.chain(socket.map(|it| ("unix".to_owned(), format!("{it:08x}"))));
-        let usual = || PathBuf::from(format!("/var/tmp/ringcache-{}", sys::user_id()));
+        let usual = || PathBuf::from(format!("{USUAL_FOLDER}{}", sys::user_id()));
         let directory = state.map_or_else(usual, Path::to_owned);
         Self {
             directory,
@@ -175,9 +175,9 @@ impl AddressState {
     }
 
     /// The times of the stops since which the machine has run for longer than `downtime_max`.
-    pub fn expired(&self, downtime_max: Duration) -> Vec<u64> {
+    pub fn expired(&self, clock: &Clock, downtime_max: Duration) -> Vec<u64> {
         let last = self.own_files().into_iter().filter_map(|file| LastStop::read(&file));
-        last.filter(|stop| stop.downtime() > downtime_max).map(|stop| stop.at).collect()
+        last.filter(|stop| stop.downtime(clock) > downtime_max).map(|stop| stop.at).collect()
     }
 
     /// Marks all stops as outdated, and forgets the one that this process has `consumed`.
@@ -196,6 +196,18 @@ impl AddressState {
     /// Whether the file `list` marks the records of this time as outdated. `None`: it lacks them.
     pub fn is_outdated(list: &Path, at: u64) -> Option<bool> {
         read(list).get(&at).copied()
+    }
+
+    /// Whether `list` is in a folder that stays behind when a volume moves to another machine.
+    pub fn is_of_machine(list: &Path) -> bool {
+        list.as_os_str().as_bytes().starts_with(USUAL_FOLDER.as_bytes())
+    }
+
+    /// Keeps systemd-tmpfiles from removing old notes, for as long as the result is open.
+    pub fn hold_folder(&self) -> Option<fs::File> {
+        let is_temporary = !self.is_provided && self.has_private_directory();
+        let folder = is_temporary.then(|| fs::File::open(&self.directory).ok())??;
+        folder.try_lock_shared().ok().map(|()| folder)
     }
 
     /// Lists records that will outlast this process. Returns the file if it is durable, and has

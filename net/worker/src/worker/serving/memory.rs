@@ -62,7 +62,8 @@ impl MemoryAccount {
         // Two workers can each admit a value before they see each other.
         let oversize =
             shared.sessions.options.item_bytes_max as usize * shared.workers.len().min(2);
-        self.budget = ClientBudget::new(shared.engine.memory_limit(), shared.spare_bytes, oversize);
+        let spare_bytes = shared.spare_bytes.load(std::sync::atomic::Ordering::Relaxed);
+        self.budget = ClientBudget::new(shared.engine.memory_limit(), spare_bytes, oversize);
         (self.read_at, self.has_waiting) = (now.unix_millis, false);
         for counters in &shared.workers {
             self.budget.buffers += counters.held_buffers.value() as usize;

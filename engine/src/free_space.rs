@@ -38,6 +38,26 @@ impl FreeSpace {
         self.by_length.range((count, 0)..).next().map(|&(length, first)| first..first + length)
     }
 
+    pub(crate) fn longest(&self) -> Option<Range<u32>> {
+        self.by_length.last().map(|&(length, first)| first..first + length)
+    }
+
+    /// The last part of `range` that is in the set.
+    pub(crate) fn last_within(&self, range: &Range<u32>) -> Option<Range<u32>> {
+        let (&start, &length) = self.lengths.range(..range.end).next_back()?;
+        Some(start.max(range.start)..(start + length).min(range.end)).filter(|it| !it.is_empty())
+    }
+
+    /// Removes those numbers of `range` that are in the set, and returns how many these are.
+    pub(crate) fn take_within(&mut self, range: &Range<u32>) -> u32 {
+        let mut count = 0;
+        while let Some(part) = self.last_within(range) {
+            count += part.end - part.start;
+            self.take_range(part);
+        }
+        count
+    }
+
     pub(crate) fn contains(&self, number: u32) -> bool {
         let before = self.lengths.range(..=number).next_back();
         before.is_some_and(|(start, length)| number < start + length)

@@ -1,0 +1,49 @@
+//! Nodes that return with their records while a spare could take their place.
+
+use std::net::TcpStream;
+
+use ringcache_test_support::process::Signal;
+use ringcache_test_support::records::{fill, read_filled};
+
+use super::WarmNodes;
+use crate::wait::await_that;
+
+#[test]
+fn a_rolling_restart_of_an_odd_number_of_nodes_copies_nothing() {
+    let mut warm = WarmNodes::formed(3, &["--replicas", "1", "--keep", "always", "--compress"]);
+    fill(&mut warm.nodes.node(0).connect(), 2000);
+    let before = read_filled(&mut warm.nodes.node(0).connect(), 2000);
+    let group = warm.nodes.groups().unwrap().remove(0);
+    for at in 0..3 {
+        warm.nodes.nodes[at].stop_with(Signal::TERM).unwrap();
+        let copies = |warm: &WarmNodes| -> u64 {
+            let stats = warm
+                .nodes
+                .running()
+                .map(|it| it.connect().stat("stats replication", "full_copies_received"));
+            stats.map(|it| it.unwrap().parse::<u64>().unwrap()).sum()
+        };
+        let earlier = copies(&warm);
+        warm.start(at);
+        warm.await_settled();
+        assert!(warm.nodes.groups().unwrap()[0].iter().all(|it| group.contains(it)), "node {at}");
+        assert_eq!(copies(&warm), earlier, "node {at}");
+    }
+    assert_eq!(read_filled(&mut warm.nodes.node(0).connect(), 2000), before);
+}
+
+/// Method: without its voter file and other nodes, a member never gets past the load.
+#[test]
+fn a_member_refuses_clients_until_it_has_its_records() {
+    let mut warm = WarmNodes::formed(2, &["--replicas", "1"]);
+    warm.stop_all(0);
+    std::fs::remove_dir_all(warm.nodes.voter_directory(1)).unwrap();
+    let (file, port) = (warm.file(1).display().to_string(), crate::ports::free_port());
+    let mut node =
+        warm.nodes.command_of(1, &["-e", &file, "-p", &port.to_string()]).spawn().unwrap();
+    await_that("it has its ports", || TcpStream::connect(warm.nodes.address(1)).is_ok());
+    let address = ("127.0.0.1", port);
+    let results = (TcpStream::connect(address), std::net::TcpListener::bind(address));
+    node.kill().and_then(|()| node.wait()).unwrap();
+    assert!(results.0.is_err() && results.1.is_err(), "{results:?}");
+}
