@@ -13,7 +13,7 @@ const SETUP: &str = r#"
     for stub in bin/{cargo,rustc,patch} .ci/peers; do
         printf '#!/bin/sh\necho "${0##*/} $*"; [ "$*" != "$FAILING" ]' >$stub; chmod +x $stub
     done
-    echo target >.gitignore; export CI=true
+    echo target >.gitignore; touch Cargo.toml; export CI=true
 "#;
 
 /// Runs a script that must fail, and must print these lines apart from their spacing.
