@@ -4,7 +4,7 @@ use std::fs;
 
 use ringcache_test_support::text;
 
-use crate::server::{Directory, Server, ringcached_command, run};
+use crate::server::{Directory, Server, in_namespace, ringcached_command, ringcached_path, run};
 
 /// Runs `ringcached` in `folder`, and returns its exit code and its output.
 fn run_in(folder: &Directory, flags: &str) -> (Option<i32>, String) {
@@ -29,10 +29,26 @@ fn the_files_of_a_running_memcached_are_left_alone() {
     assert!(code == Some(0) && output.contains(&in_use), "{output}");
     drop(Server::ringcached(&["-P", &pid]));
     assert_eq!(fs::read_to_string(&pid).unwrap().trim(), old.pid().to_string());
+    drop(Server::ringcached(&["-P", &memory]));
+    assert!(fs::metadata(&memory).unwrap().len() > 1 << 20, "a pid has replaced the records");
     assert_eq!(old.connect().get("key").as_deref(), Some("value"));
     drop(old);
     let new = Server::ringcached(&["-e", &memory, "-P", &pid]);
     assert_eq!(fs::read_to_string(&pid).unwrap().trim(), new.pid().to_string());
+}
+
+#[test]
+fn a_file_system_without_fallocate_is_named() {
+    let folder = Directory::create();
+    let path = folder.path().display();
+    for check in ["--check", "-v"] {
+        let mount = format!("mount -t ramfs none {path}");
+        let Some(mut command) = in_namespace("--mount", &mount) else { return };
+        command.arg(ringcached_path()).args([check, "-l", "127.0.0.1", "-p", "-1", "-e"]);
+        let output = run(command.arg(folder.path().join("memory")));
+        assert_eq!(output.status.code(), Some(71), "{output:?}");
+        assert!(text(&output.stderr).contains("lacks fallocate"), "{output:?}");
+    }
 }
 
 #[test]
@@ -64,6 +80,7 @@ fn a_check_fails_as_the_start_does() {
         "-Z -o ssl_chain_cert=missing",
         "--restore missing",
         "--admin-socket missing/admin",
+        &format!("--admin-socket {}", "long".repeat(30)),
         "--replication-port -1 --node-file missing/node",
         &format!("-p {port} --http 127.0.0.1:{port}"),
     ] {

@@ -135,7 +135,7 @@ fn a_recovered_replica_does_not_copy_a_primary_that_has_restarted_empty() {
 }
 
 /// Changes the JSON of the note (net/node/src/server/memory_file/run_note.rs).
-fn change_note(file: &File, change: impl Fn(&mut Value)) {
+pub fn change_note(file: &File, change: impl Fn(&mut Value)) {
     let mut text = vec![0; 4096 - 517];
     file.read_exact_at(&mut text, 517).unwrap();
     let mut note = serde_json::from_slice(&text).unwrap();

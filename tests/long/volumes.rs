@@ -72,6 +72,12 @@ fn a_disk_keeps_the_records_of_a_crashed_container_until_it_is_mounted_again() {
     assert_eq!(count(&node, 0..100), 0);
     await_log(&node, "mounted again");
     node.kill();
+    // A volume that is cut off may have only the first note of a run.
+    let file = fs::File::options().read(true).write(true).open(volume.path().join("memory"));
+    crate::crashes::change_note(&file.unwrap(), |note| note["phase"] = "Loading".into());
+    restart_in(&mut node, &container);
+    await_log(&node, "mounted again");
+    node.kill();
     restart_in(&mut node, &in_namespace("--mount", "mount -t tmpfs none /sys/fs").unwrap());
     await_omission(&node, "a crash loses all records");
     drop((node, disk));
@@ -110,6 +116,16 @@ fn a_node_gives_up_a_file_whose_disk_has_lost_a_write() {
     disk.run("truncate -s 4k $1; losetup --set-capacity $device; sync -f $0 || true");
     assert!(!node.wait().success());
     assert!(node.stderr().contains("has lost a write"), "{}", node.stderr());
+}
+
+#[test]
+fn a_node_that_cannot_reach_a_page_of_its_file_says_so() {
+    let volume = in_memory();
+    let mut node = pod(&volume, &[]);
+    node.restart();
+    fs::File::create(volume.path().join("memory")).unwrap();
+    assert_eq!(node.wait().code(), Some(71));
+    await_log(&node, "was truncated, or its disk has failed");
 }
 
 /// A command for a machine whose uptime is greater by `seconds`.
@@ -221,5 +237,11 @@ fn a_load_stays_within_the_limit_and_keeps_the_newest_records() {
         assert!(node.stat_number("limit_maxbytes") < 48 << 20, "{flags:?}");
         assert_eq!(count(&node, 8900..10_000), 1100, "{flags:?}");
         await_log(&node, "do not fit");
+        let number = |line: &str| -> u64 {
+            let log = node.stderr();
+            let line = log.lines().find(|it| it.contains(line)).expect(&log);
+            line.rsplit('=').next().unwrap().parse().unwrap()
+        };
+        assert_eq!(number("recovered the records") + number("do not fit"), 10_000, "{flags:?}");
     }
 }

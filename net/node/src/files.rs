@@ -160,7 +160,7 @@ pub enum PrivateFileError {
     #[error("it belongs to user {0}: remove it, or run the server as that user")]
     Foreign(u32),
     /// Another process holds the lock.
-    #[error("another process uses it")]
+    #[error("another process uses it, or two flags name it")]
     Locked,
     /// A system call failed.
     #[error("{0}")]

@@ -3,7 +3,7 @@
 use std::fs::{self, Metadata};
 use std::io;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
-use std::os::unix::net::{UnixDatagram, UnixListener};
+use std::os::unix::net::{SocketAddr, UnixDatagram, UnixListener};
 use std::path::{Path, PathBuf};
 
 use ringcache_uring::sys;
@@ -59,8 +59,9 @@ fn remove_unused(path: &Path) -> io::Result<()> {
     check_unused(path).and_then(|()| files::remove(path).map(drop))
 }
 
-/// Errors: something else than an abandoned socket is at `path`.
+/// Errors: the path is too long, or something else than an abandoned socket is there.
 pub fn check_unused(path: &Path) -> io::Result<()> {
+    SocketAddr::from_pathname(std::path::absolute(path)?)?;
     let metadata = match fs::symlink_metadata(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         metadata => metadata?,

@@ -21,7 +21,7 @@ use super::signals::StopRequest;
 use super::sockets::Sockets;
 use super::start_report::StartReport;
 use super::warming::WarmingNote;
-use crate::config::Config;
+use crate::config::{Config, EXIT_SYSTEM};
 use crate::files::ReloadCause;
 use crate::http::HttpAccess;
 use crate::machine::Capacity;
@@ -171,6 +171,7 @@ fn prepare_process(config: &mut Config) -> Result<DescriptorShares, ServeError> 
     sys::fit_allocator_to_address_space();
     sys::block_signals();
     sys::ignore_file_size_signal();
+    sys::exit_if_mapping_fails::<EXIT_SYSTEM>();
     // A daemon loses its threads when it forks.
     _ = (!config.process.daemonize).then(queued_stderr::start);
     let descriptors = fit_to_machine(config)?;

@@ -1,4 +1,4 @@
-//! `--check`: the steps of a start that can fail, as far as they change nothing. It creates and
+//! `--check`: the steps of a start that can fail, as far as they change nothing. It leaves and
 //! locks no file, accepts no client, and contacts no other node.
 //!
 //! A port or file that is in use is no error: the server that this node will replace still runs.

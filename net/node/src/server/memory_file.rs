@@ -266,9 +266,9 @@ impl LockedMemoryFile {
             how.bytes_max = u64::MAX;
         }
         let (engine, shards, loaded) = loading::load(&path, options, (memory, saved), how, clock)?;
-        if let Some(LoadSummary { records, .. }) = loaded.filter(|_| recovers) {
+        if recovers && loaded.is_some() {
             tracing::warn!(
-                records,
+                records = engine.node_stats().items,
                 "recovered the records of a process that has crashed or was killed"
             );
         }
@@ -320,10 +320,17 @@ fn open_private(path: &Path) -> Result<File, MemoryFileError> {
 }
 
 fn open_locked(path: &Path, needed: u64) -> Result<File, MemoryFileError> {
+    check_file_system(path)?;
     let file = open_private(path)?;
     files::lock(&file)?;
     formats::check(path, &file)?;
     check_room(path, &file, needed).map(|()| file)
+}
+
+/// Leaves it to later steps to report a folder that cannot be opened.
+fn check_file_system(path: &Path) -> io::Result<()> {
+    let file = std::path::absolute(path)?;
+    File::open(file.parent().unwrap_or(&file)).map_or(Ok(()), |folder| sys::check_holes(&folder))
 }
 
 /// Checks that the file system of `place`, the file or its folder, has room for `needed` bytes.
@@ -347,6 +354,7 @@ pub(super) fn check(
     needed: u64,
     cluster_seed: Option<HashSeed>,
 ) -> Result<(), MemoryFileError> {
+    check_file_system(path)?;
     let status = place.metadata()?;
     if status.is_file() {
         formats::check(path, place)?;

@@ -16,6 +16,8 @@ use super::sockets::Sockets;
 use crate::config::ProcessOptions;
 use crate::{files, retry};
 
+const PID_FILE_BYTES_MAX: u64 = 4096;
+
 /// The file of `-P`. A daemon removes it when it ends.
 pub(super) struct PidFile(Option<PathBuf>);
 
@@ -44,10 +46,13 @@ impl Drop for PidFile {
     }
 }
 
-/// Errors: the file names another memcached or ringcached that runs. Any other process has only got
-/// the number of one that has ended.
+/// Errors: the file is too long for a pid file, or names another memcached or ringcached that runs.
+/// Any other process has only got the number of one that has ended.
 fn check_pid_file(path: &Path) -> io::Result<()> {
-    let text = files::read(path, 32).ok().and_then(|it| String::from_utf8(it).ok());
+    if fs::symlink_metadata(path).is_ok_and(|it| it.is_file() && it.len() > PID_FILE_BYTES_MAX) {
+        return Err(io::Error::other("it has other contents than a process id"));
+    }
+    let text = files::read(path, PID_FILE_BYTES_MAX).ok().and_then(|it| String::from_utf8(it).ok());
     let Some(pid) = text.and_then(|it| it.trim().parse::<u32>().ok()) else { return Ok(()) };
     // It is empty as soon as a process begins to exit.
     let words = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();

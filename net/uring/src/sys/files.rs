@@ -92,6 +92,20 @@ pub fn check_writable(path: &Path) -> io::Result<()> {
     Ok(rustix::fs::access(path, rustix::fs::Access::WRITE_OK)?)
 }
 
+/// Errors: the file system of `folder` cannot free a part of a file. The trial uses a file without
+/// a name, and passes if the folder allows none.
+pub fn check_holes(folder: &File) -> io::Result<()> {
+    let flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC;
+    let Ok(file) = rustix::fs::openat(folder, ".", flags, Mode::empty()) else { return Ok(()) };
+    let punch = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+    match rustix::fs::fallocate(file, punch, 0, 1) {
+        Err(rustix::io::Errno::OPNOTSUPP) => {
+            Err(io::Error::other("its file system lacks fallocate: use tmpfs, ext4 or XFS"))
+        }
+        _ => Ok(()),
+    }
+}
+
 /// Reserves disk space for the first `bytes` of a file, and leaves its length and contents.
 pub fn reserve_space(file: &File, bytes: u64) -> io::Result<()> {
     // XFS and ZFS need as much free space as a call covers, even for blocks that the file has.
@@ -163,6 +177,36 @@ pub fn map_file(file: &File) -> io::Result<Mmap> {
     // If another process changes the file, wrong bytes are read,
     // which are checked where it matters; if it truncates the file, SIGBUS ends this process.
     unsafe { Mmap::map(file) }
+}
+
+/// Makes the process name the cause and exit with `CODE` if the kernel cannot provide a page of a
+/// mapped file. Any other SIGBUS, as for defective memory, still kills it.
+pub fn exit_if_mapping_fails<const CODE: i32>() {
+    extern "C" fn handle<const CODE: i32>(signal: i32, info: &libc::siginfo_t, _context: usize) {
+        const TEXT: &[u8] = b"ERROR the file of -e or --restore was truncated, or its disk has \
+                              failed: exiting\n";
+        let mut log = libc::pollfd { fd: 2, events: libc::POLLOUT, revents: 0 };
+        // SAFETY: signal-safety(7) lists these calls, and both pointers are valid.
+        unsafe {
+            if info.si_code != libc::BUS_ADRERR {
+                libc::signal(signal, libc::SIG_DFL);
+                libc::raise(signal);
+                return;
+            }
+            // A log that nobody reads must not keep the process alive.
+            if libc::poll(&raw mut log, 1, 500) == 1 {
+                libc::write(log.fd, TEXT.as_ptr().cast(), TEXT.len());
+            }
+            libc::_exit(CODE);
+        }
+    }
+    // SAFETY: all-zero is a valid sigaction, and the handler has the signature of `SA_SIGINFO`.
+    unsafe {
+        let mut action: libc::sigaction = std::mem::zeroed();
+        action.sa_sigaction = handle::<CODE> as *const () as usize;
+        action.sa_flags = libc::SA_SIGINFO;
+        libc::sigaction(libc::SIGBUS, &raw const action, std::ptr::null_mut());
+    }
 }
 
 /// Makes writes beyond the file size limit (`RLIMIT_FSIZE`) fail instead of killing the process.

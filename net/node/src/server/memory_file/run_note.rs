@@ -106,7 +106,8 @@ impl RunNote {
 
     /// Replaces the note of the last process, before its records are changed.
     pub fn begin(file: &File) -> io::Result<()> {
-        Self { phase: RunPhase::Loading, ..Self::default() }.write(file)?;
+        let mount = MountIdentity::of(file);
+        Self { phase: RunPhase::Loading, mount, ..Self::default() }.write(file)?;
         _ = OWN_FILE.set(file.try_clone()?);
         file.write_all_at(&[0], PANIC_AT)
     }
@@ -115,7 +116,9 @@ impl RunNote {
     pub fn check(&self, file: &File) -> Result<bool, Unrecoverable> {
         match self.phase {
             RunPhase::Closed => Ok(false),
-            RunPhase::Loading => Err(Unrecoverable::Loading),
+            RunPhase::Loading if self.mount.has_kept(file) => Err(Unrecoverable::Loading),
+            // The later notes may not have reached the disk.
+            RunPhase::Loading => Err(Unrecoverable::Remounted),
             RunPhase::Panicked => Err(Unrecoverable::Panicked),
             _ if boot_id() == 0 || Clock::uptime_since(&self.stop).is_none() => {
                 Err(Unrecoverable::Rebooted)
