@@ -51,6 +51,9 @@ pub struct CpuRowsArgs {
     /// The pelikan-segcache for the CPU rows; by default the installed one, if any
     #[arg(long)]
     pelikan: Option<PathBuf>,
+    /// The pogocache for the CPU rows; by default the installed one, if any
+    #[arg(long)]
+    pogocache: Option<PathBuf>,
     /// In the CPU rows, also measure ringcached with `--io epoll`
     #[arg(long)]
     epoll: bool,
@@ -105,6 +108,7 @@ impl CpuRowsArgs {
             (PeerKind::RingcachedProxy, self.twemproxy.as_ref().map(|_| setup.ringcached.clone())),
             (PeerKind::Twemproxy, self.twemproxy.as_deref().map(program).transpose()?),
             (if self.replica { PeerKind::ValkeyPrimary } else { PeerKind::Valkey }, valkey),
+            (PeerKind::Pogocache, given_or_installed(self.pogocache.as_deref(), "pogocache")?),
             (PeerKind::Pelikan, given_or_installed(self.pelikan.as_deref(), "pelikan-segcache")?),
         ];
         let found = |(kind, path): (_, Option<_>)| Some(PeerProgram { kind, path: path? });

@@ -73,7 +73,7 @@ impl SlicedLoad {
             return Err(BenchError::InvalidRound(format!("memtier_benchmark: {error}")));
         }
         // Valkey and Pelikan count commands instead of keys.
-        if peer.kind.is_optional() {
+        if peer.kind.is_valkey() || peer.kind == PeerKind::Pelikan {
             counts.requests *= u64::from(load.keys_per_get);
         }
         CpuSample::checked(

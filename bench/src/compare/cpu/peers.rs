@@ -49,6 +49,8 @@ pub enum PeerKind {
     Valkey,
     /// Pelikan's Segcache, with the text protocol.
     Pelikan,
+    /// Pogocache, with the text protocol and with CAS uniques, which the others have too.
+    Pogocache,
 }
 
 /// A server's program.
@@ -100,12 +102,13 @@ impl PeerKind {
             PeerKind::RingcachedProxy => "ringcached proxy",
             PeerKind::Twemproxy => "twemproxy",
             PeerKind::Pelikan => "pelikan",
+            PeerKind::Pogocache => "pogocache",
         }
     }
 
     /// Whether a comparison continues if this server fails.
     pub fn is_optional(self) -> bool {
-        self.is_valkey() || self == PeerKind::Pelikan
+        self.is_valkey() || matches!(self, PeerKind::Pelikan | PeerKind::Pogocache)
     }
 
     /// Whether it speaks Valkey's protocol.
@@ -147,7 +150,8 @@ impl PeerProgram {
             PeerKind::Valkey | PeerKind::ValkeyPrimary => {
                 arguments.extend(["--save", "", "--dir", &directory])
             }
-            PeerKind::Twemproxy | PeerKind::Memcached | PeerKind::Floor | PeerKind::FloorRelay => {}
+            PeerKind::Twemproxy | PeerKind::Memcached | PeerKind::Pogocache => {}
+            _ if kind.is_floor() => {}
             _ => arguments.extend(setup.extra_arguments.iter().map(String::as_str)),
         }
         let (server, replica) = match kind {
@@ -283,12 +287,16 @@ fn flags(kind: PeerKind, load: &CpuLoad) -> String {
             "--bind 127.0.0.1 --port {port} --appendonly no --maxmemory-policy allkeys-lru",
             format!(" --io-threads {threads} --maxmemory {memory_mib}mb"),
         ),
+        PeerKind::Pogocache => (
+            "-h 127.0.0.1 -p {port} --cas yes --maxconns 4096",
+            format!(" --threads {threads} --maxmemory {memory_mib}mb"),
+        ),
         _ => ("-u root -l 127.0.0.1 -p {port} -U 0", format!(" -t {threads} -m {memory_mib}")),
     };
     let sizes = if load.placement == ServerPlacement::Defaults { "" } else { &sizes };
     let driver = if kind == PeerKind::RingcachedEpoll { " --io epoll" } else { "" };
     // The default is 1,024. Valkey's is 10,000.
-    let is_crowded = load.connections > 1_000 && !kind.is_valkey();
+    let is_crowded = load.connections > 1_000 && !kind.is_optional();
     let connections = if is_crowded { " -c 4096" } else { "" };
     format!("{always}{sizes}{driver}{connections}")
 }

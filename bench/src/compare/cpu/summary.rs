@@ -95,6 +95,23 @@ impl CpuSeries {
     }
 }
 
+/// Names the discarded attempts, and the servers that do other work than memcached.
+fn notes(load: &CpuLoad, all: &[CpuSeries]) -> impl Iterator<Item = String> {
+    let misses = |series: &CpuSeries| series.median_of(|sample| sample.miss_percent);
+    all.iter().flat_map(move |series| {
+        let (name, limit) = (series.kind.name(), load.memory_mib as f64);
+        let (resident, own, usual) =
+            (series.median_of(|it| it.resident_mib), misses(series), misses(&all[1]));
+        let memory = (resident > limit * MEMORY_EXCESS_MAX + PROGRAM_MIB).then(|| {
+            format!("{name} does other work: it has {resident:.0} MiB with a limit of {limit}")
+        });
+        let hits = ((own - usual).abs() > MISS_POINTS_MAX).then(|| {
+            format!("{name} does other work: {own:.0} % misses, and memcached {usual:.0} %")
+        });
+        [series.note(), memory, hits].into_iter().flatten()
+    })
+}
+
 /// The row for the report.
 pub fn result(load: &CpuLoad, all: &[CpuSeries]) -> RowResult {
     let columns = vec![
@@ -122,7 +139,7 @@ pub fn result(load: &CpuLoad, all: &[CpuSeries]) -> RowResult {
         table: Table { columns, lines: lines.collect() },
         ratios: ratios(load, all),
         curves: Vec::new(),
-        notes: all.iter().filter_map(CpuSeries::note).collect(),
+        notes: notes(load, all).collect(),
     }
 }
 
@@ -142,9 +159,7 @@ pub fn line(load: &CpuLoad, all: &[CpuSeries]) -> String {
     let ratios = ratios(load, all)
         .into_iter()
         .map(|it| format!("{} {}", &it.name[RATIO_NAME.len()..], it.figure()));
-    ratios
-        .chain(all.iter().filter_map(CpuSeries::note))
-        .fold(head, |text, line| text + "\n  " + &line)
+    ratios.chain(notes(load, all)).fold(head, |text, line| text + "\n  " + &line)
 }
 
 /// The ratios to memcached, and those of ringcached to the servers that do the same work.
@@ -160,6 +175,7 @@ fn ratios(load: &CpuLoad, all: &[CpuSeries]) -> Vec<Ratio> {
         (Ringcached, Twin, None),
         (Ringcached, Valkey, Some(1.0)),
         (Ringcached, Pelikan, Some(1.0)),
+        (Ringcached, Pogocache, Some(1.0)),
         (RingcachedPrimary, ValkeyPrimary, Some(1.0)),
         (RingcachedProxy, Twemproxy, by_depth(0.7, 0.4)),
     ];
@@ -179,6 +195,10 @@ fn median_or_nan(figures: Vec<f64>) -> f64 {
     if figures.is_empty() { f64::NAN } else { median(figures) }
 }
 
+/// A server keeps its limit if it takes at most this multiple, and the memory for its program.
+const MEMORY_EXCESS_MAX: f64 = 1.1;
+const PROGRAM_MIB: f64 = 16.0;
+const MISS_POINTS_MAX: f64 = 2.0;
 const GROWTH_MAX: f64 = 1.3;
 const RATIO_NAME: &str = "CPU per request, ";
 
@@ -209,6 +229,20 @@ mod tests {
         assert!(line(load, &all).ends_with(expected), "{}", line(load, &all));
         assert_eq!(result(load, &all).ratios.len(), 1);
         assert_eq!(growth(&all[1..], &all).value, 115.0 / 200.0);
+    }
+
+    #[test]
+    fn a_peer_with_more_memory_or_other_hits_is_named() {
+        let load = choose(&["chunks-full".to_string()]).unwrap()[0];
+        let mut all = [PeerKind::Ringcached, PeerKind::Memcached, PeerKind::Pogocache]
+            .map(|it| series(it, &[9]));
+        all[0].slices[0].as_mut().unwrap().miss_percent = 5.0;
+        all[2].slices[0].as_mut().unwrap().resident_mib = 390.0;
+        let expected = [
+            "ringcached does other work: 5 % misses, and memcached 0 %",
+            "pogocache does other work: it has 390 MiB with a limit of 256",
+        ];
+        assert_eq!(result(load, &all).notes, expected);
     }
 
     #[test]
