@@ -44,14 +44,17 @@ impl ServerScript {
         ServerScript::with_script(name, "")
     }
 
-    /// A server that kills itself while it is under load: after 0.3 s of CPU time.
+    /// A server that kills itself while it is under load: after 0.3 s of CPU time with 50 open
+    /// descriptors. The keys are stored before that, on one connection.
     fn dying(name: &str) -> ServerScript {
-        let ticks = "set -- $(cut -d' ' -f14-15 /proc/$$/stat)";
-        let is_working = "[ $(($1 + $2)) -lt 30 ]";
-        ServerScript::with_script(
-            name,
-            &format!("({ticks}; while {is_working}; do sleep 0.02; {ticks}; done; kill -9 $$) &\n"),
-        )
+        let watcher = "(
+            while all=$(ls /proc/$$/fd) && set -- $all && [ $# -lt 50 ]; do sleep 0.02; done
+            ticks() { set -- $(cut -d' ' -f14-15 /proc/$$/stat); echo $(($1 + $2)); }
+            end=$(($(ticks) + 30))
+            while [ $(ticks) -lt $end ]; do sleep 0.02; done
+            kill -9 $$
+        ) &\n";
+        ServerScript::with_script(name, watcher)
     }
 
     fn with_script(name: &str, prelude: &str) -> ServerScript {
