@@ -10,7 +10,9 @@ use ringcache_test_support::error::or_panic;
 use ringcache_test_support::etcd::EtcdCluster;
 use ringcache_test_support::process::Signal;
 use ringcache_test_support::proxy::Proxy;
-use ringcache_test_support::server::{Launch, Listen, Server, ServerAddress, built, run};
+use ringcache_test_support::server::{
+    Launch, Listen, Server, ServerAddress, built, run, run_within,
+};
 use ringcache_test_support::text;
 use ringcache_test_support::wait::await_value;
 use serde_json::Value;
@@ -289,7 +291,9 @@ impl Deployment {
         }
         let taken = run(&mut backup);
         assert!(taken.status.success(), "{taken:?}");
-        let restored = run(&mut bridge("restore", "--to", target.serving().address().to_string()));
+        // If a node with `-M` is full, a restore retries for 120 s before it fails.
+        let mut restore = bridge("restore", "--to", target.serving().address().to_string());
+        let restored = run_within(Duration::from_secs(240), &mut restore);
         restored.status.success().then_some(()).ok_or_else(|| text(&restored.stderr))
     }
 }
