@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use ringcache_test_support::text;
 
 use crate::server::{Directory, Server};
+use crate::wait::await_value;
 
 /// Twice as many as fit into the memory of a node.
 pub const RECORDS: u64 = 12_000;
@@ -59,6 +60,9 @@ impl Ledger {
     pub fn filled(server: &Server) -> Self {
         let mut ledger = Self::default();
         ledger.fill(server, 0..RECORDS);
+        // While the disk is busy, the last writes use the overdraft, which is half of this `-m`.
+        let limit = server.stat_number("limit_maxbytes");
+        await_value(|| server.stat_number("bytes"), |bytes| *bytes <= limit);
         assert!(server.stat_number("extstore_objects_used") > RECORDS / 3, "{}", server.stderr());
         ledger
     }
