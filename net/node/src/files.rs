@@ -131,6 +131,13 @@ pub fn remove(path: &Path) -> io::Result<bool> {
     }
 }
 
+/// The absolute path of the folder in which a file is, or would be created.
+pub fn folder_of(file: &Path) -> io::Result<PathBuf> {
+    let mut path = std::path::absolute(file)?;
+    path.pop();
+    Ok(path)
+}
+
 /// Syncs the directory of a file, which makes the file's creation, renaming or removal durable.
 /// `path` must be absolute.
 pub fn sync_directory(path: &Path) -> io::Result<()> {

@@ -1,5 +1,5 @@
-//! `--check`: the steps of a start that can fail, as far as they change nothing. It leaves and
-//! locks no file, accepts no client, and contacts no other node.
+//! `--check`: the steps of a start that can fail, as far as they change nothing. It creates no
+//! lasting file, takes no lock, accepts no client, and contacts no other node.
 //!
 //! A port or file that is in use is no error: the server that this node will replace still runs.
 
@@ -146,9 +146,8 @@ fn overlap(one: &SocketAddr, other: &SocketAddr) -> bool {
 }
 
 fn writable_folder(file: &Path) -> io::Result<File> {
-    let file = std::path::absolute(file)?;
-    let folder = file.parent().unwrap_or(&file);
-    sys::check_writable(folder).and_then(|()| File::open(folder))
+    let folder = files::folder_of(file)?;
+    sys::check_writable(&folder).and_then(|()| File::open(folder))
 }
 
 /// Checks the places of the small files that a node writes.

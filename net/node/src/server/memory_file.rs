@@ -329,8 +329,7 @@ fn open_locked(path: &Path, needed: u64) -> Result<File, MemoryFileError> {
 
 /// Leaves it to later steps to report a folder that cannot be opened.
 fn check_file_system(path: &Path) -> io::Result<()> {
-    let file = std::path::absolute(path)?;
-    File::open(file.parent().unwrap_or(&file)).map_or(Ok(()), |folder| sys::check_holes(&folder))
+    File::open(files::folder_of(path)?).map_or(Ok(()), |folder| sys::check_holes(&folder))
 }
 
 /// Checks that the file system of `place`, the file or its folder, has room for `needed` bytes.
