@@ -11,7 +11,7 @@ use ringcache_test_support::text;
 
 use crate::frames::{Frame, code};
 use crate::ports::free_port;
-use crate::server::{Server, send_signal};
+use crate::server::{Directory, Server, send_signal};
 use crate::wait::await_that;
 
 const DOUBT: &str =
@@ -115,6 +115,30 @@ fn assert_siblings_resume(seeds: [&str; 2]) {
         );
     }
     assert!(first.stderr().contains("the role has changed role=\"primary\""));
+}
+
+#[test]
+fn a_sibling_receives_old_records_that_were_restored_after_the_promotion() {
+    let directory = Directory::create();
+    let backup = directory.path().join("backup").display().to_string();
+    let [primary, other] = [0; 2].map(|_| Server::primary(&["-t", "1"]));
+    let [first, second] =
+        [0; 2].map(|_| Server::replica_of(primary.replication_port(), &["-t", "1"]));
+    primary.connect().set("key", "old");
+    [&first, &second].into_iter().for_each(|replica| await_complete_copy(&primary, replica));
+    // The version of the new value must lie between those of the primary's two writes.
+    std::thread::sleep(Duration::from_millis(20));
+    other.connect().set("key", "new");
+    other.control(&["backup", &backup]);
+    primary.connect().set("later", "x");
+    [&first, &second].into_iter().for_each(|replica| await_equal(&primary, replica));
+    drop(primary);
+    first.control(&["promote"]);
+    first.control(&["restore", &backup]);
+    second.control(&["replicate", &format!("127.0.0.1:{}", first.replication_port())]);
+    first.connect().set("last", "x");
+    await_that("it follows", || second.connect().get("last").is_some());
+    assert_eq!([&first, &second].map(|it| it.connect().get("key").unwrap()), ["new"; 2]);
 }
 
 #[test]

@@ -206,6 +206,9 @@ pub struct ShardSnapshot {
     pub position: Version,
     /// The log may lack changes up to this version, or slots were cleared since.
     pub forgotten: Version,
+    /// What the log had forgotten while the node was a replica. This can exceed every position of
+    /// its former primary, because a replica's own clock stamps its touches and its restarts.
+    pub forgotten_as_replica: Version,
 }
 
 impl ShardSnapshot {
@@ -216,6 +219,7 @@ impl ShardSnapshot {
             shards: shard.shards(),
             position: shard.position(),
             forgotten: shard.forgotten().max(shard.cleared()),
+            forgotten_as_replica: Version::ZERO,
         }
     }
 }
@@ -243,8 +247,14 @@ impl Histories {
                 Some(_) => state.offset(snapshot.shard, snapshot.shards, HashSeed::own()).position,
             }
         };
-        match after {
-            Version::ZERO => HistoryStart::Copy(Cause::New),
+        if after == Version::ZERO {
+            return HistoryStart::Copy(Cause::New);
+        }
+        // A replica with all that this node has received lacks only the writes after its promotion.
+        let is_level = self.former.as_ref().is_some_and(|former| {
+            after >= former.offset(snapshot.shard, snapshot.shards, HashSeed::own()).highest()
+        });
+        match if is_level { after.max(snapshot.forgotten_as_replica) } else { after } {
             after if after < snapshot.forgotten => HistoryStart::Copy(Cause::Forgotten),
             after => HistoryStart::After(after),
         }
@@ -287,9 +297,23 @@ mod tests {
     }
 
     fn start_of(state: &ReplicationState, shards: u16) -> HistoryStart {
-        let snapshot =
-            ShardSnapshot { shard: 1, shards, position: Version(100), forgotten: Version(30) };
-        histories().start(state, snapshot)
+        histories().start(state, ShardSnapshot { shards, ..snapshot(30, 0) })
+    }
+
+    fn snapshot(forgotten: u64, as_replica: u64) -> ShardSnapshot {
+        let [position, forgotten, forgotten_as_replica] = [100, forgotten, as_replica].map(Version);
+        ShardSnapshot { shard: 1, shards: 2, position, forgotten, forgotten_as_replica }
+    }
+
+    #[test]
+    fn a_level_replica_needs_nothing_that_was_forgotten_before_the_promotion() {
+        let copy = HistoryStart::Copy(Cause::Forgotten);
+        for history in [OLD, OWN] {
+            let start = |at, log| histories().start(&state(history, &[50, at]), log);
+            assert_eq!(start(60, snapshot(80, 80)), HistoryStart::After(Version(80)));
+            assert_eq!(start(59, snapshot(80, 80)), copy, "it lacks a write of the former history");
+            assert_eq!(start(60, snapshot(81, 80)), copy, "it lacks a write of this history");
+        }
     }
 
     #[test]

@@ -26,7 +26,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use ringcache_engine::send_buffer::SendBuffer;
-use ringcache_engine::{Reader, Shard, Version};
+use ringcache_engine::{Reader, Shard, Version, WriteRefusal};
 
 use crate::links::replicas::{Replicas, refusal};
 use crate::log_receiver::shard_job::{LinkId, ShardJob};
@@ -273,7 +273,7 @@ impl WorkerLinks {
         turn_bytes: usize,
     ) {
         Replicas::prepare_turn(context.shard, &self.replication, context.moment);
-        self.replicas.collect_reads(context.shard, &self.replication);
+        self.replicas.observe_replica(context.shard, &self.replication);
         if !self.import_pace.is_waiting() {
             self.run_jobs(context);
         }
@@ -300,6 +300,11 @@ impl WorkerLinks {
         self.replicas.retain_log(context.shard, senders(&self.table), backup, &self.replication);
         self.replicas.update_outage(context.shard, senders(&self.table), &self.replication);
         let refusal = refusal(context.shard, senders(&self.table), &self.replication, moment);
+        if writes.refusal() == Some(WriteRefusal::Replica) && refusal != writes.refusal() {
+            // Replicas resume at positions up to this one. A record that is restored or imported
+            // with a lower version only reaches them if the position counts as issued.
+            context.shard.position();
+        }
         writes.update(refusal, &self.replication);
     }
 

@@ -32,6 +32,21 @@ fn a_rolling_restart_of_an_odd_number_of_nodes_copies_nothing() {
     assert_eq!(read_filled(&mut warm.nodes.node(0).connect(), 2000), before);
 }
 
+/// Method: each start moves a replica's clock, while the primary's position stays.
+#[test]
+fn an_idle_primary_needs_no_copy_from_a_replica_that_has_restarted_twice() {
+    let mut warm = WarmNodes::formed(2, &["--replicas", "1", "--keep", "always"]);
+    fill(&mut warm.nodes.node(0).connect(), 100);
+    let (former, next) = (warm.nodes.primary(), 1 - warm.nodes.primary());
+    for at in [next, next, former] {
+        warm.nodes.nodes[at].stop_with(Signal::TERM).unwrap();
+        warm.start(at);
+        warm.await_settled();
+    }
+    let copies = warm.nodes.node(next).connect().stat("stats replication", "full_copies_forgotten");
+    assert_eq!(copies.unwrap(), "0");
+}
+
 /// Method: without its voter file and other nodes, a member never gets past the load.
 #[test]
 fn a_member_refuses_clients_until_it_has_its_records() {

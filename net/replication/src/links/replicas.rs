@@ -36,6 +36,8 @@ pub struct Replicas {
     refusals: OncePerSecond,
     /// How far the reads of this shard were passed on to its primary.
     reported: UsageCursor,
+    /// See [`ShardSnapshot::forgotten_as_replica`].
+    forgotten_as_replica: Version,
     /// The time of the last turn.
     now: Seconds,
     /// In a cluster: the replicas that must have each write.
@@ -102,7 +104,7 @@ impl Replicas {
         {
             return sender.resume(suspended, follow_request, histories.current, shard, out);
         }
-        let snapshot = snapshot_for(follow_request, shard);
+        let snapshot = self.snapshot_for(follow_request, shard);
         let start = histories.start(&follow_request.state, snapshot);
         let is_from_before =
             follow_request.state.reached().unix_millis() < replication.emptied_at();
@@ -140,6 +142,16 @@ impl Replicas {
             shard,
             out,
         );
+    }
+
+    /// The part of the log from which this follower could resume.
+    fn snapshot_for(&self, request: &FollowRequest, shard: &mut Shard) -> ShardSnapshot {
+        let forgotten_as_replica = self.forgotten_as_replica;
+        let mut snapshot = ShardSnapshot { forgotten_as_replica, ..ShardSnapshot::of(shard) };
+        if !request.accepts_abridged {
+            snapshot.forgotten = snapshot.forgotten.max(shard.abridged());
+        }
+        snapshot
     }
 
     /// Removes and returns the interrupted full copy with this ID.
@@ -293,10 +305,14 @@ impl Replicas {
         shard.set_followers(followers);
     }
 
-    /// Passes the reads of a replica's shard on to the links to its primary.
-    pub fn collect_reads(&mut self, shard: &Shard, replication: &Replication) {
+    /// Passes the reads of a replica's shard on to the links to its primary, and notes the state of
+    /// its log for a promotion.
+    pub fn observe_replica(&mut self, shard: &Shard, replication: &Replication) {
         match replication.role() {
-            Role::Replica => replication.replica_reads.collect(shard, &mut self.reported),
+            Role::Replica => {
+                replication.replica_reads.collect(shard, &mut self.reported);
+                self.forgotten_as_replica = shard.forgotten();
+            }
             Role::Primary | Role::Peer => self.reported = shard.usage_end(),
         }
     }
@@ -396,15 +412,6 @@ impl Replicas {
         }
         ack_mode.position(&mut self.positions).min(watermark)
     }
-}
-
-/// The part of the log from which this follower could resume.
-fn snapshot_for(request: &FollowRequest, shard: &mut Shard) -> ShardSnapshot {
-    let mut snapshot = ShardSnapshot::of(shard);
-    if !request.accepts_abridged {
-        snapshot.forgotten = snapshot.forgotten.max(shard.abridged());
-    }
-    snapshot
 }
 
 /// Why clients' writes to `shard` are refused, or `None` if they are accepted. Must be called in

@@ -81,8 +81,9 @@ mod tests {
         let histories = Histories { current: HistoryId(2), former, began_empty: false };
         let subscriber = without_lost_writes(state([15, 12]), &histories);
         for (shard, after) in [(0, 10), (1, 12)] {
-            let (position, forgotten) = (Version(30), Version::ZERO);
-            let snapshot = ShardSnapshot { shard, shards: 2, position, forgotten };
+            let [position, forgotten, forgotten_as_replica] = [30, 0, 0].map(Version);
+            let snapshot =
+                ShardSnapshot { shard, shards: 2, position, forgotten, forgotten_as_replica };
             assert_eq!(histories.start(&subscriber, snapshot), HistoryStart::After(Version(after)));
         }
     }
