@@ -48,6 +48,8 @@ fn a_file_that_others_can_open_is_left_alone_and_never_returns_old_values() {
         )
     };
     let before = files();
+    let checked = crate::server::run_ringcached(&["--check", "-l", "127.0.0.1", "-e", &memory]);
+    assert!(String::from_utf8_lossy(&checked.stderr).contains("-e is ignored"), "{checked:?}");
     node.restart();
     assert_eq!(node.ask("delete key"), "NOT_FOUND");
     assert!(
@@ -100,6 +102,31 @@ fn warming_needs_a_place_for_its_note() {
     assert_eq!((node.connect().get("key"), node.stat_number("ringcache_warm_open")), (None, 0));
     assert!(node.stderr().contains("--warm-anyway"), "{}", node.stderr());
     assert!(node.control(&["status"]).contains("--warm-from is ignored"));
+}
+
+#[test]
+fn a_repaired_folder_does_not_undo_the_deletes_of_a_node_that_could_not_warm() {
+    let Some(private) = in_namespace("--mount", "mount -t tmpfs none /var/tmp") else { return };
+    let (upstream, volume) = (Server::ringcached(&[]), Directory::create());
+    let flags = ["--warm-from", &format!("127.0.0.1:{}", upstream.port())];
+    upstream.connect().set("key", "old");
+    let state = volume.path().join("state");
+    let mut with_state = Command::new("env");
+    with_state.arg(format!("STATE_DIRECTORY={}", state.display()));
+    for before in [&private, &with_state] {
+        let port = crate::ports::free_port();
+        assert_eq!(start_at(port, before, &flags).ask("delete key"), "NOT_FOUND");
+        fs::create_dir(&state).unwrap();
+        for _ in 0..2 {
+            let node = start_at(port, &with_state, &flags);
+            assert!(node.stderr().contains("an earlier process has used it"), "{}", node.stderr());
+            assert_eq!(node.connect().get("key"), None);
+        }
+        fs::remove_file(state.join(format!("warmed-{port}"))).unwrap();
+        let node = start_at(port, &with_state, &flags);
+        crate::wait::await_that("it warms", || node.connect().get("key").is_some());
+        fs::remove_dir_all(&state).unwrap();
+    }
 }
 
 #[test]

@@ -14,6 +14,7 @@ use ringcache_worker::mesh;
 use ringcache_worker::worker::message::WorkerMeshEnd;
 
 use super::addresses::AddressGroup;
+use super::memory_file::exposed::ExposedFile;
 use super::memory_file::{self, MemoryFileError, mount};
 use super::restoring::VerifiedBackups;
 use super::worker_threads::WorkerThread;
@@ -113,7 +114,11 @@ impl InUse {
                 let place = self.open(path)?;
                 writable_folder(path)?;
                 let warning = mount::crash_warning(&place).filter(|_| config.memory.keeps_always);
-                warning.iter().for_each(|text| tracing::warn!("{text}"));
+                let is_file = place.metadata()?.is_file();
+                let exposed = ExposedFile::warning(&std::path::absolute(path)?, &place);
+                for text in warning.into_iter().chain(exposed.filter(|_| is_file)) {
+                    tracing::warn!("{text}");
+                }
                 memory_file::check(path, &place, config.memory.bytes, seed)
             };
             check().map_err(|source| ServeError::MemoryFile {

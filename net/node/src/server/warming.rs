@@ -2,7 +2,7 @@
 //! written or deleted, so its successor would fetch their old values. A running cluster decides
 //! that for each slot, but one that forms again has no record of earlier writes.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use super::restart::trace::AddressState;
 use crate::config::Config;
@@ -11,6 +11,7 @@ use crate::node::Node;
 
 /// The note contains the list of servers, which is always shorter than this.
 const NOTE_BYTES_MAX: u64 = 64 << 10;
+const KIND: &str = "warmed";
 const NO_PLACE: &str = "a restart must know that it was used, and /var/tmp is not a durable place \
                         here. Set STATE_DIRECTORY to a folder that outlasts this process \
                         (StateDirectory=, a volume), or accept the risk with --warm-anyway";
@@ -31,32 +32,44 @@ impl WarmingNote {
             None => config.upstream.servers.join(","),
         };
         if !servers.is_empty() && !config.accepts_lost_note && trace.may_lose_notes() {
-            end(config, NO_PLACE);
-            return Self::default();
+            return Self::without_place(config, trace, &servers, NO_PLACE);
         }
         // A supervisor's folder belongs to one node, whose address can change.
         let state = config.process.service.state_directory.as_ref();
         let own = state.map(|it| it.join(format!("warmed-{}", config.sockets.port.unwrap_or(0))));
         let is_own = own.is_some();
-        let Some(path) = own.or_else(|| trace.note_path("warmed", !servers.is_empty())) else {
+        let path = own.or_else(|| trace.note_path(KIND, !servers.is_empty()));
+        let substitute = trace.in_shared_memory().note_path(KIND, false);
+        if servers.is_empty() {
+            for note in path.iter().chain(&substitute) {
+                _ = files::remove(note);
+            }
+        }
+        let Some(path) = path.filter(|_| !servers.is_empty()) else {
             return Self::default();
         };
-        if servers.is_empty() {
-            _ = files::remove(&path);
-            return Self::default();
+        let is_noted = is_own && path.exists() || names(&path, &servers);
+        if !is_noted && let Err(error) = files::replace(&path, &servers) {
+            let reason = format!("cannot write {}: {error}", path.display());
+            return Self::without_place(config, trace, &servers, &reason);
         }
-        // In `/var/tmp`, a note with other servers belongs to an unrelated use of the address.
-        let is_same =
-            || files::read(&path, NOTE_BYTES_MAX).is_ok_and(|it| it == servers.as_bytes());
-        if is_own && path.exists() || is_same() {
+        let substitute = substitute.filter(|it| names(it, &servers));
+        _ = substitute.as_deref().map(files::remove);
+        if is_noted || substitute.is_some() && !config.accepts_lost_note {
             let path = path.display();
             end(config, &format!("an earlier process has used it. To warm anyway, remove {path}"));
             return Self::default();
         }
-        if let Err(error) = files::replace(&path, &servers) {
-            end(config, &format!("cannot write {}: {error}", path.display()));
-        }
         Self { path: Some(path), is_kept: false }
+    }
+
+    /// Removes the upstream from `config`. Clients can still write, so a substitute in shared
+    /// memory keeps the next start from warming after the place was repaired.
+    fn without_place(config: &mut Config, trace: &AddressState, servers: &str, why: &str) -> Self {
+        end(config, &format!("{why}. Once clients have written here, remove the flag instead"));
+        let path = trace.in_shared_memory().note_path(KIND, true);
+        let path = path.filter(|it| !names(it, servers) && files::replace(it, servers).is_ok());
+        Self { path, is_kept: false }
     }
 
     /// Call this before clients can write.
@@ -83,6 +96,11 @@ pub(super) fn end_for_saved_records(config: &mut Config) {
     if config.cluster.is_none() && !config.upstream.servers.is_empty() {
         end(config, "the records are those of an earlier process");
     }
+}
+
+/// In a shared folder, a note with other servers belongs to an unrelated use of the address.
+fn names(note: &Path, servers: &str) -> bool {
+    files::read(note, NOTE_BYTES_MAX).is_ok_and(|it| it == servers.as_bytes())
 }
 
 fn end(config: &mut Config, reason: &str) {

@@ -32,19 +32,29 @@ pub(super) fn outdated_marker(path: &Path) -> PathBuf {
 pub(in crate::server) struct ExposedFile(PathBuf);
 
 impl ExposedFile {
+    /// What a start says about `file`, if it is such a file.
+    pub fn warning(path: &Path, file: &File) -> Option<String> {
+        let is_ignored = is_exposed(path, file).unwrap_or(false)
+            && formats::check(path, file).is_ok()
+            && formats::has_saved_records(path, file);
+        is_ignored.then(|| {
+            format!(
+                "-e is ignored, because other users can open {}: the cache starts empty, and a \
+                 stop will not save it. Delete that file, or run `chmod 600` on it if you trust \
+                 them. Its records are outdated once a node has served without them",
+                path.display()
+            )
+        })
+    }
+
     /// Removes `-e` from `config` if it names such a file. The lock reports all other problems.
     pub fn set_aside(config: &mut Config) -> Option<Self> {
         let path =
             std::path::absolute(config.memory.file.as_ref()?).ok().filter(|it| it.exists())?;
-        let file =
-            files::open_private(&path).ok().filter(|it| is_exposed(&path, it).unwrap_or(false))?;
+        let file = files::open_private(&path).ok()?;
+        let warning = Self::warning(&path, &file)?;
         files::lock(&file).ok()?;
-        formats::check(&path, &file).ok().filter(|_| formats::has_saved_records(&path, &file))?;
-        config.omit(format!(
-            "-e is ignored, because other users can open {}: the cache has started empty, and a \
-             stop will not save it. Delete that file, or run `chmod 600` on it if you trust them",
-            path.display()
-        ));
+        config.omit(warning);
         (config.memory.file, config.memory.keeps_always) = (None, false);
         if let Some(cluster) = &mut config.cluster {
             cluster.location.survives_crashes = false;

@@ -125,8 +125,9 @@ impl AddressState {
 
     /// The same addresses in a folder that `PrivateTmp` leaves alone, and that lasts as long as a
     /// memory file on tmpfs.
-    fn in_shared_memory(&self) -> Self {
-        Self { directory: format!("/dev/shm/ringcache-{}", sys::user_id()).into(), ..self.clone() }
+    pub fn in_shared_memory(&self) -> Self {
+        let directory = format!("/dev/shm/ringcache-{}", sys::user_id()).into();
+        Self { directory, is_provided: false, ..self.clone() }
     }
 
     /// Returns whether the folder is usable, and warns otherwise.
