@@ -153,7 +153,18 @@ pub fn run(args: &ClusterArgs) -> Result<(), BenchError> {
     let report = measure_in(&setup, rows, vec![version(&setup.ringcached)?, load_average()?])?;
     args.format.print(&report)?;
     args.plots.iter().try_for_each(|folder| report.draw(folder))?;
-    check_guarantees(&report)
+    check_guarantees(&report)?;
+    if args.rows.is_empty() { Ok(()) } else { check_none_skipped(&report) }
+}
+
+/// A row that was requested by its name must run.
+fn check_none_skipped(report: &RowReport) -> Result<(), BenchError> {
+    report.rows.iter().try_for_each(|row| match &row.outcome {
+        RowOutcome::Measured(_) => Ok(()),
+        RowOutcome::Skipped(why) => {
+            Err(BenchError::Failed(format!("{} did not run: {why}", row.name)))
+        }
+    })
 }
 
 /// Errors: a figure that must be 0 is not.

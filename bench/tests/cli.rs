@@ -261,3 +261,20 @@ fn servers_end_with_a_killed_comparison() {
     }
     panic!("process {pid} outlived its parent");
 }
+
+#[test]
+fn a_row_that_was_named_must_not_be_skipped() {
+    let without_bridge = Directory::create();
+    let built = PathBuf::from(env!("CARGO_BIN_EXE_ringbench"));
+    let [node, _] = ["ringcached", "ringctl"].map(|name| {
+        let copy = without_bridge.path().join(name);
+        fs::write(&copy, format!("#!/bin/sh\nexec {:?} \"$@\"\n", built.with_file_name(name)))
+            .and_then(|()| fs::set_permissions(&copy, fs::Permissions::from_mode(0o755)))
+            .unwrap();
+        copy.display().to_string()
+    });
+    let output =
+        ringbench(&["cluster", "--disturb", "kill", "--rows", "backups", "--ringcached", &node]);
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.code() == Some(2) && stderr.contains("backups did not run"), "{stderr}");
+}

@@ -46,6 +46,20 @@ const UNSAFE_FILES: [&str; 27] = [
     "engine/tests/turn_model.rs",
 ];
 
+/// The files that have ignored tests, and how many. CONTRIBUTING.md says which of them CI runs.
+const IGNORED_TESTS: [(&str, usize); 10] = [
+    ("net/bridge/tests/bridge/file_memory.rs", 1),
+    ("net/bridge/tests/bridge/kafka/speed.rs", 1),
+    ("net/bridge/tests/bridge/postgres_input.rs", 1),
+    ("net/bridge/tests/bridge/rabbitmq.rs", 1),
+    ("net/bridge/tests/bridge/sql_speed.rs", 2),
+    ("net/cluster/tests/simulation/large.rs", 2),
+    ("tests/e2e/large.rs", 2),
+    ("tests/e2e/malformed.rs", 1),
+    ("tests/long/guides.rs", 2),
+    ("tests/pairs/main.rs", 1),
+];
+
 const COLUMNS_MAX: usize = 100;
 
 const FILE_LINES_MAX: usize = 500;
@@ -109,6 +123,15 @@ fn unsafe_code_stays_in_the_listed_files() {
         found.map(|(number, _)| format!("{}:{number}", source.name)).collect::<Vec<_>>()
     });
     report(offenders);
+}
+
+#[test]
+fn only_the_listed_tests_are_ignored() {
+    report(sources().filter_map(|source| {
+        let found = source.text.lines().filter(|it| it.trim().starts_with("#[ignore")).count();
+        let listed = IGNORED_TESTS.iter().find(|it| it.0 == source.name).map_or(0, |it| it.1);
+        (found != listed).then(|| format!("{}: {found} ignored, {listed} listed", source.name))
+    }));
 }
 
 #[test]
