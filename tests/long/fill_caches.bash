@@ -17,6 +17,8 @@ fill_cache() {
     local port=11211 value reply key=0
     if [[ $* =~ -p\ ([0-9]+) ]]; then port="${BASH_REMATCH[1]}"; fi
     if [[ $* == *cluster* ]]; then mkdir /tmp/filled-cluster || return; fi
+    # A proxy has no records, and so never evicts.
+    if command ringctl -p "$port" status --json | grep -q '"proxy":{'; then return; fi
     exec 3<>"/dev/tcp/127.0.0.1/$port"
     [ "$(stat_of_node curr_items)" = 0 ] || return
     printf -v value '%50000s' ''
