@@ -130,7 +130,7 @@ fn an_import_waits_for_the_replica_of_its_target() {
         (nodes.address(group[0]), nodes.node(group[0]), nodes.node(group[1]));
     let copies = || target.log().matches("starting a full copy cause=\"forgotten\"").count();
     let before = copies();
-    // Four emulated nodes need more than a change's time to copy and verify 60 MB.
+    // Under QEMU, copying and verifying 60 MB can take longer than `CHANGE_TIMEOUT`.
     let timeout = 4 * CHANGE_TIMEOUT;
     or_panic(replica.while_slowed(|| target.admin.move_slots(0..=16383, &address, timeout)));
     assert_eq!(copies(), before, "{}", target.log());

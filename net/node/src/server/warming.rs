@@ -31,21 +31,21 @@ impl WarmingNote {
             Some(cluster) => cluster.settings.fields.warm_from().join(","),
             None => config.upstream.servers.join(","),
         };
-        if !servers.is_empty() && !config.accepts_lost_note && trace.may_lose_notes() {
-            return Self::without_place(config, trace, &servers, NO_PLACE);
-        }
         // A supervisor's folder belongs to one node, whose address can change.
         let state = config.process.service.state_directory.as_ref();
         let own = state.map(|it| it.join(format!("warmed-{}", config.sockets.port.unwrap_or(0))));
         let is_own = own.is_some();
-        let path = own.or_else(|| trace.note_path(KIND, !servers.is_empty()));
         let substitute = trace.in_shared_memory().note_path(KIND, false);
         if servers.is_empty() {
-            for note in path.iter().chain(&substitute) {
+            for note in own.or_else(|| trace.note_path(KIND, false)).iter().chain(&substitute) {
                 _ = files::remove(note);
             }
+            return Self::default();
         }
-        let Some(path) = path.filter(|_| !servers.is_empty()) else {
+        if !config.accepts_lost_note && trace.may_lose_notes() {
+            return Self::without_place(config, trace, &servers, NO_PLACE);
+        }
+        let Some(path) = own.or_else(|| trace.note_path(KIND, true)) else {
             return Self::default();
         };
         let is_noted = is_own && path.exists() || names(&path, &servers);
@@ -66,7 +66,8 @@ impl WarmingNote {
     /// Removes the upstream from `config`. Clients can still write, so a substitute in shared
     /// memory keeps the next start from warming after the place was repaired.
     fn without_place(config: &mut Config, trace: &AddressState, servers: &str, why: &str) -> Self {
-        end(config, &format!("{why}. Once clients have written here, remove the flag instead"));
+        let advice = "Once clients have written here, it is too late to warm: remove --warm-from";
+        end(config, &format!("{why}. {advice}"));
         let path = trace.in_shared_memory().note_path(KIND, true);
         let path = path.filter(|it| !names(it, servers) && files::replace(it, servers).is_ok());
         Self { path, is_kept: false }

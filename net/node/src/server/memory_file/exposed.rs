@@ -51,10 +51,10 @@ impl ExposedFile {
     pub fn set_aside(config: &mut Config) -> Option<Self> {
         let path =
             std::path::absolute(config.memory.file.as_ref()?).ok().filter(|it| it.exists())?;
-        let file = files::open_private(&path).ok()?;
-        let warning = Self::warning(&path, &file)?;
+        let file =
+            files::open_private(&path).ok().filter(|it| is_exposed(&path, it).unwrap_or(false))?;
         files::lock(&file).ok()?;
-        config.omit(warning);
+        config.omit(Self::warning(&path, &file)?);
         (config.memory.file, config.memory.keeps_always) = (None, false);
         if let Some(cluster) = &mut config.cluster {
             cluster.location.survives_crashes = false;
