@@ -16,6 +16,10 @@ const LIBRARY_BYTES_MIN: usize = 2048;
 /// The CRC32C of `bytes`.
 #[inline]
 pub fn crc32c(bytes: &[u8]) -> u32 {
+    #[cfg(target_arch = "x86_64")]
+    if let Some(crc) = x86::of_short(bytes) {
+        return crc;
+    }
     crc_fast::crc32_iscsi(bytes)
 }
 

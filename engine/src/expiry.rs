@@ -12,6 +12,7 @@ const UPPER_ENDS: [u32; TTL_CLASSES - 2] = [60, 900, 4 * 3600, 86_400, 7 * 86_40
 
 /// The time-to-live class of a record. `merge` reduces the classes to short, long and never, for
 /// shards with few slabs.
+#[inline(always)]
 pub(crate) fn ttl_class(expiry: Expiry, now: Now, merge: bool) -> usize {
     let Some(left) = expiry.left(now) else { return TTL_CLASSES - 1 };
     let class = UPPER_ENDS.iter().position(|&end| left <= end).unwrap_or(TTL_CLASSES - 2);

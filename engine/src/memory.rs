@@ -361,6 +361,16 @@ impl Arena {
         prefetch(self.start.wrapping_add(offset as usize));
     }
 
+    /// Prefetches the cache lines of `bytes` at `offset`.
+    #[inline]
+    pub(crate) fn prefetch_range(&self, offset: u64, bytes: u64) {
+        let mut line = offset - offset % LINE_BYTES;
+        while line < offset + bytes {
+            self.prefetch(line);
+            line += LINE_BYTES;
+        }
+    }
+
     /// Prefetches three cache lines, [`PREFETCH_AHEAD_BYTES`] after `offset`. For code that reads
     /// or writes a slab sequentially: the processor's own prefetcher stops at the end of a page.
     #[inline]

@@ -229,6 +229,7 @@ impl Shard {
         let changed = self.change(
             || Some(write.hash),
             |owner, shared, place| owner.needs_record(shared, place, &write.op, now),
+            #[inline(always)]
             |owner, shared| owner.apply(shared, write, now),
             |outcome| !matches!(outcome.status, Status::TryAgain | Status::Flushed),
         );

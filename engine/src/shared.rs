@@ -235,7 +235,7 @@ impl Shared {
     }
 
     /// Whether shards have to evict.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn is_short(&self) -> bool {
         self.pool.left() < self.wanted_bytes()
     }
@@ -303,6 +303,7 @@ impl Shared {
     }
 
     /// Memory limit in bytes that applies when a write allocates a slab or an index table.
+    #[inline(always)]
     pub(crate) fn limit_for_writes(&self) -> u64 {
         self.limit_for(false)
     }

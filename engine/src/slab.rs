@@ -159,12 +159,14 @@ impl Slabs {
         }
     }
 
+    #[inline(always)]
     pub(crate) fn get(&self, id: SlabId) -> &Slab {
         self.slabs[id.0 as usize]
             .as_ref()
             .expect("an id is used only while its slab is in the table")
     }
 
+    #[inline(always)]
     pub(crate) fn get_mut(&mut self, id: SlabId) -> &mut Slab {
         self.slabs[id.0 as usize]
             .as_mut()

@@ -15,7 +15,7 @@ impl Counter {
     }
 
     /// Subtracts `amount`, which must not exceed the value. Only the owning thread may call this.
-    #[inline]
+    #[inline(always)]
     pub fn sub(&self, amount: u64) {
         let before = self.value();
         assert!(before >= amount, "counter underflow: {before} - {amount}");

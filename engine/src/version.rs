@@ -143,7 +143,7 @@ impl VersionClock {
 
     /// Issues a version above all versions that this clock has issued or observed, even if these
     /// are rounded to doubles.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn next(&mut self, unix_millis: u64) -> Version {
         let wall = unix_millis.saturating_sub(EPOCH_MILLIS).min(CLOCK_MILLIS_MAX) << COUNTER_BITS;
         let stamp = self.stamp_after(wall);

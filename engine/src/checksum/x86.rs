@@ -3,7 +3,7 @@
 //! - A copy into a record waits for memory, and a checksum for the processor. So the checksum is
 //!   computed from the source first, while the destination is prefetched. Both together then take
 //!   less time than a plain copy. The prefetches must be spread evenly over the loop.
-//! - Continuing a checksum over a short record takes the library longer to set up than to compute.
+//! - The checksum of a short record takes the library longer to set up than to compute.
 #![allow(unsafe_code)]
 
 use std::arch::x86_64::{
@@ -16,6 +16,8 @@ use super::prefetch_all;
 use crate::memory::prefetch;
 
 const LINE_BYTES: usize = 64;
+/// Up to this length, the library uses a single stream too.
+const SHORT_BYTES_MAX: usize = 256;
 /// The instruction takes three cycles, and a new one can start in each.
 const STREAMS: usize = 3;
 /// For fewer bytes, combining the streams costs more than they save.
@@ -28,6 +30,13 @@ static LINE_POWERS: [u32; BLOCK_BYTES / LINE_BYTES] = powers(LINE_BYTES);
 #[inline]
 fn is_supported() -> bool {
     is_x86_feature_detected!("sse4.2") && is_x86_feature_detected!("pclmulqdq")
+}
+
+/// Like [`crc32c`](super::crc32c); `None` without the instructions, or if the library is faster.
+#[inline]
+pub(super) fn of_short(bytes: &[u8]) -> Option<u32> {
+    // SAFETY: the processor has the feature.
+    (bytes.len() <= SHORT_BYTES_MAX && is_supported()).then(|| !unsafe { add_short(!0, bytes) })
 }
 
 /// Like [`crc32c_append`](super::crc32c_append); `None` if the processor lacks the instructions.

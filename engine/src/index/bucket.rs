@@ -192,6 +192,7 @@ impl Bucket<'_> {
     }
 
     /// Like [`Bucket::has_ghost`], but also removes the ghost.
+    #[inline(always)]
     pub(super) fn take_ghost(self, hash: KeyHash) -> bool {
         let Some(shift) = self.position_of_ghost(hash) else { return false };
         let control = self.0.0[CONTROL].load(Ordering::Relaxed);
@@ -199,6 +200,7 @@ impl Bucket<'_> {
         true
     }
 
+    #[inline(always)]
     fn position_of_ghost(self, hash: KeyHash) -> Option<u32> {
         let control = self.0.0[CONTROL].load(Ordering::Relaxed);
         if control & !FIELD_MASK == 0 {

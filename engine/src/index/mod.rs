@@ -256,7 +256,7 @@ impl Index {
     }
 
     /// The table and home bucket in which a key of this order is stored at present.
-    #[inline]
+    #[inline(always)]
     fn home<'s>(&self, shared: &'s IndexShared, order: Order) -> (u32, &'s Table, u64) {
         let (number, table) = shared.current();
         let moved = table.moved.load(Ordering::Relaxed);
@@ -268,6 +268,7 @@ impl Index {
     }
 
     /// Finds the entry with a matching tag for whose location `accept` returns true.
+    #[inline(always)]
     pub(crate) fn find(
         &self,
         shared: &IndexShared,
@@ -282,6 +283,7 @@ impl Index {
 
     /// Adds a key that is not in the index. `read` returns the hash of the key at a location. The
     /// caller must then run a few steps of `grow`.
+    #[inline(always)]
     pub(crate) fn insert(
         &mut self,
         shared: &IndexShared,
@@ -347,6 +349,7 @@ impl Index {
     }
 
     /// Points an existing key to its newer record. Readers see either the old or the new one.
+    #[inline(always)]
     pub(crate) fn replace(&mut self, shared: &IndexShared, place: Place, location: Location) {
         shared.table(place.table).bucket_or_leaf(place.bucket).replace(place.place, location);
     }
@@ -360,12 +363,14 @@ impl Index {
     }
 
     /// Remembers that a key with this hash was evicted.
+    #[inline(always)]
     pub(crate) fn remember_ghost(&self, shared: &IndexShared, hash: KeyHash) {
         let (_, table, home) = self.home(shared, hash.order());
         table.bucket(home).push_ghost(hash);
     }
 
     /// Like [`IndexShared::has_ghost`], but also removes the ghost.
+    #[inline(always)]
     pub(crate) fn take_ghost(&self, shared: &IndexShared, hash: KeyHash) -> bool {
         let (_, table, home) = self.home(shared, hash.order());
         table.bucket(home).take_ghost(hash)

@@ -197,7 +197,7 @@ impl Table {
         false
     }
 
-    #[inline]
+    #[inline(always)]
     fn store(&self, home: u64, number: u64, place: usize, hash: KeyHash, location: Location) {
         (home..number).for_each(|passed| self.bucket(passed).increment_overflow());
         self.bucket(number).store(place, hash.tag(), location);

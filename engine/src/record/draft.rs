@@ -139,6 +139,7 @@ impl<'a> Draft<'a> {
 }
 
 impl Draft<'_> {
+    #[inline(always)]
     pub(crate) fn shape(&self) -> Shape {
         Shape {
             key_len: self.key.len(),
@@ -164,6 +165,7 @@ impl Draft<'_> {
     }
 
     /// Writes the record to `bytes`, which must be exactly `shape().total()` long.
+    #[inline(always)]
     pub(crate) fn fill(&self, bytes: &mut [u8]) {
         let shape = self.shape();
         assert_eq!(
@@ -181,7 +183,9 @@ impl Draft<'_> {
         self.fill_fields(&mut bytes[HEADER_BYTES..shape.end()]);
         #[cfg(test)]
         crate::catalog::crash_point();
-        let crc = self.crc.unwrap_or_else(|| {
+        let crc = if let Some(known) = self.crc {
+            known
+        } else {
             // One checksum call is faster than two, so the checked fields are put directly before
             // the other bytes. `fill_header` overwrites them afterwards.
             let checked = &mut bytes[HEADER_BYTES - CHECKED_HEADER_BYTES..shape.end()];
@@ -189,7 +193,7 @@ impl Draft<'_> {
             #[cfg(test)]
             crate::catalog::crash_point();
             crc32c(checked)
-        });
+        };
         self.fill_header(&mut bytes[..HEADER_BYTES], crc);
     }
 
@@ -210,20 +214,21 @@ impl Draft<'_> {
     }
 
     /// Writes the header of a record whose other bytes are already in place.
+    #[inline(never)]
     pub(crate) fn fill_header_of(&self, extent: ReceivedExtent, header: &mut [u8]) {
         let first = crc32c(&self.checked_header());
         let rest_bytes = self.shape().end() - HEADER_BYTES;
         self.fill_header(header, combine(first, extent.crc, rest_bytes as u32));
     }
 
-    #[inline]
+    #[inline(always)]
     fn checked_header(&self) -> [u8; CHECKED_HEADER_BYTES] {
         let shape = self.shape();
         checked_header(self.version, shape.value_len as u32, shape.key_len as u8, self.kind_byte())
     }
 
     /// The kind, and a bit for each optional field.
-    #[inline]
+    #[inline(always)]
     fn kind_byte(&self) -> u8 {
         let shape = self.shape();
         self.kind as u8
@@ -232,7 +237,7 @@ impl Draft<'_> {
             | if self.is_packed { IS_PACKED } else { 0 }
     }
 
-    #[inline]
+    #[inline(always)]
     fn fill_header(&self, header: &mut [u8], crc: u32) {
         let (shape, kind) = (self.shape(), self.kind_byte());
         header[0..8].copy_from_slice(&self.version.0.to_le_bytes());
@@ -244,7 +249,7 @@ impl Draft<'_> {
     }
 
     /// Writes the optional fields, key and value.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn fill_fields(&self, fields: &mut [u8]) {
         let mut at = 0;
         if self.flags != 0 {
@@ -256,8 +261,11 @@ impl Draft<'_> {
             at += 8;
         }
         for part in [self.key, self.value[0], self.value[1]] {
-            fields[at..at + part.len()].copy_from_slice(part);
-            at += part.len();
+            // Saves a call: only an append has two parts.
+            if !part.is_empty() {
+                fields[at..at + part.len()].copy_from_slice(part);
+                at += part.len();
+            }
         }
     }
 }
@@ -276,7 +284,7 @@ pub(super) fn checksum(
 }
 
 /// The header fields that the checksum covers, in the order in which it reads them.
-#[inline]
+#[inline(always)]
 pub(super) fn checked_header(
     version: Version,
     value_len: u32,

@@ -102,7 +102,10 @@ impl Owner {
             && self.records.vacancies.is_active()
             && bytes as u64 <= SLAB_RECORD_BYTES_MAX;
         let reused = if reuses { self.fill_vacancy(shared, draft, bytes, now) } else { None };
-        let location = reused.or_else(|| self.append(shared, draft, Queue::Small, now, bytes_max));
+        let location = match reused {
+            None => self.append_among(shared, draft, (Queue::Small, 0), now, bytes_max),
+            reused => reused,
+        };
         let location = location.ok_or_else(|| shared.shortage(bytes as u64))?;
         self.log.changes += 1;
         self.part(shared).counters.total_items.add(1);
@@ -155,6 +158,7 @@ impl Owner {
     /// bucket, because no size of the index would separate them.
     ///
     /// Errors: too many keys have this hash, and evictions are off or all of them are locks.
+    #[inline(always)]
     pub(super) fn insert(
         &mut self,
         shared: &Shared,
@@ -201,6 +205,7 @@ impl Owner {
 
     /// Evicts the least recently accessed record in the full bucket of `hash`. Returns false if the
     /// bucket has only locks.
+    #[inline(never)]
     fn evict_neighbour(&mut self, shared: &Shared, hash: KeyHash, now: Now) -> bool {
         let record = |entry: &IndexEntry| RecordView::at(&shared.arena, entry.location);
         let neighbours = self.records.index().neighbours(&self.part(shared).index, hash);
@@ -220,6 +225,7 @@ impl Owner {
         true
     }
 
+    #[inline(always)]
     pub(super) fn class(&self, shared: &Shared, expiry: Expiry, now: Now) -> usize {
         let slabs_bytes =
             SLABS_FOR_ALL_CLASSES * shared.slab_bytes * u64::from(shared.options.shards);
@@ -276,7 +282,8 @@ impl Owner {
     ) -> Option<Location> {
         let avoided = (self.reclaimer.walked_slab(), self.log.flushed(shared));
         let wanted = (self.class(shared, draft.expiry, now), bytes);
-        let (id, at) = self.records.vacancies.take(&self.records.slabs, wanted, avoided)?;
+        let (id, at) =
+            self.records.vacancies.take(&shared.arena, &self.records.slabs, wanted, avoided)?;
         let slab = self.records.slabs.get(id);
         let offset = slab.start(shared.slab_bytes) + at;
         let changes_rank =
@@ -326,6 +333,7 @@ impl Owner {
         location
     }
 
+    #[inline(never)]
     fn open_slab(
         &mut self,
         shared: &Shared,

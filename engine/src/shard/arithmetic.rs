@@ -9,6 +9,7 @@ use crate::time::Now;
 use crate::write::{Arithmetic, Outcome, Status, Store, Write, matches_cas};
 
 impl Owner {
+    #[inline(never)]
     pub(super) fn arithmetic(
         &mut self,
         shared: &Shared,

@@ -13,6 +13,7 @@ use crate::version::Version;
 use crate::write::{Delete, Outcome, Status, Write, matches_cas};
 
 impl Owner {
+    #[inline(never)]
     pub(super) fn delete(
         &mut self,
         shared: &Shared,

@@ -235,6 +235,7 @@ impl Owner {
         true
     }
 
+    #[inline(always)]
     pub(super) fn evict_record(&mut self, shared: &Shared, hash: KeyHash, place: Place, now: Now) {
         self.note_eviction(shared, hash, place.location, RemovalReason::of_eviction(shared), now);
         self.remove_or_tombstone(shared, place, now);

@@ -107,6 +107,7 @@ impl Records {
     }
 
     /// Finds the record of a key, whatever its state.
+    #[inline(always)]
     pub(crate) fn find(&self, shared: &Shared, hash: KeyHash, key: &[u8]) -> Option<Place> {
         let same_key = |location| RecordView::at(&shared.arena, location).has_key(key);
         self.index.find(&self.part(shared).index, hash, same_key)
@@ -119,7 +120,7 @@ impl Records {
     }
 
     /// The index entry that refers to the record at `location`.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn place_of(
         &self,
         shared: &Shared,
@@ -130,7 +131,7 @@ impl Records {
     }
 
     /// The slab or extent of a record in the log.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn home_of(&self, shared: &Shared, location: Location) -> Home {
         match shared.slab_id_at(location.offset()).load(Ordering::Relaxed).checked_sub(1) {
             Some(id) => Home::Slab(SlabId(id)),
@@ -154,11 +155,14 @@ impl Records {
 
     /// Adds a new key. Returns false if too many keys have its hash: make room, or call
     /// [`Records::abandon`].
-    #[inline]
+    #[inline(always)]
     pub(super) fn insert(&mut self, shared: &Shared, hash: KeyHash, new: NewRecord) -> bool {
         let read = |location| RecordView::at(&shared.arena, location).hash();
         let inserted = self.index.insert(&self.part(shared).index, hash, new.location, read);
-        inserted.inspect(|_| self.count(shared, new)).is_ok()
+        if inserted.is_ok() {
+            self.count(shared, new);
+        }
+        inserted.is_ok()
     }
 
     /// Gives up a record that has found no place in the index.
@@ -202,7 +206,7 @@ impl Records {
         true
     }
 
-    #[inline]
+    #[inline(always)]
     pub(super) fn remove(&mut self, shared: &Shared, place: Place) -> DeadRecord {
         // In this order, so that no crash brings back a key that a reader has missed.
         let dead = self.mark_dead(shared, place.location);

@@ -228,6 +228,7 @@ impl Owner {
     }
 
     /// Counts the eviction of a live record and reports it to observers. Tombstones do not count.
+    #[inline(always)]
     pub(super) fn note_eviction(
         &mut self,
         shared: &Shared,

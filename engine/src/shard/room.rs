@@ -57,6 +57,7 @@ impl Owner {
     /// Ensures that `bytes` can be appended. A shard that uses more than its share of the memory
     /// evicts immediately, as far as the length of a turn allows. Any other shard may exceed the
     /// limit, and the shards above their share evict in their next turns.
+    #[inline(always)]
     pub(crate) fn make_room(
         &mut self,
         shared: &Shared,
@@ -75,7 +76,7 @@ impl Owner {
         self.reclaim_for_write(shared, now);
         let slabs = &self.records.slabs;
         let open = slabs.open(Queue::Small, self.class(shared, expiry, now));
-        let fits = open.is_some_and(|id| slabs.get(id).filled + bytes <= shared.slab_bytes);
+        let fits = matches!(open, Some(id) if slabs.get(id).filled + bytes <= shared.slab_bytes);
         if fits && shared.options.evictions {
             Ok(())
         } else {

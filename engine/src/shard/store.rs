@@ -32,6 +32,9 @@ pub(super) enum Known {
 }
 
 impl Owner {
+    /// Everything that a plain set calls is inlined, and rarer operations are not. In a function of
+    /// that length, even small helpers need `inline(always)`.
+    #[inline(always)]
     pub(super) fn store(
         &mut self,
         shared: &Shared,
@@ -47,6 +50,7 @@ impl Owner {
         }
     }
 
+    #[inline(always)]
     fn store_whole(
         &mut self,
         shared: &Shared,
@@ -94,6 +98,7 @@ impl Owner {
 
     /// append and prepend: combines the present value and the new part in one record. Ignores
     /// flags, expiry and access history of the request.
+    #[inline(never)]
     fn join(&mut self, shared: &Shared, write: &Write<'_>, store: &Store<'_>, now: Now) -> Outcome {
         let Some(place) = self.find_intact(shared, write, now) else {
             let Some(expiry) = store.vivify else { return Outcome::bare(Status::NotStored) };
@@ -175,7 +180,8 @@ impl Owner {
         now: Now,
     ) -> Outcome {
         draft.version = self.log.clock.next(now.unix_millis);
-        if let Err(shortage) = self.put_over(shared, write.hash, draft, present, now) {
+        let bytes_max = shared.limit_for_writes();
+        if let Err(shortage) = self.put_within(shared, write.hash, draft, present, bytes_max, now) {
             return self.fail(shared, shortage);
         }
         draft.outcome(shared.cas_mask())
@@ -191,6 +197,7 @@ impl Owner {
     }
 
     /// Creates an empty record on a miss. Its creator holds the win token.
+    #[inline(never)]
     pub(super) fn vivify(
         &mut self,
         shared: &Shared,

@@ -14,6 +14,7 @@ use crate::write::{Outcome, Status, Write};
 impl Owner {
     /// Changes the expiry and keeps the CAS. A touch in place adds a touch record to the log, with
     /// the version that it applies to.
+    #[inline(never)]
     pub(super) fn touch(
         &mut self,
         shared: &Shared,

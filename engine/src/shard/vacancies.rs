@@ -10,6 +10,7 @@
 
 use crate::expiry::TTL_CLASSES;
 use crate::limits::SLAB_RECORD_BYTES_MAX;
+use crate::memory::Arena;
 use crate::record::{RECORD_ALIGN, RecordView};
 use crate::shared::Shared;
 use crate::slab::{SlabId, SlabState, Slabs};
@@ -87,12 +88,22 @@ impl Vacancies {
     #[inline(always)]
     pub(super) fn take(
         &mut self,
+        arena: &Arena,
         slabs: &Slabs,
         (class, bytes): (usize, usize),
         (walked, flushed): (Option<SlabId>, Version),
     ) -> Option<(SlabId, u64)> {
-        let Vacancy { sequence, slab: id, offset } =
-            self.ready.get_mut(list(class, bytes))?.pop()?;
+        let places = self.ready.get_mut(list(class, bytes))?;
+        let Vacancy { sequence, slab: id, offset } = places.pop()?;
+        // The checksum reads a new record back, and would wait for each of its cache lines.
+        if let Some(next) = places.last()
+            && let Some(slab) = slabs.in_log(next.slab, next.sequence)
+        {
+            arena.prefetch_range(
+                slab.start(slabs.slab_bytes()) + u64::from(next.offset),
+                bytes as u64,
+            );
+        }
         let slab = slabs.in_log(id, sequence)?;
         let is_usable = matches!(slab.state, SlabState::Open | SlabState::Sealed)
             && slab.live + bytes as u64 <= slab.filled
