@@ -41,6 +41,11 @@ pub fn run_line<'i>(
     if !context.finish_reads() {
         return Flow::Wait;
     }
+    if verb == b"set"
+        && let Some(flow) = text::set_group::run(context, input)
+    {
+        return flow;
+    }
     if context.session.cluster.is_some()
         && let Some(flow) = routing::forward_line(context, verb, command)
     {
@@ -65,6 +70,19 @@ pub fn run_line<'i>(
         b"incr" => text::arithmetic::arithmetic(context, command, false),
         b"decr" => text::arithmetic::arithmetic(context, command, true),
         b"touch" => text::touch::touch(context, command),
+        _ => run_admin_line(context, line, verb, command),
+    }
+}
+
+/// Executes a command that concerns the node or the connection, or refuses an unknown one.
+fn run_admin_line<'i>(
+    context: &mut CommandContext<'_, 'i, '_>,
+    line: &[u8],
+    verb: &[u8],
+    command: CommandLine<'i>,
+) -> Flow {
+    let line_bytes = command.line_bytes;
+    match verb {
         b"version" => text::admin::version(context, command),
         b"config" if context.session.cluster.is_some() => text::admin::config(context, command),
         b"quit" => Flow::Close(CloseReason::Normal),

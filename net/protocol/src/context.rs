@@ -176,7 +176,7 @@ impl<'a> SessionContext<'a> {
 
     /// Executes a write here or sends it to the shard's worker. A local value is not copied; a
     /// remote one is copied once, into the batch. `is_observed` as for [`ShardOutbox::send_write`].
-    #[inline]
+    #[inline(always)]
     pub fn write_to(
         &mut self,
         owner: ShardId,

@@ -145,7 +145,7 @@ impl RequestSampler {
     }
 
     /// Counts a write.
-    #[inline]
+    #[inline(always)]
     pub fn count_write(&self, write: &Write<'_>) {
         self.count(write.key, write.value_bytes(), true);
         if self.keys.has(write.hash) {

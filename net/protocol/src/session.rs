@@ -16,7 +16,7 @@ use crate::context::upload::Upload;
 use crate::context::write_prefetch::WritePrefetch;
 use crate::context::{CommandContext, Flow, KeyList, Login, SessionContext};
 use crate::dump::DumpStep;
-use crate::limits::{LINE_BYTES_MAX, LINE_BYTES_MIN, LOOKUP_BATCH};
+use crate::limits::{LINE_BYTES_MAX, LINE_BYTES_MIN};
 use crate::node_control::Misuse;
 use crate::observe::events::CloseReason;
 use crate::options::Binding;
@@ -285,8 +285,8 @@ impl Session {
         output: &mut SendBuffer,
     ) -> (usize, SessionProgress) {
         let mut pending_replies = std::mem::take(&mut self.pending_replies);
-        let mut slots: ReadSlots<'_, '_> = [const { None }; LOOKUP_BATCH];
         let uploaded = self.upload.take_complete();
+        let mut slots = ReadSlots::new();
         let read_context = session.read_context();
         // A datagram is answered immediately or not at all.
         let fetchable = read_context.fetchable.filter(|_| !self.is_datagram);
@@ -320,6 +320,7 @@ impl Session {
         self.stream = context.stream;
         self.upload = context.upload;
         self.pending_replies = pending_replies;
+        drop(slots);
         match uploaded {
             Some(record) if consumed == 0 => self.upload = Upload::Receiving(record),
             Some(record) => session.shard.reuse(record),

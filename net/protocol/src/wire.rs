@@ -8,6 +8,7 @@ pub mod frame;
 pub mod line;
 pub mod number;
 pub mod peek;
+pub mod plain_set;
 pub mod replies;
 pub mod scan;
 pub mod tls;

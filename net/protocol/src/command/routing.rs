@@ -17,6 +17,7 @@ use crate::wire::base64;
 use crate::wire::flags::are_letters;
 use crate::wire::frame::Opcode;
 use crate::wire::line::{CommandLine, Tokens, is_key, is_noreply};
+use crate::wire::plain_set::PlainSet;
 
 /// Whether nodes forward the command of the text protocol at the start of `input` to each other.
 pub fn is_forwarded_line(input: &[u8]) -> bool {
@@ -113,6 +114,18 @@ pub fn forward_line(
         template,
         &[],
     ))
+}
+
+/// Forwards the `set` at the start of `input`, whose key another node serves.
+pub fn forward_set(
+    context: &mut CommandContext<'_, '_, '_>,
+    set: &PlainSet<'_>,
+    hash: KeyHash,
+    input: &[u8],
+) -> Flow {
+    let verb = Verb::Forwarded { is_read: false, has_value: false, place: KeyPlace::Alone };
+    let (template, data) = (ReplyTemplate { verb, silent: set.silent }, (set.value.len(), 2));
+    forward(context, (hash, set.key), input, set.line_bytes as usize, Some(data), template, &[])
 }
 
 /// Forwards a command of the binary protocol. Returns `None` if this node executes it.

@@ -6,6 +6,7 @@ pub mod auth;
 pub mod crawler;
 pub mod delete;
 pub mod get;
+pub mod set_group;
 pub mod store;
 pub mod touch;
 pub mod tuning;

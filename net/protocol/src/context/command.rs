@@ -277,7 +277,7 @@ impl<'i, 'r> CommandContext<'_, 'i, 'r> {
 
     /// Sends a write to the shard of its key. If the outcome arrives later, `template` and `text`
     /// produce the reply. The batch of reads must be empty: see [`CommandContext::finish_reads`].
-    #[inline]
+    #[inline(always)]
     pub fn send(
         &mut self,
         write: &Write<'_>,
@@ -288,7 +288,7 @@ impl<'i, 'r> CommandContext<'_, 'i, 'r> {
     }
 
     /// As [`CommandContext::send`], to the given shard.
-    #[inline]
+    #[inline(always)]
     pub fn send_to(
         &mut self,
         shard: ShardId,
@@ -296,12 +296,16 @@ impl<'i, 'r> CommandContext<'_, 'i, 'r> {
         template: ReplyTemplate,
         text: &[u8],
     ) -> WriteProgress {
-        self.dispatch(shard, write, (template, text), |session, is_observed| {
-            match session.is_lock(write.key) {
+        self.dispatch(
+            shard,
+            write,
+            (template, text),
+            #[inline(always)]
+            |session, is_observed| match session.is_lock(write.key) {
                 true => session.write_to_lock(shard, write),
                 false => session.write_to(shard, write, is_observed),
-            }
-        })
+            },
+        )
     }
 
     /// As [`CommandContext::send`], for a write of another site.
@@ -389,7 +393,7 @@ impl<'i, 'r> CommandContext<'_, 'i, 'r> {
 
     /// Counts a write that has begun. The sampler gets one that is part of a read with the reply,
     /// when the length of the value is known.
-    #[inline]
+    #[inline(always)]
     fn count(&mut self, write: &Write<'_>, is_observed: bool) {
         if let Op::Store(_) = write.op {
             self.session.room.count_store(write.bytes());

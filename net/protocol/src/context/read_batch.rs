@@ -8,6 +8,7 @@
 //! step n:   prefetch the values of group n + 1,   the headers of group n + 2,   answer group n
 //! ```
 
+use arrayvec::ArrayVec;
 use ringcache_engine::send_buffer::SendBuffer;
 use ringcache_engine::{Candidate, KeyHash, Lookup, PrefetchedBucket, Reader, UnreadRecord};
 
@@ -96,8 +97,8 @@ pub enum ReplyDelay<'i> {
 }
 
 /// Storage for the reads of a batch. It stays on the stack during one call into a session and is
-/// never moved: creating it writes one word per read, but moving it would copy every read in full.
-pub type ReadSlots<'i, 'r> = [Option<PendingRead<'i, 'r>>; LOOKUP_BATCH];
+/// never moved: creating it writes one word, but moving it would copy every slot.
+pub type ReadSlots<'i, 'r> = ArrayVec<PendingRead<'i, 'r>, LOOKUP_BATCH>;
 
 /// A read of the batch.
 pub struct PendingRead<'i, 'r> {
@@ -110,8 +111,6 @@ pub struct PendingRead<'i, 'r> {
 /// The pending reads, in the order of their commands.
 pub struct ReadBatch<'e, 'i, 'r> {
     slots: &'e mut ReadSlots<'i, 'r>,
-    /// Number of slots in use.
-    added: usize,
     /// Number of reads that were answered or returned in a [`ReplyDelay`].
     answered: usize,
 }
@@ -120,19 +119,19 @@ impl<'e, 'i, 'r> ReadBatch<'e, 'i, 'r> {
     /// Creates an empty batch.
     #[inline]
     pub fn new(slots: &'e mut ReadSlots<'i, 'r>) -> Self {
-        Self { slots, added: 0, answered: 0 }
+        Self { slots, answered: 0 }
     }
 
     /// Whether no read is pending.
     #[inline]
     pub fn is_empty(&self) -> bool {
-        self.added == 0
+        self.slots.is_empty()
     }
 
     /// Whether [`ReadBatch::finish_reads`] must be called before another read is added.
     #[inline]
     pub fn is_full(&self) -> bool {
-        self.added == LOOKUP_BATCH
+        self.slots.is_full()
     }
 
     /// Adds a read and prefetches its bucket. Panics if the batch is full.
@@ -140,9 +139,7 @@ impl<'e, 'i, 'r> ReadBatch<'e, 'i, 'r> {
     pub fn add(&mut self, read: BatchedRead<'i>, reader: &'r Reader) {
         debug_assert_eq!(self.answered, 0, "a delayed batch is finished or discarded first");
         let bucket = reader.prefetch_bucket(read.hash);
-        self.slots[self.added] =
-            Some(PendingRead { read, bucket, candidate: Candidate::default() });
-        self.added += 1;
+        self.slots.push(PendingRead { read, bucket, candidate: Candidate::default() });
     }
 
     /// Answers all pending reads. `Err` holds the first read that could not be answered, which is
@@ -157,11 +154,11 @@ impl<'e, 'i, 'r> ReadBatch<'e, 'i, 'r> {
         let reader = read_context.reader;
         probe(self.pending(0, 2 * GROUP), reader);
         prefetch_values(self.pending(0, GROUP), reader);
-        while self.answered < self.added {
+        while self.answered < self.slots.len() {
             prefetch_values(self.pending(GROUP, GROUP), reader);
             probe(self.pending(2 * GROUP, GROUP), reader);
-            let end = self.added.min(self.answered + GROUP);
-            for pending in self.slots[self.answered..end].iter().flatten() {
+            let end = self.slots.len().min(self.answered + GROUP);
+            for pending in &self.slots[self.answered..end] {
                 self.answered += 1;
                 answer(pending, read_context, output)?;
             }
@@ -172,33 +169,35 @@ impl<'e, 'i, 'r> ReadBatch<'e, 'i, 'r> {
 
     /// The hashes of the reads that have not been answered.
     pub fn hashes(&self) -> impl Iterator<Item = KeyHash> {
-        self.slots[self.answered..self.added].iter().flatten().map(|pending| pending.read.hash)
+        self.slots[self.answered..].iter().map(|pending| pending.read.hash)
     }
 
     /// Discards all pending reads.
     #[inline]
     pub fn discard_pending(&mut self) {
-        (self.added, self.answered) = (0, 0);
+        self.slots.clear();
+        self.answered = 0;
     }
 
     /// Up to `count` pending reads, after the first `skipped` ones.
     #[inline]
-    fn pending(&mut self, skipped: usize, count: usize) -> &mut [Option<PendingRead<'i, 'r>>] {
+    fn pending(&mut self, skipped: usize, count: usize) -> &mut [PendingRead<'i, 'r>] {
         let start = self.answered + skipped;
-        self.slots.get_mut(start..self.added.min(start + count)).unwrap_or_default()
+        let end = self.slots.len().min(start + count);
+        self.slots.get_mut(start..end).unwrap_or_default()
     }
 }
 
 #[inline]
-fn probe<'r>(reads: &mut [Option<PendingRead<'_, 'r>>], reader: &'r Reader) {
-    for pending in reads.iter_mut().flatten() {
+fn probe<'r>(reads: &mut [PendingRead<'_, 'r>], reader: &'r Reader) {
+    for pending in reads {
         pending.candidate = reader.probe(pending.bucket, pending.read.hash);
     }
 }
 
 #[inline]
-fn prefetch_values(reads: &[Option<PendingRead<'_, '_>>], reader: &Reader) {
-    reads.iter().flatten().for_each(|pending| reader.prefetch_record(pending.candidate));
+fn prefetch_values(reads: &[PendingRead<'_, '_>], reader: &Reader) {
+    reads.iter().for_each(|pending| reader.prefetch_record(pending.candidate));
 }
 
 #[inline]

@@ -3,7 +3,8 @@
 //! A write accesses its bucket and the record that it replaces, and each access can be a cache
 //! miss. Reads are parsed ahead and executed as a batch ([`super::read_batch`]). Writes must be
 //! executed in order, so only their memory is prefetched, for a group of up to
-//! [`Reader::PREFETCH_KEYS_MAX`] at once (docs/decisions/0013-write-prefetch.md).
+//! [`Reader::PREFETCH_KEYS_MAX`] at once (docs/decisions/0013-write-prefetch.md). Plain sets
+//! do that themselves (`command/text/set_group.rs`).
 //!
 //! The results are only hints: a wrong key, or one that belongs to another worker, costs time but
 //! does no harm.

@@ -30,12 +30,25 @@ pub fn find(byte: u8, text: &[u8]) -> Option<usize> {
     }
 }
 
-/// As [`find`], in one word. Uses Mycroft's test for a zero byte, where only the lowest match is
-/// reliable.
+/// The position of the first space or control character. It may miss one in the last seven bytes.
+#[inline]
+pub fn find_separator(text: &[u8]) -> Option<usize> {
+    text.as_chunks().0.iter().enumerate().find_map(|(number, word)| {
+        Some(number * WORD_BYTES + first_below(b' ' + 1, u64::from_le_bytes(*word))?)
+    })
+}
+
+/// As [`find`], in one word.
 #[inline]
 fn find_in(byte: u8, word: [u8; WORD_BYTES]) -> Option<usize> {
-    let zero_where_found = u64::from_le_bytes(word) ^ (ONES * u64::from(byte));
-    let found = zero_where_found.wrapping_sub(ONES) & !zero_where_found & (ONES << 7);
+    first_below(1, u64::from_le_bytes(word) ^ (ONES * u64::from(byte)))
+}
+
+/// The position of the first byte below `limit`, which is at most 128. Uses Mycroft's test, where
+/// only the lowest match is reliable.
+#[inline]
+fn first_below(limit: u8, word: u64) -> Option<usize> {
+    let found = word.wrapping_sub(ONES * u64::from(limit)) & !word & (ONES << 7);
     (found != 0).then_some(found.trailing_zeros() as usize / 8)
 }
 

@@ -3,6 +3,7 @@
 
 use std::collections::VecDeque;
 
+use arrayvec::ArrayVec;
 use ringcache_engine::{KeyHash, Reader};
 use ringcache_protocol::wire::peek;
 use ringcache_uring::driver::{Completion, Driver, Received};
@@ -14,23 +15,19 @@ pub(super) fn prefetch(
     driver: &Driver,
     reader: &Reader,
 ) -> usize {
-    let mut keys: [&[u8]; Reader::PREFETCH_KEYS_MAX] = Default::default();
-    let (mut count, mut covered) = (0, 0);
+    let (mut chunks, mut covered) = (ArrayVec::<_, { Reader::PREFETCH_KEYS_MAX }>::new(), 0);
     for completion in completions {
-        if count == keys.len() {
+        if let Completion::Received { received: Received::Bytes(chunk), .. } = completion
+            && chunks.try_push(chunk).is_err()
+        {
             break;
         }
         covered += 1;
-        if let Completion::Received { received: Received::Bytes(chunk), .. } = completion
-            && let Some(key) = peek::first_key(driver.bytes(chunk))
-        {
-            keys[count] = key;
-            count += 1;
-        }
     }
     // A single miss has nothing to overlap with.
-    if count > 1 {
-        reader.prefetch_keys(keys[..count].iter().map(|key| KeyHash::of(key)));
+    if chunks.len() > 1 {
+        let keys = chunks.iter().filter_map(|chunk| peek::first_key(driver.bytes(chunk)));
+        reader.prefetch_keys(keys.map(KeyHash::of));
     }
     covered
 }

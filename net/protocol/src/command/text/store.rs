@@ -134,18 +134,27 @@ fn store_with(
     let compare = compare.map(|cas| read_context.comparable_cas(cas));
     let expiry = expiry(exptime, read_context.now);
     let store = Store { mode, compare, incoming: uploaded, ..Store::set(value, flags, expiry) };
-    match context.send(
-        &Write { hash, key, op: Op::Store(store) },
-        ReplyTemplate { verb, silent },
-        &[],
-    ) {
+    let write = Write { hash, key, op: Op::Store(store) };
+    send_store(context, &write, ReplyTemplate { verb, silent }, command_bytes)
+}
+
+/// Executes a parsed store that is `command_bytes` long.
+#[inline(always)]
+pub fn send_store(
+    context: &mut CommandContext<'_, '_, '_>,
+    write: &Write<'_>,
+    template: ReplyTemplate,
+    command_bytes: usize,
+) -> Flow {
+    let counters = context.session.counters;
+    match context.send(write, template, &[]) {
         WriteProgress::Wait => return Flow::Wait,
         WriteProgress::Pending => {}
         WriteProgress::Done(outcome) => {
-            encode_reply(&outcome, verb, silent, read_context.counters, context.sink());
+            encode_reply(&outcome, template.verb, template.silent, counters, context.sink());
         }
     }
-    read_context.counters.cmd_set.add(1);
+    counters.cmd_set.add(1);
     Flow::Consumed(command_bytes)
 }
 
@@ -211,7 +220,7 @@ pub fn remove(context: &mut CommandContext<'_, '_, '_>, hash: KeyHash, key: &[u8
 }
 
 /// Updates the counters and encodes the reply.
-#[inline]
+#[inline(always)]
 pub fn encode_reply(
     outcome: &Outcome,
     verb: Verb,

@@ -233,3 +233,32 @@ fn no_two_keys_have_the_same_cas_unique() {
         }
     }
 }
+
+/// Goal: the short way for plain sets changes no reply and no record. Method: compares damaged
+/// pipelines with a session that has `-R`, which uses only the general parser.
+#[test]
+fn plain_sets_behave_like_all_others() {
+    let pipeline = format!(
+        "set a 1 0 2\r\nab\r\nset b 429496729 2592000 0 noreply\r\n\r\n\
+         set {} 0 0 1\r\nc\r\nset a 7 100 3\r\ndef\r\nmg a f t v\r\nmg b f t v\r\n",
+        "k".repeat(250)
+    );
+    for shards in [1, 2] {
+        let mut worlds = [u32::MAX, 1000].map(|requests_limit| {
+            let options = SessionOptions { requests_limit, ..SessionOptions::default() };
+            super::World::with_options(shards, options)
+        });
+        for at in (0..pipeline.len()).filter(|at| !pipeline[*at..].starts_with("kkkkkkkkk")) {
+            for inserted in ["", " ", "\n", "\r", "\t", "\0", "0", "9", "-", "+", "é"] {
+                for rest in [&pipeline[at..], &pipeline[at + 1..]] {
+                    let input = [&pipeline[..at], inserted, rest].concat();
+                    let [plain, general] = worlds.each_mut().map(|world| {
+                        world.session = super::Session::new();
+                        world.ask(&input).escape_ascii().to_string()
+                    });
+                    assert_eq!(plain, general, "{input:?}");
+                }
+            }
+        }
+    }
+}
