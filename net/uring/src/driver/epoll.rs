@@ -47,6 +47,8 @@ pub(super) struct EpollDriver {
     datagrams: DatagramSockets,
     pub(super) buffers: ReceiveArea,
     completed: Completed,
+    /// Whether the last submission has only sent.
+    has_skipped_poll: bool,
     pub(super) files: Option<FileThreads>,
 }
 
@@ -78,6 +80,7 @@ impl EpollDriver {
             files: None,
             buffers: ReceiveArea::new(buffer_bytes)?,
             completed: Completed::default(),
+            has_skipped_poll: false,
         })
     }
 
@@ -219,6 +222,13 @@ impl EpollDriver {
 
     pub fn submit(&mut self, wait: Wait) {
         self.continue_sends();
+        // The worker wants to see the results of its sends before it sleeps. It will be back at
+        // once, so one poll serves both calls.
+        self.has_skipped_poll =
+            self.completed.is_urgent && wait != Wait::No && !self.has_skipped_poll;
+        if self.has_skipped_poll {
+            return;
+        }
         let has_work = self.completed.is_urgent
             || !self.receivable.is_empty()
             || self.listeners.has_work()

@@ -249,3 +249,21 @@ fn datagrams_arrive_and_leave_with_their_addresses() {
         };
     }
 }
+
+#[test]
+fn input_arrives_although_each_turn_awaits_a_send() {
+    for mut fixture in Fixture::both() {
+        let (socket, mut peer) = pair();
+        fixture.driver.receive(CONNECTION, socket.as_fd());
+        peer.write_all(b"request").unwrap();
+        for _ in 0..2 {
+            let mut outgoing = Box::<Outgoing>::default();
+            outgoing.output.push(b"reply");
+            fixture.driver.send(CONNECTION, socket.as_fd(), outgoing, true);
+            fixture.driver.await_last_send();
+            fixture.driver.submit(Wait::Alarm);
+            fixture.driver.take_completions(&mut fixture.completions, &fixture.wakers);
+        }
+        assert!(fixture.completions.iter().any(|it| matches!(it, Completion::Received { .. })));
+    }
+}
