@@ -5,6 +5,7 @@ use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::process::Command;
+use std::time::Duration;
 
 use ringcache_test_support::network::VirtualNetwork;
 
@@ -58,6 +59,38 @@ fn stores_with_nagles_algorithm_wait_for_no_delayed_ack() {
         // The timer also fires if a busy machine does not run the node.
         let late = delayed_acks(&node);
         assert!(late < STORES / 20, "{late} with MTU {mtu}");
+    }
+}
+
+/// After many requests in parts, a node lets the kernel collect the rest of each value.
+#[test]
+fn a_client_that_stores_in_parts_can_stop_anywhere() {
+    let node = Server::ringcached(&["-t", "1"]);
+    let mut client = TcpStream::connect(("127.0.0.1", node.port())).unwrap();
+    client.set_nodelay(true).unwrap();
+    client.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
+    let mut neighbour = node.connect();
+    for number in 0..1200 {
+        let value = format!("{number:010}").repeat(if number % 7 == 0 { 30_000 } else { 4000 });
+        let request = format!("set k 0 0 {}\r\n{value}\r\n", value.len());
+        let (head, rest) = request.as_bytes().split_at(100);
+        let (middle, end) = rest.split_at(rest.len() - 1 - number % 20);
+        client.write_all(head).unwrap();
+        // The worker has ended a turn when it answers.
+        assert_eq!(neighbour.ask("mn"), "MN");
+        let before = (number % 150 == 149).then(|| node.stat_number("bytes_read"));
+        client.write_all(middle).unwrap();
+        if let Some(before) = before {
+            let has_read = || node.stat_number("bytes_read") >= before + middle.len() as u64;
+            await_that("the node reads an incomplete value", has_read);
+        }
+        for (request, expected) in [(end, "STORED\r\n"), (b"mn\r\n", "MN\r\n")] {
+            client.write_all(request).unwrap();
+            let mut reply = vec![0; expected.len()];
+            client.read_exact(&mut reply).unwrap();
+            assert_eq!(reply, expected.as_bytes());
+        }
+        assert!(neighbour.get("k") == Some(value), "{number}");
     }
 }
 

@@ -40,8 +40,8 @@ pub use resources::{
 };
 pub use sockets::{
     SocketEnd, acknowledge_now, arrived_bytes, bind_tcp, bind_udp, limit_unsent, listen,
-    listen_tcp, peer_user, receive_now, send_buffer_bytes, send_now, socket_address, socket_path,
-    unacknowledged_bytes,
+    listen_tcp, peer_user, receive_now, send_buffer_bytes, send_now, set_low_water, socket_address,
+    socket_path, unacknowledged_bytes,
 };
 
 fn checked(result: libc::c_int) -> io::Result<libc::c_int> {

@@ -13,8 +13,6 @@ pub const NONBLOCKING_SEND_BYTES_MAX: usize = 16 * 1024;
 /// Minimum remainder of a large value that is received directly into its record. For a smaller one
 /// the switch costs more than a copy, which also computes the checksum.
 pub const UPLOAD_DIRECT_BYTES_MIN: usize = 128 * 1024;
-/// Nagle's algorithm holds back less than a segment, which has at most this length.
-pub const SEGMENT_BYTES_MAX: usize = 64 * 1024;
 /// Incomplete requests and unsent replies of all connections may use `-m` divided by this.
 pub const BUFFERS_SHARE: usize = 32;
 /// Lower bound of that limit, however small `-m` is.

@@ -221,7 +221,9 @@ impl Worker {
             let admitted = acceptor.poll(&mut self.driver, clients, counters);
             admitted.into_iter().for_each(|client| self.assign(client));
         }
-        for connection in self.queues.tls_connections.iter().flat_map(|queue| queue.try_iter()) {
+        while let Some(queue) = &self.queues.tls_connections
+            && let Ok(connection) = queue.try_recv()
+        {
             self.clients.open_encrypted(connection, host!(self));
         }
     }
@@ -334,7 +336,7 @@ impl Worker {
             self.local.locks.as_ref().and_then(|locks| locks.next_timeout(at)).map(at_least),
             self.forwarding.as_ref().and_then(|part| part.next_timeout(at)).map(at_least),
         ];
-        timeouts.into_iter().flatten().min()
+        sleeping::earliest(timeouts)
     }
 
     /// Stops accepting connections and requests.

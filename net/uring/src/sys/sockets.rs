@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
+use std::sync::LazyLock;
 
 use rustix::net::{
     self, AddressFamily, RecvFlags, SendFlags, SocketAddrAny, SocketAddrUnix, SocketFlags,
@@ -110,6 +111,19 @@ pub(super) fn set_option(
 pub fn acknowledge_now(socket: BorrowedFd<'_>) -> io::Result<()> {
     // With an even value, Linux then delays acknowledgements again, so that replies carry them.
     set_option(socket, libc::IPPROTO_TCP, libc::TCP_QUICKACK, 2)
+}
+
+/// Makes a TCP connection readable only when it has `bytes`, has ended, or cannot buffer more.
+/// Since Linux 4.18, lowering the mark reports the bytes that are already there.
+///
+/// Errors: the kernel is older, and nothing has changed.
+pub fn set_low_water(socket: BorrowedFd<'_>, bytes: u32) -> io::Result<()> {
+    static IS_REVERSIBLE: LazyLock<bool> =
+        LazyLock::new(|| super::kernel_version(&super::kernel_release()) >= Some((4, 18)));
+    if !*IS_REVERSIBLE {
+        return Err(io::ErrorKind::Unsupported.into());
+    }
+    set_option(socket, libc::SOL_SOCKET, libc::SO_RCVLOWAT, bytes.try_into().unwrap_or(i32::MAX))
 }
 
 /// Makes sends wait while a TCP connection has `bytes` that it could not transmit yet. Zero

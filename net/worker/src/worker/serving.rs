@@ -14,6 +14,7 @@ mod service;
 mod spare;
 mod stalls;
 mod tls;
+mod unfinished;
 mod writers;
 
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -29,6 +30,7 @@ use ringcache_uring::driver::{Outgoing, Received, ReceivedValue};
 use ringcache_uring::sys;
 
 use super::handshakes::TlsConnection;
+use super::sleeping::earliest;
 use super::{Host, Local, observing};
 use crate::forwarding::room::{AwaitedReply, ReplyRoom};
 use crate::limits::{
@@ -385,14 +387,7 @@ impl ClientServer {
         if !self.service.schedule.watching.is_empty() {
             self.resume_watchers(host);
         }
-        while let Some(connection_id) = self.service.schedule.unfinished.pop() {
-            if let Some(connection) =
-                self.connections.find(connection_id).filter(|it| it.may_await_ack())
-            {
-                // It fails for a Unix socket, which needs none.
-                let _ = sys::acknowledge_now(connection.replies.as_fd());
-            }
-        }
+        self.service.await_unfinished(&mut self.connections);
         let Local { shared, now, .. } = &*host.local;
         if let Some(share) = &shared.socket_share {
             let sent = host.local.counters().bytes_written.value();
@@ -472,16 +467,18 @@ impl ClientServer {
 
     /// Whether there is work that does not wait for an event.
     pub fn has_work(&self) -> bool {
-        self.service.schedule.has_work() || self.service.memory.stalls.has_work()
+        let Service { schedule, memory, unfinished, .. } = &self.service;
+        schedule.has_work() || memory.stalls.has_work() || unfinished.has_work()
     }
 
-    /// The time until the next check for memory, for compression or for events of watchers.
+    /// The time until the next check for memory, compression, events of watchers or silent clients.
     pub fn next_timeout(&self) -> Option<Duration> {
         let has_watchers = !self.service.schedule.watching.is_empty();
         let watch_pause = has_watchers.then_some(Duration::from_millis(WATCH_PAUSE_MILLIS));
         let socket_pause = self.service.sockets.is_exceeded.then_some(REVIEW_PAUSE);
         let packing_pause = self.service.schedule.writers.is_limiting().then_some(PACKING_PAUSE);
         let pause = self.service.memory.pause().or(socket_pause);
-        pause.into_iter().chain(watch_pause).chain(packing_pause).min()
+        let deferral = self.service.unfinished.next_timeout(self.service.latency.turn_began);
+        earliest([pause, watch_pause, packing_pause, deferral])
     }
 }

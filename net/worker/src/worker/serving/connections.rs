@@ -14,10 +14,11 @@ use super::latency::Timing;
 use super::pace::ReceivePace;
 use super::replies::ReplyStream;
 use super::tls::ClientTls;
+use super::unfinished::RequestWait;
 use super::writers::WriteAllowance;
 use crate::clients::{ClientInfo, ClientState};
 use crate::endpoint::Endpoint;
-use crate::limits::{SEGMENT_BYTES_MAX, TRANSFERRED_BYTES_MIN, UPLOAD_DIRECT_BYTES_MIN};
+use crate::limits::{TLS_INCOMPLETE_BYTES_MAX, TRANSFERRED_BYTES_MIN, UPLOAD_DIRECT_BYTES_MIN};
 use crate::options::ListenerSettings;
 use crate::worker::table::Table;
 
@@ -41,6 +42,8 @@ pub struct Connection {
     pub memory: ConnectionMemory,
     /// Limits the size of receives.
     pub pace: ReceivePace,
+    /// How the rest of a request is awaited.
+    pub request_wait: RequestWait,
     /// The work that the client's latest requests have caused.
     pub recent_work: RecentWork,
     /// Limits its stores while compression is behind.
@@ -103,6 +106,7 @@ impl Connection {
             is_paused: false,
             memory: ConnectionMemory::default(),
             pace: ReceivePace::default(),
+            request_wait: RequestWait::default(),
             recent_work: RecentWork::default(),
             allowance: WriteAllowance::default(),
             timing: None,
@@ -215,19 +219,20 @@ impl Connection {
         self.tls.is_none() && self.session.upload_missing() >= UPLOAD_DIRECT_BYTES_MIN
     }
 
-    /// Whether Nagle's algorithm may hold back the end of a request until its start is
-    /// acknowledged. The kernel delays that by 40 ms, unless a reply is sent.
+    /// The bytes that the socket must at least deliver for an unfinished request. `None`: none is
+    /// awaited, or a reply is about to acknowledge its start.
     #[inline]
-    pub fn may_await_ack(&self) -> bool {
+    pub fn missing_bytes(&self) -> Option<usize> {
         let is_unfinished = || {
             self.session.unread_bytes() > 0
                 || self.session.awaited_input() != AwaitedInput::Command
                 || self.tls.as_ref().is_some_and(|tls| tls.has_partial_record())
         };
-        !self.is_queued_to_send
-            && !self.is_paused
-            && self.session.upload_missing() < SEGMENT_BYTES_MAX
-            && is_unfinished()
+        if self.is_queued_to_send || self.is_paused || !is_unfinished() {
+            return None;
+        }
+        let undecrypted = if self.tls.is_some() { TLS_INCOMPLETE_BYTES_MAX } else { 0 };
+        Some(self.session.upload_missing().saturating_sub(undecrypted))
     }
 
     /// Whether no send or receive is in flight.

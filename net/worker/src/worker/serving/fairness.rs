@@ -26,8 +26,6 @@ use crate::limits::{
 pub struct Schedule {
     /// Connections with replies to send at the end of this turn.
     pub unsent: Vec<ConnectionId>,
-    /// Connections whose input is acknowledged at the end of this turn, unless more arrives.
-    pub unfinished: Vec<ConnectionId>,
     /// Sessions to resume in the next turn.
     pub resume: VecDeque<ConnectionId>,
     /// In a crowd: the sessions whose sockets still have much to transmit.
@@ -109,10 +107,7 @@ impl Schedule {
 
     /// Whether the next turn must begin at once.
     pub fn has_work(&self) -> bool {
-        !self.resume.is_empty()
-            || !self.lagging.is_empty()
-            || !self.unsent.is_empty()
-            || !self.unfinished.is_empty()
+        !self.resume.is_empty() || !self.lagging.is_empty() || !self.unsent.is_empty()
     }
 
     /// Queues a connection for whatever it needs next: a send, or to be resumed.
@@ -137,14 +132,6 @@ impl Schedule {
                 false if lags && self.is_crowded() => self.lagging.push_back(connection.id),
                 false => self.resume.push_back(connection.id),
             }
-        }
-    }
-
-    /// Queues a connection whose client may be waiting for an acknowledgement.
-    #[inline]
-    pub fn queue_ack(&mut self, connection: &Connection) {
-        if connection.may_await_ack() && self.unfinished.last() != Some(&connection.id) {
-            self.unfinished.push(connection.id);
         }
     }
 

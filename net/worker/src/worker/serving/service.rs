@@ -12,13 +12,14 @@ use ringcache_uring::driver::{Chunk, Driver, Outgoing, Received, ReceivedValue};
 use ringcache_uring::sys::{self, SocketEnd};
 
 use super::budget::HeldMemory;
-use super::connections::{Connection, Phase, Receiving};
+use super::connections::{Connection, Connections, Phase, Receiving};
 use super::fairness::{Backlog, Schedule};
 use super::latency::LatencySampler;
 use super::memory::MemoryAccount;
 use super::replies::SendProgress;
 use super::spare::SpareOutputs;
 use super::tls;
+use super::unfinished::UnfinishedRequests;
 use crate::clients::ClientState;
 use crate::limits::{BATCH_BYTES_MAX, HELD_BYTES_MAX};
 use crate::socket_memory::SocketGauge;
@@ -33,6 +34,7 @@ pub struct Service {
     pub memory: MemoryAccount,
     pub latency: LatencySampler,
     pub sockets: SocketGauge,
+    pub unfinished: UnfinishedRequests,
     spare: SpareOutputs,
 }
 
@@ -260,7 +262,8 @@ impl Service {
             replies.room_mut().0.invalidate();
         }
         self.schedule.queue(connection);
-        self.schedule.queue_ack(connection);
+        let missing = connection.missing_bytes();
+        self.unfinished.note(connection.id, &mut connection.request_wait, missing);
         self.memory.account(connection, host.local.counters());
     }
 
@@ -316,6 +319,24 @@ impl Service {
                 connection.receiving = Receiving::Stopping;
             }
             _ => {}
+        }
+    }
+
+    /// Prepares sockets for the rest of their requests. Call it at the end of each turn.
+    #[inline]
+    pub fn await_unfinished(&mut self, connections: &mut Connections) {
+        while let Some(id) = self.unfinished.next() {
+            let found = connections.find(id);
+            let (wait, socket) = found.map(|it| (&mut it.request_wait, it.replies.as_fd())).unzip();
+            let Some(update) = self.unfinished.review(wait, self.latency.turn_began) else { break };
+            let Some(socket) = socket else { continue };
+            // These calls fail only for a kind of socket that works without them.
+            if let Some(bytes) = update.low_water {
+                let _ = sys::set_low_water(socket, bytes);
+            }
+            if update.acknowledges {
+                let _ = sys::acknowledge_now(socket);
+            }
         }
     }
 
