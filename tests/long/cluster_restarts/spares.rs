@@ -10,11 +10,25 @@ use crate::wait::await_that;
 
 #[test]
 fn a_rolling_restart_of_an_odd_number_of_nodes_copies_nothing() {
-    let mut warm = WarmNodes::formed(3, &["--replicas", "1", "--keep", "always", "--compress"]);
+    restart_in_turn(3);
+}
+
+/// A replica that stops during a clear needs a full copy, so there must be no needless clear.
+#[test]
+fn a_rolling_restart_of_two_groups_clears_and_copies_nothing() {
+    let warm = restart_in_turn(5);
+    for at in warm.nodes.groups().unwrap().concat() {
+        let log = warm.nodes.node(at).stderr();
+        assert!(!log.contains("cleared slots"), "{log}");
+    }
+}
+
+fn restart_in_turn(count: usize) -> WarmNodes {
+    let mut warm = WarmNodes::formed(count, &["--replicas", "1", "--keep", "always", "--compress"]);
     fill(&mut warm.nodes.node(0).connect(), 2000);
     let before = read_filled(&mut warm.nodes.node(0).connect(), 2000);
-    let group = warm.nodes.groups().unwrap().remove(0);
-    for at in 0..3 {
+    let members = warm.nodes.groups().unwrap().concat();
+    for at in 0..count {
         warm.nodes.nodes[at].stop_with(Signal::TERM).unwrap();
         let copies = |warm: &WarmNodes| -> u64 {
             let stats = warm
@@ -26,10 +40,14 @@ fn a_rolling_restart_of_an_odd_number_of_nodes_copies_nothing() {
         let earlier = copies(&warm);
         warm.start(at);
         warm.await_settled();
-        assert!(warm.nodes.groups().unwrap()[0].iter().all(|it| group.contains(it)), "node {at}");
+        assert!(
+            warm.nodes.groups().unwrap().concat().iter().all(|it| members.contains(it)),
+            "node {at}"
+        );
         assert_eq!(copies(&warm), earlier, "node {at}");
     }
     assert_eq!(read_filled(&mut warm.nodes.node(0).connect(), 2000), before);
+    warm
 }
 
 /// Method: each start moves a replica's clock, while the primary's position stays.

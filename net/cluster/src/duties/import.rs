@@ -88,7 +88,7 @@ impl SlotImporter {
         }
         let is_refused = self.report_differences(node, now);
         if let Some(slots) = self.leftovers.take(node, &input.followers, now) {
-            return ImportStep::Clear(slots);
+            return ImportStep::Free(slots);
         }
         let Some((incoming, _)) = IncomingMove::of(node).filter(|_| !is_refused) else {
             self.retry = None;

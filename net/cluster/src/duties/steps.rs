@@ -58,6 +58,9 @@ pub enum ImportStep {
     /// Remove all records of these slots, here and on the replicas, including those that an earlier
     /// copy is still installing.
     Clear(SlotRange),
+    /// The same for slots of other groups, but only if this node has a record in them. A replica
+    /// that stops just before a clear needs a full copy.
+    Free(SlotRange),
     /// Send the request to the source at this address, and return its reply.
     Ask(Address, MoveRequest),
     /// Follow these slots on all shards of the source that has just replied.

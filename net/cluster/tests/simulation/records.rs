@@ -263,6 +263,12 @@ impl Records {
         }
     }
 
+    pub fn free(&mut self, slots: SlotRange, now: Time) {
+        if keys_in(slots).any(|key| self.versions[key] != 0 || self.locks.contains_key(&key)) {
+            self.clear(slots, now);
+        }
+    }
+
     fn change(&mut self, change: Change, now: Time) {
         self.last_id += 1;
         self.append(Entry { id: self.last_id, change }, now);

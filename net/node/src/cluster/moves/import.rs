@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use ringcache_cluster::duties::{ImportEnd, ImportInput, ImportStep, SlotImporter, StepOutcome};
 use ringcache_cluster::{SlotRange, timing};
-use ringcache_engine::{ClearCursor, Version};
+use ringcache_engine::{ClearCursor, Slot, SlotCursor, SlotSpan, Version};
 use ringcache_replication::role::Role;
 use ringcache_worker::tasks::{ShardContext, Stopped};
 
@@ -40,6 +40,8 @@ pub(in crate::cluster) fn import(context: &MoveContext) -> Result<(), ClusterSto
         match step {
             ImportStep::Wait(time) => _ = context.cluster.routing.await_change(version, time),
             ImportStep::Clear(slots) => clear(slots, context)?,
+            ImportStep::Free(slots) if has_records(span(slots), context)? => clear(slots, context)?,
+            ImportStep::Free(_) => {}
             ImportStep::Ask(address, request) => outcome = source.ask(&address, request),
             ImportStep::OpenLinks { slots, keys, bytes } => {
                 prepare_shards(keys, bytes, context)?;
@@ -85,11 +87,9 @@ fn note_end(end: ImportEnd, context: &MoveContext) {
     }
 }
 
-/// Removes all records of these slots, on this node and its replicas. The workers serve clients
-/// between the steps. Ends early if this node becomes a replica: it then receives the records of
-/// its primary, which must stay.
-pub(in crate::cluster) fn clear(slots: SlotRange, context: &MoveContext) -> Result<(), Stopped> {
-    let (MoveContext { host, tasks, .. }, slots) = (context, span(slots));
+/// Waits until no write or read is under way in slots that this node does not serve.
+fn await_unused(slots: SlotSpan, context: &MoveContext) -> Result<(), Stopped> {
+    let MoveContext { host, tasks, .. } = context;
     // Records of an earlier copy that are in flight between workers would be installed afterwards.
     while !host.finish_writes(timing::FENCE_TIMEOUT) {}
     // This wait is bounded: pending replies time out, and these slots get no new reads.
@@ -98,6 +98,35 @@ pub(in crate::cluster) fn clear(slots: SlotRange, context: &MoveContext) -> Resu
     {
         thread::sleep(POLL_INTERVAL);
     }
+    Ok(())
+}
+
+/// Whether any record or tombstone is in such slots. Cost: at most one scan of the indexes.
+fn has_records(slots: SlotSpan, context: &MoveContext) -> Result<bool, Stopped> {
+    await_unused(slots, context)?;
+    let list: Arc<[Slot]> = (slots.first.0..=slots.last.0).map(Slot).collect();
+    for worker in 0..context.tasks.workers() {
+        let mut cursor = SlotCursor::new(slots.first, slots.last);
+        while !cursor.is_done() {
+            let (list, mut sizes) = (Arc::clone(&list), vec![0; list.len()]);
+            (cursor, sizes) = context.tasks.run_on(worker, move |context| {
+                cursor.measure(context.shard, &list, &mut sizes);
+                (cursor, sizes)
+            })?;
+            if sizes.iter().any(|bytes| *bytes > 0) {
+                return Ok(true);
+            }
+        }
+    }
+    Ok(false)
+}
+
+/// Removes all records of these slots, on this node and its replicas. The workers serve clients
+/// between the steps. Ends early if this node becomes a replica: it then receives the records of
+/// its primary, which must stay.
+pub(in crate::cluster) fn clear(slots: SlotRange, context: &MoveContext) -> Result<(), Stopped> {
+    let (MoveContext { host, tasks, .. }, slots) = (context, span(slots));
+    await_unused(slots, context)?;
     host.note_clear();
     let step = |worker, mut cursor: ClearCursor| {
         let replication = Arc::clone(&context.replication);
