@@ -419,7 +419,7 @@ impl ClusterNode {
     }
 
     /// The heartbeats of other nodes that answer this one, and that a majority of voters answers.
-    fn informed_nodes(&self, now: Time) -> impl Iterator<Item = &Heartbeat> {
+    pub(crate) fn informed_nodes(&self, now: Time) -> impl Iterator<Item = &Heartbeat> {
         self.observations.recent_heartbeats(now).filter(move |heard| self.is_informed(heard, now))
     }
 

@@ -9,6 +9,7 @@ use crate::heartbeat::Heartbeat;
 use crate::ids::{NodeId, Time, VoterId};
 use crate::location::Location;
 use crate::node::ClusterNode;
+use crate::timing;
 use crate::topology::{ControlPlane, Member, Topology, VoterEntry, WithoutMajority};
 use crate::troubles::LinkTrouble;
 
@@ -33,7 +34,8 @@ pub(crate) struct Sight<'a> {
 impl<'a> Sight<'a> {
     pub fn new(node: &'a ClusterNode, topology: &'a Topology, now: Time) -> Self {
         let others = node.observations().recent_heartbeats(now).filter(|it| it.node != node.id());
-        let heard: BTreeMap<_, _> = others.map(|heartbeat| (heartbeat.node, heartbeat)).collect();
+        let mut heard: BTreeMap<_, _> =
+            others.map(|heartbeat| (heartbeat.node, heartbeat)).collect();
         let reports = heard.values().filter_map(|heartbeat| {
             let is_judge = heartbeat.voter.and_then(|id| topology.voter(id)).is_some();
             let missing = match heartbeat.fields.machine() {
@@ -45,6 +47,8 @@ impl<'a> Sight<'a> {
         });
         let own = (node.id(), node.contacts().unreachable().clone());
         let unreachable: BTreeMap<_, _> = reports.chain([own]).collect();
+        let silent = silent_without_majority(node, &unreachable, now);
+        heard.retain(|id, _| !silent.contains(id));
         let votes = |heard: &&Heartbeat| heard.voter.is_some_and(|id| topology.voter(id).is_some());
         let probes_all = |from: &NodeId| match heard.get(from) {
             Some(heartbeat) => node.is_full_mesh(topology) || votes(heartbeat),
@@ -68,7 +72,8 @@ impl<'a> Sight<'a> {
             has_majority: OnceCell::new(),
             is_store_read_only: OnceCell::new(),
         };
-        let alive = topology.nodes.iter().filter(|it| it.is_up && sight.answers_anyone(it));
+        let up = topology.nodes.iter().filter(|it| it.is_up && !silent.contains(&it.id));
+        let alive = up.filter(|it| sight.answers_anyone(it));
         Self { alive: alive.map(|member| member.id).collect(), ..sight }
     }
 
@@ -222,4 +227,24 @@ impl<'a> Sight<'a> {
     pub(super) fn location(&self, node: NodeId) -> Location {
         self.node.observations().location(node).unwrap_or_default()
     }
+}
+
+/// The members that any node misses and that this one has not just heard, if none of those that it
+/// hears has a majority. Nobody marks dead nodes as down then. The survivors notice their silence
+/// one after the other, which would look like broken links.
+fn silent_without_majority(
+    node: &ClusterNode,
+    unreachable: &BTreeMap<NodeId, BTreeSet<NodeId>>,
+    now: Time,
+) -> BTreeSet<NodeId> {
+    if !node.lacks_majority(now) || node.informed_nodes(now).next().is_some() {
+        return BTreeSet::new();
+    }
+    let is_silent = |id| node.observations().age(id, now) >= timing::FAILURE_TIMEOUT;
+    unreachable
+        .values()
+        .flatten()
+        .copied()
+        .filter(|id| *id != node.id() && is_silent(*id))
+        .collect()
 }

@@ -403,3 +403,24 @@ fn a_request_does_not_outlive_the_lease() {
     world.use_key(0);
     world.run_for(2_000 * MS);
 }
+
+/// Goal: while the survivors notice the silence one after the other, none blames the network.
+#[test]
+fn a_dead_majority_never_looks_like_broken_links() {
+    for (seed, machines) in (0..12).zip([4, 5, 7].into_iter().cycle()) {
+        let mut world = started(seed, options(machines, 0, WithoutMajority::Serve));
+        let dead = voters(&world).split_off(voters(&world).len() / 2);
+        world.run_for(seed * 23 * MS);
+        dead.iter().for_each(|at| world.crash(*at));
+        for step in 0..=150 {
+            for at in (0..machines).filter(|at| !dead.contains(at)) {
+                let verdict = world.verdict(at);
+                let down = verdict.nodes.iter().filter(|node| !node.is_working).count();
+                let blames_link = verdict.problems.iter().any(|it| it.kind == "broken_link");
+                assert!(!blames_link, "seed {seed}, step {step}: {verdict:?}");
+                assert!(step < 150 || down == dead.len(), "seed {seed}: {verdict:?}");
+            }
+            world.run_for(10 * MS);
+        }
+    }
+}
