@@ -13,7 +13,7 @@ use ringcache_replication::links::{
 };
 use ringcache_replication::log_receiver::shard_job::LinkId;
 use ringcache_replication::role::Role;
-use ringcache_replication::state::control::ClusterControl;
+use ringcache_replication::state::cluster_rule::ClusterRule;
 use ringcache_replication::state::{Replication, ReplicationOptions};
 use ringcache_replication::wire::frame::{self, FrameKind};
 use ringcache_replication::wire::greeting::{Hello, Purpose};
@@ -62,8 +62,7 @@ impl Primary {
             reader: engine.reader(),
             moment: Moment { now: Now::from_unix_millis(1_800_000_000_000), at: Duration::ZERO },
         };
-        primary.cluster().set_semi_sync(true);
-        primary.cluster().in_sync.set(Some(vec![REPLICA]));
+        primary.set_rule(Some(&[REPLICA]), false);
         primary.turn();
         let op = Op::Store(Store::set(b"value", 0, Expiry::NEVER));
         let write = Write { hash: KeyHash::of(b"key"), key: b"key", op };
@@ -72,8 +71,9 @@ impl Primary {
         primary
     }
 
-    fn cluster(&self) -> &ClusterControl {
-        self.replication.control.cluster().expect("the options say so")
+    fn set_rule(&self, replicas: Option<&[u128]>, refuses: bool) {
+        let rule = ClusterRule { replicas: replicas.map(Arc::from), waits: true, refuses };
+        self.replication.control.cluster().expect("the options say so").set_rule(rule);
     }
 
     /// Runs a turn. If it answers the write, returns whether the write is in doubt.
@@ -102,10 +102,10 @@ impl Primary {
 fn a_demoted_primary_acknowledges_no_write() {
     let mut primary = Primary::new();
     primary.replication.set_role(Role::Replica);
-    primary.cluster().in_sync.set(None);
+    primary.set_rule(None, false);
     let as_replica = primary.turn();
     primary.replication.set_role(Role::Primary);
-    primary.cluster().in_sync.set(Some(vec![]));
+    primary.set_rule(Some(&[]), false);
     assert_eq!(as_replica.or(primary.turn()), Some(true), "the write is in doubt");
 }
 
@@ -113,9 +113,19 @@ fn a_demoted_primary_acknowledges_no_write() {
 #[test]
 fn the_primary_of_a_new_group_acknowledges_no_earlier_write() {
     let mut primary = Primary::new();
-    primary.cluster().in_sync.set(None);
-    primary.cluster().in_sync.set(Some(vec![]));
+    primary.set_rule(None, false);
+    primary.set_rule(Some(&[]), false);
     assert_eq!(primary.turn(), Some(true), "the write is in doubt");
+}
+
+/// Goal: the set that remains below `min-replicas` has the write, but is too small to confirm it.
+#[test]
+fn a_rule_that_refuses_writes_acknowledges_no_waiting_one() {
+    let mut primary = Primary::new();
+    primary.set_rule(Some(&[]), true);
+    assert_eq!((primary.turn(), primary.writes.refusal().is_some()), (None, true));
+    primary.set_rule(Some(&[]), false);
+    assert_eq!((primary.turn(), primary.writes.refusal().is_some()), (Some(false), false));
 }
 
 /// Goal: a replica cannot be promoted while a full copy replaces its records.
@@ -123,6 +133,6 @@ fn the_primary_of_a_new_group_acknowledges_no_earlier_write() {
 fn a_replica_gets_a_full_copy_only_outside_the_in_sync_set() {
     let mut primary = Primary::new();
     assert!(!primary.accepts_empty_replica());
-    primary.cluster().in_sync.set(Some(vec![]));
+    primary.set_rule(Some(&[]), false);
     assert!(primary.accepts_empty_replica());
 }

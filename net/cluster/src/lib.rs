@@ -116,7 +116,7 @@ pub use node::{
     SharedName, StopError, WaitReason,
 };
 pub use observations::Observations;
-pub use ownership::{Assignment, ServedSlots};
+pub use ownership::{Assignment, ServedSlots, WriteRule};
 pub use plan::{FormatTooOld, Founder, NodeFormats, first_topology, forecast, plan};
 pub use probes::PROBES_PER_ROUND;
 pub use register::{

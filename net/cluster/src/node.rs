@@ -38,7 +38,7 @@ use crate::lease::Lease;
 use crate::locks::{LockView, quiet};
 use crate::news::News;
 use crate::observations::Observations;
-use crate::ownership::{Ownership, ServedSlots};
+use crate::ownership::{Ownership, ServedSlots, WriteRule};
 use crate::probes::Probes;
 use crate::random::Random;
 use crate::register::VoterState;
@@ -267,6 +267,11 @@ impl ClusterNode {
     /// The latest time at which the cluster is known to have counted this node as up.
     pub fn confirmed_at(&self) -> Option<Time> {
         self.lease.renewed_at()
+    }
+
+    /// When the workers accept and acknowledge writes.
+    pub fn write_rule(&self) -> WriteRule {
+        self.ownership.write_rule()
     }
 
     /// Replicas that must have a write before it is acknowledged (`semi-sync`) or counts as

@@ -37,6 +37,20 @@ impl ServedSlots {
     }
 }
 
+/// When a node accepts and acknowledges writes. Workers get it as one value, because its parts must
+/// belong to the same topology.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct WriteRule {
+    /// The replicas that must have a write before it counts as replicated. `None` unless the node
+    /// is the primary of a group: then no write does.
+    pub replicas: Option<BTreeSet<NodeId>>,
+    /// Whether a write is acknowledged when it is replicated (`semi-sync`), and not at once.
+    pub waits: bool,
+    /// Whether the group is below `min-replicas`. Writes are then refused, and those that wait are
+    /// not acknowledged.
+    pub refuses: bool,
+}
+
 /// The newest topology that a node has applied, as far as it concerns the node's own slots.
 #[derive(Debug)]
 pub(crate) struct Ownership {
@@ -205,6 +219,16 @@ impl Ownership {
         let has_changed = self.candidates != replicas;
         self.candidates = replicas;
         has_changed
+    }
+
+    pub(crate) fn write_rule(&self) -> WriteRule {
+        let Some(topology) = &self.topology else { return WriteRule::default() };
+        let group = topology.led_by(self.node);
+        WriteRule {
+            replicas: group.map(|_| self.counted_replicas()),
+            waits: topology.settings.is_semi_sync,
+            refuses: group.is_some_and(|group| topology.lacks_replicas(group)),
+        }
     }
 
     /// Replicas that must have a write before it is acknowledged: those of the in-sync set and of

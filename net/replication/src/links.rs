@@ -33,6 +33,7 @@ use crate::log_receiver::shard_job::{LinkId, ShardJob};
 use crate::log_receiver::{LogReceiver, ReceiverEvent};
 use crate::log_sender::{Follower, LogSender, SenderEvent};
 use crate::state::Replication;
+use crate::state::cluster_rule::RuleView;
 use crate::wire::frame::FrameReader;
 use crate::wire::link_error::LinkError;
 use crate::wire::liveness::Moment;
@@ -113,6 +114,7 @@ pub struct WorkerLinks {
     /// Jobs for this worker's shard, oldest first, each with the worker whose link requested it.
     jobs: VecDeque<(u16, Box<ShardJob>)>,
     replicas: Replicas,
+    view: RuleView,
     import_pace: ImportPace,
     /// A link has more work than fits into one turn.
     has_more: bool,
@@ -157,6 +159,7 @@ impl WorkerLinks {
             table: Vec::new(),
             jobs: VecDeque::new(),
             replicas: Replicas::default(),
+            view: RuleView::default(),
             import_pace: ImportPace::default(),
             has_more: false,
             is_stopping: false,
@@ -272,6 +275,9 @@ impl WorkerLinks {
         context: &mut LinkContext<'_>,
         turn_bytes: usize,
     ) {
+        if let Some(cluster) = self.replication.control.cluster() {
+            self.view.refresh(cluster);
+        }
         Replicas::prepare_turn(context.shard, &self.replication, context.moment);
         self.replicas.observe_replica(context.shard, &self.replication);
         if !self.import_pace.is_waiting() {
@@ -299,17 +305,21 @@ impl WorkerLinks {
         let backup = context.host.log_needed_after();
         self.replicas.retain_log(context.shard, senders(&self.table), backup, &self.replication);
         self.replicas.update_outage(context.shard, senders(&self.table), &self.replication);
-        let refusal = refusal(context.shard, senders(&self.table), &self.replication, moment);
+        let Self { table, replication, view, .. } = self;
+        let refusal = refusal(context.shard, senders(table), replication, view, moment);
         if writes.refusal() == Some(WriteRefusal::Replica) && refusal != writes.refusal() {
             // Replicas resume at positions up to this one. A record that is restored or imported
             // with a lower version only reaches them if the position counts as issued.
             context.shard.position();
         }
-        writes.update(refusal, &self.replication);
+        writes.update(refusal, replication, view);
     }
 
     /// Lets the next turn send the output that no longer waits for replicas.
     fn release_output(&mut self) {
+        if let Some(cluster) = self.replication.control.cluster() {
+            self.view.refresh(cluster);
+        }
         let replicated = self.replicated_version();
         for link in self.table.iter_mut().filter_map(|entry| entry.link.as_deref_mut()) {
             if link.held_until != Version::ZERO && link.held_until <= replicated {
@@ -361,9 +371,10 @@ impl WorkerLinks {
         let has_more = match &mut link.end {
             Endpoint::Receiver { owner, .. } if !owner.is_active() => false,
             Endpoint::Receiver { receiver, owner, shard } => {
-                let Self { replication, jobs, import_pace, .. } = self;
+                let Self { replication, jobs, import_pace, view, .. } = self;
+                let is_semi_sync = view.rule.waits;
                 let turn_bytes = if import_pace.is_waiting() { 0 } else { turn_bytes };
-                let mut shards = LinkShards { link: id, jobs, replication, context };
+                let mut shards = LinkShards { link: id, jobs, replication, is_semi_sync, context };
                 receiver.poll(&mut shards, moment, turn_bytes, output, |event| {
                     if let ReceiverEvent::Welcomed(welcome) = event {
                         owner.note_welcomed(*shard, &welcome, replication);

@@ -2,10 +2,10 @@
 //! links. Its locks are taken when links open and close, never for a client's request.
 
 pub mod absent_peers;
+pub mod cluster_rule;
 pub mod control;
 mod copy_ids;
 pub mod import;
-pub mod in_sync;
 pub mod losses;
 mod options;
 mod registry;

@@ -242,7 +242,11 @@ impl Bridge {
         if std::mem::replace(&mut self.target_epoch, target.epoch) != target.epoch {
             self.rewind();
             // A whole run is shorter than the time that the real bridge repeats.
-            self.next = if node.replication.control.delays_replies() { self.next } else { 0 };
+            self.next = if node.replication.control.cluster().is_some_and(|it| it.rule().waits) {
+                self.next
+            } else {
+                0
+            };
         }
         for _ in 0..SENT_PER_STEP {
             let Some(Entry { key, change, value }) = self.spool.get(self.next) else { return };

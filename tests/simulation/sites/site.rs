@@ -10,6 +10,7 @@ use ringcache_replication::history::OnNewHistory;
 use ringcache_replication::links::{GreetedLink, LinkEnd};
 use ringcache_replication::role::Role;
 use ringcache_replication::roles::RoleCommand;
+use ringcache_replication::state::cluster_rule::ClusterRule;
 use ringcache_replication::state::import::Import;
 use ringcache_replication::wire::greeting::{Hello, Purpose};
 
@@ -66,7 +67,8 @@ fn new_positions(node: &mut Node) -> Vec<Version> {
 }
 
 fn set_in_sync(node: &Node, replicas: Vec<u128>) {
-    node.replication.control.cluster().expect("a site is a cluster").in_sync.set(Some(replicas));
+    let control = node.replication.control.cluster().expect("a site is a cluster");
+    control.set_rule(ClusterRule { replicas: Some(replicas.into()), ..control.rule() });
 }
 
 /// The greeting of a node or a bridge.

@@ -91,7 +91,7 @@ pub enum Effect {
     Send(Address, ClusterMessage),
     /// This node has a newer topology.
     Applied(Arc<Topology>),
-    /// Pass [`ClusterNode::served_slots`], [`ClusterNode::counted_replicas`] and the topology to
+    /// Pass [`ClusterNode::served_slots`], [`ClusterNode::write_rule`] and the topology to
     /// the workers.
     Publish,
     /// Answer the writes that wait for replicas with "in doubt". The node was cut off, so another

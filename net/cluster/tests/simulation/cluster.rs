@@ -89,6 +89,25 @@ fn clusters_survive_random_faults() {
     println!("{resumed} accepted claims");
 }
 
+/// Goal: no write is confirmed with fewer copies than `min-replicas`, also not one that waits
+/// while the in-sync set shrinks.
+#[test]
+fn writes_have_min_replicas_despite_random_faults() {
+    for seed in 0..12 {
+        let mut random = Random(seed);
+        let mut options =
+            WorldOptions { machines: 3 + random.index(3), ..random_options(&mut random) };
+        let settings = &mut options.settings;
+        (settings.replicas, settings.is_semi_sync) = (1 + random.index(2) as u8, true);
+        settings.min_replicas = settings.replicas;
+        let mut world = World::new(random.next(), options);
+        world.start_in_any_order();
+        world.await_healing();
+        world.storm(false, false);
+        assert!(world.oracle.writes > 0, "seed {seed}");
+    }
+}
+
 impl World {
     /// Some nodes announce an address instead of their listed name, which may resolve late.
     fn confuse_names(&mut self) {

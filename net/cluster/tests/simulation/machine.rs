@@ -69,10 +69,10 @@ impl Process {
     }
 
     pub fn publish(&mut self) {
-        let leads = self.node.topology().is_some_and(|known| known.led_by(self.id).is_some());
         self.slots = self.node.served_slots();
         self.locks.view = self.node.lock_view();
-        self.records.counted = leads.then(|| self.node.counted_replicas());
+        self.records.rule = self.node.write_rule();
+        let leads = self.records.rule.replicas.is_some();
         self.records.pending.retain(|_| leads);
         self.records.pending_locks.retain(|_| leads);
         self.threads.wake();

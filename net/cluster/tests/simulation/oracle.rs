@@ -172,7 +172,7 @@ impl World {
         let now = self.machines[at].clock(self.now);
         let process = self.machines[at].process.as_mut().expect("it has workers");
         let queued = std::mem::take(&mut process.queued);
-        if process.has_lease(now) && process.records.counted.is_some() {
+        if process.has_lease(now) && process.records.rule.replicas.is_some() {
             queued.into_iter().for_each(|(key, epoch)| self.read_and_write(at, key, epoch));
         }
     }
@@ -187,6 +187,9 @@ impl World {
         if is_guaranteed {
             assert!(version >= replicated, "machine {at} lost version {replicated} of key {key}");
             assert!(version == 0 || version > given_up, "version {version} of key {key} is back");
+        }
+        if records.rule.refuses {
+            return;
         }
         self.oracle.last_version += 1;
         self.oracle.writes += 1;
@@ -214,6 +217,11 @@ impl World {
             self.lock_oracle.acknowledge(request, self.now);
         }
         let replicated = process.records.take_replicated();
+        for write in &replicated {
+            let copies = process.records.copies(write);
+            let needed = usize::from(self.options.settings.min_replicas);
+            assert!(copies >= needed, "machine {at} confirms a write with {copies} copies");
+        }
         // Without leases, a group that was given up may not know it yet.
         if self.oracle.removed.get(&id).is_some_and(|epoch| *epoch > term) {
             return;

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use ringcache_cluster::duties::{FollowerLink, Followers, LogPosition, MoveReply, MoveRequest};
-use ringcache_cluster::{Assignment, NodeId, SlotRange, Time};
+use ringcache_cluster::{Assignment, NodeId, SlotRange, Time, WriteRule};
 
 use crate::locks::clients::LockRequest;
 use crate::locks::records::LockRecord;
@@ -156,8 +156,7 @@ pub struct Records {
     pub pending: Vec<PendingWrite>,
     /// Requests whose answers wait for the replicas, each with the length that their logs need.
     pub pending_locks: Vec<(LockRequest, usize)>,
-    /// The replicas that must have a write. `None`: this node is not the primary of a group.
-    pub counted: Option<BTreeSet<NodeId>>,
+    pub rule: WriteRule,
 }
 
 /// Positions begin at 1.
@@ -183,7 +182,7 @@ impl Records {
             diverged: BTreeSet::new(),
             pending: vec![],
             pending_locks: vec![],
-            counted: None,
+            rule: WriteRule::default(),
         }
     }
 
@@ -316,9 +315,16 @@ impl Records {
         self.pending_locks.clear();
     }
 
-    /// The length of the log that every counted replica has.
+    /// The number of followers that have confirmed a write.
+    pub fn copies(&self, write: &PendingWrite) -> usize {
+        self.followers.values().filter(|follower| follower.length >= write.length).count()
+    }
+
+    /// The length of the log that is replicated by the node's rule.
     fn confirmed_length(&self) -> usize {
-        let Some(counted) = &self.counted else { return 0 };
+        let WriteRule { replicas: Some(counted), refuses: false, .. } = &self.rule else {
+            return 0;
+        };
         let length = |id: &NodeId| self.followers.get(id).map_or(0, |follower| follower.length);
         counted.iter().map(length).min().unwrap_or(self.log.len())
     }
@@ -381,7 +387,7 @@ impl Records {
             }
             DataMessage::Fetch { copy, length } if self.is_primary() => {
                 // The confirmations of a target do not count for a replica with the same id.
-                let is_replica = self.counted.as_ref().is_none_or(|all| all.contains(&from));
+                let is_replica = self.rule.replicas.as_ref().is_none_or(|all| all.contains(&from));
                 if let Some(length) = length.filter(|_| !is_replica) {
                     self.confirm((from, path), copy, length, now).is_following = true;
                 }
@@ -402,7 +408,7 @@ impl Records {
         last: u64,
         now: Time,
     ) -> Option<DataMessage> {
-        let counted = self.counted.as_ref().filter(|_| from != self.me)?;
+        let counted = self.rule.replicas.as_ref().filter(|_| from != self.me)?;
         if length > 0 && self.log.get(length - 1).is_none_or(|(entry, _)| entry.id != last) {
             self.diverged.insert(from);
             return (!counted.contains(&from)).then_some(DataMessage::Reset { session });

@@ -9,9 +9,10 @@ use std::time::Duration;
 use ringcache_cluster::limits::FOUNDERS_MAX;
 use ringcache_cluster::{
     Address, Claim, ClusterId, ClusterNode, Effect, Envelope, Intent, LinkTrouble, StoreRequest,
-    Time, Topology, VoterWrite, status,
+    Time, Topology, VoterWrite, WriteRule, status,
 };
 use ringcache_replication::state::Replication;
+use ringcache_replication::state::cluster_rule::ClusterRule;
 use ringcache_uring::sys::{self, Signal};
 use ringcache_worker::clock::SystemTime;
 use ringcache_worker::routes::Routes;
@@ -179,19 +180,15 @@ impl Member {
         }
     }
 
-    /// Publishes to the workers which replicas must acknowledge writes, and which slots this node
-    /// serves.
+    /// Publishes to the workers the rule for writes, and which slots this node serves.
     fn publish(&mut self) {
         let (Some(topology), Some(tasks)) = (self.node.topology(), &self.tasks) else { return };
         let (node, settings) = (&self.node, &topology.settings);
-        let group = topology.led_by(node.id());
         let control = self.replication.control.cluster().expect("the node is in a cluster");
         settings.fields.site().into_iter().for_each(|site| self.replication.set_site(site));
-        control.set_semi_sync(settings.is_semi_sync);
-        control.set_lacks_replicas(group.is_some_and(|group| topology.lacks_replicas(group)));
-        let counted =
-            || node.counted_replicas().iter().map(|replica| u128::from(replica.0)).collect();
-        let has_other_replicas = control.in_sync.set(group.map(|_| counted()));
+        let WriteRule { replicas, waits, refuses } = node.write_rule();
+        let replicas = replicas.map(|all| all.iter().map(|it| u128::from(it.0)).collect());
+        let has_other_rule = control.set_rule(ClusterRule { replicas, waits, refuses });
         let served = node.served_slots();
         let mut routes = Routes::of(topology, node.id(), |slot| served.contains(slot));
         if node.has_warmable_slots() {
@@ -202,7 +199,7 @@ impl Member {
         let zone = topology.node(node.id()).and_then(|member| member.fields.zone());
         routes.node_list = node_list::encode(topology, zone, &self.ip_addresses);
         routes.topology = Some(Arc::clone(topology));
-        if self.cluster.routing.set_routes(routes) || has_other_replicas {
+        if self.cluster.routing.set_routes(routes) || has_other_rule {
             // Workers may have replies or commands that wait for this change.
             tasks.wake_all();
         }
@@ -210,7 +207,7 @@ impl Member {
 
     fn doubt_waiting_writes(&self) {
         let control = self.replication.control.cluster().expect("the node is in a cluster");
-        control.in_sync.depose();
+        control.depose();
         self.tasks.iter().for_each(|tasks| tasks.wake_all());
     }
 

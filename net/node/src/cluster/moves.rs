@@ -115,7 +115,7 @@ impl MoveContext {
             };
             Some(((NodeId(*node as u64), *shard), link))
         });
-        let diverged = self.replication.control.cluster().map(|it| it.in_sync.diverged());
+        let diverged = self.replication.control.cluster().map(|it| it.diverged());
         let diverged = diverged.into_iter().flatten().map(|node| NodeId(node as u64)).collect();
         Followers { shards: self.tasks.workers(), links: links.collect(), diverged }
     }

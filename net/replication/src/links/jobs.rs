@@ -21,6 +21,7 @@ pub(super) struct LinkShards<'a, 'c> {
     pub link: LinkId,
     pub jobs: &'a mut VecDeque<(u16, Box<ShardJob>)>,
     pub replication: &'a Replication,
+    pub is_semi_sync: bool,
     pub context: &'a mut LinkContext<'c>,
 }
 
@@ -126,7 +127,7 @@ impl Shards for LinkShards<'_, '_> {
     }
 
     fn is_semi_sync(&self) -> bool {
-        self.replication.control.cluster().is_some_and(|cluster| cluster.is_semi_sync())
+        self.is_semi_sync
     }
 
     fn observe_flushed(&mut self, version: Version) {
@@ -179,7 +180,8 @@ impl WorkerLinks {
     }
 
     fn handle_job_done(&mut self, job: &ShardJob, context: &mut LinkContext<'_>) {
-        let Self { table, jobs, replication, .. } = self;
+        let Self { table, jobs, replication, view, .. } = self;
+        let is_semi_sync = view.rule.waits;
         let entry = &mut table[job.link.index as usize];
         // The link may have closed in the meantime.
         if entry.generation != job.link.generation {
@@ -191,7 +193,7 @@ impl WorkerLinks {
             receiver.note_job(job);
             receiver.handle_done(
                 job.id,
-                &mut LinkShards { link: job.link, jobs, replication, context },
+                &mut LinkShards { link: job.link, jobs, replication, is_semi_sync, context },
             );
         }
     }

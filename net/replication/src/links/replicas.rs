@@ -17,8 +17,8 @@ use crate::log_sender::suspended::SuspendedCopy;
 use crate::log_sender::{Follower, LogSender};
 use crate::role::Role;
 use crate::state::Replication;
+use crate::state::cluster_rule::RuleView;
 use crate::state::control::{Control, ManualControl};
-use crate::state::in_sync::InSyncView;
 use crate::wire::liveness::Moment;
 use crate::wire::message::{FollowRequest, Refuse};
 
@@ -40,8 +40,6 @@ pub struct Replicas {
     forgotten_as_replica: Version,
     /// The time of the last turn.
     now: Seconds,
-    /// In a cluster: the replicas that must have each write.
-    pub(super) in_sync: InSyncView,
 }
 
 /// A replica that has disconnected.
@@ -120,7 +118,7 @@ impl Replicas {
         if let Control::Cluster(cluster) = &replication.control
             && has_writes
             && histories.has_diverged(&follow_request.state, start)
-            && !cluster.in_sync.admit_diverged(peer)
+            && !cluster.admit_diverged(peer)
         {
             self.log_refusal(peer, Refuse::InSync);
             return sender.refuse(Refuse::InSync, out);
@@ -420,6 +418,7 @@ pub fn refusal<'f>(
     shard: &mut Shard,
     senders: impl Iterator<Item = &'f LogSender> + Clone,
     replication: &Replication,
+    view: &mut RuleView,
     moment: Moment,
 ) -> Option<WriteRefusal> {
     if replication.role() == Role::Replica {
@@ -428,8 +427,9 @@ pub fn refusal<'f>(
     shard.rise_above(replication.floor());
     let manual = match &replication.control {
         Control::Manual(manual) => manual,
+        // The rule of a promoted node is set before its role, so it is read after it.
         Control::Cluster(cluster) => {
-            return cluster.lacks_replicas().then_some(WriteRefusal::TooFewReplicas);
+            return view.refresh(cluster).rule.refuses.then_some(WriteRefusal::TooFewReplicas);
         }
     };
     let guarantee = manual.guarantee();

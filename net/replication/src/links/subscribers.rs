@@ -24,7 +24,7 @@ pub(super) fn welcome(
     // A primary that was killed and started again has the same address, but no records. Its empty
     // history would replace the position from which the subscriber can resume at the successor.
     let is_spare =
-        replication.control.cluster().is_some_and(|cluster| !cluster.in_sync.leads_group());
+        replication.control.cluster().is_some_and(|cluster| cluster.rule().replicas.is_none());
     if replication.role() == Role::Replica || is_spare {
         return sender.refuse(Refuse::NotPrimary, out);
     }

@@ -7,12 +7,14 @@ use std::time::Duration;
 use ringcache_engine::{Outcome, Shard, Version, Write, WriteRefusal};
 
 use super::{LinkContext, LinkMessage, WorkerLinks, senders};
+use crate::guarantee::AckMode;
 use crate::limits::LINK_BEHIND_TIME;
 use crate::links::pending_acks::PendingAcks;
 use crate::links::replicas::refusal;
 use crate::log_sender::LogSender;
 use crate::role::Role;
 use crate::state::Replication;
+use crate::state::cluster_rule::RuleView;
 use crate::state::control::Control;
 use crate::wire::liveness::Moment;
 
@@ -37,23 +39,31 @@ impl<R> WriteAdmission<R> {
     /// Creates the state before the first turn, which may execute writes before it polls the links.
     pub fn new(shard: &mut Shard, replication: &Replication, moment: Moment) -> Self {
         replication.announce_writers(shard, moment.now);
-        let mut writes = Self::default();
-        writes.update(refusal(shard, iter::empty(), replication, moment), replication);
+        let (mut writes, mut view) = (Self::default(), RuleView::default());
+        let refusal = refusal(shard, iter::empty(), replication, &mut view, moment);
+        writes.update(refusal, replication, &view);
         writes
     }
 
     /// Stores the reason for refusing writes. Also starts or stops delaying replies when the node's
     /// acknowledgement mode has changed, for example after a promotion.
-    pub(super) fn update(&mut self, refusal: Option<WriteRefusal>, replication: &Replication) {
+    pub(super) fn update(
+        &mut self,
+        refusal: Option<WriteRefusal>,
+        replication: &Replication,
+        view: &RuleView,
+    ) {
         self.refusal = refusal;
-        let waits = replication.control.delays_replies();
+        let waits = match &replication.control {
+            Control::Manual(manual) => manual.guarantee().ack_mode != AckMode::Async,
+            Control::Cluster(_) => view.rule.waits,
+        };
         if waits != self.pending.is_some()
             && self.pending.as_ref().is_none_or(|pending| pending.is_empty())
         {
             self.pending =
                 waits.then(|| Box::new(PendingAcks::new(replication.options.sync_timeout)));
-            let cluster = replication.control.cluster();
-            self.depositions = cluster.map_or(0, |cluster| cluster.in_sync.depositions());
+            self.depositions = view.depositions;
         }
     }
 
@@ -151,7 +161,7 @@ impl WorkerLinks {
     ) -> Option<(R, bool)> {
         let pending = writes.pending.as_mut()?;
         if let Some(cluster) = self.replication.control.cluster() {
-            let depositions = cluster.in_sync.depositions();
+            let depositions = self.view.refresh(cluster).depositions;
             if depositions != writes.depositions || self.replication.role() == Role::Replica {
                 // This node has become a replica or a spare. If the replies waited until it leads a
                 // group again, its new replicas would wrongly confirm these writes.
@@ -165,11 +175,6 @@ impl WorkerLinks {
             let Some((position, last)) = self.release.current else {
                 let Some(last) = pending.last() else { break };
                 let position = self.acknowledged_version();
-                // The position may be that of a later term.
-                let cluster = self.replication.control.cluster();
-                if cluster.is_some_and(|it| it.in_sync.depositions() != writes.depositions) {
-                    return pending.give_up().map(|reply| (reply, true));
-                }
                 self.release.current = Some((position, last));
                 continue;
             };
@@ -193,28 +198,23 @@ impl WorkerLinks {
     /// The version up to which writes to this shard may be acknowledged. In a cluster, every
     /// in-sync replica must have them.
     fn acknowledged_version(&mut self) -> Version {
-        let Self { replicas, table, replication, .. } = self;
+        let Self { replicas, table, replication, view, .. } = self;
         match &replication.control {
             Control::Manual(manual) => replicas.acknowledged_version(senders(table), manual),
+            Control::Cluster(_) if view.rule.refuses => Version::ZERO,
             // The mode has changed while replies were waiting.
-            Control::Cluster(cluster) if !cluster.is_semi_sync() => Version(u64::MAX),
-            Control::Cluster(_) => {
-                let version = self.replicated_version();
-                // A set below `min-replicas` confirms nothing. That flag is published before the
-                // set, so it is read after it.
-                let cluster = self.replication.control.cluster();
-                if cluster.is_some_and(|it| it.lacks_replicas()) { Version::ZERO } else { version }
-            }
+            Control::Cluster(_) if !view.rule.waits => Version(u64::MAX),
+            Control::Cluster(_) => self.replicated_version(),
         }
     }
 
     /// The version up to which every in-sync replica of a cluster has this shard.
-    pub(super) fn replicated_version(&mut self) -> Version {
-        let Self { replicas, table, replication, .. } = self;
-        let Some(cluster) = replication.control.cluster() else { return Version(u64::MAX) };
-        let Some(replicas) = replicas.in_sync.get(&cluster.in_sync) else {
-            return Version::ZERO;
-        };
+    pub(super) fn replicated_version(&self) -> Version {
+        let Self { table, replication, view, .. } = self;
+        if replication.control.cluster().is_none() {
+            return Version(u64::MAX);
+        }
+        let Some(replicas) = &view.rule.replicas else { return Version::ZERO };
         let position = |replica: &u128| {
             let links = table.iter().filter_map(|entry| entry.link.as_deref());
             let senders =

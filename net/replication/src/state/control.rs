@@ -2,9 +2,9 @@
 //! write is accepted and acknowledged.
 
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::in_sync::InSyncReplicas;
+use super::cluster_rule::{ClusterControl, ClusterRule};
 use super::watermarks::Watermarks;
 use super::{ReplicationOptions, lock};
 use crate::guarantee::{AckMode, Guarantee};
@@ -22,8 +22,8 @@ impl Control {
     pub(super) fn new(options: &ReplicationOptions, shards: u16) -> Self {
         let guarantee = options.guarantee(Guarantee::default());
         if options.is_in_cluster {
-            let is_semi_sync = AtomicBool::new(guarantee.ack_mode != AckMode::Async);
-            return Control::Cluster(ClusterControl { is_semi_sync, ..ClusterControl::default() });
+            let waits = guarantee.ack_mode != AckMode::Async;
+            return Control::Cluster(ClusterControl::new(ClusterRule { waits, ..<_>::default() }));
         }
         Control::Manual(ManualControl {
             guarantee: AtomicU64::new(guarantee.to_bits()),
@@ -44,19 +44,10 @@ impl Control {
         if let Control::Cluster(cluster) = self { Some(cluster) } else { None }
     }
 
-    /// Whether replies to writes wait for replicas. Cost: one load.
-    #[inline]
-    pub fn delays_replies(&self) -> bool {
-        match self {
-            Control::Manual(manual) => manual.guarantee().ack_mode != AckMode::Async,
-            Control::Cluster(cluster) => cluster.is_semi_sync(),
-        }
-    }
-
     /// The mode as a value of `--replication-mode`.
     pub fn mode(&self) -> String {
         match self {
-            Control::Cluster(cluster) if cluster.is_semi_sync() => "semi-sync".to_owned(),
+            Control::Cluster(cluster) if cluster.rule().waits => "semi-sync".to_owned(),
             _ => self.announced().ack_mode.to_string(),
         }
     }
@@ -66,44 +57,10 @@ impl Control {
         match self {
             Control::Manual(manual) => manual.guarantee(),
             Control::Cluster(cluster) => {
-                let ack_mode = if cluster.is_semi_sync() { AckMode::All } else { AckMode::Async };
+                let ack_mode = if cluster.rule().waits { AckMode::All } else { AckMode::Async };
                 Guarantee { ack_mode, ..Guarantee::default() }
             }
         }
-    }
-}
-
-/// The rules that a cluster sets for the writes of this node. It needs no watermarks: whichever
-/// in-sync replica is promoted, it has confirmed every write of every shard.
-#[derive(Default)]
-pub struct ClusterControl {
-    /// The replicas that must have each write.
-    pub in_sync: InSyncReplicas,
-    is_semi_sync: AtomicBool,
-    lacks_replicas: AtomicBool,
-}
-
-impl ClusterControl {
-    /// Whether a reply waits for all in-sync replicas, which may be none.
-    #[inline]
-    pub fn is_semi_sync(&self) -> bool {
-        self.is_semi_sync.load(Ordering::Relaxed)
-    }
-
-    /// Sets the value of [`ClusterControl::is_semi_sync`].
-    pub fn set_semi_sync(&self, is_semi_sync: bool) {
-        self.is_semi_sync.store(is_semi_sync, Ordering::Relaxed);
-    }
-
-    /// Whether writes are refused because too few replicas are in sync.
-    #[inline]
-    pub fn lacks_replicas(&self) -> bool {
-        self.lacks_replicas.load(Ordering::Relaxed)
-    }
-
-    /// Sets the value of [`ClusterControl::lacks_replicas`].
-    pub fn set_lacks_replicas(&self, lacks_replicas: bool) {
-        self.lacks_replicas.store(lacks_replicas, Ordering::Relaxed);
     }
 }
 

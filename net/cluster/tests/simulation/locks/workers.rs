@@ -55,7 +55,7 @@ impl World {
         let (now, version) = (self.machines[at].clock(self.now), self.new_id());
         let process = self.machines[at].process.as_mut()?;
         let (records, tokens) = (&mut process.records, &mut process.locks.tokens);
-        if records.counted.is_none() || !records.is_primary() {
+        if records.rule.replicas.is_none() || records.rule.refuses || !records.is_primary() {
             return None;
         }
         let lock = &mut request.lock;
@@ -72,7 +72,7 @@ impl World {
             LockCommand::Release => own.map(|_| 0)?,
         };
         let record = LockRecord { version, token: lock.token, end };
-        let must_wait = process.node.topology()?.settings.is_semi_sync;
+        let must_wait = records.rule.waits;
         records.write_lock(lock.key, record, must_wait.then_some(request), now);
         self.trace(format_args!("{at} executes {request:?}"));
         if matches!(request.command, LockCommand::Acquire(_)) {
