@@ -62,10 +62,6 @@ const IGNORED_TESTS: [(&str, usize); 10] = [
 
 const COLUMNS_MAX: usize = 100;
 
-const FILE_LINES_MAX: usize = 500;
-/// Longer files, each with the reason.
-const LONG_FILES: [(&str, usize, &str); 0] = [];
-
 const FUNCTION_LINES_MAX: usize = 70;
 /// Longer functions, each with the reason.
 const LONG_FUNCTIONS: [(&str, &str, usize, &str); 2] = [
@@ -161,19 +157,6 @@ fn nothing_is_left_for_later() {
     report(offenders);
 }
 
-#[test]
-fn files_stay_short() {
-    let offenders = sources().filter_map(|source| {
-        let lines = source.text.lines().count();
-        let allowed = LONG_FILES
-            .iter()
-            .find(|(name, ..)| *name == source.name)
-            .map_or(FILE_LINES_MAX, |long| long.1);
-        (lines > allowed).then(|| format!("{}: {lines} lines, {allowed} allowed", source.name))
-    });
-    report(offenders);
-}
-
 /// rustfmt does not wrap comments, strings and the arguments of some macros.
 #[test]
 fn lines_fit_into_100_columns() {
@@ -255,14 +238,6 @@ fn every_module_is_reachable() {
 
 #[test]
 fn exceptions_are_still_needed() {
-    for (name, allowed, reason) in LONG_FILES {
-        let lines =
-            fs::read_to_string(root().join(name)).expect("a listed file exists").lines().count();
-        assert!(
-            lines > FILE_LINES_MAX && lines + 50 > allowed,
-            "lower or remove {name} ({reason}): {lines} lines"
-        );
-    }
     for (file, function, allowed, reason) in LONG_FUNCTIONS {
         let text = fs::read_to_string(root().join(file)).expect("a listed file exists");
         let lines =

@@ -24,7 +24,7 @@
 //! fields location                 the fields of format 3; which nodes fail together
 //! topology                        the record: nodes, groups, slots, hand-overs, settings
 //! hashing listing                 slots from the clients' hash, and the clients' list of servers
-//! change news flapping retries    differences between topologies, who gets them, and how often
+//! change flapping retries         differences between topologies, and how often they may happen
 //! locks                           fencing tokens, and the slots that may grant a lock
 //! settings declarations           the settings as text, and the flags that declare them
 //! reads                           reads from copies and replicas, and the topology of a proxy
@@ -67,7 +67,6 @@ mod listing;
 mod location;
 pub mod locks;
 pub mod move_plan;
-mod news;
 mod node;
 mod observations;
 mod ownership;
@@ -112,8 +111,8 @@ pub use heartbeat::{
 pub use ids::{Address, ClusterId, Epoch, GroupId, MachineId, NodeId, Time, VoterId, host};
 pub use listing::listed_address;
 pub use node::{
-    ClusterMessage, ClusterNode, Effect, HashingConflict, Introduction, NodeOptions, RecoveryError,
-    SharedName, StopError, WaitReason,
+    ClusterMessage, ClusterNode, Effect, HashingConflict, Introduction, NodeOptions, OwnReport,
+    RecoveryError, SharedName, StopError, WaitReason,
 };
 pub use observations::Observations;
 pub use ownership::{Assignment, ServedSlots, WriteRule};

@@ -1,6 +1,7 @@
 //! One node's part in a restart that keeps its records (section 10 of docs/internals/cluster.md).
 
 use crate::fields::{RestartReport, StopMark};
+use crate::format;
 use crate::ids::{ClusterId, Epoch, NodeId};
 use crate::topology::Topology;
 
@@ -110,10 +111,40 @@ impl Restart {
         Some(fate)
     }
 
+    /// The claim to save with the records of process `me`.
+    pub fn leave_claim(&self, topology: Option<&Topology>, me: NodeId) -> Result<Claim, NoClaim> {
+        match (self.records, topology) {
+            (SavedRecords::Claimed { is_loaded: true, .. }, Some(known))
+                if known.settings.fields.has_locks() && !self.has_all_locks =>
+            {
+                Err(NoClaim::Incomplete)
+            }
+            (SavedRecords::Claimed { claim, .. }, _) => Ok(claim),
+            (SavedRecords::Dropping, _) => Err(NoClaim::Outdated),
+            (_, None) => Err(NoClaim::NoCluster),
+            (_, Some(known)) if known.format < format::WIDE => Err(NoClaim::Format(known.format)),
+            (_, Some(known)) => Ok(Claim { cluster: known.cluster, node: me }),
+        }
+    }
+
+    /// The claim that is true if process `me` ends without warning.
+    pub fn crash_claim(&self, topology: Option<&Topology>, me: NodeId) -> Option<Claim> {
+        match self.records {
+            SavedRecords::Claimed { claim, is_loaded } => {
+                (is_loaded && self.has_all_locks).then_some(claim)
+            }
+            SavedRecords::Dropping => None,
+            SavedRecords::None | SavedRecords::Kept => {
+                let known = topology.filter(|known| known.format >= format::WIDE)?;
+                known.node(me).map(|own| Claim { cluster: known.cluster, node: own.id })
+            }
+        }
+    }
+
     /// Whether the node has announced that it will save, and the topology does not show it yet.
     pub fn awaits_mark(&self, topology: &Topology, me: NodeId) -> bool {
         let mark = topology.node(me).map(|member| member.fields.stop_mark());
-        self.will_save && topology.format >= crate::format::WIDE && mark == Some(StopMark::None)
+        self.will_save && topology.format >= format::WIDE && mark == Some(StopMark::None)
     }
 
     pub fn report(&self) -> RestartReport {

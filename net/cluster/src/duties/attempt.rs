@@ -41,7 +41,7 @@ pub(super) struct IncomingMove {
 impl IncomingMove {
     /// The hand-over in which this primary receives slots, and its current token.
     pub fn of(node: &ClusterNode) -> Option<(Self, HandoverToken)> {
-        let topology = node.topology().filter(|_| node.is_acting_primary())?;
+        let topology = node.topology().filter(|_| node.ownership().is_acting_primary())?;
         let group = topology.led_by(node.id())?.id;
         topology.handovers.iter().find_map(|handover| match handover.transfer {
             Transfer::Slots { range, source, target, .. } if target == group => {
@@ -50,7 +50,7 @@ impl IncomingMove {
                     Some(id) => primary(id).map(|node| Some((node.id, node.address.clone())))?,
                     None => None,
                 };
-                let (number, assignment) = (handover.number, node.assignment_number());
+                let (number, assignment) = (handover.number, node.ownership().assignment_number());
                 Some((Self { number, slots: range, source, assignment }, topology.token(handover)?))
             }
             _ => None,
@@ -219,7 +219,7 @@ impl Attempt {
             self.deadline = self.deadline.map(|_| now + timing::FENCE_TIMEOUT);
         }
         let is_replicated = |written: &[LogPosition]| {
-            let replicas = node.counted_replicas();
+            let replicas = node.ownership().counted_replicas();
             replicas.iter().all(|replica| input.followers.has_reached(*replica, written))
         };
         match &self.phase {
@@ -265,8 +265,9 @@ impl CopyState {
         };
         self.is_confirming = need == ValidationNeed::Confirmation;
         let is_near = |replica: &NodeId| input.followers.is_close_behind(*replica, REPLICA_LAG_MAX);
-        let may_fence =
-            || stage != CopyStage::Copying && node.counted_replicas().iter().all(is_near);
+        let may_fence = || {
+            stage != CopyStage::Copying && node.ownership().counted_replicas().iter().all(is_near)
+        };
         let request = match need {
             ValidationNeed::Comparison => {
                 return Some(ImportStep::Compare { has_digests: is_supported });
@@ -295,7 +296,7 @@ impl CopyState {
         }
         // Each step of the comparison counts as a byte, or the leader would cancel a long one.
         let received_bytes = self.progress.received_bytes + self.validation.steps;
-        node.report_copy(CopyProgress { received_bytes, ..self.progress });
+        node.report().set_copy(CopyProgress { received_bytes, ..self.progress });
         // With a rate limit the copy is slow on purpose, which must not slow down clients.
         let factor = if is_limited { NO_PROGRESS_FACTOR } else { FALLING_BEHIND_FACTOR };
         match (input.links.is_following(), has_received(factor)) {

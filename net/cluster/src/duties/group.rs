@@ -122,7 +122,7 @@ impl GroupKeeper {
 
     /// A candidate of an earlier term may have left the group for a while, and missed writes.
     fn enter_tenure(&mut self, node: &ClusterNode, term: Epoch) {
-        let tenure = (node.assignment_number(), term);
+        let tenure = (node.ownership().assignment_number(), term);
         if tenure.0 != self.tenure.0 || term == 0 {
             self.watches.clear();
         }
@@ -148,7 +148,7 @@ impl GroupKeeper {
     fn pause(node: &ClusterNode) -> Duration {
         let Some(topology) = node.topology() else { return POLL_INTERVAL };
         let is_settled = |group: &Group| {
-            !(topology.settings.is_semi_sync && node.is_full_mesh(topology))
+            !(topology.settings.is_semi_sync && node.mesh().is_full(topology))
                 && group.in_sync == group.replicas
                 && topology.handovers.is_empty()
         };
@@ -168,7 +168,7 @@ impl GroupKeeper {
         let elapsed = now.saturating_sub(self.watched_at).min(timing::REPORT_AGE_MAX);
         self.watched_at = now;
         self.watches.retain(|(replica, _), _| group.in_sync.contains(replica));
-        for replica in group.in_sync.iter().filter(|_| node.is_acting_primary()) {
+        for replica in group.in_sync.iter().filter(|_| node.ownership().is_acting_primary()) {
             for shard in 0..followers.shards {
                 let link = followers.links.get(&(*replica, shard));
                 let is_new = !self.watches.contains_key(&(*replica, shard));
@@ -210,7 +210,7 @@ impl GroupKeeper {
         node.note_catch_up(now);
         if let Some(handover) = role_handover(topology, group) {
             let (handover, received_bytes) = (handover.number, now.as_millis() as u64);
-            node.report_copy(CopyProgress { handover, received_bytes, expected_bytes: 0 });
+            node.report().set_copy(CopyProgress { handover, received_bytes, expected_bytes: 0 });
         }
     }
 
@@ -224,7 +224,7 @@ impl GroupKeeper {
         followers: &Followers,
     ) -> bool {
         let can_join = |replica: &&NodeId| {
-            node.is_acting_primary()
+            node.ownership().is_acting_primary()
                 && is_present(node, topology, **replica)
                 && followers.is_close_behind(**replica, CANDIDATE_LAG_MAX)
         };
@@ -272,7 +272,7 @@ impl GroupKeeper {
         now: Time,
     ) -> Option<GroupStep> {
         let handover = role_handover(topology, group)?;
-        let token = topology.token(handover).filter(|_| node.is_acting_primary())?;
+        let token = topology.token(handover).filter(|_| node.ownership().is_acting_primary())?;
         self.fence.take_if(|fence| fence.token != token);
         if self.fence.is_none() && !group.in_sync.iter().all(|it| can_take_over(followers, *it)) {
             return None;

@@ -5,6 +5,7 @@ use std::time::Duration;
 use super::followers::Followers;
 use crate::ids::Time;
 use crate::node::ClusterNode;
+use crate::restart::SavedRecords;
 use crate::topology::{Group, SlotRange, Topology, Transfer};
 
 /// A replica assumes that its primary has cleared the slots that left at least this long ago.
@@ -35,7 +36,9 @@ impl Leftovers {
         let topology = node.topology()?;
         let group = topology.group_of(node.id());
         let needed = group.map_or_else(Vec::new, |group| needed(topology, group));
-        if node.has_kept_records() && !std::mem::replace(&mut self.knows_kept_records, true) {
+        if node.saved_records() == SavedRecords::Kept
+            && !std::mem::replace(&mut self.knows_kept_records, true)
+        {
             // Slots may have left before or during the restart.
             (self.stored, self.awaits_all_replicas) = (vec![SlotRange::ALL], true);
         }
@@ -66,9 +69,9 @@ impl Leftovers {
         let follows = |replica| followers.is_within_lag(replica, Duration::MAX);
         self.awaits_all_replicas = self.awaits_all_replicas && !surplus.is_empty();
         let awaited = group.filter(|_| self.awaits_all_replicas).map(|group| &group.replicas);
-        let may_clear = node.is_acting_primary()
+        let may_clear = node.ownership().is_acting_primary()
             && awaited.into_iter().flatten().copied().all(follows)
-            && node.counted_replicas().into_iter().all(follows);
+            && node.ownership().counted_replicas().into_iter().all(follows);
         let next = if may_clear { surplus.pop() } else { None };
         self.has_surplus = !is_replica && !surplus.is_empty();
         self.stored = [surplus, needed].concat();

@@ -5,8 +5,9 @@
 
 use std::sync::Arc;
 
+use crate::heartbeat::Heartbeat;
 use crate::ids::{Address, NodeId, Time, VoterId};
-use crate::register::{Proposer, Voter, VoterState, VoterWrite};
+use crate::register::{Proposer, ProposerEvent, Voter, VoterState, VoterWrite};
 use crate::store::StoreClient;
 use crate::timing;
 use crate::topology::Topology;
@@ -64,6 +65,41 @@ impl Backend {
                 voter.is_saved() && !voter.behind_since().is_some_and(is_late)
             }
             Self::Store(store) => store.is_answering(now),
+        }
+    }
+
+    /// Whether the newest topology that this voter has accepted, committed or not, shows the sender
+    /// as up, and the terms that the heartbeat names. An accepted "down" may be committed already
+    /// (section 5). With an external store, only the store renews leases.
+    pub fn confirms(&self, heartbeat: &Heartbeat) -> bool {
+        let Self::Register { voter, .. } = self else { return false };
+        voter.newest_accepted().is_some_and(|topology| {
+            let node = topology.node(heartbeat.node).filter(|node| node.is_up);
+            node.is_some_and(|node| heartbeat.node_term == Some(node.term))
+                && topology.voters_term == heartbeat.voters_term
+        })
+    }
+
+    pub fn is_store(&self) -> bool {
+        matches!(self, Self::Store(_))
+    }
+
+    /// Advances the round of the register's proposer, or begins one if there is a `plan`.
+    pub fn propose(
+        &mut self,
+        topology: &Topology,
+        plan: impl Fn() -> Option<Topology>,
+        now: Time,
+    ) -> Option<ProposerEvent> {
+        let Self::Register { proposer: Some(proposer), .. } = self else { return None };
+        if proposer.is_preparing() {
+            // The round must finish even without a plan: a voter may have accepted one.
+            let same = || Topology { epoch: topology.epoch + 1, ..topology.clone() };
+            proposer.revise(plan().unwrap_or_else(same));
+        }
+        match proposer.tick(now) {
+            None if proposer.is_ready(now) => proposer.propose(plan()?, now),
+            event => event,
         }
     }
 

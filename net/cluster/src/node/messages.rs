@@ -1,19 +1,19 @@
-//! The messages between the nodes of a cluster, and how a node handles each of them.
+//! The messages between the nodes of a cluster, and the effects of a node.
 
 use std::sync::Arc;
 
-use super::backend::Backend;
-use super::{ClusterNode, HashingConflict, Introduction};
+use super::joining::Introduction;
+use super::options::HashingConflict;
 use crate::change::TopologyChange;
 use crate::format;
 use crate::heartbeat::{Heartbeat, HeartbeatAnswer, NodeActivity};
-use crate::ids::{Address, ClusterId, Epoch, NodeId, Time};
+use crate::ids::{Address, ClusterId, Epoch, NodeId};
 use crate::ownership::Assignment;
-use crate::register::{ProposerEvent, RegisterReply, RegisterRequest, VoteOutcome, VoterWrite};
+use crate::register::{RegisterReply, RegisterRequest, VoteOutcome, VoterWrite};
 use crate::restart::DropReason;
 use crate::store::StoreRequest;
 use crate::survey::{SurveyScope, VoterSurvey};
-use crate::topology::{ControlPlane, Topology};
+use crate::topology::Topology;
 
 /// A message between two nodes. Messages may be lost, late and repeated.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -78,26 +78,26 @@ impl ClusterMessage {
     }
 }
 
-/// An action that the caller of a [`ClusterNode`] must execute.
+/// An action that the caller of a [`ClusterNode`](super::ClusterNode) must execute.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// Write the state to the voter file, call `fdatasync`, then [`ClusterNode::persisted`]. Other
+    /// Write the state to the voter file, call `fdatasync`, then `ClusterNode::persisted`. Other
     /// effects need not wait.
     Persist(VoterWrite),
     /// Pass the request to the external store, then the outcome to
-    /// [`ClusterNode::receive_from_store`].
+    /// `ClusterNode::receive_from_store`.
     SendToStore(StoreRequest),
-    /// Send the message to the node at this address, in [`ClusterNode::format`].
+    /// Send the message to the node at this address, in `ClusterNode::format`.
     Send(Address, ClusterMessage),
     /// This node has a newer topology.
     Applied(Arc<Topology>),
-    /// Pass [`ClusterNode::served_slots`], [`ClusterNode::write_rule`] and the topology to
+    /// Pass `ClusterNode::served_slots`, `ClusterNode::write_rule` and the topology to
     /// the workers.
     Publish,
     /// Answer the writes that wait for replicas with "in doubt". The node was cut off, so another
     /// primary may have granted the same locks, in epochs that a recovery has dropped.
     DoubtWaitingWrites,
-    /// Give the node this role, then call [`ClusterNode::role_assumed`] with the number. A newer
+    /// Give the node this role, then call `ClusterNode::role_assumed` with the number. A newer
     /// assignment may replace one that has not begun.
     SetRole(u64, Assignment),
     /// Another node belongs to another cluster. A node that was just started should exit and print
@@ -115,177 +115,41 @@ pub enum Effect {
     /// The claim is accepted. The role that follows may differ from the one that was saved.
     KeepRecords,
     /// Remove all saved records and their replication state, then call
-    /// [`ClusterNode::records_dropped`]. They may still be loading.
+    /// `ClusterNode::records_dropped`. They may still be loading.
     DropRecords(DropReason),
     /// An operator has stopped the cluster, and this node serves nothing any more. Announce
     /// [`Intent::Suspend`](crate::Intent::Suspend), save the records and exit.
     Stop,
 }
 
-impl ClusterNode {
-    /// Handles a message of the node at address `from`.
-    pub fn receive(&mut self, from: &Address, message: ClusterMessage, now: Time) {
-        self.handle(from, message, now);
-        self.run_pending(now);
+/// The effects that the caller has yet to execute, and the messages of a node to itself.
+#[derive(Debug)]
+pub(super) struct Outbox {
+    /// Where other nodes reach this one.
+    pub own_address: Address,
+    pub effects: Vec<Effect>,
+    /// For example, a leader's request to its own voter.
+    pub local: Vec<ClusterMessage>,
+}
+
+impl Outbox {
+    pub fn new(own_address: Address) -> Self {
+        Self { own_address, effects: vec![], local: vec![] }
     }
 
-    fn handle(&mut self, from: &Address, message: ClusterMessage, now: Time) {
-        match message {
-            ClusterMessage::Inquiry(introduction) => self.answer_inquiry(from, &introduction, now),
-            ClusterMessage::NoCluster { to, introduction } => {
-                if to == self.options.node {
-                    self.joining.note_answer(introduction, now);
-                }
-            }
-            ClusterMessage::Topology(topology) => self.receive_topology(Some(from), &topology, now),
-            ClusterMessage::Heartbeat(heartbeat) => self.receive_heartbeat(from, &heartbeat, now),
-            ClusterMessage::HeartbeatAnswer(answer) => {
-                self.receive_answer(from, &answer, now);
-            }
-            ClusterMessage::Activities(all) => self.observations.record_activities(all),
-            ClusterMessage::Change(change) => self.receive_change(from, &change, now),
-            ClusterMessage::Newer(cluster, epoch) => self.catch_up(from, (cluster, epoch), now),
-            ClusterMessage::ChangeQuery(epoch) => self.answer_change_query(from, epoch, now),
-            ClusterMessage::SurveyQuery(scope) => self.answer_survey_query(from, scope, now),
-            ClusterMessage::Survey(survey) => self.receive_survey(&survey, now),
-            ClusterMessage::Request(request) => self.receive_request(from, &request, now),
-            ClusterMessage::Reply(reply) => {
-                let Backend::Register { proposer: Some(proposer), .. } = &mut self.backend else {
-                    return;
-                };
-                let event = proposer.receive(reply, now);
-                self.handle_proposer_event(event, now);
-            }
-        }
+    pub fn push(&mut self, effect: Effect) {
+        self.effects.push(effect);
     }
 
-    fn answer_inquiry(&mut self, from: &Address, asker: &Introduction, now: Time) {
-        let introduction = self.joining.introduction().clone();
-        let uses_store = introduction.listed.is_empty();
-        let is_of_same_kind = uses_store == asker.listed.is_empty();
-        if let Some(topology) = self.topology().cloned().filter(|_| is_of_same_kind) {
-            self.offer_topology(from, topology, now);
-        } else if self.unannounced.is_none() && (uses_store || self.backend.can_vote(now)) {
-            if uses_store {
-                self.joining.note_answer(asker.clone(), now);
-            }
-            self.joining.promise(&asker.founder, now);
-            self.send(from, ClusterMessage::NoCluster { to: asker.founder.node, introduction });
-        }
-    }
-
-    /// `from` is `None` for the external store.
-    pub(super) fn receive_topology(
-        &mut self,
-        from: Option<&Address>,
-        topology: &Arc<Topology>,
-        now: Time,
-    ) {
-        let ours = self.topology().or(self.unannounced.as_ref().map(|(_, topology)| topology));
-        match ours.map(|ours| ours.cluster) {
-            Some(ours) if ours != topology.cluster => self.note_foreign(from, ours, topology, now),
-            Some(_) => self.apply(topology, now),
-            None if self.may_join(topology, now) => self.apply(topology, now),
-            None => {}
-        }
-    }
-
-    fn note_foreign(
-        &mut self,
-        from: Option<&Address>,
-        ours: ClusterId,
-        theirs: &Topology,
-        now: Time,
-    ) {
-        match from {
-            Some(at) if self.is_former_address(at) => return,
-            Some(at) => self.contacts.note_foreign(at, theirs.cluster, now),
-            None => {}
-        }
-        self.effects.push(Effect::ForeignCluster { ours, theirs: theirs.cluster });
-    }
-
-    /// Whether this node knows an address only from its topology. Any other node may have it now.
-    fn is_former_address(&self, address: &Address) -> bool {
-        let has = |topology: &Arc<Topology>| {
-            let voters = topology.voters.iter().map(|voter| &voter.address);
-            topology.nodes.iter().map(|node| &node.address).chain(voters).any(|it| it == address)
-        };
-        self.topology().is_some_and(has) && !self.joining.others().any(|it| it == address)
-    }
-
-    fn may_join(&mut self, topology: &Topology, now: Time) -> bool {
-        let differs =
-            topology.settings.fields.slot_rule() != self.options.settings.fields.slot_rule();
-        let late = (self.joining.hashes_keys && differs).then_some(HashingConflict::FirstList);
-        if let Some(conflict) = self.options.check_hashing(&topology.settings).err().or(late) {
-            self.effects.push(Effect::OtherHashing(conflict));
-            return false;
-        }
-        let uses_store = matches!(self.backend, Backend::Store(_));
-        (topology.control_plane == ControlPlane::Store) == uses_store
-            && self.joining.accepts(topology, now)
-    }
-
-    fn receive_request(&mut self, from: &Address, request: &RegisterRequest, now: Time) {
-        if self.topology().is_none()
-            && (self.unannounced.is_some() || !self.may_join(&request.base, now))
-        {
-            return;
-        }
-        if self.topology().is_some() {
-            // It may show that this voter has moved.
-            self.apply(&request.base, now);
-        }
-        let may_vote = self.standing.may_vote(now);
-        let (Backend::Register { voter, .. }, true) = (&mut self.backend, may_vote) else { return };
-        let write = voter.receive(from, request, now);
-        // The request may contain a newer committed topology.
-        let committed = voter.committed().cloned();
+    pub fn persist(&mut self, write: Option<VoterWrite>) {
         self.effects.extend(write.map(Effect::Persist));
-        self.send_replies();
-        committed.iter().for_each(|topology| self.apply(topology, now));
     }
 
-    pub(super) fn send_replies(&mut self) {
-        let Backend::Register { voter, .. } = &mut self.backend else { return };
-        for (to, reply) in voter.take_replies() {
-            self.send(&to, ClusterMessage::Reply(reply));
-        }
-    }
-
-    /// Sends the proposer's request, or applies and announces the topology that it has committed.
-    pub(super) fn handle_proposer_event(&mut self, event: Option<ProposerEvent>, now: Time) {
-        match event {
-            Some(ProposerEvent::Send(request)) => {
-                for voter in request.base.voters.clone() {
-                    let address = self.contacts.address_of(&voter).clone();
-                    self.send(&address, ClusterMessage::Request(request.clone()));
-                }
-            }
-            Some(ProposerEvent::Committed(topology)) => {
-                self.apply(&topology, now);
-                self.send_to_all(&topology);
-            }
-            None => {}
-        }
-    }
-
-    pub(super) fn send(&mut self, to: &Address, message: ClusterMessage) {
-        if *to == self.options.address {
+    pub fn send(&mut self, to: &Address, message: ClusterMessage) {
+        if *to == self.own_address {
             self.local.push(message);
         } else {
-            self.effects.push(Effect::Send(to.clone(), message));
-        }
-    }
-
-    /// Delivers messages of this node to itself, for example a leader's request to its own voter.
-    pub(super) fn deliver_local(&mut self, now: Time) {
-        let address = self.options.address.clone();
-        while !self.local.is_empty() {
-            for message in std::mem::take(&mut self.local) {
-                self.handle(&address, message, now);
-            }
+            self.push(Effect::Send(to.clone(), message));
         }
     }
 }

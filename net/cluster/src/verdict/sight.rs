@@ -51,8 +51,8 @@ impl<'a> Sight<'a> {
         heard.retain(|id, _| !silent.contains(id));
         let votes = |heard: &&Heartbeat| heard.voter.is_some_and(|id| topology.voter(id).is_some());
         let probes_all = |from: &NodeId| match heard.get(from) {
-            Some(heartbeat) => node.is_full_mesh(topology) || votes(heartbeat),
-            None => node.probes_all(topology),
+            Some(heartbeat) => node.mesh().is_full(topology) || votes(heartbeat),
+            None => node.mesh().probes_all(topology),
         };
         let observers = unreachable.keys().copied().filter(probes_all).collect();
         let claims = heard.values().rev().filter_map(|heard| {

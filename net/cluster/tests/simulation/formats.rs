@@ -135,7 +135,7 @@ fn an_upgrade_keeps_its_way_back_until_the_delay_ends_or_an_operator_does() {
         (0..MACHINES).for_each(|at| world.restart_as(at, NEW));
         world.write_for(15_000);
         assert!(world.all_write(2));
-        world.machines[5].process.as_mut().expect("it runs").node.order_rise(is_ordered);
+        world.machines[5].process.as_mut().expect("it runs").node.report().order_rise(is_ordered);
         world.write_for(if is_ordered { 1_000 } else { 6_000 });
         assert!(world.all_write(3) && world.refusals() == 0);
     }

@@ -86,7 +86,9 @@ impl Process {
     pub fn report_load(&mut self, reachable_bytes: Option<u64>) {
         let memory_bytes = NodeLoad::usable_bytes(MEMORY_BYTES, reachable_bytes);
         let record_bytes = self.record_bytes();
-        self.node.report_load(NodeLoad { memory_bytes, record_bytes, ..NodeLoad::default() }, &[]);
+        self.node
+            .report()
+            .set_load(NodeLoad { memory_bytes, record_bytes, ..NodeLoad::default() }, &[]);
     }
 
     pub fn has_lease(&self, now: Time) -> bool {
@@ -170,7 +172,7 @@ impl Machine {
             None => ClusterNode::new(options, saved, clock),
         };
         node.set_memory_file(true);
-        node.report_load(NodeLoad { memory_bytes: MEMORY_BYTES, ..NodeLoad::default() }, &[]);
+        node.report().set_load(NodeLoad { memory_bytes: MEMORY_BYTES, ..NodeLoad::default() }, &[]);
         let file_work = file.map(|file| FileWork::load(file, now)).unwrap_or_default();
         self.process = Some(Process { file_work, ..Process::new(node) });
         (self.suspended_until, self.blocked_until, self.has_exited) = (0, 0, false);

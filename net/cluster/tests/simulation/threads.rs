@@ -136,7 +136,7 @@ impl Threads {
             node.pause(None);
         }
         if self.group_step.is_none() && now >= self.group_wakes_at {
-            node.report_position(records.position());
+            node.report().set_position(records.position());
             let positions = self.group_positions.take();
             match self.keeper.step(node, &records.followers(now), positions, now) {
                 GroupStep::Wait(time) => self.group_wakes_at = now + time,

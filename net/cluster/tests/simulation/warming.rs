@@ -50,7 +50,10 @@ impl Warming {
             machine.process.as_ref().is_some_and(|process| {
                 machine.has_running_workers(now)
                     && process.has_lease(machine.clock(now))
-                    && process.node.warmable_slots().contains(SLOTS_WITH_KEY[key])
+                    && process
+                        .node
+                        .warmable_slots()
+                        .is_some_and(|it| it.contains(SLOTS_WITH_KEY[key]))
                     && !self.deleted_at[key].contains(&process.id)
             })
         };

@@ -183,7 +183,7 @@ fn change(
                 Err(refusal) if refusal.is_about_to_rise() => requested = None,
                 // Earlier releases could not run with this setting, so it ends the way back.
                 Err(refusal) if refusal.is_accepted_by_all() => {
-                    cluster.call(|node, _| node.order_rise(true))?;
+                    cluster.call(|node, _| node.report().order_rise(true))?;
                     (requested, orders_rise) = (None, true);
                 }
                 Err(refusal) => return Err(AdminError::new(refusal.to_string())),
@@ -192,7 +192,7 @@ fn change(
         Ok(None)
     });
     if orders_rise {
-        cluster.call(|node, _| node.order_rise(false))?;
+        cluster.call(|node, _| node.report().order_rise(false))?;
     }
     if changed.is_err() && requested.is_some() {
         // A command that has failed must not take effect hours later, when the voters return.

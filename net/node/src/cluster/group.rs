@@ -21,7 +21,7 @@ pub(super) fn keep(context: &MoveContext) -> Result<(), ClusterStopped> {
         let step;
         (step, keeper) = context.cluster.call(move |node, now| {
             // Without a position, the links may have ended because the primary has failed.
-            position.into_iter().for_each(|position| node.report_position(position));
+            position.into_iter().for_each(|position| node.report().set_position(position));
             (keeper.step(node, &followers, outcome, now), keeper)
         })?;
         keeper.take_lost().iter().for_each(log_lost_replica);

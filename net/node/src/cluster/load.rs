@@ -68,9 +68,9 @@ pub(super) fn report_load(context: &MoveContext) {
         tiers.is_overrun = Instant::now() < overrun.1;
         let all = Some((load, hot.clone(), tiers, followers.clone(), rates));
         let report = move |node: &mut ClusterNode, _| {
-            node.report_load(load, &hot);
-            node.report_room(tiers, &followers);
-            node.report_forwarding(rates);
+            node.report().set_load(load, &hot);
+            node.report().set_room(tiers, &followers);
+            node.report().set_forwarding(rates);
         };
         if std::mem::replace(&mut last, all) != last && cluster.call(report).is_err() {
             return;

@@ -191,8 +191,7 @@ impl Member {
         let has_other_rule = control.set_rule(ClusterRule { replicas, waits, refuses });
         let served = node.served_slots();
         let mut routes = Routes::of(topology, node.id(), |slot| served.contains(slot));
-        if node.has_warmable_slots() {
-            let warmable = node.warmable_slots();
+        if let Some(warmable) = node.warmable_slots() {
             routes.warm(settings.fields.warm_from(), |slot| warmable.contains(slot));
         }
         routes.locks = node.lock_view();

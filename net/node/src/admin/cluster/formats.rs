@@ -25,10 +25,10 @@ pub fn upgrade(
         if !wanted.is_about_to_rise() {
             return Err(AdminError::new(wanted));
         }
-        cluster.call(|node, _| node.order_rise(true))?;
+        cluster.call(|node, _| node.report().order_rise(true))?;
         let has_risen = || Ok((cluster.call(|node, _| node.format())? > current).then_some(()));
         let outcome = await_topology(cluster, sink, has_risen);
-        cluster.call(|node, _| node.order_rise(false))?;
+        cluster.call(|node, _| node.report().order_rise(false))?;
         outcome?;
     }
     show(context)

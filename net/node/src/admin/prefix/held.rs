@@ -86,7 +86,7 @@ pub(in crate::admin) fn await_replicas(
         let latest = context.tasks.run_on_all(|worker| worker.shard.latest().0)?;
         let replicas: Vec<u128> = match context.cluster {
             Some(cluster) => cluster
-                .call(|node, _| node.counted_replicas())?
+                .call(|node, _| node.write_rule().replicas.unwrap_or_default())?
                 .iter()
                 .map(|it| it.0.into())
                 .collect(),
