@@ -11,7 +11,7 @@ use ringcache_test_support::etcd::EtcdCluster;
 use ringcache_test_support::process::Signal;
 use ringcache_test_support::proxy::Proxy;
 use ringcache_test_support::server::{
-    Launch, Listen, Server, ServerAddress, built, run, run_within,
+    Directory, Launch, Listen, Server, ServerAddress, built, run, run_within,
 };
 use ringcache_test_support::text;
 use ringcache_test_support::wait::await_value;
@@ -35,7 +35,7 @@ pub struct Deployment {
     pub nodes: Cluster,
     proxy: Option<Server>,
     disk: Option<Disk>,
-    setup: Setup,
+    pub setup: Setup,
     /// The primary or peer that clients use, or any running node of a cluster.
     serving: usize,
     authority: Option<Authority>,
@@ -43,7 +43,7 @@ pub struct Deployment {
 }
 
 /// The `-m` of a node that is too small for the keys.
-pub fn small_memory_mib(values: Values) -> u64 {
+fn small_memory_mib(values: Values) -> u64 {
     if values == Values::Large { 16 } else { 8 }
 }
 
@@ -51,8 +51,16 @@ impl Deployment {
     /// Starts the nodes and waits until they are ready. Returns `None` if a requirement is missing.
     pub fn start(setup: Setup) -> Option<Self> {
         let Setup(shape, _, _, transport, event) = setup;
-        let count = if setup.is_cluster() { 4 } else { 1 + usize::from(shape != Shape::Single) };
+        let count = match shape {
+            Shape::Single => 1,
+            Shape::Replica | Shape::Peers => 2,
+            Shape::Voters | Shape::Etcd | Shape::Proxied => 4,
+            Shape::Recommended => 5,
+        };
         let mut launch = Launch { listen: Listen::Port(0), ..Launch::ringcached(&[]) };
+        if shape == Shape::Recommended {
+            launch.directory = or_panic(Directory::inside("/dev/shm".as_ref()));
+        }
         let folder = &launch.directory;
         let disk = if event == Event::Pause { Some(Disk::mount(folder, 1_024)?) } else { None };
         if event == Event::StalledLog {
@@ -107,17 +115,29 @@ impl Deployment {
         let other = || self.nodes.address(1 - at);
         let role = match shape {
             Shape::Voters | Shape::Etcd | Shape::Proxied => "--replicas 1".to_owned(),
+            Shape::Recommended => "--replicas 1 --keep always -e {node}.memory".to_owned(),
             Shape::Peers => format!("{own} --node-number {} --peer {}", at + 1, other()),
             Shape::Replica if at != self.serving => format!("{own} --replica-of {}", other()),
             Shape::Replica | Shape::Single => own,
         };
         let mode = if self.is_semi_sync() { "--replication-mode semi-sync" } else { "" };
-        let file = if matches!(event, Event::Restart | Event::Reboot | Event::Renew) {
-            "-e {node}.memory"
-        } else {
-            ""
-        };
+        let is_saved = matches!(event, Event::Restart | Event::Reboot | Event::Renew);
+        let file = if is_saved && shape != Shape::Recommended { "-e {node}.memory" } else { "" };
         format!("-v -t {WORKERS} {memory} {transport} {role} {mode} {file}")
+    }
+
+    /// The memory of all primaries, if they are small.
+    pub fn cache_bytes(&self) -> u64 {
+        ((1 + u64::from(self.setup.is_cluster())) * small_memory_mib(self.setup.2)) << 20
+    }
+
+    /// The full copies that the running nodes have received.
+    pub fn full_copies(&self) -> u64 {
+        let copies = |node: &Server| {
+            let count = node.connect().stat("stats replication", "full_copies_received");
+            count.and_then(|it| it.parse::<u64>().ok()).expect("a number")
+        };
+        self.nodes.running().map(copies).sum()
     }
 
     /// Whether an acknowledged write is on two nodes.
@@ -160,7 +180,7 @@ impl Deployment {
         let count = match self.setup.0 {
             Shape::Single => 0,
             Shape::Replica => WORKERS,
-            Shape::Peers | Shape::Voters | Shape::Etcd | Shape::Proxied => 2 * WORKERS,
+            _ => 2 * WORKERS,
         };
         let links = || {
             let all = self.nodes.running().map(|node| or_panic(node.admin.replication()));
@@ -177,6 +197,8 @@ impl Deployment {
             return self.serving;
         }
         let primaries = or_panic(self.nodes.groups()).into_iter().map(|group| group[0]);
+        // The neighbours of the campaign use the first node, and its growth is measured.
+        let primaries = primaries.filter(|at| *at > 0 || self.setup.0 != Shape::Recommended);
         primaries.min_by_key(|at| at % 2).expect("there are groups")
     }
 
@@ -242,7 +264,7 @@ impl Deployment {
             }
             Shape::Replica => drop(self.serving().control(&["promote"])),
             Shape::Peers => {}
-            Shape::Voters | Shape::Etcd | Shape::Proxied => {
+            Shape::Voters | Shape::Etcd | Shape::Proxied | Shape::Recommended => {
                 self.nodes.await_groups("the keys have another primary", Some(victim), false);
                 self.nodes.await_that("it serves", |it| it["verdict"]["failing_slots"] == 0);
             }

@@ -6,7 +6,9 @@
 //! - that the nodes heal, and that a full cache keeps its hits,
 //! - and that clients get no errors once the nodes call themselves healthy.
 
+mod campaign;
 mod deployment;
+mod pressure;
 mod table;
 
 use std::panic::catch_unwind;
@@ -23,12 +25,12 @@ use ringcache_test_support::writers::ledger::{ClientOperation, OperationOutcome}
 use ringcache_test_support::writers::records::ValueSizes;
 use ringcache_test_support::writers::{WriterPlan, Writers};
 
-use deployment::{Deployment, small_memory_mib};
-use table::{Event, Memory, Setup, Shape, Transport, Values};
+use deployment::Deployment;
+use pressure::Neighbours;
+use table::{Event, Memory, Pressure, Setup, Shape, Transport, Values};
 
 /// One setup from its start to its last check.
 struct Run {
-    setup: Setup,
     deployment: Deployment,
     writers: Writers,
     plan: WriterPlan,
@@ -40,19 +42,26 @@ struct Run {
 
 impl Run {
     fn execute(setup: Setup, seed: u64) {
+        if let Some(mut run) = Self::start(setup, seed) {
+            run.disturb_and_check(Pressure::None, Neighbours::default);
+        }
+    }
+
+    /// Returns `None` if a requirement is missing.
+    fn start(setup: Setup, seed: u64) -> Option<Self> {
         let Setup(shape, memory, values, _, event) = setup;
         if event == Event::Restore && !built("ringcache-bridge").exists() {
-            return skip("ringcache-bridge is not built");
+            skip("ringcache-bridge is not built");
+            return None;
         }
-        let Some(deployment) = Deployment::start(setup) else { return };
+        let deployment = Deployment::start(setup)?;
         let (sizes, mean_bytes, batch_max, changes) = match values {
             Values::Small | Values::Expiring => (ValueSizes::Small, 500, 40, 1_500),
             Values::Medium => (ValueSizes::Medium, 50_000, 4, 300),
             Values::Large => (ValueSizes::Large, 900_000, 1, 40),
         };
         // Twice the memory of the primaries, of which counters and deleted keys leave a third free.
-        let groups = 1 + u64::from(setup.is_cluster());
-        let keys = ((groups * small_memory_mib(values)) << 20) / mean_bytes;
+        let keys = deployment.cache_bytes() / mean_bytes;
         let plan = WriterPlan {
             keys: if memory == Memory::Roomy { keys.min(1_000) } else { keys } as u32,
             sizes,
@@ -66,24 +75,28 @@ impl Run {
             may_miss: (memory, event) == (Memory::Flash, Event::Pause),
             ..WriterPlan::busy(2, seed)
         };
-        let mut application = Application::new(
-            (groups * small_memory_mib(values)) << 20,
-            &[mean_bytes.max(2000) as usize],
-        );
+        let mut application =
+            Application::new(deployment.cache_bytes(), &[mean_bytes.max(2000) as usize]);
         if memory == Memory::Evicting {
             application.run(deployment.serving(), 10.0);
         }
         let writers = Writers::start(plan, deployment.targets());
         writers.await_changes(writers.keys().len() as u64 + changes);
-        Run { setup, deployment, writers, plan, changes, application }.disturb_and_check();
+        Some(Run { deployment, writers, plan, changes, application })
     }
 
-    fn disturb_and_check(mut self) {
-        let Setup(shape, memory, _, transport, event) = self.setup;
+    fn event(&self) -> Event {
+        self.deployment.setup.4
+    }
+
+    /// `neighbours` starts the pressure, which lasts during the event.
+    fn disturb_and_check(&mut self, pressure: Pressure, neighbours: impl FnOnce() -> Neighbours) {
+        let Setup(shape, memory, _, transport, event) = self.deployment.setup;
         self.hold();
         let before = self.writers.assert_intact(self.deployment.serving()).0.records;
         self.write_and_hold();
         let victim = self.deployment.victim();
+        let neighbours = neighbours();
         // An asynchronous primary may lose its last writes, so it gets none that are checked.
         if transport == Transport::SlowLink {
             self.deployment.overload_links(victim);
@@ -92,6 +105,7 @@ impl Run {
             self.writers.await_changes(self.changes / 4);
         }
         let is_complete = self.disturb(victim);
+        neighbours.finish();
         // On a slow link, reads of large values at other nodes time out.
         self.deployment.nodes.proxies.iter().for_each(|proxy| proxy.limit(0));
         self.writers.redirect(Vec::new());
@@ -102,7 +116,8 @@ impl Run {
             let gone = &found.gone;
             assert!(gone.is_empty(), "{} records are lost, such as {}", gone.len(), gone[0]);
             // Any single record may have been evicted, but not most of them.
-            let least = if event == Event::Flush { 0 } else { before * 3 / 5 };
+            let least =
+                if event == Event::Flush || pressure == Pressure::Job { 0 } else { before * 3 / 5 };
             let least = if memory == Memory::Unequal { least / 2 } else { least };
             assert!(found.records >= least, "{} of {before} records are left", found.records);
         }
@@ -121,7 +136,7 @@ impl Run {
 
     /// Repeats a stop of the primary without the writers, and compares the hits of a full cache.
     fn check_warmth(&mut self) {
-        let Setup(_, memory, _, _, event) = self.setup;
+        let Setup(_, memory, _, _, event) = self.deployment.setup;
         let is_stop = matches!(event, Event::Kill | Event::Terminate | Event::Restart);
         if memory != Memory::Evicting || !is_stop || !self.deployment.is_semi_sync() {
             return;
@@ -137,7 +152,7 @@ impl Run {
 
     /// Returns false if a restore has said that it left records out.
     fn disturb(&mut self, victim: usize) -> bool {
-        let Setup(_, memory, _, _, event) = self.setup;
+        let Setup(_, memory, _, _, event) = self.deployment.setup;
         match event {
             Event::Kill | Event::Terminate | Event::StalledLog | Event::Reboot => {
                 let signal = match event {
@@ -147,7 +162,7 @@ impl Run {
                 };
                 self.deployment.stop(victim, signal);
                 self.deployment.lose_memory(victim);
-                if !self.setup.is_cluster() {
+                if !self.deployment.setup.is_cluster() {
                     self.writers.redirect(Vec::new());
                 }
                 self.deployment.fail_over(victim);
@@ -155,6 +170,15 @@ impl Run {
             Event::Restart | Event::Renew => {
                 (event == Event::Renew).then(|| self.deployment.renew_certificates());
                 self.deployment.stop(victim, Signal::USR1);
+                self.writers.redirect(Vec::new());
+                self.deployment.heal(victim);
+                if self.deployment.setup.0 == Shape::Recommended {
+                    let members = or_panic(self.deployment.nodes.groups()).concat();
+                    assert!(members.contains(&victim), "the spare has displaced node {victim}");
+                }
+            }
+            Event::Crash => {
+                self.deployment.stop(victim, Signal::KILL);
                 self.writers.redirect(Vec::new());
                 self.deployment.heal(victim);
             }
@@ -173,7 +197,8 @@ impl Run {
             Event::Restore => {
                 self.deployment.nodes.proxies.iter().for_each(|proxy| proxy.limit(0));
                 self.hold();
-                let target = Deployment::start(self.setup).expect("it has started before");
+                let target =
+                    Deployment::start(self.deployment.setup).expect("it has started before");
                 let restored = self.deployment.copy_to(&target);
                 self.deployment = target;
                 self.deployment.settle();
@@ -205,6 +230,12 @@ impl Run {
         self.writers.await_changes(self.changes);
         self.hold();
     }
+}
+
+/// The number in `RINGCACHE_PAIRS_` with this suffix.
+fn variable(suffix: &str, default: u64) -> u64 {
+    let text = std::env::var(format!("RINGCACHE_PAIRS_{suffix}"));
+    text.map_or(default, |it| it.parse().expect("a number"))
 }
 
 /// The setups that run with the other tests.
@@ -240,7 +271,7 @@ short_round! {
 #[test]
 #[ignore = "takes about ten minutes"]
 fn all_pairs() {
-    let seed = std::env::var("RINGCACHE_PAIRS_SEED").map_or(1, |it| it.parse().expect("a number"));
+    let seed = variable("SEED", 1);
     let mut setups = table::covering(seed);
     if let Ok(words) = std::env::var("RINGCACHE_PAIRS") {
         setups = table::all();

@@ -12,15 +12,16 @@ macro_rules! axis {
         pub enum $name { $($value),* }
 
         impl $name {
-            const ALL: &[$name] = &[$($name::$value),*];
+            pub const ALL: &[$name] = &[$($name::$value),*];
         }
     };
 }
 
 axis! {
     /// The nodes. A cluster has two groups of a primary and a replica. `Proxied` is `Voters`
-    /// with a `read-lag`, whose clients use a `--proxy`.
-    Shape: Single, Replica, Peers, Voters, Etcd, Proxied
+    /// with a `read-lag`, whose clients use a `--proxy`. `Recommended` is `Voters` with a spare and
+    /// `--keep always`.
+    Shape: Single, Replica, Peers, Voters, Etcd, Proxied, Recommended
 }
 axis! {
     /// All but `Roomy` have less `-m` than the keys need. `Refusing` is `-M`. `Compressing` evicts
@@ -39,7 +40,14 @@ axis! {
     /// What happens to a primary. `Restart` keeps its records with `-e`, and `Reboot` loses that
     /// file. `Renew` replaces the authority and all certificates before a restart. `Pause` stops
     /// the disk with the files of all nodes. `StalledLog` is `Terminate` while no log is read.
-    Event: Kill, Terminate, Restart, Move, Drain, Restore, Flush, Reboot, Renew, Pause, StalledLog
+    /// After a `Crash`, the node starts at once with its memory file.
+    Event: Kill, Terminate, Restart, Move, Drain, Restore, Flush, Reboot, Renew, Pause, StalledLog,
+    Crash
+}
+axis! {
+    /// What other users of the machine do during an event of the campaign. A `Job` loads new keys
+    /// at full speed.
+    Pressure: None, Job, PausedReaders, BusyCore
 }
 
 /// One value of each axis.
@@ -48,14 +56,16 @@ pub struct Setup(pub Shape, pub Memory, pub Values, pub Transport, pub Event);
 
 impl Setup {
     pub fn is_cluster(self) -> bool {
-        matches!(self.0, Shape::Voters | Shape::Etcd | Shape::Proxied)
+        matches!(self.0, Shape::Voters | Shape::Etcd | Shape::Proxied | Shape::Recommended)
     }
 
     fn is_possible(self) -> bool {
         let Setup(shape, memory, _, transport, event) = self;
         let needs_links =
             memory == Memory::Unequal || matches!(transport, Transport::Tls | Transport::SlowLink);
-        (shape != Shape::Single || !needs_links)
+        // The campaign has this shape and this event.
+        (shape != Shape::Recommended && event != Event::Crash)
+            && (shape != Shape::Single || !needs_links)
             && (event != Event::Renew || transport == Transport::Tls)
             && (self.is_cluster() || !matches!(event, Event::Move | Event::Drain))
     }
