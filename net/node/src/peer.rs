@@ -40,6 +40,11 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 /// A connection ends after this number of unanswered probes; an urgent one after the first.
 const KEEPALIVE_PROBES: u8 = 10;
 
+/// The cause of an error if the other end has accepted the connection, but not introduced itself.
+#[derive(Debug, thiserror::Error)]
+#[error("the greeting timed out")]
+pub struct GreetingTimeout;
+
 /// An authenticated connection to another node. Reads and writes block for the time that
 /// [`PeerStream::set_timeout`] sets.
 ///
@@ -256,14 +261,15 @@ impl PeerStream {
 
     /// Receives raw bytes; during a greeting only until its deadline.
     fn receive(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let timed_out = |reason| io::Error::new(ErrorKind::TimedOut, reason);
-        let mut reason = "the other end does not respond";
+        let timed_out = || match self.deadline {
+            Some(_) => io::Error::new(ErrorKind::TimedOut, GreetingTimeout),
+            None => io::Error::new(ErrorKind::TimedOut, "the other end does not respond"),
+        };
         if let Some(deadline) = self.deadline {
-            reason = "the greeting timed out";
             let left = deadline.saturating_duration_since(Instant::now());
             // A peer that keeps sending never hits the read timeout, so check the deadline too.
             if left.is_zero() {
-                return Err(timed_out(reason));
+                return Err(timed_out());
             }
             self.socket.set_read_timeout(Some(left))?;
         }
@@ -274,9 +280,11 @@ impl PeerStream {
                 received => break received,
             }
         };
-        received.map_err(|error| {
-            if error.kind() == ErrorKind::WouldBlock { timed_out(reason) } else { error }
-        })
+        received.map_err(
+            |error| {
+                if error.kind() == ErrorKind::WouldBlock { timed_out() } else { error }
+            },
+        )
     }
 
     /// Receives and decrypts once. Returns the number of bytes on the wire; 0: the other end has

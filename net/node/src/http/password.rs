@@ -1,50 +1,30 @@
 //! The password of `--http-password`, which follows its file.
 
 use std::io;
-use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::path::Path;
 
 use ringcache_replication::credential_text::{plain_text, visible_password};
 use ringcache_replication::secrets::SECRET_BYTES_MAX;
-use ringcache_uring::watched_files::WatchedFiles;
 
 use crate::files;
-use crate::peer::credentials::CredentialsError;
+use crate::peer::credentials::{CredentialsError, FollowedFile};
 
-/// The file, and the password that was read last.
-pub struct PasswordFile {
-    path: PathBuf,
-    /// The same file.
-    pub watched: Arc<WatchedFiles>,
-    current: Mutex<Vec<Vec<u8>>>,
-}
+/// The file, and both forms of the password that was read last.
+pub type PasswordFile = FollowedFile<Vec<Vec<u8>>>;
 
 impl PasswordFile {
     pub(super) fn read(path: &Path) -> Result<Self, CredentialsError> {
-        let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
-        let file = Self {
-            watched: Arc::new(WatchedFiles::new([path.clone()])),
-            path,
-            current: Mutex::default(),
-        };
-        file.load().map(|()| file)
-    }
-
-    pub(super) fn current(&self) -> Vec<Vec<u8>> {
-        self.current.lock().unwrap_or_else(PoisonError::into_inner).clone()
-    }
-
-    fn load(&self) -> Result<(), CredentialsError> {
-        self.watched.note_load();
-        let read = read_passwords(&self.path)
-            .map_err(|source| CredentialsError::Secret { path: self.path.clone(), source })?;
-        *self.current.lock().unwrap_or_else(PoisonError::into_inner) = read;
-        Ok(())
+        Self::open(path, read_passwords)
     }
 
     /// Reads the file again. Returns a message for the log.
     pub fn reload(&self) -> Result<String, String> {
-        self.load().map_err(|error| format!("{error}; the previous password stays in use"))?;
+        self.read_again(|path| {
+            read_passwords(path).map_err(|source| {
+                let error = CredentialsError::Secret { path: path.to_owned(), source };
+                format!("{error}; the previous password stays in use")
+            })
+        })?;
         Ok("--http-password read".to_owned())
     }
 }

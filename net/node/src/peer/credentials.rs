@@ -1,8 +1,10 @@
 //! The credentials for connections between nodes: a shared secret, certificates, both or neither.
 
+mod followed_file;
 mod secret_file;
 mod shared_name;
 
+pub use followed_file::FollowedFile;
 pub use secret_file::{FOR_PROXIES, SecretFile};
 
 use std::io;

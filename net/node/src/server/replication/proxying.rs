@@ -6,15 +6,15 @@ use std::sync::Arc;
 
 use ringcache_cluster::{NodeId, host};
 use ringcache_replication::state::{Replication, ReplicationOptions};
-use ringcache_replication::wire::greeting::Purpose;
+use ringcache_replication::wire::greeting::{GreetingError, Purpose};
 use ringcache_worker::worker::message::{ForwardPeer, RequestSender};
 
 use super::{Dialler, ForwardConnector, ServeError, random_u128, watch_credentials};
 use crate::admin::AdminContext;
 use crate::cluster::ClusterError;
 use crate::node::reload::Reload;
-use crate::peer::PeerStream;
 use crate::peer::credentials::Credentials;
+use crate::peer::{GreetingTimeout, PeerStream};
 use crate::proxy::{ClusterProxy, DialSource, Following, ProxyOptions};
 use crate::slot_rule;
 
@@ -81,13 +81,14 @@ fn dial_source(dialler: Dialler) -> DialSource {
 
 /// Adds the mistake in the flags that usually causes an error.
 fn explain(error: io::Error, credentials: &Credentials) -> io::Error {
-    let text = error.to_string();
-    let hint = if text.contains("secret") && credentials.secret.is_none() {
+    let Some(cause) = error.get_ref() else { return error };
+    let has_other_secret = matches!(cause.downcast_ref(), Some(GreetingError::Secret));
+    let hint = if has_other_secret && credentials.secret.is_none() {
         "this proxy has no --replication-secret"
-    } else if text.contains("greeting timed out") {
+    } else if cause.is::<GreetingTimeout>() {
         "it is stuck, or this is not its replication port"
     } else {
         return error;
     };
-    io::Error::new(error.kind(), format!("{text}: {hint}"))
+    io::Error::new(error.kind(), format!("{error}: {hint}"))
 }
