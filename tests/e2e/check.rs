@@ -38,6 +38,44 @@ fn the_files_of_a_running_memcached_are_left_alone() {
 }
 
 #[test]
+fn an_unrelated_file_is_left_alone() {
+    let folder = Directory::create();
+    let long = "a line of text\n".repeat(10_000);
+    for (flag, contents) in [("-e", &long[..]), ("-e", "x"), ("-P", "user:password\n")] {
+        for path in [folder.write("public", contents), folder.write_secret("private", contents)] {
+            let name = path.to_str().unwrap();
+            let (code, output) = run_in(&folder, &format!("--check {flag} {name}"));
+            assert!(code == Some(0) && output.contains("has other contents"), "{output}");
+            let node = Server::ringcached(&[flag, name]);
+            crate::wait::await_value(|| node.stderr(), |log| log.contains("has other contents"));
+            node.connect().set("key", "value");
+            assert_eq!(fs::read_to_string(&path).unwrap(), contents);
+        }
+    }
+    assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 2);
+}
+
+#[test]
+fn a_file_that_two_flags_name_is_refused_before_it_is_changed() {
+    let folder = Directory::create();
+    let secret = "0123456789abcdef0123456789abcdef";
+    let path = folder.write_secret("secret", secret);
+    for flags in [
+        "-e memory -o ext_path=./memory.meta:64m",
+        "-e memory --admin-socket memory",
+        "-e memory --replication-port -1 --node-file memory",
+        "-o ext_path=secret:64m --replication-port -1 --replication-secret secret",
+    ] {
+        for mode in ["--check", "-v"] {
+            let (code, output) = run_in(&folder, &format!("{mode} {flags}"));
+            assert!(code == Some(71) && output.contains("two flags name one file"), "{output}");
+        }
+    }
+    assert_eq!(fs::read_to_string(path).unwrap(), secret);
+    assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1);
+}
+
+#[test]
 fn a_file_system_without_fallocate_is_named() {
     let folder = Directory::create();
     let path = folder.path().display();

@@ -100,7 +100,7 @@ impl Replacement {
 impl Drop for Replacement {
     fn drop(&mut self) {
         if !self.is_committed
-            && let Err(error) = fs::remove_file(&self.temporary)
+            && let Err(error) = remove(&self.temporary)
         {
             tracing::warn!(
                 path = %self.temporary.display(),
@@ -189,6 +189,9 @@ pub fn inspect_private(path: &Path) -> Result<Option<File>, PrivateFileError> {
     }
 }
 
+/// The first bytes of Ringcache's files of records.
+pub const LABEL: [u8; 4] = *b"RING";
+
 /// Refuses a file of records that a program without [`lock`] writes to, as memcached does. Call
 /// this before the file is opened for writing.
 ///
@@ -197,7 +200,7 @@ pub fn inspect_private(path: &Path) -> Result<Option<File>, PrivateFileError> {
 pub fn check_unused(path: &Path) -> Result<(), PrivateFileError> {
     let Ok(Some(mut file)) = inspect_private(path) else { return Ok(()) };
     let mut label = [0; 4];
-    if file.read_exact(&mut label).is_ok() && label == *b"RING" {
+    if file.read_exact(&mut label).is_ok() && label == LABEL {
         return Ok(());
     }
     let check = || if sys::has_writer(&file) { Err(PrivateFileError::Locked) } else { Ok(()) };

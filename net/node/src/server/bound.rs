@@ -269,7 +269,10 @@ fn become_daemon(config: &Config) -> Result<Option<Daemon>, ServeError> {
 
 /// Removes from the configuration what this machine cannot provide, and warns about what it may
 /// lack later.
+///
+/// Errors: two flags name one file, or the machine lacks something that is needed.
 pub(super) fn fit_to_machine(config: &mut Config) -> Result<DescriptorShares, ServeError> {
+    super::distinct_files::check(config)?;
     config.process.io = Some(worker_threads::choose_io(config.process.io)?);
     addresses::skip_missing_ipv6(&mut config.sockets.listen);
     let descriptors = open_files::raise_limit(&descriptor_needs(config))?;

@@ -18,7 +18,9 @@ use super::memory_file::exposed::ExposedFile;
 use super::memory_file::{self, MemoryFileError, mount};
 use super::restoring::VerifiedBackups;
 use super::worker_threads::WorkerThread;
-use super::{ServeError, bound, flash_files, http, permissions, replication, sockets};
+use super::{
+    ServeError, bound, flash_files, http, permissions, replication, sockets, start_report,
+};
 use crate::config::{AdminSocket, Config};
 use crate::files::{self, PrivateFileError, ReloadCause};
 use crate::node::NodeParts;
@@ -166,7 +168,8 @@ fn check_state(config: &Config) -> Result<(), ServeError> {
             .and(sys::check_writable(nearest.unwrap_or(Path::new("."))))
             .map_err(failed("--cluster-dir"))?;
     }
-    if let Some(Err(error)) = config.process.pid_file.as_deref().map(writable_folder) {
+    let check_pid_file = |path| writable_folder(path).and(start_report::read_pid_file(path));
+    if let Some(Err(error)) = config.process.pid_file.as_deref().map(check_pid_file) {
         tracing::warn!(%error, "cannot write the pid file");
     }
     let node_file = config.replication.node_file.as_deref().map(writable_folder);

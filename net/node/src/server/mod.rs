@@ -12,7 +12,8 @@
 //!   (the replication state and a cluster's claim in it), `flash_files` (`-o ext_path`),
 //!   `restoring` (`--restore`), `warming` (`--warm-from`), `hash_seed`.
 //! - Operation: `admin_socket` (for `ringctl`), `start_report` (pid file, port file and systemd),
-//!   `permissions` (warnings about unprotected files), `core_dumps`, `check` (`--check`).
+//!   `permissions` (warnings about unprotected files), `distinct_files` (one file in two flags),
+//!   `core_dumps`, `check` (`--check`).
 
 mod addresses;
 mod admin_socket;
@@ -20,6 +21,7 @@ mod bound;
 mod check;
 mod compression;
 mod core_dumps;
+mod distinct_files;
 mod error;
 mod flash_files;
 mod handshakes;

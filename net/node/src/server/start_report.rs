@@ -46,14 +46,30 @@ impl Drop for PidFile {
     }
 }
 
-/// Errors: the file is too long for a pid file, or names another memcached or ringcached that runs.
-/// Any other process has only got the number of one that has ended.
-fn check_pid_file(path: &Path) -> io::Result<()> {
-    if fs::symlink_metadata(path).is_ok_and(|it| it.is_file() && it.len() > PID_FILE_BYTES_MAX) {
-        return Err(io::Error::other("it has other contents than a process id"));
+/// The process id in a pid file. `None` if the file is missing or empty.
+///
+/// Errors: it has other contents, which must not be replaced.
+pub(super) fn read_pid_file(path: &Path) -> io::Result<Option<u32>> {
+    let Some(status) = fs::symlink_metadata(path).ok().filter(|it| it.is_file()) else {
+        return Ok(None);
+    };
+    let other = || io::Error::other("it has other contents than a process id");
+    if status.len() > PID_FILE_BYTES_MAX {
+        return Err(other());
     }
-    let text = files::read(path, PID_FILE_BYTES_MAX).ok().and_then(|it| String::from_utf8(it).ok());
-    let Some(pid) = text.and_then(|it| it.trim().parse::<u32>().ok()) else { return Ok(()) };
+    let bytes = files::read(path, PID_FILE_BYTES_MAX).unwrap_or_default();
+    // A power failure can leave zeros in place of the contents.
+    match String::from_utf8_lossy(&bytes).trim_matches(|it: char| it.is_whitespace() || it == '\0')
+    {
+        "" => Ok(None),
+        text => text.parse().map(Some).map_err(|_| other()),
+    }
+}
+
+/// Errors: the file is no pid file, or names another memcached or ringcached that runs. Any other
+/// process has only got the number of one that has ended.
+fn check_pid_file(path: &Path) -> io::Result<()> {
+    let Some(pid) = read_pid_file(path)? else { return Ok(()) };
     // It is empty as soon as a process begins to exit.
     let words = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     let is_server = words.split('\0').next().is_some_and(|program| program.ends_with("cached"));

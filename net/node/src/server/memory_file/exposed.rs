@@ -1,5 +1,6 @@
-//! A memory file that other users can open. They may have changed its records, and a process that
-//! has opened it keeps its access even if the mode changes.
+//! The files of `-e` that a node leaves alone: one with unrelated contents, and a memory file that
+//! other users can open. They may have changed its records, and a process that has opened it keeps
+//! its access even if the mode changes.
 
 use std::fs::{self, File};
 use std::io;
@@ -32,8 +33,15 @@ pub(super) fn outdated_marker(path: &Path) -> PathBuf {
 pub(in crate::server) struct ExposedFile(PathBuf);
 
 impl ExposedFile {
-    /// What a start says about `file`, if it is such a file.
+    /// What a start says about `file`, if it is such a file or an unrelated one.
     pub fn warning(path: &Path, file: &File) -> Option<String> {
+        if formats::is_unrelated(path, file) {
+            return Some(format!(
+                "-e is ignored, because {} has other contents than a cache: a stop will not save \
+                 the records. Name another file, or delete that one",
+                path.display()
+            ));
+        }
         let is_ignored = is_exposed(path, file).unwrap_or(false)
             && formats::check(path, file).is_ok()
             && formats::has_saved_records(path, file);
@@ -47,19 +55,23 @@ impl ExposedFile {
         })
     }
 
-    /// Removes `-e` from `config` if it names such a file. The lock reports all other problems.
+    /// Removes `-e` from `config` if it names a file with a [`warning`](Self::warning). The lock
+    /// reports all other problems.
     pub fn set_aside(config: &mut Config) -> Option<Self> {
         let path =
             std::path::absolute(config.memory.file.as_ref()?).ok().filter(|it| it.exists())?;
-        let file =
-            files::open_private(&path).ok().filter(|it| is_exposed(&path, it).unwrap_or(false))?;
-        files::lock(&file).ok()?;
+        let file = files::open_private(&path).ok()?;
+        let is_unrelated = formats::is_unrelated(&path, &file);
+        if !is_unrelated {
+            is_exposed(&path, &file).ok().filter(|it| *it)?;
+            files::lock(&file).ok()?;
+        }
         config.omit(Self::warning(&path, &file)?);
         (config.memory.file, config.memory.keeps_always) = (None, false);
         if let Some(cluster) = &mut config.cluster {
             cluster.location.survives_crashes = false;
         }
-        Some(Self(path))
+        (!is_unrelated).then_some(Self(path))
     }
 
     /// Keeps later starts from loading its records. Call this before clients can write.

@@ -11,7 +11,7 @@ use ringcache_engine::Engine;
 
 use super::run_note::RunNote;
 use super::{METADATA_SUFFIX, MemoryFileError, SavedStop, open_metadata, saved_claim};
-use crate::files::with_suffix;
+use crate::files::{self, with_suffix};
 
 /// Enough of the metadata file to contain the start of the engine's part.
 const HEAD_BYTES: u64 = 1 << 20;
@@ -31,6 +31,19 @@ pub(super) fn check(path: &Path, file: &File) -> Result<(), MemoryFileError> {
         .unwrap_or_else(|_| RunNote::read(file).unwrap_or_default().stop);
     Engine::check_formats(&label, engine_part(&head))
         .map_err(|reason| MemoryFileError::Format { reason, file: path.to_owned() })
+}
+
+/// Whether the file has contents that no cache has written, as after a typing error in its path.
+/// memcached's files have no label, but a length of whole MiB.
+pub(super) fn is_unrelated(path: &Path, file: &File) -> bool {
+    let length = file.metadata().map_or(0, |it| it.len());
+    let mut label = vec![0; length.min(LABEL_BYTES) as usize];
+    !length.is_multiple_of(1 << 20)
+        && file.read_exact_at(&mut label, 0).is_ok()
+        && !label.starts_with(&files::LABEL[..label.len().min(files::LABEL.len())])
+        && label.iter().any(|byte| *byte != 0)
+        && RunNote::read(file).is_none()
+        && !with_suffix(path, METADATA_SUFFIX).exists()
 }
 
 /// Whether a stop or a crash has left metadata for the memory file at `path`.

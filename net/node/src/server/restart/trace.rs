@@ -272,7 +272,7 @@ fn write(file: &Path, stops: &BTreeMap<u64, bool>) {
     let written = match stops.is_empty() {
         true => files::remove(file).map(drop),
         // A full volume has no room for a new file, but outdating stops only shortens this one.
-        false => files::replace(file, &text).or_else(|_| overwrite(file, &text)),
+        false => files::replace(file, &text).or_else(|error| overwrite(file, &text).or(Err(error))),
     };
     written.unwrap_or_else(|error| warn(file, error));
 }
