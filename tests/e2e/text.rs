@@ -59,9 +59,11 @@ fn transcripts() -> Vec<Transcript> {
         flushing(),
         expiring(),
         silence(),
+        leading_spaces(),
         spacing(),
         client_flags(),
         keys(),
+        overlong_keys(),
         other_commands(),
         tuning_commands(),
         detail(),
@@ -275,10 +277,17 @@ fn silence() -> Transcript {
         .step("set q 0 0 1 noreply\r\nabcdefgh\r\n", "ERROR\r\n")
 }
 
-fn spacing() -> Transcript {
-    Transcript::new("spaces and line ends")
+fn leading_spaces() -> Transcript {
+    Transcript::new("spaces before a command")
         .step("  set   sp  0   0    1  \r\na\r\n", "STORED\r\n")
         .step(" get  sp   sp \r\n", "VALUE sp 0 1\r\na\r\nVALUE sp 0 1\r\na\r\nEND\r\n")
+        .only_on_older_memcached()
+}
+
+fn spacing() -> Transcript {
+    Transcript::new("spaces and line ends")
+        .step("set   sp  0   0    1  \r\na\r\n", "STORED\r\n")
+        .step("get  sp   sp \r\n", "VALUE sp 0 1\r\na\r\nVALUE sp 0 1\r\na\r\nEND\r\n")
         .step("get sp\n", "VALUE sp 0 1\r\na\r\nEND\r\n")
         .step("set sp 0 0 1\nb\r\n", "STORED\r\n")
         .step("incr none 1 \r\n", "NOT_FOUND\r\n")
@@ -300,15 +309,23 @@ fn client_flags() -> Transcript {
 fn keys() -> Transcript {
     let longest = "k".repeat(250);
     Transcript::new("keys")
-        .step_by_step_on_memcached("a get that fails discards the unsent replies before it")
         .step(format!("set {longest} 0 0 1\r\na\r\n"), "STORED\r\n")
         .step(format!("get {longest}\r\n"), format!("VALUE {longest} 0 1\r\na\r\nEND\r\n"))
-        .step(format!("get {longest}k\r\n"), "CLIENT_ERROR bad command line format\r\n")
-        .step(format!("get {longest} {longest}k\r\n"), "CLIENT_ERROR bad command line format\r\n")
         .step(
             b"set \xff\x01 0 0 1\r\na\r\nget \xff\x01\r\n",
             b"STORED\r\nVALUE \xff\x01 0 1\r\na\r\nEND\r\n",
         )
+}
+
+/// Newer releases of memcached send an empty line after the error.
+fn overlong_keys() -> Transcript {
+    let longest = "k".repeat(250);
+    Transcript::new("keys that are too long")
+        .step_by_step_on_memcached("a get that fails discards the unsent replies before it")
+        .step(format!("set {longest} 0 0 1\r\na\r\n"), "STORED\r\n")
+        .step(format!("get {longest}k\r\n"), "CLIENT_ERROR bad command line format\r\n")
+        .step(format!("get {longest} {longest}k\r\n"), "CLIENT_ERROR bad command line format\r\n")
+        .only_on_older_memcached()
 }
 
 fn other_commands() -> Transcript {

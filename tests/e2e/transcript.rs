@@ -21,6 +21,8 @@ pub struct Transcript {
     steps: Vec<Step>,
     /// The reason why this transcript is not pipelined on memcached, if there is one.
     step_by_step: Option<&'static str>,
+    /// Whether only memcached before 1.6.40 has these replies.
+    is_outdated: bool,
 }
 
 struct Step {
@@ -34,7 +36,7 @@ struct Step {
 impl Transcript {
     /// An empty transcript.
     pub fn new(name: &'static str) -> Transcript {
-        Transcript { name, steps: Vec::new(), step_by_step: None }
+        Transcript { name, steps: Vec::new(), step_by_step: None, is_outdated: false }
     }
 
     /// Adds a step. Several commands may be sent, and the reply may be empty.
@@ -62,6 +64,12 @@ impl Transcript {
             expect: expect.as_ref().to_vec(),
             older,
         });
+        self
+    }
+
+    /// Plays this transcript only on a memcached before 1.6.40, whose replies Ringcache keeps.
+    pub fn only_on_older_memcached(mut self) -> Transcript {
+        self.is_outdated = true;
         self
     }
 
@@ -176,7 +184,7 @@ pub fn play_everywhere_with(flags: &[&str], transcripts: &[Transcript]) {
 pub fn play_on_memcached(transcripts: &[Transcript]) {
     let Some(server) = Server::memcached(&[]) else { return };
     let is_older = is_before_1_6_40(&server.connect().ask("version"));
-    for transcript in transcripts {
+    for transcript in transcripts.iter().filter(|it| is_older || !it.is_outdated) {
         transcript.play_on_memcached(&server, is_older);
     }
     let steps = transcripts.iter().flat_map(|transcript| &transcript.steps);
