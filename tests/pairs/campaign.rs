@@ -1,7 +1,8 @@
 //! One cluster in the setup that the manual recommends, full, through many events under pressure.
 
 use ringcache_test_support::random::Random;
-use ringcache_test_support::server::Server;
+use ringcache_test_support::server::{self, Server};
+use ringcache_test_support::text;
 
 use crate::pressure::{Neighbours, load};
 use crate::table::{Event, Memory, Pressure, Setup, Shape, Transport, Values};
@@ -26,6 +27,7 @@ const ROUNDS_FOR_GROWTH: usize = 40;
 /// What a process holds between two rounds.
 #[derive(Clone, Copy, Debug)]
 struct Footprint {
+    /// Without the pages of the program, which the kernel can drop.
     resident_mib: u64,
     descriptors: u64,
 }
@@ -33,7 +35,14 @@ struct Footprint {
 impl Footprint {
     fn of(node: &Server) -> Self {
         let open = std::fs::read_dir(format!("/proc/{}/fd", node.pid())).expect("it runs");
-        Self { resident_mib: node.resident_bytes() >> 20, descriptors: open.count() as u64 }
+        let status =
+            std::fs::read_to_string(format!("/proc/{}/status", node.pid())).expect("it runs");
+        let kib = |name| {
+            let line = status.lines().find_map(|line| line.strip_prefix(name)).expect(name);
+            line.trim_end_matches("kB").trim().parse::<u64>().expect(name)
+        };
+        let resident_mib = (kib("RssAnon:") + kib("RssShmem:")) >> 10;
+        Self { resident_mib, descriptors: open.count() as u64 }
     }
 
     fn peak(all: &[Self]) -> Self {
@@ -69,6 +78,9 @@ fn the_recommended_setup_survives_events_under_pressure() {
     let (before, after) = (Footprint::peak(earlier), Footprint::peak(later));
     println!("the peaks of both halves: {before:?}, {after:?}");
     if footprints.len() >= ROUNDS_FOR_GROWTH {
+        let mut asked = run.deployment.nodes.node(0).launch.command();
+        let needed = text(&server::run(asked.arg("--memory-needed")).stdout);
+        assert!(after.resident_mib <= needed.trim().parse().expect("MiB"), "more than {needed}");
         assert!(after.resident_mib <= before.resident_mib * 11 / 10, "the memory grows");
         assert!(after.descriptors <= before.descriptors * 11 / 10, "descriptors leak");
     }

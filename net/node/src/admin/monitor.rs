@@ -203,6 +203,7 @@ impl Monitor {
                 reading.facts.is_blocked = Some(unready == Some(Unready::Blocked));
                 self.lock().recorder.record(reading, millis);
                 readings::update_sizing(&self.shared);
+                sys::release_freed_buffers();
             }
             self.start_collectors();
         }

@@ -20,3 +20,14 @@ pub fn fit_allocator_to_address_space() {
 pub fn keep_freed_buffers(bytes: usize) {
     drop(std::hint::black_box(Vec::<u8>::with_capacity(bytes)));
 }
+
+/// Returns the pages of freed buffers to the kernel. By itself, glibc does that only at the end of
+/// a heap, so one small block that lives long keeps all free ones below it resident. Cost: a system
+/// call for each free block of a page or more, during which its thread cannot allocate.
+pub fn release_freed_buffers() {
+    #[cfg(target_env = "gnu")]
+    // SAFETY: no pointers.
+    unsafe {
+        libc::malloc_trim(0)
+    };
+}
