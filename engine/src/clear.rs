@@ -53,8 +53,13 @@ impl Shard {
         self.remove_matching(keys, reason, |view| belongs(view.key()), |_| is_covered);
         let is_done = cursor.keys.is_done();
         if is_done {
-            self.owner.note_cleared(cursor.slots, cursor.part, cursor.version);
-            self.owner.publish_latest(&self.shared);
+            self.owner.storage.log.note_cleared(
+                &mut self.owner.storage.records,
+                cursor.slots,
+                cursor.part,
+                cursor.version,
+            );
+            self.owner.storage.log.publish_latest(&self.shared);
         }
         is_done
     }

@@ -61,7 +61,7 @@ impl Engine {
     /// If it was called before.
     pub fn add_compression(&self, shards: &mut [Shard], plain_prefixes: &[Vec<u8>]) {
         self.shared.plain_prefixes.set(plain_prefixes.to_vec()).expect("compression is added once");
-        shards.iter_mut().for_each(|shard| shard.owner.adopt_dictionaries(&[]));
+        shards.iter_mut().for_each(|shard| shard.adopt_dictionaries(&[]));
         let (pool, reserve) = (&self.shared.pool, self.shared.low_bytes);
         let room = packing_target(pool.configured()) / 4;
         // Loaded records fill the memory, and would be evicted before they are packed.

@@ -18,7 +18,8 @@ use crate::hash::Order;
 use crate::limits::{MARKS_PER_STEP, SWEEP_KEYS};
 use crate::marks::{CopyMark, Marks, SourceShard};
 use crate::record::{Location, RecordView};
-use crate::shard::{Owner, RemovalReason, Shard};
+use crate::shard::storage::Storage;
+use crate::shard::{RemovalReason, Shard};
 use crate::shared::Shared;
 use crate::slot_cursor::{SlotCursor, VisitedRecord, scan_range};
 use crate::version::Version;
@@ -58,19 +59,19 @@ impl Shard {
     pub fn begin_copy(&mut self, mark: CopyMark, authority: Authority) {
         let mut cursor = SweepCursor::default();
         while !self.free_mark(&mut cursor, mark) {}
-        let (owner, shared) = (&mut self.owner, &*self.shared);
-        owner.marks.add(mark);
-        owner.log.clock.observe(authority.flushed);
-        let lost = &owner.part(shared).counters.lost_before_start;
+        let (storage, shared) = (&mut self.owner.storage, &*self.shared);
+        self.marks.add(mark);
+        storage.log.clock.observe(authority.flushed);
+        let lost = &storage.part(shared).counters.lost_before_start;
         lost.set(lost.value().max(authority.lost));
         // Flushed segments must be gone before a lower flush version could show them again.
-        let before = owner.log.flushed(shared);
-        owner.flash.iter_mut().for_each(|flash| flash.tier.check_segments(before, flash.polled));
-        let (flushed, catalog) = (&owner.part(shared).flushed, owner.records.slabs.catalog.iter());
-        if owner.authority == authority.number {
-            catalog.for_each(|it| {
-                it.raise(owner.shard_id().0.into(), Field::Flushed, authority.flushed.0)
-            });
+        let before = storage.log.flushed(shared);
+        storage.flash.iter_mut().for_each(|flash| flash.tier.check_segments(before, flash.polled));
+        let (flushed, catalog) =
+            (&storage.part(shared).flushed, storage.records.slabs.catalog.iter());
+        if self.authority == authority.number {
+            catalog
+                .for_each(|it| it.raise(storage.id.0.into(), Field::Flushed, authority.flushed.0));
             flushed.fetch_max(authority.flushed.0, Ordering::AcqRel);
             shared.pending_flush.cancel(authority.flushed);
         } else {
@@ -78,19 +79,23 @@ impl Shard {
             flushed.store(authority.flushed.0, Ordering::Release);
             shared.pending_flush.forget();
         }
-        owner.authority = authority.number;
-        owner.note_full_copy();
+        self.authority = authority.number;
+        storage.log.note_full_copy();
     }
 
     /// Removes a mark from the records that still have it, so that it can be reused. This is needed
     /// only after a restart, or if no copy has completed since the mark was last used, 254 copies
     /// ago. Processes about 2,000 records per call. Returns true when no record has the mark.
     pub fn free_mark(&mut self, cursor: &mut SweepCursor, mark: CopyMark) -> bool {
-        if !self.owner.marks.has(mark) {
+        if !self.marks.has(mark) {
             return true;
         }
         // In each step, because records with the mark move between the tiers meanwhile.
-        self.owner.flash.iter_mut().for_each(|flash| flash.tier.void_mark(mark, flash.polled));
+        self.owner
+            .storage
+            .flash
+            .iter_mut()
+            .for_each(|flash| flash.tier.void_mark(mark, flash.polled));
         let mut records = 0;
         cursor.0.walk_tiers(self, (|_| true, |_| false), |view| {
             if view.mark() == mark.0 {
@@ -100,7 +105,7 @@ impl Shard {
             records < MARKS_PER_STEP
         });
         if cursor.0.is_done() {
-            self.owner.marks.remove(mark);
+            self.marks.remove(mark);
         }
         cursor.0.is_done()
     }
@@ -114,7 +119,7 @@ impl Shard {
         mark: CopyMark,
         part: SourceShard,
     ) -> bool {
-        if self.owner.has_only_copied(part, mark) {
+        if self.owner.storage.bulk_load.has_only(part, mark, self.changes()) {
             cursor.0 = SlotCursor::ended();
         }
         let belongs = part.filter();
@@ -126,13 +131,13 @@ impl Shard {
             _ => is_covered,
         };
         self.remove_matching(&mut cursor.0, RemovalReason::NotInCopy, is_unwanted, of_segment);
-        let owner = &mut self.owner;
+        let storage = &mut self.owner.storage;
         if cursor.0.is_done() && part.shards == 1 {
-            owner.marks = Marks::only(mark);
+            self.marks = Marks::only(mark);
         }
         if cursor.0.is_done() {
-            owner.note_full_copy();
-            owner.end_bulk_copy(mark);
+            storage.log.note_full_copy();
+            self.end_bulk_copy(mark);
         }
         cursor.0.is_done()
     }
@@ -153,12 +158,14 @@ impl Shard {
             match view.is_in(&self.shared.arena) {
                 _ if !is_unwanted(view) => {}
                 true => in_memory.push(view.location()),
-                false => on_flash.extend(self.owner.on_flash(view.hash()).map(|it| it.entry)),
+                false => {
+                    on_flash.extend(self.owner.storage.on_flash(view.hash()).map(|it| it.entry))
+                }
             }
             in_memory.len() < SWEEP_KEYS
         });
-        let (owner, shared) = (&mut self.owner, &*self.shared);
-        if let (Some(flash), Some(from)) = (&owner.flash, from) {
+        let (storage, shared) = (&mut self.owner.storage, &*self.shared);
+        if let (Some(flash), Some(from)) = (&storage.flash, from) {
             // The whole last rank, because its records can move to memory before the next step.
             let to = cursor.position().and_then(|to| to.0.checked_add(1 << 32)).map(Order);
             scan_range(&flash.tier, (from, to), |entry, segment| {
@@ -167,25 +174,23 @@ impl Shard {
                 }
             });
         }
-        in_memory.into_iter().for_each(|location| owner.remove_at(shared, location, reason));
+        in_memory.into_iter().for_each(|location| remove_at(shared, storage, location, reason));
         for entry in on_flash {
-            owner.note_removal(entry.partial_hash(), reason, None);
-            owner.flash.iter_mut().for_each(|flash| flash.tier.remove(entry, &shared.turns));
+            storage.removals.note(entry.partial_hash(), reason, None);
+            storage.flash.iter_mut().for_each(|flash| flash.tier.remove(entry, &shared.turns));
         }
-        owner.publish_items(shared);
+        storage.publish_items(shared);
     }
 }
 
-impl Owner {
-    fn remove_at(&mut self, shared: &Shared, location: Location, reason: RemovalReason) {
-        let view = RecordView::at(&shared.arena, location);
-        let hash = view.hash();
-        if let Some(place) = self.records.place_of(shared, hash, location) {
-            let reason = RemovalReason::of_tombstone(view.kind(), view.token()).unwrap_or(reason);
-            self.note_removal(hash, reason, None);
-            // Not logged: followers start over, and must not receive records that the authority
-            // lacks.
-            self.drop_record(shared, place);
-        }
+fn remove_at(shared: &Shared, storage: &mut Storage, location: Location, reason: RemovalReason) {
+    let view = RecordView::at(&shared.arena, location);
+    let hash = view.hash();
+    if let Some(place) = storage.records.place_of(shared, hash, location) {
+        let reason = RemovalReason::of_tombstone(view.kind(), view.token()).unwrap_or(reason);
+        storage.removals.note(hash, reason, None);
+        // Not logged: followers start over, and must not receive records that the authority
+        // lacks.
+        storage.drop_record(shared, place);
     }
 }

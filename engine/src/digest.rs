@@ -206,7 +206,11 @@ impl RecordDigest {
     ) -> Self {
         let is_damaged = checksums == Checksums::Recomputed
             && match view.is_packed() {
-                true => shard.owner.with_value(&shard.shared, view, |value| value.is_none()),
+                true => shard
+                    .owner
+                    .storage
+                    .values
+                    .with_value(&shard.shared, view, |value| value.is_none()),
                 false => !view.is_intact_prefetching(upcoming),
             };
         Self {
@@ -258,7 +262,7 @@ impl Shard {
         let add = |record: VisitedRecord<'_>, record_state| {
             let VisitedRecord { view, hash, .. } = record;
             if record_state == RecordState::Alive
-                && self.owner.log.clock.logged_at(view.version(), view.explicit_cas())
+                && self.owner.storage.log.clock.logged_at(view.version(), view.explicit_cas())
                     <= cut.up_to(view.key(), hash, seed)
             {
                 digests.add(&RecordDigest::of(self, record, checksums));
@@ -294,25 +298,32 @@ impl Shard {
     /// or at a record that has yet to be read from flash.
     /// Cost: a lookup per hash, and a checksum of each record.
     pub fn digest_keys(&self, hashes: &[KeyHash], now: Now, out: &mut Vec<RecordDigest>) -> usize {
-        let (owner, shared) = (&self.owner, &*self.shared);
-        let index = &owner.part(shared).index;
+        let (storage, shared) = (&self.owner.storage, &*self.shared);
+        let index = &storage.part(shared).index;
         let mut bytes = 0;
         for (done, hash) in hashes.iter().enumerate().take(DIGEST_RECORDS) {
             if bytes >= DIGEST_BYTES {
                 return done;
             }
             let has_hash = |location| {
-                owner.plausible_record(shared, location).is_some_and(|view| view.hash() == *hash)
+                storage
+                    .records
+                    .plausible_record(shared, location)
+                    .is_some_and(|view| view.hash() == *hash)
             };
-            let view =
-                match (owner.records.index().find(index, *hash, has_hash), owner.on_flash(*hash)) {
-                    (Some(place), _) => RecordView::at(&shared.arena, place.location),
-                    (None, None) => continue,
-                    (None, Some(_)) => match owner.read_for_walk(&hashes[done..]) {
+            let view = match (
+                storage.records.index().find(index, *hash, has_hash),
+                storage.on_flash(*hash),
+            ) {
+                (Some(place), _) => RecordView::at(&shared.arena, place.location),
+                (None, None) => continue,
+                (None, Some(_)) => {
+                    match storage.flash.as_ref().and_then(|it| it.read_for_walk(&hashes[done..])) {
                         Some(view) => view,
                         None => return done,
-                    },
-                };
+                    }
+                }
+            };
             if matches!(state(view, self.flushed(), now), RecordState::Alive | RecordState::Deleted)
                 && !view.is_lock()
             {
@@ -339,7 +350,12 @@ impl Shard {
             let view = record.view;
             // A record with impossible lengths is skipped, as if it were missing.
             let is_plausible = !view.is_in(&self.shared.arena)
-                || self.owner.plausible_record(&self.shared, view.location()).is_some();
+                || self
+                    .owner
+                    .storage
+                    .records
+                    .plausible_record(&self.shared, view.location())
+                    .is_some();
             if is_plausible && !view.is_lock() {
                 take(record, state(view, flushed, now));
                 bytes += if reads_values { view.plain_total() } else { 0 };

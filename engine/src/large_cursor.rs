@@ -33,9 +33,9 @@ impl LargeRecordCursor {
         now: Now,
         mut visit: impl FnMut(RecordRef<'_>, u64),
     ) -> bool {
-        let (extents, shared) = (&shard.owner.records.extents, &shard.shared);
+        let (extents, shared) = (&shard.owner.storage.records.extents, &shard.shared);
         let (flushed, certain_bytes) =
-            (shard.owner.log.flushed(shared), shard.owner.bytes_held() / SAMPLES);
+            (shard.owner.storage.log.flushed(shared), shard.owner.storage.bytes_held() / SAMPLES);
         let (end, mut visited) = (extents.end().min(self.position + ENTRIES_PER_STEP), 0);
         while self.position < end && visited < RECORDS_PER_STEP {
             self.position += 1;

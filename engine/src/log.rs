@@ -170,7 +170,7 @@ impl LogCursor {
     /// cleared: a comparison.
     pub fn next_clear(&mut self, shard: &mut Shard) -> Option<SlotClear> {
         self.begin(shard);
-        let (number, clear) = shard.owner.log.clears.next(self.clears)?;
+        let (number, clear) = shard.owner.storage.log.clears.next(self.clears)?;
         self.clears = number + 1;
         // A follower of a slot range is about to own those slots, and must not clear them.
         Some(clear).filter(|_| self.filter.slots == SlotSpan::ALL)
@@ -212,7 +212,9 @@ impl LogCursor {
     /// Returns the record of a key again, after the new writes. The result is its length, or zero
     /// if it is not in memory.
     pub fn repeat(&mut self, shard: &Shard, hash: KeyHash) -> usize {
-        let Some(place) = shard.owner.records.find_hash(&shard.shared, hash) else { return 0 };
+        let Some(place) = shard.owner.storage.records.find_hash(&shard.shared, hash) else {
+            return 0;
+        };
         self.stragglers.wanted.push(hash);
         RecordView::at(&shard.shared.arena, place.location).total()
     }
@@ -282,7 +284,7 @@ impl LogCursor {
         bytes: usize,
         out: &mut SendBuffer,
     ) -> LogStep {
-        shard.owner.records.heaps.allow_medium_pins();
+        shard.owner.storage.records.heaps.allow_medium_pins();
         self.step(shard, now, (bytes, true), out)
     }
 
@@ -303,9 +305,14 @@ impl LogCursor {
         let before = out.len();
         self.emit_flush(shard, &mut out.bytes);
         let is_full_copy = self.filter.is_full_copy();
-        let is_for_site = self.filter.has_replaced_deletes && shard.owner.writers.are_sites();
+        let is_for_site =
+            self.filter.has_replaced_deletes && shard.owner.storage.log.writers.are_sites();
         if is_for_site && is_full_copy && !mem::replace(&mut self.has_announced_losses, true) {
-            shard.owner.append_losses(&shard.shared, self.needs_only_deletes, &mut out.bytes);
+            shard.owner.storage.log.append_losses(
+                &shard.shared,
+                self.needs_only_deletes,
+                &mut out.bytes,
+            );
         }
         let filter = RecordFilter { has_replaced_deletes: is_for_site, pins_values, ..self.filter };
         let mut reading = ReadStep::new(shard, filter, now, before, bytes, out);
@@ -325,14 +332,16 @@ impl LogCursor {
                     && !large.is_intact() =>
             {
                 let location = large.value.view().location();
-                damaged =
-                    Some((shard.owner.records.home_of(&shard.shared, location), location.offset()));
+                damaged = Some((
+                    shard.owner.storage.records.home_of(&shard.shared, location),
+                    location.offset(),
+                ));
                 Some(LogStep::Full)
             }
             step => step,
         };
         if let Some((home, offset)) = damaged {
-            shard.owner.mark_corrupt(&shard.shared, home, offset);
+            shard.owner.storage.mark_corrupt(&shard.shared, home, offset);
         }
         let is_backlog_read = self.backlog.is_read();
         if self.tail.is_read(shard) && (is_full_copy || is_backlog_read) {
@@ -340,7 +349,11 @@ impl LogCursor {
         }
         let Some(step) = step else {
             if is_for_site && is_full_copy {
-                shard.owner.append_losses(&shard.shared, self.needs_only_deletes, &mut out.bytes);
+                shard.owner.storage.log.append_losses(
+                    &shard.shared,
+                    self.needs_only_deletes,
+                    &mut out.bytes,
+                );
             }
             (self.filter.above, self.filter.is_own_position) = (self.filter.reached, true);
             return LogStep::CaughtUp(self.filter.above);
@@ -378,9 +391,9 @@ impl LogCursor {
             return;
         }
         let began = shard.position();
-        shard.owner.records.vacancies.close();
-        self.clears = shard.owner.log.clears.end();
-        let slabs = &shard.owner.records.slabs;
+        shard.owner.storage.records.vacancies.close();
+        self.clears = shard.owner.storage.log.clears.end();
+        let slabs = &shard.owner.storage.records.slabs;
         let open = slabs.all_open().map(|(id, slab)| OpenSlab {
             home: Home::Slab(id),
             sequence: slab.sequence,
@@ -394,7 +407,7 @@ impl LogCursor {
         if self.filter.is_full_copy() {
             (self.filter.reached, self.filter.copies_until) = (began, began);
             self.usage = shard.usage_end();
-            if shard.owner.flash.is_some() {
+            if shard.owner.storage.flash.is_some() {
                 self.stragglers.expect(self.filter.slots);
             }
         }
@@ -406,7 +419,7 @@ impl LogCursor {
         if !self.has_started {
             self.begin(shard);
             let start = self.backlog.end.clone();
-            self.confirming = Some(shard.owner.log.confirmations.add(start));
+            self.confirming = Some(shard.owner.storage.log.confirmations.add(start));
             self.filter.confirms = true;
         }
     }
@@ -419,7 +432,12 @@ impl LogCursor {
         let open = self.tail.open.iter().map(|open| (open.sequence, open.read_to));
         let passed_over =
             if self.filter.is_full_copy() { self.filter.copies_until } else { Version::ZERO };
-        shard.owner.log.confirmations.update(id, backlog, (self.tail.frontier, passed_over), open);
+        shard.owner.storage.log.confirmations.update(
+            id,
+            backlog,
+            (self.tail.frontier, passed_over),
+            open,
+        );
     }
 
     /// Appends new flushes and flush requests to `out`, ahead of the records that were written

@@ -5,6 +5,7 @@ use crate::flash::Purpose;
 use crate::hash::{KeyHash, KeyTrace, Order, slot_of_tag};
 use crate::reader::{RecordState, state};
 use crate::record::{Location, RecordView};
+use crate::shard::storage::Storage;
 use crate::shard::{Owner, Shard};
 use crate::shared::Shared;
 use crate::slot_cursor::{SlotCursor, scan_range};
@@ -25,13 +26,14 @@ impl Shard {
         for _ in 0..HOMES_PER_STEP {
             let Some(from) = next.filter(|from| from.0 <= trace.last) else { break };
             let view = |location| RecordView::at(&shared.arena, location);
-            next = owner.records.index().visit_home(
-                &owner.part(shared).index,
+            next = owner.storage.records.index().visit_home(
+                &owner.storage.part(shared).index,
                 from,
                 |slot| slot == slot_of_tag(trace.tag),
                 |location| view(location).hash(),
                 |location| {
-                    if trace.fits(view(location).hash()) && owner.can_repeat(shared, location, now)
+                    if trace.fits(view(location).hash())
+                        && can_repeat(shared, &owner.storage, location, now)
                     {
                         keys.push(view(location).key().into());
                     }
@@ -41,7 +43,7 @@ impl Shard {
         keys.iter().for_each(|key| owner.repeat(shared, key, now));
         let left = next.filter(|next| next.0 <= trace.last);
         let to = left.map_or(trace.last, |next| next.0).checked_add(1 << 32).map(Order);
-        owner.repeat_from_flash((Order(trace.first), to), trace.tag);
+        repeat_from_flash(&mut owner.storage, (Order(trace.first), to), trace.tag);
         trace.first = left.map_or(trace.first, |next| next.0);
         left.is_none()
     }
@@ -67,7 +69,8 @@ impl Shard {
                 let is_lost = traces.iter().any(|trace| trace.fits(hash));
                 let is_on_flash = !view.is_in(&shard.shared.arena);
                 if is_lost
-                    && (is_on_flash || shard.owner.can_repeat(&shard.shared, view.location(), now))
+                    && (is_on_flash
+                        || can_repeat(&shard.shared, &shard.owner.storage, view.location(), now))
                 {
                     keys.push(view.key().into());
                 }
@@ -81,42 +84,42 @@ impl Shard {
 }
 
 impl Owner {
-    /// Whether the record is current and intact. Sending a corrupted one would not repair the
-    /// follower.
-    fn can_repeat(&self, shared: &Shared, location: Location, now: Now) -> bool {
-        self.plausible_record(shared, location).is_some_and(|view| {
-            matches!(
-                state(view, self.log.flushed(shared), now),
-                RecordState::Alive | RecordState::Deleted
-            ) && self.is_sound(shared, view)
-        })
-    }
-
     fn repeat(&mut self, shared: &Shared, key: &[u8], now: Now) {
         let hash = KeyHash::of(key);
-        if let Some(place) = self.records.find(shared, hash, key) {
+        if let Some(place) = self.storage.records.find(shared, hash, key) {
             let view = RecordView::at(&shared.arena, place.location);
             if self.make_room(shared, view.total(), view.expiry(), now).is_err() {
                 return;
             }
         }
         // Making room may have moved, demoted or evicted it.
-        if let Some(place) = self.records.find(shared, hash, key) {
-            self.append_as_new(shared, place, now);
-        } else if let Some(place) = self.on_flash(hash) {
-            self.load(place, Purpose::Repeat);
+        if let Some(place) = self.storage.records.find(shared, hash, key) {
+            self.storage.append_as_new(shared, place, now);
+        } else if let Some(place) = self.storage.on_flash(hash) {
+            self.storage.load(place, Purpose::Repeat);
         }
     }
+}
 
-    /// Loads the records on flash in a range that may have this tag.
-    fn repeat_from_flash(&mut self, range: (Order, Option<Order>), tag: u32) {
-        let Some(flash) = &self.flash else { return };
-        let mut hashes = Vec::new();
-        scan_range(&flash.tier, range, |entry, _| {
-            hashes.extend(entry.may_have_tag(tag).then(|| entry.partial_hash()));
-        });
-        for hash in hashes {
-            self.on_flash(hash).into_iter().for_each(|it| self.load(it, Purpose::Repeat));
-        }
+/// Whether the record is current and intact. Sending a corrupted one would not repair the
+/// follower.
+fn can_repeat(shared: &Shared, storage: &Storage, location: Location, now: Now) -> bool {
+    storage.records.plausible_record(shared, location).is_some_and(|view| {
+        matches!(
+            state(view, storage.log.flushed(shared), now),
+            RecordState::Alive | RecordState::Deleted
+        ) && storage.values.is_sound(shared, view)
+    })
+}
+
+/// Loads the records on flash in a range that may have this tag.
+fn repeat_from_flash(storage: &mut Storage, range: (Order, Option<Order>), tag: u32) {
+    let Some(flash) = &storage.flash else { return };
+    let mut hashes = Vec::new();
+    scan_range(&flash.tier, range, |entry, _| {
+        hashes.extend(entry.may_have_tag(tag).then(|| entry.partial_hash()));
+    });
+    for hash in hashes {
+        storage.on_flash(hash).into_iter().for_each(|it| storage.load(it, Purpose::Repeat));
     }
 }

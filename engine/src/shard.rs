@@ -1,18 +1,16 @@
 //! The single writer of one part of the data.
-//!
-//! [`Shard`] consists of the shared state, which readers also use, and the [`Owner`], whose state
-//! only the writer accesses. Methods of the owner receive the shared state as an argument.
+//! Each part uses only those below it, and gets the shared state, which readers also use, as an
+//! argument.
 //!
 //! ```text
-//! apply -> store | delete | arithmetic | touch | flush   one operation per write
-//!            \--> append                                 reserve -> fill -> publish
-//!                   \--> room                            when memory is reclaimed
-//!                          \--> eviction | compaction    expiry, cleaning and eviction, in steps
+//! Shard                                the public interface, and the order of a turn's work
+//! Owner                                store, delete, touch, install: one method per operation
+//! ReclaimPacer -> Compactor, Reclaimer when memory is reclaimed, and what is freed
+//! Packer, Usage, Evacuation, Loader    other work on many records, in steps
+//! Storage                              one change: reserve, fill, publish, remove, log
+//! ShardFlash -> ShardLog -> Records    flash; versions and followers; slabs, extents and index
 //! ```
-//!
-//! `reclaim` chooses what is freed, and `hole_policy` how many holes the heaps keep.
 
-mod append;
 mod arithmetic;
 mod backlog;
 mod bulk_load;
@@ -22,7 +20,7 @@ mod compaction;
 mod confirmed;
 mod damage;
 mod delete;
-mod eviction;
+mod evacuation;
 mod evictor;
 mod flash;
 mod flash_writes;
@@ -42,7 +40,6 @@ mod patrol;
 mod receive;
 mod reclaim;
 mod records;
-mod relocate;
 mod removals;
 mod retention;
 mod retired;
@@ -52,14 +49,17 @@ mod scrub;
 mod search;
 mod shard_log;
 mod site;
+pub(crate) mod storage;
 mod store;
 mod touch;
 mod usage;
 mod vacancies;
+mod values;
+mod walk;
 mod window;
 mod writers;
 
-use std::cell::{Cell, OnceCell};
+use std::cell::Cell;
 use std::marker::PhantomData;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -77,29 +77,21 @@ pub use receive::Receive;
 pub use removals::{EvictedRecord, KeyHistory, RemovalCause, RemovalReason};
 pub use scrub::{ScrubCursor, ScrubProgress};
 pub use site::SiteOrigin;
+pub(crate) use storage::Storage;
 pub use usage::{ReadNote, UsageCursor, UsageNotes};
 
 use crate::flash::FlashPlace;
 use crate::hash::{KeyHash, ShardId};
 use crate::incoming::SpareRecords;
-use crate::index::Place;
 use crate::marks::Marks;
-use crate::packing::Unpacker;
-use crate::reader::{RecordState, state};
-use crate::record::RecordView;
-use crate::shard::bulk_load::BulkLoad;
-use crate::shard::census::Census;
-use crate::shard::damage::Damage;
+use crate::shard::evacuation::Evacuation;
 use crate::shard::heaps::SHRINK_ENTRIES;
-use crate::shard::patrol::Patrol;
-use crate::shard::reclaim::Reclaimer;
-use crate::shard::records::Records;
-use crate::shard::removals::Removals;
-use crate::shard::shard_log::ShardLog;
+use crate::shard::room::ReclaimPacer;
+use crate::shard::save::note_turn;
 use crate::shard::usage::Usage;
 use crate::shard::writers::Writers;
-use crate::shared::{ShardShared, Shared};
-use crate::time::Now;
+use crate::shared::{Shared, Shortage};
+use crate::time::{Expiry, Now};
 use crate::version::Version;
 use crate::write::{Op, Outcome, Status, Write};
 
@@ -134,33 +126,22 @@ const IDLE_RETIRED_BYTES: u64 = 4 << 20;
 pub struct Shard {
     pub(crate) shared: Arc<Shared>,
     pub(crate) owner: Owner,
-    spare_records: SpareRecords,
-    _not_sync: PhantomData<Cell<()>>,
-}
-
-/// The state of a shard that only its owner accesses. All operations use `records` and
-/// `log`. Every other field belongs to the module that defines its type.
-pub(crate) struct Owner {
-    id: ShardId,
-    pub(crate) records: Records,
-    pub(crate) log: ShardLog,
-    reclaimer: Reclaimer,
-    census: Census,
-    patrol: Patrol,
+    pub(crate) packer: Option<Box<Packer>>,
     usage: Usage,
-    removals: Removals,
-    pub(crate) writers: Writers,
+    evacuation: Option<Evacuation>,
     /// Marks of full copies that records may have.
     pub(crate) marks: Marks,
     /// Source of the last full copy: [`Authority::number`](crate::Authority); zero if there was
     /// none.
     pub(crate) authority: u64,
-    damage: Damage,
-    /// The full copies that this shard has received since it was empty.
-    bulk_load: BulkLoad,
-    pub(crate) flash: Option<Box<ShardFlash>>,
-    pub(crate) packer: Option<Box<Packer>>,
-    unpacker: OnceCell<Box<Unpacker>>,
+    spare_records: SpareRecords,
+    _not_sync: PhantomData<Cell<()>>,
+}
+
+/// Executes writes and installs: it makes room in the storage, and then changes it.
+pub(crate) struct Owner {
+    pub(crate) storage: Storage,
+    pacer: ReclaimPacer,
 }
 
 /// The result of [`Shard::change`].
@@ -174,34 +155,25 @@ enum Changed<T> {
 
 impl Shard {
     pub(crate) fn new(shared: Arc<Shared>, id: ShardId) -> Self {
-        let owner = Owner {
-            id,
-            records: Records::new(&shared, id),
-            log: ShardLog::new(&shared, id),
-            reclaimer: Reclaimer::default(),
-            census: Census::default(),
-            patrol: Patrol::default(),
+        let shard = Self {
+            owner: Owner { storage: Storage::new(&shared, id), pacer: ReclaimPacer::default() },
+            shared,
+            packer: None,
             usage: Usage::default(),
-            removals: Removals::new(&shared.options),
-            writers: Writers::One,
+            evacuation: None,
             marks: Marks::default(),
             authority: 0,
-            damage: Damage::default(),
-            bulk_load: BulkLoad::default(),
-            flash: None,
-            packer: None,
-            unpacker: OnceCell::new(),
+            spare_records: SpareRecords::default(),
+            _not_sync: PhantomData,
         };
-        let shard =
-            Self { shared, owner, spare_records: SpareRecords::default(), _not_sync: PhantomData };
-        shard.owner.publish_sizes(&shard.shared);
+        shard.owner.storage.publish_sizes(&shard.shared);
         shard
     }
 
     /// The shard's number.
     #[inline]
     pub fn id(&self) -> ShardId {
-        self.owner.id
+        self.owner.storage.id
     }
 
     /// Number of shards in the node.
@@ -225,17 +197,17 @@ impl Shard {
         debug_assert!(
             matches!(write.op, Op::Flush { .. }) || write.hash.shard(self.shards()) == self.id()
         );
-        self.owner.log.observe_flush(&self.shared, now);
+        self.owner.storage.log.observe_flush(&self.shared, now);
         let changed = self.change(
             || Some(write.hash),
-            |owner, shared, place| owner.needs_record(shared, place, &write.op, now),
+            |flash, flushed, place| flash.needs_record(flushed, place, &write.op, now),
             #[inline(always)]
             |owner, shared| owner.apply(shared, write, now),
             |outcome| !matches!(outcome.status, Status::TryAgain | Status::Flushed),
         );
         match changed {
             Changed::InMemory(outcome) => outcome,
-            Changed::OnFlash(outcome) => self.owner.end_write_on_flash(write, outcome, now),
+            Changed::OnFlash(outcome) => self.end_write_on_flash(write, outcome, now),
             Changed::Unread(place) => self.wait_for_record(write, place, now),
         }
     }
@@ -247,22 +219,24 @@ impl Shard {
     fn change<T>(
         &mut self,
         key: impl FnOnce() -> Option<KeyHash>,
-        needs_record: impl FnOnce(&Owner, &Shared, FlashPlace) -> bool,
+        needs_record: impl FnOnce(&ShardFlash, Version, FlashPlace) -> bool,
         change: impl FnOnce(&mut Owner, &Shared) -> T,
         replaces: impl FnOnce(&T) -> bool,
     ) -> Changed<T> {
         let (owner, shared) = (&mut self.owner, &*self.shared);
-        if owner.flash.is_some()
+        let Storage { flash, log, .. } = &mut owner.storage;
+        if let Some(flash) = flash
             && let Some(hash) = key()
             && let Err(place) =
-                owner.begin_change(hash, |it, place| needs_record(it, shared, place))
+                flash.begin_change(hash, |it, place| needs_record(it, log.flushed(shared), place))
         {
             return Changed::Unread(place);
         }
         let result = change(owner, shared);
-        let was_on_flash = owner.flash.is_some() && owner.end_change(shared, replaces(&result));
-        owner.publish_items(shared);
-        owner.publish_latest(shared);
+        let was_on_flash =
+            owner.storage.flash.as_mut().is_some_and(|it| it.end_change(shared, replaces(&result)));
+        owner.storage.publish_items(shared);
+        owner.storage.log.publish_latest(shared);
         if was_on_flash { Changed::OnFlash(result) } else { Changed::InMemory(result) }
     }
 
@@ -270,43 +244,44 @@ impl Shard {
     /// Call this once per turn, and about once per second when idle. Returns true if work is left,
     /// so that the worker should not sleep long.
     pub fn maintain(&mut self, now: Now) -> bool {
-        let (owner, shared) = (&mut self.owner, &*self.shared);
-        owner.log.flush_if_due(shared, now);
-        owner.records.expire_locks(shared, now);
-        owner.reclaimer.rounds = 0;
-        owner.records.recycle_blocks(shared);
-        let (all, live) = (owner.records.slabs.committed(), owner.records.live_in_slabs(shared));
-        owner.records.vacancies.maintain(shared, all, live);
-        let is_shrinking = owner.records.heaps.maintain(shared, now.seconds)
-            | owner.records.extents.shrink(&shared.arena, SHRINK_ENTRIES);
+        let (Owner { storage, pacer }, shared) = (&mut self.owner, &*self.shared);
+        storage.log.flush_if_due(shared, now);
+        storage.records.expire_locks(shared, now);
+        pacer.begin_turn();
+        storage.records.recycle_blocks(shared);
+        let (all, live) =
+            (storage.records.slabs.committed(), storage.records.live_in_slabs(shared));
+        storage.records.vacancies.maintain(shared, all, live);
+        let is_shrinking = storage.records.heaps.maintain(shared, now.seconds)
+            | storage.records.extents.shrink(&shared.arena, SHRINK_ENTRIES);
         shared.lower_limit();
         shared.pool.tick(&shared.arena, now.seconds);
-        owner.records.shrink_index(shared);
+        storage.records.shrink_index(shared);
         let homes =
             if shared.pool.is_falling() { GROW_HOMES_WHILE_SHRINKING } else { GROW_HOMES_PER_TURN };
-        let is_growing = owner.grow_index(shared, homes, now);
-        let is_reclaiming = owner.reclaim_in_background(shared, now);
-        let is_walking = owner.evacuate(shared, now)
-            | owner.patrol(shared, now)
-            | (owner.packer.is_some() && owner.maintain_packer(shared, now));
-        owner.records.heaps.stamp(shared);
-        if let Some(catalog) = &owner.records.slabs.catalog {
-            owner.note_turn(shared, catalog, now);
+        let is_growing = storage.grow_index(shared, homes, now);
+        let is_reclaiming = pacer.reclaim_in_background(shared, storage, now);
+        let is_walking = Evacuation::step(&mut self.evacuation, shared, storage, now)
+            | self.usage.patrol(shared, storage, now)
+            | self.packer.as_mut().is_some_and(|packer| packer.end_turn(storage, shared, now));
+        storage.records.heaps.stamp(shared);
+        if storage.records.slabs.catalog.is_some() {
+            note_turn(shared, storage, self.packer.is_some(), now);
         }
-        owner.publish_sizes(shared);
-        let swept = owner.reclaimer.swept(&owner.records);
-        owner.part(shared).swept.store(swept.0, Ordering::Relaxed);
-        let is_sweeping = swept < owner.log.flushed(shared);
+        storage.publish_sizes(shared);
+        let swept = pacer.reclaimer.swept(&storage.records);
+        storage.part(shared).swept.store(swept.0, Ordering::Relaxed);
+        let is_sweeping = swept < storage.log.flushed(shared);
         // A few retired extents are no reason to wake up: the next write recycles them.
-        let is_recycling = !owner.records.retired.is_empty()
-            || owner.records.heaps.retired_bytes() > IDLE_RETIRED_BYTES;
+        let is_recycling = !storage.records.retired.is_empty()
+            || storage.records.heaps.retired_bytes() > IDLE_RETIRED_BYTES;
         is_growing || is_reclaiming || is_walking || is_sweeping || is_shrinking || is_recycling
     }
 
     /// Announces that no thread will run this shard until its next write or [`Shard::maintain`], so
     /// that other shards don't wait for it to evict.
     pub fn mark_idle(&mut self) {
-        let part = self.owner.part(&self.shared);
+        let part = self.owner.storage.part(&self.shared);
         part.is_drained.store(true, Ordering::Relaxed);
         part.has_surplus.store(false, Ordering::Relaxed);
         part.packing.is_behind.store(false, Ordering::Relaxed);
@@ -330,7 +305,7 @@ impl Shard {
         let pool = &self.shared.pool;
         (pool.left() == 0 || pool.demand() != 0)
             && (self.shared.options.evictions || self.shared.holds_unused())
-            && !self.owner.is_eviction_blocked()
+            && !self.owner.storage.is_eviction_blocked()
     }
 
     /// Configures the shard for multi-primary replication, where versions must resolve all
@@ -343,8 +318,8 @@ impl Shard {
     /// `exchanged`. These tombstones prevent older writes that arrive later from restoring the key.
     /// The shard of a [site](Shard::set_site) ignores this call.
     pub fn set_exchanged(&mut self, exchanged: Option<Version>) {
-        if !self.owner.writers.are_sites() {
-            self.owner.writers =
+        if !self.owner.storage.log.writers.are_sites() {
+            self.owner.storage.log.writers =
                 exchanged.map_or(Writers::One, |exchanged| Writers::Peers { exchanged });
         }
     }
@@ -361,7 +336,7 @@ impl Owner {
             Op::Vivify { expiry, explicit_cas } => {
                 self.vivify(shared, write, *expiry, *explicit_cas, now)
             }
-            Op::Flush { at } => self.log.flush(shared, *at, now),
+            Op::Flush { at } => self.storage.log.flush(shared, *at, now),
         };
         if matches!(outcome.status, Status::NotFound | Status::NotStored) {
             self.log_miss(shared, write, now);
@@ -369,90 +344,15 @@ impl Owner {
         outcome
     }
 
-    /// The part of this shard that other threads can read.
-    pub(crate) fn part<'s>(&self, shared: &'s Shared) -> &'s ShardShared {
-        &shared.shards[usize::from(self.id.0)]
-    }
-
-    pub(crate) fn shard_id(&self) -> ShardId {
-        self.id
-    }
-
-    /// Finds the live record of a key. Removes the record if it is expired or flushed, but keeps a
-    /// tombstone.
-    fn find_live(&mut self, shared: &Shared, write: &Write<'_>, now: Now) -> Option<Place> {
-        let place = self.records.find(shared, write.hash, write.key)?;
-        self.keep_if_live(shared, write, place, now)
-    }
-
-    /// The second half of [`Owner::find_live`].
+    /// See [`ReclaimPacer::make_room`]. It may move or remove any record.
     #[inline(always)]
-    fn keep_if_live(
+    pub(crate) fn make_room(
         &mut self,
         shared: &Shared,
-        write: &Write<'_>,
-        place: Place,
+        bytes: usize,
+        expiry: Expiry,
         now: Now,
-    ) -> Option<Place> {
-        let view = RecordView::at(&shared.arena, place.location);
-        match state(view, self.log.flushed(shared), now) {
-            RecordState::Alive if shared.has_plausible_length(view) => Some(place),
-            RecordState::Alive => {
-                self.mark_corrupt_at(shared, place.location);
-                None
-            }
-            RecordState::Deleted => None,
-            RecordState::Expired | RecordState::Flushed => {
-                self.count_reclaimed(shared, view);
-                self.remember_removal(shared, write.hash, view, now);
-                self.remove_or_tombstone(shared, place, now);
-                None
-            }
-        }
-    }
-
-    fn count_reclaimed(&self, shared: &Shared, view: RecordView<'_>) {
-        let counters = &self.part(shared).counters;
-        counters.reclaimed.add(1);
-        if !view.fetched() {
-            counters.expired_unfetched.add(1);
-        }
-    }
-
-    /// Must be called before the result of a write is returned: see [`ShardLog::flush`].
-    #[inline]
-    pub(crate) fn publish_latest(&self, shared: &Shared) {
-        self.part(shared).latest.store(self.log.clock.latest().0, Ordering::Release);
-    }
-
-    #[inline]
-    pub(crate) fn publish_items(&self, shared: &Shared) {
-        let counters = &self.part(shared).counters;
-        counters.items.set(self.keys().saturating_sub(counters.tombstones.value()));
-    }
-
-    /// Number of keys in both tiers.
-    #[inline]
-    pub(crate) fn keys(&self) -> u64 {
-        self.records.index().keys() + self.flash.as_ref().map_or(0, |flash| flash.tier.records())
-    }
-
-    /// Bytes of the indexes of both tiers.
-    #[inline]
-    fn index_bytes(&self) -> u64 {
-        self.records.index().bytes() + self.flash.as_ref().map_or(0, |flash| flash.charged)
-    }
-
-    /// Updates the size counters.
-    fn publish_sizes(&self, shared: &Shared) {
-        self.publish_items(shared);
-        let ShardShared { index, counters, .. } = self.part(shared);
-        counters.slabs_used.set(
-            self.records.slabs.used() + self.records.heaps.bytes_held().div_ceil(shared.slab_bytes),
-        );
-        counters.committed_bytes.set(self.bytes_held());
-        counters.index_bytes.set(self.index_bytes());
-        counters.index_buckets.set(self.records.index().buckets(index));
-        counters.index_growing.set(u64::from(self.records.index().is_growing(index)));
+    ) -> Result<(), Shortage> {
+        self.pacer.make_room(shared, &mut self.storage, bytes, expiry, now)
     }
 }

@@ -10,13 +10,13 @@ use crate::aging::{TICKS_PER_TURNOVER, WriteClock};
 use crate::flash::FlashShared;
 use crate::hash::ShardId;
 use crate::heap::{SharedHeap, Span};
-use crate::index::IndexShared;
+use crate::index::{IndexShared, buckets_for};
 use crate::limits::{PINNED_SHARE, packing_target, pinned_copies_max};
 use crate::memory::{Arena, AtomicU32Array, page_bytes, whole_pages};
 use crate::packing::{Dictionaries, PackingStatus};
 use crate::pending_flush::PendingFlush;
 use crate::pool::Pool;
-use crate::record::{AGE_MAX, ExportClocks, RecordView};
+use crate::record::{AGE_MAX, ExportClocks, HEADER_BYTES, RecordView};
 use crate::stats::{ShardCounters, ShardStats};
 use crate::time::Now;
 use crate::turn::Turns;
@@ -445,6 +445,12 @@ impl Shared {
             self.pool.drop_demand();
         }
         is_temporary
+    }
+
+    /// Number of buckets of an index for `keys` keys, limited by what fits into memory, because
+    /// `keys` may come from another node.
+    pub(crate) fn buckets_for(&self, keys: u64) -> u64 {
+        buckets_for(keys.min(self.pool.limit() / HEADER_BYTES as u64), self.small_table_bytes())
     }
 }
 

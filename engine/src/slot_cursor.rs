@@ -124,7 +124,7 @@ impl SlotCursor {
     /// the old or the new record, or leave the new one to the log. Locks are left out: a file
     /// could bring back a released one.
     pub fn read(&mut self, shard: &Shard, now: Now, bytes: usize, out: &mut Vec<u8>) {
-        let flushed = shard.owner.log.flushed(&shard.shared);
+        let flushed = shard.owner.storage.log.flushed(&shard.shared);
         self.walk(shard, |view| {
             if matches!(state(view, flushed, now), RecordState::Alive | RecordState::Deleted)
                 && !view.is_lock()
@@ -146,7 +146,7 @@ impl SlotCursor {
         out: &mut Vec<u8>,
         large: &mut Vec<LargeRecord>,
     ) {
-        let flushed = shard.owner.log.flushed(&shard.shared);
+        let flushed = shard.owner.storage.log.flushed(&shard.shared);
         let mut pinned_bytes = 0;
         self.walk(shard, |view| {
             if state(view, flushed, now) == RecordState::Alive && !view.is_lock() {
@@ -173,14 +173,17 @@ impl SlotCursor {
     /// calls, a key is visited at most once; a key that exists throughout the scan is visited
     /// exactly once, even if it is overwritten.
     pub fn visit(&mut self, shard: &Shard, now: Now, mut visit: impl FnMut(RecordRef<'_>) -> bool) {
-        let flushed = shard.owner.log.flushed(&shard.shared);
+        let flushed = shard.owner.storage.log.flushed(&shard.shared);
         let mut unpacked_bytes = 0;
         self.walk(shard, |view| match state(view, flushed, now) {
-            RecordState::Alive => shard.owner.with_value(&shard.shared, view, |value| {
-                unpacked_bytes += view.packed_head().map_or(0, |head| head.plain_len);
-                value.is_none_or(|value| visit(RecordRef::with_value(&shard.shared, view, value)))
-                    && unpacked_bytes < UNPACKED_BYTES_PER_TURN
-            }),
+            RecordState::Alive => {
+                shard.owner.storage.values.with_value(&shard.shared, view, |value| {
+                    unpacked_bytes += view.packed_head().map_or(0, |head| head.plain_len);
+                    value.is_none_or(|value| {
+                        visit(RecordRef::with_value(&shard.shared, view, value))
+                    }) && unpacked_bytes < UNPACKED_BYTES_PER_TURN
+                })
+            }
             RecordState::Deleted | RecordState::Expired | RecordState::Flushed => true,
         });
     }
@@ -196,7 +199,8 @@ impl SlotCursor {
             }
             true
         });
-        if let (Some(flash), Some(from), true) = (&shard.owner.flash, from, self.has_flash) {
+        if let (Some(flash), Some(from), true) = (&shard.owner.storage.flash, from, self.has_flash)
+        {
             scan_range(&flash.tier, (from, self.next), |entry, _| {
                 if let Some(at) = find(entry.slot()) {
                     sizes[at] += u64::from(entry.bytes());
@@ -219,7 +223,7 @@ impl SlotCursor {
         reads_values: bool,
         mut visit: impl FnMut(VisitedRecord<'_>) -> bool,
     ) {
-        if self.other.is_some() || shard.owner.flash.is_some() {
+        if self.other.is_some() || shard.owner.storage.flash.is_some() {
             let hasher = self.hasher();
             let visit = |view: RecordView<'_>| {
                 visit(VisitedRecord { view, hash: hasher.hash(view.key()), upcoming: &[] })
@@ -271,7 +275,7 @@ impl SlotCursor {
         mut visit: impl FnMut(RecordView<'_>) -> bool,
     ) {
         let Some(start) = self.next else { return };
-        let (owner, shared) = (&shard.owner, &*shard.shared);
+        let (storage, shared) = (&shard.owner.storage, &*shard.shared);
         let (range, other) = (self.range, self.other.as_ref());
         let accepts = |slot| self.has_slot(slot) && accepts(slot);
         let is_wanted = |view: RecordView<'_>| match other {
@@ -281,7 +285,7 @@ impl SlotCursor {
                 range.has(hash) && accepts(hash.slot())
             }
         };
-        let mut on_flash = owner.flash.as_ref().filter(|_| self.has_flash).map(|flash| {
+        let mut on_flash = storage.flash.as_ref().filter(|_| self.has_flash).map(|flash| {
             FlashRecords::collect(&flash.tier, start, |entry, segment| {
                 let is_inside = first_order(entry.rank()).0 <= range.last && accepts(entry.slot());
                 (other.is_some() || is_inside) && reads(segment)
@@ -292,8 +296,8 @@ impl SlotCursor {
             let is_allowed = |from: &Order| on_flash.as_ref().is_none_or(|it| it.allows(*from));
             let Some(from) = next.filter(|from| wants_more && is_allowed(from)) else { break };
             let stop = on_flash.as_ref().and_then(FlashRecords::next_stop);
-            let after_home = owner.records.index().visit_home(
-                &owner.part(shared).index,
+            let after_home = storage.records.index().visit_home(
+                &storage.part(shared).index,
                 from,
                 |slot| other.is_some() || accepts(slot),
                 |location| RecordView::at(&shared.arena, location).hash(),

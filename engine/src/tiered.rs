@@ -59,7 +59,8 @@ impl Engine {
             return Err(FlashLayoutError::Unsuitable);
         }
         for shard in shards {
-            shard.owner.flash = Some(ShardFlash::new(Arc::clone(&flash), shard.id(), shared));
+            shard.owner.storage.flash =
+                Some(ShardFlash::new(Arc::clone(&flash), shard.id(), shared));
         }
         Ok(())
     }
@@ -91,9 +92,9 @@ impl Engine {
             out.write_all(&shard.latest().0.to_le_bytes())?;
             out.write_all(&shard.flushed().0.to_le_bytes())?;
             out.write_all(&shard.pending_flush().map_or(0, Expiry::to_bits).to_le_bytes())?;
-            shard.owner.flash.as_ref().expect(HAS_FLASH).tier.save(out)?;
+            shard.owner.storage.flash.as_ref().expect(HAS_FLASH).tier.save(out)?;
         }
-        if shards.iter().any(|shard| shard.owner.packer.is_some()) {
+        if shards.iter().any(|shard| shard.packer.is_some()) {
             out.write_all(&[PACKED_MAGIC, &self.shared.dictionaries.save()].concat())?;
         }
         Ok(())
@@ -104,7 +105,9 @@ impl Engine {
     /// [`Engine::load_flash`]. It does nothing without flash or without a memory file.
     pub fn mirror_flash(&self, shards: &mut [Shard]) -> io::Result<()> {
         for Shard { owner, .. } in shards {
-            if let (Some(flash), Some(catalog)) = (&mut owner.flash, &owner.records.slabs.catalog) {
+            if let (Some(flash), Some(catalog)) =
+                (&mut owner.storage.flash, &owner.storage.records.slabs.catalog)
+            {
                 flash.tier.start_mirror(catalog.clone())?;
             }
         }
@@ -173,7 +176,7 @@ impl Engine {
             clocks.push(SavedClock { position, flushed, flush_at });
             parts.push(SavedShard::read(
                 fields,
-                &shard.owner.flash.as_ref().expect(HAS_FLASH).tier,
+                &shard.owner.storage.flash.as_ref().expect(HAS_FLASH).tier,
             )?);
         }
         let flushed = clocks.iter().map(|clock| clock.flushed).max().unwrap_or_default();
@@ -187,7 +190,7 @@ impl Engine {
             for (shard, part) in shards.iter_mut().zip(&parts) {
                 scope.spawn(move || {
                     part.load(
-                        &mut shard.owner.flash.as_mut().expect(HAS_FLASH).tier,
+                        &mut shard.owner.storage.flash.as_mut().expect(HAS_FLASH).tier,
                         dictionaries,
                         &shared.turns,
                     );

@@ -103,7 +103,7 @@ impl Tail {
 
     /// Whether everything written so far has been read.
     pub(super) fn is_read(&self, shard: &Shard) -> bool {
-        let log = shard.owner.records.log_order();
+        let log = shard.owner.storage.records.log_order();
         let is_read = |open: &OpenSlab| {
             log.find(open.home, open.sequence).is_none_or(|part| part.filled == open.read_to)
         };

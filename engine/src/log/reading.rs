@@ -17,7 +17,7 @@ use crate::record::{
     token_after_expiry,
 };
 use crate::send_buffer::SendBuffer;
-use crate::shard::{Owner, Shard};
+use crate::shard::{Shard, Storage};
 use crate::shared::Shared;
 use crate::time::Now;
 use crate::version::Version;
@@ -104,7 +104,7 @@ impl<'a> ReadStep<'a> {
     }
 
     pub(super) fn log(&self) -> LogOrder<'a> {
-        self.shard.owner.records.log_order()
+        self.shard.owner.storage.records.log_order()
     }
 
     pub(super) fn len(&self) -> usize {
@@ -132,15 +132,15 @@ impl<'a> ReadStep<'a> {
     /// Adds the present record of a key, if it has one. After [`LogStep::Full`] it has not been
     /// added.
     pub(super) fn add_key(&mut self, hash: KeyHash) -> Option<LogStep> {
-        let (owner, shared) = self.parts();
+        let (storage, shared) = self.parts();
         if self.is_full() {
             return Some(LogStep::Full);
         }
-        let view = match owner.records.find_hash(shared, hash) {
-            Some(place) => owner.plausible_record(shared, place.location)?,
+        let view = match storage.records.find_hash(shared, hash) {
+            Some(place) => storage.records.plausible_record(shared, place.location)?,
             None => {
-                owner.on_flash(hash)?;
-                let Some(view) = owner.read_for_walk(&[hash]) else {
+                storage.on_flash(hash)?;
+                let Some(view) = storage.flash.as_ref()?.read_for_walk(&[hash]) else {
                     self.is_waiting = true;
                     return Some(LogStep::Full);
                 };
@@ -153,13 +153,14 @@ impl<'a> ReadStep<'a> {
     /// Whether a slab or an extent may contain records that are new to the follower.
     pub(super) fn may_have_new_records(&self, home: Home) -> bool {
         let Home::Slab(id) = home else { return true };
-        let slab = self.shard.owner.records.slabs.get(id);
+        let slab = self.shard.owner.storage.records.slabs.get(id);
         slab.version_max > self.filter.above
             || slab.late_at != Version::ZERO && self.may_lack_late_records(home)
     }
 
     fn may_lack_late_records(&self, home: Home) -> bool {
-        !self.filter.is_own_position || self.shard.owner.late_at(home) >= self.filter.above
+        !self.filter.is_own_position
+            || self.shard.owner.storage.records.late_at(home) >= self.filter.above
     }
 
     /// The slab and offset at which corruption prevented further reading. The step ends there; the
@@ -228,8 +229,8 @@ impl<'a> ReadStep<'a> {
         None
     }
 
-    fn parts(&self) -> (&'a Owner, &'a Shared) {
-        (&self.shard.owner, &self.shard.shared)
+    fn parts(&self) -> (&'a Storage, &'a Shared) {
+        (&self.shard.owner.storage, &self.shard.shared)
     }
 
     /// Adds a record of the log. If this step has already returned other records, a large one is
@@ -263,10 +264,10 @@ impl<'a> ReadStep<'a> {
     /// Adds what has become of an evicted value, whose key may have been written since.
     #[cold]
     fn emit_successor(&mut self, evicted: RecordView<'_>) -> Option<LogStep> {
-        let ((owner, shared), hash) = (self.parts(), evicted.hash());
-        match owner.records.find_hash(shared, hash) {
+        let ((storage, shared), hash) = (self.parts(), evicted.hash());
+        match storage.records.find_hash(shared, hash) {
             Some(place) if self.view(place.location).version() > evicted.version() => {}
-            None if owner.on_flash(hash).is_none() => self.add_tombstone(evicted, TOKEN_EVICTED),
+            None if storage.on_flash(hash).is_none() => self.add_tombstone(evicted, TOKEN_EVICTED),
             _ => return self.add_key(hash),
         }
         None
@@ -363,10 +364,10 @@ impl<'a> ReadStep<'a> {
 
     /// Whether a value in the tail is no new write, but was moved there or has returned from flash.
     fn is_moved(&self, view: RecordView<'_>, home: Home) -> bool {
-        let (owner, reached) = (self.parts().0, self.filter.reached);
+        let (storage, reached) = (self.parts().0, self.filter.reached);
         view.kind() == RecordKind::Value
-            && owner.log.clock.logged_at(view.version(), view.explicit_cas()) <= reached
-            && (view.token() & TOKEN_LATE == 0 || owner.late_at(home) < reached)
+            && storage.log.clock.logged_at(view.version(), view.explicit_cas()) <= reached
+            && (view.token() & TOKEN_LATE == 0 || storage.records.late_at(home) < reached)
     }
 
     #[inline(always)]
@@ -381,13 +382,13 @@ impl<'a> ReadStep<'a> {
     /// dead, a flush has hidden it.
     #[inline(never)]
     fn is_replaced_delete(&self, view: RecordView<'_>) -> bool {
-        let (owner, shared) = self.parts();
+        let (storage, shared) = self.parts();
         view.is_delete()
             && (view.token() & TOKEN_REPLACED != 0 || !view.is_dead())
             && self.is_new(view)
             && !(self.skips_sent && view.is_sent())
             && self.is_in_slots(view)
-            && !(view.is_dead() && owner.was_cleared(shared, view))
+            && !(view.is_dead() && storage.log.clears.include(shared, &storage.records, view))
     }
 
     /// Whether the follower wants records of this slot. Cost for a follower of all slots: a
@@ -402,8 +403,9 @@ impl<'a> ReadStep<'a> {
             return false;
         }
         if view.token() & TOKEN_LOST != 0 {
-            let (owner, shared) = self.parts();
-            return self.returns_dead && !owner.was_cleared(shared, view);
+            let (storage, shared) = self.parts();
+            return self.returns_dead
+                && !storage.log.clears.include(shared, &storage.records, view);
         }
         !view.is_dead()
     }
@@ -415,9 +417,9 @@ impl<'a> ReadStep<'a> {
         let Some(present) = self.find(view, |other| self.view(other).has_key(view.key())) else {
             return Some(view).filter(|_| self.returns_dead);
         };
-        let (owner, shared) = self.parts();
+        let (storage, shared) = self.parts();
         // The step has not validated this record, so its lengths may be corrupted.
-        let present = owner.plausible_record(shared, present)?;
+        let present = storage.records.plausible_record(shared, present)?;
         if change.is_for_any() {
             return Some(view)
                 .filter(|_| self.returns_dead && present.kind() == RecordKind::Tombstone);
@@ -439,11 +441,11 @@ impl<'a> ReadStep<'a> {
     }
 
     fn find(&self, view: RecordView<'_>, accept: impl FnMut(Location) -> bool) -> Option<Location> {
-        let (owner, shared) = self.parts();
-        owner
+        let (storage, shared) = self.parts();
+        storage
             .records
             .index()
-            .find(&owner.part(shared).index, view.hash(), accept)
+            .find(&storage.part(shared).index, view.hash(), accept)
             .map(|place| place.location)
     }
 }

@@ -73,7 +73,7 @@ impl Stragglers {
 }
 
 fn is_in_backlog(shard: &Shard, backlog: &LogEnd, view: RecordView<'_>) -> bool {
-    let records = &shard.owner.records;
+    let records = &shard.owner.storage.records;
     view.is_in(&shard.shared.arena) && {
         let part = records.log_order().get(records.home_of(&shard.shared, view.location()));
         backlog.is_after(part.sequence, view.location().offset() - part.start)

@@ -17,11 +17,11 @@ impl Owner {
         arithmetic: &Arithmetic,
         now: Now,
     ) -> Outcome {
-        let Some(place) = self.find_intact(shared, write, now) else {
+        let Some(place) = self.storage.find_intact(shared, write, now) else {
             return self.create_number(shared, write, arithmetic, now);
         };
         let view = RecordView::at(&shared.arena, place.location);
-        let Some(value) = self.plain_value(shared, view) else {
+        let Some(value) = self.storage.values.plain_value(shared, view) else {
             return Outcome::bare(Status::NotFound);
         };
         if value.is_empty() {

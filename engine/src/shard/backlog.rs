@@ -11,7 +11,7 @@
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use super::window::WriteWindow;
-use super::{GroupRole, Owner};
+use super::{GroupRole, Storage};
 use crate::limits::{PLAIN_SHARE, packing_target};
 use crate::shared::Shared;
 use crate::time::Seconds;
@@ -48,8 +48,8 @@ pub(super) struct PackingBacklog {
 
 /// The bytes that a shard can write before the node must evict. Holes are of no use to slabs, so
 /// they count only as far as the pool has room too.
-fn free_bytes(owner: &Owner, shared: &Shared) -> u64 {
-    let (heaps, share) = (&owner.records.heaps, shared.share_bytes());
+fn free_bytes(storage: &Storage, shared: &Shared) -> u64 {
+    let (heaps, share) = (&storage.records.heaps, shared.share_bytes());
     let left = shared.pool.left().saturating_sub(shared.wanted_bytes());
     (left + heaps.spare_bytes(shared, false, share))
         .saturating_sub(heaps.total_headroom(shared, share))
@@ -64,20 +64,20 @@ pub(super) fn publish(flag: &AtomicBool, value: bool) {
 }
 
 impl PackingBacklog {
-    fn written(&self, owner: &Owner) -> u64 {
-        owner.census.written + self.rewritten
+    fn written(&self, storage: &Storage) -> u64 {
+        storage.census.written + self.rewritten
     }
 
     /// Whether an old record must wait, because it would evict one that can be packed instead, or
     /// because only the next [`PackingBacklog::observe`] can tell that.
     #[inline(never)]
-    pub fn delays_install(&self, owner: &Owner, shared: &Shared, bytes: usize) -> bool {
+    pub fn delays_install(&self, storage: &Storage, shared: &Shared, bytes: usize) -> bool {
         // A long value also raises the headroom of its heap.
-        let free = free_bytes(owner, shared).saturating_sub(2 * bytes as u64);
+        let free = free_bytes(storage, shared).saturating_sub(2 * bytes as u64);
         let target = packing_target(shared.pool.configured());
         free < target
             && shared.plain_prefixes.get().is_some()
-            && self.window.is_outdated(self.written(owner), shared.final_share_bytes())
+            && self.window.is_outdated(self.written(storage), shared.final_share_bytes())
             || free < target / 8 * 7
                 && shared.shards.iter().any(|shard| shard.packing.is_behind.load(Relaxed))
     }
@@ -86,20 +86,20 @@ impl PackingBacklog {
     /// pass between its rounds.
     pub fn observe(
         &mut self,
-        (owner, shared): (&Owner, &Shared),
+        (storage, shared): (&Storage, &Shared),
         cursor: u64,
         idle_strides: u64,
         now: Seconds,
     ) {
-        let (status, limit) = (&owner.part(shared).packing, shared.pool.configured());
+        let (status, limit) = (&storage.part(shared).packing, shared.pool.configured());
         let (share, target) = (shared.final_share_bytes(), packing_target(limit));
         let far = (share / FAR_SHARE).max(IN_FLIGHT_BYTES.min(share / 4));
-        let (log_end, written) = (owner.records.slabs.next_sequence(), self.written(owner));
+        let (log_end, written) = (storage.records.slabs.next_sequence(), self.written(storage));
         self.window.observe(log_end, written, share, 2 * share / PLAIN_SHARE + far);
-        let receives =
-            owner.log.followers.role == GroupRole::Replica || owner.census.copied_until > cursor;
+        let receives = storage.log.followers.role == GroupRole::Replica
+            || storage.census.copied_until > cursor;
         let plain = share / PLAIN_SHARE / if receives { RECEIVER_FACTOR } else { 1 };
-        let (stride, free) = (WriteWindow::stride(share), free_bytes(owner, shared));
+        let (stride, free) = (WriteWindow::stride(share), free_bytes(storage, shared));
         let slack = (idle_strides * stride).min(plain / 2);
         self.is_full = free < target || shared.pool.is_falling();
         let lags = |bytes| self.is_full && cursor < self.window.end_before(plain + slack + bytes);
@@ -115,7 +115,7 @@ impl PackingBacklog {
             self.losses = (status.packed_evictions.value(), Seconds(now.0 + 1));
         }
         self.is_critical = is_far_behind && free < target / 4;
-        self.sheds = self.is_critical && now <= self.losses.1 && owner.flash.is_none();
+        self.sheds = self.is_critical && now <= self.losses.1 && storage.flash.is_none();
         if status.settled_limit.value() != limit {
             let is_settled = self.settle(is_late, cursor);
             status.settled_limit.set(if is_settled { limit } else { 0 });

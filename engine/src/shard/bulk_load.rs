@@ -5,14 +5,10 @@
 //! several times, page faults would cost more than the writes, and a sweep afterwards would read
 //! each record again only to find that it came with the copy.
 
-use crate::index::buckets_for;
 use crate::limits::GROWTH_STRIDE;
 use crate::marks::{CopyMark, Marks, SourceShard};
-use crate::record::HEADER_BYTES;
 use crate::shard::followers::GroupRole;
-use crate::shard::room::Relief;
 use crate::shard::{Owner, Shard};
-use crate::shared::Shared;
 use crate::stats::ShardStats;
 use crate::time::Now;
 
@@ -36,23 +32,44 @@ struct BulkCopy {
     is_done: bool,
 }
 
+impl BulkLoad {
+    /// Whether the shard is being filled, so that new slabs will soon be full.
+    pub(super) fn is_running(&self) -> bool {
+        self.is_bulk || self.copies.iter().any(|copy| !copy.is_done)
+    }
+
+    /// Counts the `changes` that a record of the copy with this mark has made.
+    #[inline]
+    pub(super) fn note_copied(&mut self, mark: CopyMark, changes: u64) {
+        if self.marks.has(mark) {
+            self.changes += changes;
+        }
+    }
+
+    /// Whether all records of `part` are known to have this mark, after the shard's `changes`.
+    pub(crate) fn has_only(&self, part: SourceShard, mark: CopyMark, changes: u64) -> bool {
+        let is_this_copy = |copy: &BulkCopy| copy.part == part && copy.mark == mark;
+        self.changes == changes && self.copies.iter().any(is_this_copy)
+    }
+}
+
 impl Shard {
     /// Number of keys in memory and on flash, including expired and deleted ones that have not been
     /// removed.
     pub fn keys(&self) -> u64 {
-        self.owner.keys()
+        self.owner.storage.keys()
     }
 
     /// The mean length of the records in memory; zero without records.
     #[inline]
     pub fn mean_record_bytes(&self) -> u64 {
-        self.owner.part(&self.shared).counters.bytes.value()
-            / self.owner.records.index().keys().max(1)
+        self.owner.storage.part(&self.shared).counters.bytes.value()
+            / self.owner.storage.records.index().keys().max(1)
     }
 
     /// Number of records that this shard lost without a delete: [`ShardStats::lost`].
     pub fn lost(&self) -> u64 {
-        self.owner.part(&self.shared).counters.snapshot().lost()
+        self.owner.storage.part(&self.shared).counters.snapshot().lost()
     }
 
     /// The same as [`Engine::node_stats`](crate::Engine::node_stats).
@@ -65,23 +82,27 @@ impl Shard {
     /// allocation of an index, about 1 ms per million keys.
     pub fn prepare_copy(&mut self, part: SourceShard, mark: CopyMark, keys: u64) {
         if part.covers(self.id(), self.shards()) != Some(false)
-            && self.owner.log.followers.role == GroupRole::Replica
+            && self.owner.storage.log.followers.role == GroupRole::Replica
         {
-            self.owner.reclaimer.evictor.change_replacements(|all| all.begin(part, mark));
+            let Owner { storage, pacer } = &mut self.owner;
+            pacer
+                .reclaimer
+                .evictor
+                .change_replacements(&mut storage.records, |all| all.begin(part, mark));
         }
-        let (owner, shared) = (&mut self.owner, &*self.shared);
-        let is_empty = owner.keys() == 0;
-        let bulk_load = &mut owner.bulk_load;
+        let storage = &mut self.owner.storage;
+        let is_empty = storage.keys() == 0;
+        let bulk_load = &mut storage.bulk_load;
         let is_other_part = |copy: &BulkCopy| copy.part.is_disjoint_from(part);
         if is_empty {
-            *bulk_load = BulkLoad { changes: owner.log.changes, ..BulkLoad::default() };
+            *bulk_load = BulkLoad { changes: storage.log.changes, ..BulkLoad::default() };
         } else if bulk_load.copies.is_empty() || !bulk_load.copies.iter().all(is_other_part) {
             *bulk_load = BulkLoad::default();
             return;
         }
         bulk_load.copies.push(BulkCopy { part, mark, is_done: false });
         bulk_load.marks.add(mark);
-        owner.reserve_index(shared, keys);
+        self.reserve_index(keys);
     }
 
     /// Prepares the index for `keys` more keys, so that it does not have to grow while they arrive.
@@ -89,84 +110,57 @@ impl Shard {
     ///
     /// Call it until it returns true. Each call moves up to about 6,000 keys.
     pub fn reserve(&mut self, keys: u64, now: Now) -> bool {
+        let keys = self.keys_in_memory(keys);
         let (owner, shared) = (&mut self.owner, &*self.shared);
-        let keys = owner.records.index().keys().saturating_add(owner.keys_in_memory(keys));
-        if !owner.records.grow_to(shared, shared.buckets_for(keys)) {
+        let keys = owner.storage.records.index().keys().saturating_add(keys);
+        if !owner.storage.records.grow_to(shared, shared.buckets_for(keys)) {
             return true;
         }
-        owner.records.recycle(shared);
+        owner.storage.records.recycle(shared);
         // If no memory can be freed for a larger index, use the present one.
-        !owner.grow_index(shared, GROWTH_STRIDE, now)
-            && owner.relieve(shared, now, RECLAIMED_PER_CALL) != Relief::Progress
+        !owner.storage.grow_index(shared, GROWTH_STRIDE, now)
+            && !owner
+                .pacer
+                .relieve(shared, &mut owner.storage, now, RECLAIMED_PER_CALL)
+                .is_progress()
     }
 
     /// Turns bulk mode on or off. In bulk mode the shard requests its memory from the kernel in
     /// large pieces instead of page by page.
     pub fn set_bulk(&mut self, is_bulk: bool) {
-        self.owner.bulk_load.is_bulk = is_bulk;
+        self.owner.storage.bulk_load.is_bulk = is_bulk;
     }
 
     /// Runs `write`, which installs about `keys` keys in bulk, such as a backup. Costs the same as
     /// [`Shard::prepare_copy`], and also finishes a growing index.
     pub fn fill<T>(&mut self, keys: u64, now: Now, write: impl FnOnce(&mut Shard) -> T) -> T {
-        self.owner.reserve_index(&self.shared, keys);
+        self.reserve_index(keys);
         while !self.reserve(keys, now) {}
         self.set_bulk(true);
         let result = write(self);
         self.set_bulk(false);
         result
     }
-}
 
-impl Owner {
-    /// Whether the shard is being filled, so that new slabs will soon be full.
-    pub(super) fn is_bulk_loading(&self) -> bool {
-        self.bulk_load.is_bulk || self.bulk_load.copies.iter().any(|copy| !copy.is_done)
+    /// The part of `keys` new keys that is certain to stay in memory.
+    fn keys_in_memory(&self, keys: u64) -> u64 {
+        if self.owner.storage.flash.is_some() { 0 } else { keys }
     }
 
-    /// Counts an installed record of the copy with this mark. `before` is the shard's change count
-    /// before the install.
-    #[inline]
-    pub(crate) fn note_copied(&mut self, mark: CopyMark, before: u64) {
-        if self.bulk_load.marks.has(mark) {
-            self.bulk_load.changes += self.log.changes - before;
-        }
-    }
-
-    /// Whether all records of `part` are known to have this mark.
-    pub(crate) fn has_only_copied(&self, part: SourceShard, mark: CopyMark) -> bool {
-        let is_this_copy = |copy: &BulkCopy| copy.part == part && copy.mark == mark;
-        self.bulk_load.changes == self.log.changes && self.bulk_load.copies.iter().any(is_this_copy)
+    /// Sizes a small index for `keys` keys. Any other grows with its keys as usual.
+    fn reserve_index(&mut self, keys: u64) {
+        let (keys, shared) = (self.keys_in_memory(keys), &*self.shared);
+        let buckets = shared.buckets_for(keys.saturating_add(keys / RESERVED_SHARE));
+        self.owner.storage.records.reserve_index(shared, buckets);
     }
 
     /// Marks the copy with this mark as complete.
     pub(crate) fn end_bulk_copy(&mut self, mark: CopyMark) {
-        self.reclaimer.evictor.change_replacements(|all| all.end(mark));
-        self.bulk_load
-            .copies
-            .iter_mut()
-            .filter(|copy| copy.mark == mark)
-            .for_each(|copy| copy.is_done = true);
-    }
-
-    /// The part of `keys` new keys that is certain to stay in memory.
-    fn keys_in_memory(&self, keys: u64) -> u64 {
-        if self.flash.is_some() { 0 } else { keys }
-    }
-
-    /// Sizes a small index for `keys` keys. Any other grows with its keys as usual.
-    fn reserve_index(&mut self, shared: &Shared, keys: u64) {
-        let keys = self.keys_in_memory(keys);
-        let buckets = shared.buckets_for(keys.saturating_add(keys / RESERVED_SHARE));
-        self.records.reserve_index(shared, buckets);
-    }
-}
-
-impl Shared {
-    /// Number of buckets of an index for `keys` keys, limited by what fits into memory, because
-    /// `keys` may come from another node.
-    fn buckets_for(&self, keys: u64) -> u64 {
-        buckets_for(keys.min(self.pool.limit() / HEADER_BYTES as u64), self.small_table_bytes())
+        let Owner { storage, pacer } = &mut self.owner;
+        pacer.reclaimer.evictor.change_replacements(&mut storage.records, |all| all.end(mark));
+        for copy in &mut storage.bulk_load.copies {
+            copy.is_done |= copy.mark == mark;
+        }
     }
 }
 

@@ -7,7 +7,8 @@ use crate::home::LogOrder;
 use crate::limits::CLEARS_MAX;
 use crate::marks::SourceShard;
 use crate::record::RecordView;
-use crate::shard::{Owner, Shard};
+use crate::shard::Shard;
+use crate::shard::records::Records;
 use crate::shared::Shared;
 use crate::slab::Slabs;
 use crate::version::Version;
@@ -89,7 +90,7 @@ impl Clears {
 
     /// Adds a clear. Returns false if there were too many, and the oldest was forgotten although
     /// followers may need it.
-    fn add(
+    pub(super) fn add(
         &mut self,
         clear: SlotClear,
         part: SourceShard,
@@ -112,49 +113,28 @@ impl Clears {
         }
         !has_too_many
     }
+
+    /// Whether a dead record was written before its slot was cleared. Such records stay in the log
+    /// until their slab is reused.
+    pub(crate) fn include(&self, shared: &Shared, records: &Records, view: RecordView<'_>) -> bool {
+        if self.recent.is_empty() {
+            return false;
+        }
+        let home = records.log_order().get(records.home_of(shared, view.location()));
+        let offset = view.location().offset() - home.start;
+        let (slot, key) = (view.hash().slot(), view.key());
+        self.recent.iter().any(|cleared| {
+            cleared.clear.slots.has(slot)
+                && cleared.log_end.is_after(home.sequence, offset)
+                && cleared.part.filter()(key)
+        })
+    }
 }
 
 impl Shard {
     /// The version of the latest clear. A follower with a lower position that connects now needs a
     /// full copy, because it may have records that were cleared.
     pub fn cleared(&self) -> Version {
-        self.owner.log.clears.latest
-    }
-}
-
-impl Owner {
-    /// Records that all records of `part` in some slots have been removed. `version` is that of the
-    /// clear in the log that this node follows, if it follows one.
-    pub(crate) fn note_cleared(
-        &mut self,
-        slots: SlotSpan,
-        part: SourceShard,
-        version: Option<Version>,
-    ) {
-        let version = version.unwrap_or_else(|| self.log.clock.next(0));
-        self.log.clock.observe(version);
-        let clear = SlotClear { slots, version };
-        self.records.vacancies.close();
-        let followed = self.log.followers.followed.unwrap_or(version);
-        let log = LogOrder { slabs: &self.records.slabs, extents: &self.records.extents };
-        if !self.log.clears.add(clear, part, log, followed) {
-            self.log.invalidate_positions();
-        }
-    }
-
-    /// Whether a dead record was written before its slot was cleared. Such records stay in the log
-    /// until their slab is reused.
-    pub(crate) fn was_cleared(&self, shared: &Shared, view: RecordView<'_>) -> bool {
-        if self.log.clears.recent.is_empty() {
-            return false;
-        }
-        let home = self.records.log_order().get(self.records.home_of(shared, view.location()));
-        let offset = view.location().offset() - home.start;
-        let (slot, key) = (view.hash().slot(), view.key());
-        self.log.clears.recent.iter().any(|cleared| {
-            cleared.clear.slots.has(slot)
-                && cleared.log_end.is_after(home.sequence, offset)
-                && cleared.part.filter()(key)
-        })
+        self.owner.storage.log.clears.latest
     }
 }

@@ -11,10 +11,12 @@
 
 use crate::extent::{ExtentId, ExtentState, Extents};
 use crate::heap::{Heap, HeapKind, Span, TAG_BYTES};
+use crate::marks::Replacements;
 use crate::memory::page_bytes;
 use crate::record::RecordView;
-use crate::shard::Owner;
 use crate::shard::evictor::Evictor;
+use crate::shard::reclaim::Reclaimer;
+use crate::shard::storage::Storage;
 use crate::shared::Shared;
 use crate::time::Now;
 
@@ -62,12 +64,94 @@ impl Compactor {
         self.allowance = (self.allowance + (bytes / MOVED_SHARE) as i64).min(share as i64 / 8);
         self.allowance += (MOVED_PER_REGROWN * regrown) as i64;
     }
+
+    /// Joins short holes if any allowance is left, and pays `price` times the work from it.
+    pub(super) fn compact_at(
+        &mut self,
+        price: i64,
+        shared: &Shared,
+        storage: &mut Storage,
+        reclaimer: &mut Reclaimer,
+        kind: HeapKind,
+        now: Now,
+    ) -> bool {
+        let before = self.work;
+        let is_joined = self.allowance > 0 && self.compact(shared, storage, reclaimer, kind, now);
+        self.allowance -= price * (self.work - before) as i64;
+        is_joined
+    }
+
+    /// Clears a window of a heap, which becomes one hole when all readers have ended their turns.
+    /// Returns false if none was found, or if there is no memory for its records.
+    pub(super) fn compact(
+        &mut self,
+        shared: &Shared,
+        storage: &mut Storage,
+        reclaimer: &mut Reclaimer,
+        kind: HeapKind,
+        now: Now,
+    ) -> bool {
+        let is_full = shared.pool.left() + storage.records.heaps.usage(kind).free
+            < shared.wanted_bytes() + storage.bytes_held() / FULL_SHARE;
+        // Flash must get the chance to keep a record, which may mean waiting for the disk.
+        let may_evict = is_full
+            && shared.options.evictions
+            && storage.flash.is_none()
+            && !reclaimer.evictor.defers(shared, storage.part(shared));
+        let search = WindowSearch {
+            shared,
+            extents: &storage.records.extents,
+            replacements: &storage.records.replacements,
+            bytes: storage
+                .records
+                .heaps
+                .useful_bytes(kind)
+                .min(MOVED_BYTES_MAX)
+                .max(shared.release_bytes_min()),
+            evictor: Some(&reclaimer.evictor).filter(|it| may_evict && !it.is_outdated(shared)),
+        };
+        let mut pieces = std::mem::take(&mut self.pieces);
+        // The holes are claimed first, so that no record is moved into the window.
+        storage.records.heaps.with(shared, kind, |heap| {
+            let Some(first) = search.best(heap) else { return };
+            search.walk(heap, first, |piece, _| pieces.push(piece));
+            pieces.retain(|piece| match piece {
+                Piece::Hole(hole) => heap.claim(&shared.arena, *hole).is_some(),
+                Piece::Moved(_) | Piece::Evicted(_) => true,
+            });
+        });
+        reclaimer.steps += 1;
+        self.work += (CANDIDATES * pieces.len().max(1)) as u64 * VISIT_BYTES;
+        let mut is_cleared = !pieces.is_empty();
+        for piece in pieces.drain(..) {
+            match piece {
+                Piece::Hole(hole) => storage.records.heaps.retire_span(kind, hole),
+                Piece::Moved(id) => {
+                    is_cleared = is_cleared && self.move_extent(shared, storage, id)
+                }
+                Piece::Evicted(id) => reclaimer.evict_extent(shared, storage, id, now),
+            }
+        }
+        self.pieces = pieces;
+        is_cleared
+    }
+
+    fn move_extent(&mut self, shared: &Shared, storage: &mut Storage, id: ExtentId) -> bool {
+        let Some((view, place)) = storage.find_extent(shared, id) else { return false };
+        if !storage.records.relocate_extent(shared, id, place) {
+            return false;
+        }
+        self.work += view.total() as u64;
+        storage.part(shared).counters.records_moved.add(1);
+        true
+    }
 }
 
 /// Finds the window of a heap that frees the most memory per moved byte.
 struct WindowSearch<'a> {
     shared: &'a Shared,
     extents: &'a Extents,
+    replacements: &'a Replacements,
     /// The length of a complete window.
     bytes: u64,
     /// `None` if all records must be moved.
@@ -105,7 +189,9 @@ impl WindowSearch<'_> {
             return None;
         }
         let view = RecordView::at(&self.shared.arena, extent.location());
-        if self.evictor.is_some_and(|it| it.evicts(self.shared, view)) && !view.is_lock() {
+        if self.evictor.is_some_and(|it| it.evicts(self.shared, self.replacements, view))
+            && !view.is_lock()
+        {
             return Some((Piece::Evicted(id), extent.span()));
         }
         (extent.bytes() <= MOVED_BYTES_MAX).then(|| (Piece::Moved(id), extent.span()))
@@ -127,78 +213,5 @@ impl WindowSearch<'_> {
             is_worthwhile.then_some((score, first))
         });
         scored.max_by_key(|(score, _)| *score).map(|(_, first)| first)
-    }
-}
-
-impl Owner {
-    /// Joins short holes if any allowance is left, and pays `price` times the work from it.
-    pub(super) fn compact_at(
-        &mut self,
-        price: i64,
-        shared: &Shared,
-        kind: HeapKind,
-        now: Now,
-    ) -> bool {
-        let before = self.reclaimer.compactor.work;
-        let is_joined = self.reclaimer.compactor.allowance > 0 && self.compact(shared, kind, now);
-        self.reclaimer.compactor.allowance -=
-            price * (self.reclaimer.compactor.work - before) as i64;
-        is_joined
-    }
-
-    /// Clears a window of a heap, which becomes one hole when all readers have ended their turns.
-    /// Returns false if none was found, or if there is no memory for its records.
-    pub(super) fn compact(&mut self, shared: &Shared, kind: HeapKind, now: Now) -> bool {
-        let is_full = shared.pool.left() + self.records.heaps.usage(kind).free
-            < shared.wanted_bytes() + self.bytes_held() / FULL_SHARE;
-        // Flash must get the chance to keep a record, which may mean waiting for the disk.
-        let may_evict = is_full
-            && shared.options.evictions
-            && self.flash.is_none()
-            && !self.reclaimer.evictor.defers(shared, self.part(shared));
-        let search = WindowSearch {
-            shared,
-            extents: &self.records.extents,
-            bytes: self
-                .records
-                .heaps
-                .useful_bytes(kind)
-                .min(MOVED_BYTES_MAX)
-                .max(shared.release_bytes_min()),
-            evictor: Some(&self.reclaimer.evictor)
-                .filter(|it| may_evict && !it.is_outdated(shared)),
-        };
-        let mut pieces = std::mem::take(&mut self.reclaimer.compactor.pieces);
-        // The holes are claimed first, so that no record is moved into the window.
-        self.records.heaps.with(shared, kind, |heap| {
-            let Some(first) = search.best(heap) else { return };
-            search.walk(heap, first, |piece, _| pieces.push(piece));
-            pieces.retain(|piece| match piece {
-                Piece::Hole(hole) => heap.claim(&shared.arena, *hole).is_some(),
-                Piece::Moved(_) | Piece::Evicted(_) => true,
-            });
-        });
-        self.reclaimer.steps += 1;
-        self.reclaimer.compactor.work += (CANDIDATES * pieces.len().max(1)) as u64 * VISIT_BYTES;
-        let mut is_cleared = !pieces.is_empty();
-        for piece in pieces.drain(..) {
-            match piece {
-                Piece::Hole(hole) => self.records.heaps.retire_span(kind, hole),
-                Piece::Moved(id) => is_cleared = is_cleared && self.move_extent(shared, id),
-                Piece::Evicted(id) => self.evict_extent(shared, id, now),
-            }
-        }
-        self.reclaimer.compactor.pieces = pieces;
-        is_cleared
-    }
-
-    fn move_extent(&mut self, shared: &Shared, id: ExtentId) -> bool {
-        let Some((view, place)) = self.find_extent(shared, id) else { return false };
-        if !self.records.relocate_extent(shared, id, place) {
-            return false;
-        }
-        self.reclaimer.compactor.work += view.total() as u64;
-        self.part(shared).counters.records_moved.add(1);
-        true
     }
 }

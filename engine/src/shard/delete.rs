@@ -22,10 +22,11 @@ impl Owner {
         now: Now,
     ) -> Outcome {
         let token = if delete.is_discard { TOKEN_DISCARDED } else { TOKEN_DELETED };
-        let Some(place) = self.find_live(shared, write, now) else {
+        let Some(place) = self.storage.find_live(shared, write, now) else {
             // The key may have been evicted here and still exist on followers. A conditional delete
             // is not logged as a delete, because the CAS of their record is unknown.
-            let is_logged = !self.writers.are_several() && self.is_deleted(shared, write);
+            let is_logged =
+                !self.storage.log.writers.are_several() && self.is_deleted(shared, write);
             if !is_logged && delete.compare.is_none() {
                 self.remove(shared, write, token, now);
             }
@@ -57,14 +58,16 @@ impl Owner {
             return;
         }
         // The tombstone of an eviction does not count, because peers keep their record despite it.
-        let has_entry = self.records.find(shared, write.hash, write.key).is_some_and(|place| {
-            let view = RecordView::at(&shared.arena, place.location);
-            view.kind() != RecordKind::Tombstone || tombstone_cause(view.token()) != TOKEN_EVICTED
-        });
-        if has_entry || !shared.has_lost_records(self.id) {
+        let has_entry =
+            self.storage.records.find(shared, write.hash, write.key).is_some_and(|place| {
+                let view = RecordView::at(&shared.arena, place.location);
+                view.kind() != RecordKind::Tombstone
+                    || tombstone_cause(view.token()) != TOKEN_EVICTED
+            });
+        if has_entry || !shared.has_lost_records(self.storage.id) {
             return;
         }
-        match self.writers.are_sites() {
+        match self.storage.log.writers.are_sites() {
             // A tombstone would travel to the other sites, and remove a value that nobody has
             // changed.
             true => self.log_touch(shared, write.key, ExpiryChange::END_OF_ANY, now),
@@ -77,14 +80,14 @@ impl Owner {
     /// tombstone is logged but not indexed. `token` is the cause that the tombstone records.
     pub(super) fn remove(&mut self, shared: &Shared, write: &Write<'_>, token: u8, now: Now) {
         if !shared.options.log_changes {
-            self.log.untrack(Version::last_of(now.unix_millis));
+            self.storage.log.untrack(Version::last_of(now.unix_millis));
             return self.remove_if_present(shared, write, token, now);
         }
         // A follower may not have seen a client's delete yet.
         let hides_delete =
             tombstone_cause(token) != TOKEN_DELETED && self.is_deleted(shared, write);
         let token = if hides_delete { TOKEN_DELETED } else { token };
-        let version = self.log.clock.next(now.unix_millis);
+        let version = self.storage.log.clock.next(now.unix_millis);
         let tombstone = Draft { token, ..Draft::tombstone(version, write.key, now) };
         let bytes = tombstone.shape().total();
         let mut has_room = self.make_room(shared, bytes, tombstone.expiry, now).is_ok();
@@ -94,9 +97,9 @@ impl Owner {
         }
         // The open slab may have space although there is no memory for another one.
         let may_fit = has_room || shared.options.evictions;
-        if !may_fit || self.put(shared, write.hash, &tombstone, now).is_err() {
+        if !may_fit || self.storage.put(shared, write.hash, &tombstone, now).is_err() {
             self.remove_if_present(shared, write, token, now);
-            self.log.untrack(tombstone.version);
+            self.storage.log.untrack(tombstone.version);
             let token = token | TOKEN_LOST | TOKEN_REPLACED;
             self.append_dead(shared, &Draft { token, mark: DEAD_MARK, ..tombstone }, version, now);
         }
@@ -104,19 +107,19 @@ impl Owner {
 
     /// Whether the key has the tombstone of a client's delete.
     fn is_deleted(&self, shared: &Shared, write: &Write<'_>) -> bool {
-        self.records.find(shared, write.hash, write.key).is_some_and(|place| {
+        self.storage.records.find(shared, write.hash, write.key).is_some_and(|place| {
             let view = RecordView::at(&shared.arena, place.location);
             view.kind() == RecordKind::Tombstone && tombstone_cause(view.token()) == TOKEN_DELETED
         })
     }
 
     fn remove_if_present(&mut self, shared: &Shared, write: &Write<'_>, token: u8, now: Now) {
-        let Some(place) = self.records.find(shared, write.hash, write.key) else { return };
-        self.note_removal(write.hash, RemovalReason::of_token(token), Some(now.wall));
+        let Some(place) = self.storage.records.find(shared, write.hash, write.key) else { return };
+        self.storage.removals.note(write.hash, RemovalReason::of_token(token), Some(now.wall));
         match shared.options.log_changes {
             // Followers receive the tombstone, so the log need not keep the record for them.
-            true => self.drop_record(shared, place),
-            false => self.remove_key(shared, place),
+            true => self.storage.drop_record(shared, place),
+            false => self.storage.remove_key(shared, place),
         }
     }
 
@@ -133,13 +136,14 @@ impl Owner {
     ) -> Outcome {
         let room = |view: RecordView<'_>| view.total() + 16;
         // Other sites cannot tell from the replacement that a client has deleted the value.
-        if self.writers.are_sites() {
-            let tombstone = Draft::tombstone(self.log.clock.next(now.unix_millis), write.key, now);
+        if self.storage.log.writers.are_sites() {
+            let tombstone =
+                Draft::tombstone(self.storage.log.clock.next(now.unix_millis), write.key, now);
             if self.log_delete(shared, &tombstone, Version::ZERO, now) == InstallOutcome::TryAgain {
                 return Outcome::bare(Status::TryAgain);
             }
         }
-        let Some(place) = self.find_intact(shared, write, now) else {
+        let Some(place) = self.storage.find_intact(shared, write, now) else {
             return Outcome::bare(Status::NotFound);
         };
         let view = RecordView::at(&shared.arena, place.location);
@@ -148,12 +152,12 @@ impl Owner {
         if let Err(shortage) = self.make_room(shared, room(view), expiry, now) {
             return self.fail(shared, shortage);
         }
-        let Some(place) = self.find_live(shared, write, now) else {
+        let Some(place) = self.storage.find_live(shared, write, now) else {
             return Outcome::bare(Status::NotFound);
         };
         let replacement = self.replacement_draft(shared, delete, place, expiry, now);
         let cas = replacement.explicit_cas.unwrap_or(replacement.version.0 & shared.cas_mask());
-        match self.put(shared, write.hash, &replacement, now) {
+        match self.storage.put(shared, write.hash, &replacement, now) {
             Ok(_) => Outcome { cas, expiry, flags: replacement.flags, ..outcome },
             Err(shortage) => self.fail(shared, shortage),
         }
@@ -169,7 +173,7 @@ impl Owner {
     ) -> Draft<'s> {
         let view = RecordView::at(&shared.arena, place.location);
         let mut replacement = Draft {
-            version: self.log.clock.next(now.unix_millis),
+            version: self.storage.log.clock.next(now.unix_millis),
             expiry,
             mark: 0,
             ..view.draft()

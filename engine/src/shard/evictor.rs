@@ -96,7 +96,6 @@ pub(super) struct Evictor {
     was_spared: bool,
     /// Kept to save an allocation.
     sample: Vec<SampledRecord>,
-    replacements: Replacements,
     /// By queue: the bytes that walks have passed without gain, beyond the usual [`DUE_SHARE`].
     wasted: [u64; 2],
     /// The bytes that walks have passed since they last freed any.
@@ -178,7 +177,7 @@ impl Evictor {
             };
             if is_reached && !view.is_lock() {
                 self.sample.push(SampledRecord {
-                    standing: self.standing(shared, view),
+                    standing: self.standing(shared, &records.replacements, view),
                     queue,
                     weight,
                 });
@@ -197,37 +196,40 @@ impl Evictor {
         self.is_desperate
     }
 
-    /// Whether a full copy will send this record again, or remove it.
-    #[inline]
-    pub(super) fn is_being_replaced(&self, view: RecordView<'_>) -> bool {
-        !self.replacements.is_empty() && self.replacements.will_replace(view)
-    }
-
     /// During a full copy, the records that it has not confirmed go first, because its sweep would
     /// remove them. They can't be removed at its start: the replica may have to take over.
-    pub(super) fn change_replacements(&mut self, change: impl FnOnce(&mut Replacements)) {
-        let had_none = self.replacements.is_empty();
-        change(&mut self.replacements);
-        if !(had_none && self.replacements.is_empty()) {
+    pub(super) fn change_replacements(
+        &mut self,
+        records: &mut Records,
+        change: impl FnOnce(&mut Replacements),
+    ) {
+        let had_none = records.replacements.is_empty();
+        change(&mut records.replacements);
+        if !(had_none && records.replacements.is_empty()) {
             self.horizon.use_up();
         }
     }
 
     #[inline(always)]
-    pub(super) fn evicts(&self, shared: &Shared, view: RecordView<'_>) -> bool {
-        self.horizon.evicts(self.standing(shared, view))
+    pub(super) fn evicts(
+        &self,
+        shared: &Shared,
+        replaced: &Replacements,
+        view: RecordView<'_>,
+    ) -> bool {
+        self.horizon.evicts(self.standing(shared, replaced, view))
     }
 
     #[inline(always)]
-    fn standing(&self, shared: &Shared, view: RecordView<'_>) -> Standing {
+    fn standing(&self, shared: &Shared, replaced: &Replacements, view: RecordView<'_>) -> Standing {
         let (access, tick) = (view.access(), shared.clock.tick());
         let age = match age_of(access, tick) {
             AGE_MAX => AGE_MAX,
             age => u32::from(age).saturating_sub(tick.wrapping_sub(self.sampled_in)) as u8,
         };
         let age = match view.kind() {
-            RecordKind::Value if self.replacements.is_empty() => age,
-            RecordKind::Value if !self.replacements.will_replace(view) => age.min(AGE_MAX - 1),
+            RecordKind::Value if replaced.is_empty() => age,
+            RecordKind::Value if !replaced.will_replace(view) => age.min(AGE_MAX - 1),
             _ => return Standing::WORTHLESS,
         };
         let lot = (view.version().0.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 56) as u8;
@@ -244,7 +246,11 @@ impl Evictor {
     ) -> bool {
         let extent = records.extents.get(id);
         let (queue, bytes) = (extent.queue, extent.bytes());
-        let stays = !self.evicts(shared, RecordView::at(&shared.arena, extent.location()));
+        let stays = !self.evicts(
+            shared,
+            &records.replacements,
+            RecordView::at(&shared.arena, extent.location()),
+        );
         if stays {
             self.end_extent(shared, records, id, queue, Tally { bytes, kept: bytes });
         }

@@ -4,10 +4,9 @@ use std::io;
 use std::sync::Arc;
 
 use crate::flash::{
-    Admission, FlashIo, FlashPlace, FlashRequest, FlashShared, FlashTier, Loss, Purpose, Returning,
+    Admission, FlashIo, FlashRequest, FlashShared, FlashTier, Loss, Purpose, Returning,
 };
 use crate::hash::{KeyHash, Order, ShardId};
-use crate::index::Place;
 use crate::limits::TOMBSTONE_SECONDS;
 use crate::reader::{RecordState, state};
 use crate::record::{
@@ -15,6 +14,8 @@ use crate::record::{
     TOKEN_LOADED, with_credit, with_tick,
 };
 use crate::shard::records::NewRecord;
+use crate::shard::removals::Removals;
+use crate::shard::shard_log::ShardLog;
 use crate::shard::writers::Writers;
 use crate::shard::{Owner, RemovalReason, Shard};
 use crate::shared::{Shared, Shortage};
@@ -52,6 +53,146 @@ impl ShardFlash {
             started_millis: 0,
         })
     }
+
+    /// The record on flash of the first key, if it has been read. Otherwise asks for it, and for
+    /// those of the next keys.
+    pub(crate) fn read_for_walk(&self, hashes: &[KeyHash]) -> Option<RecordView<'_>> {
+        let tier = &self.tier;
+        let mut entries = hashes.iter().take(KEYS_AHEAD).filter_map(|hash| tier.find(*hash));
+        let Some(walked) = tier.walked(entries.next()?.entry, true) else {
+            entries.for_each(|place| _ = tier.walked(place.entry, false));
+            return None;
+        };
+        walked.consume();
+        Some(walked.view)
+    }
+
+    /// `None` for records that stay in memory or are evicted anyway.
+    fn admission(
+        &mut self,
+        shared: &Shared,
+        writers: &Writers,
+        view: RecordView<'_>,
+        hash: KeyHash,
+        now: Now,
+    ) -> Option<Admission> {
+        if view.kind() != RecordKind::Value || view.is_lock() {
+            return None;
+        }
+        if writers.are_peers()
+            && writers.may_restore(view)
+            && self.needs_tombstone(shared, view, now)
+        {
+            return (!self.tier.is_too_small(view)).then_some(Admission::Skipped);
+        }
+        if view.total() as u64 > shared.pool.configured() / RECORD_SHARE_MAX {
+            return Some(Admission::TooLarge);
+        }
+        Some(self.tier.admit(view, hash, half_share(shared), now))
+    }
+
+    /// Whether a record that peers may lack must stay off flash, because a dropped segment leaves
+    /// no tombstones. A write of this node's clients needs one to remove older values at the peers.
+    /// A record that expires soon needs one to reject older values here. For all other records,
+    /// see [`ShardFlash::may_have_dropped_newer`].
+    fn needs_tombstone(&self, shared: &Shared, view: RecordView<'_>, now: Now) -> bool {
+        let version = view.version();
+        // Clients may write shortly before the first poll.
+        let is_recent = version.unix_millis() + 1000 >= self.started_millis;
+        version.node() == shared.options.node && is_recent
+            || view.expiry().left(now).is_some_and(|left| left < TOMBSTONE_SECONDS)
+    }
+
+    /// Whether a peer's record may be outdated, because flash may have dropped a newer one of its
+    /// key. Call this only if the key has no record in memory.
+    pub(super) fn may_have_dropped_newer(
+        &self,
+        writers: &Writers,
+        hash: KeyHash,
+        draft: &Draft<'_>,
+    ) -> bool {
+        let Writers::Peers { exchanged } = *writers else {
+            return false;
+        };
+        self.tier.evicted_version() > exchanged.max(draft.version)
+            && draft.kind == RecordKind::Value
+            && self.tier.find(hash).is_none()
+    }
+
+    /// Whether the eviction of a record has to wait until the disk has caught up.
+    #[inline(never)]
+    pub(super) fn delays_eviction(
+        &mut self,
+        shared: &Shared,
+        log: &ShardLog,
+        location: Location,
+        now: Now,
+    ) -> bool {
+        let view = RecordView::at(&shared.arena, location);
+        !view.is_dead()
+            && state(view, log.flushed(shared), now) == RecordState::Alive
+            && self.admission(shared, &log.writers, view, view.hash(), now)
+                == Some(Admission::Later)
+    }
+
+    /// Offers flash a live record that would be evicted. With `may_copy`, small records are kept
+    /// as long as that copies less than is demoted, because each of them frees little memory.
+    #[inline(never)]
+    pub(super) fn demote(
+        &mut self,
+        shared: &Shared,
+        writers: &Writers,
+        (hash, view): (KeyHash, RecordView<'_>),
+        may_copy: bool,
+        now: Now,
+    ) -> Demotion {
+        let (admission, bytes) =
+            (self.admission(shared, writers, view, hash, now), view.total() as u64);
+        match admission {
+            Some(Admission::Ready | Admission::Later) if self.writing == Some(hash) => {
+                return Demotion::Kept;
+            }
+            Some(Admission::Ready) => self.tier.demote(view, hash, &shared.turns, now),
+            Some(Admission::Later) => return Demotion::Kept,
+            Some(Admission::TooSmall) if may_copy && self.small_credit >= bytes => {
+                self.small_credit -= bytes;
+                // As the oldest records, the small ones would soon be the only ones to evict.
+                view.set_access(with_tick(view.access(), shared.clock.tick()));
+                return Demotion::Kept;
+            }
+            Some(Admission::Skipped) => {
+                self.tier.count_skipped();
+                return Demotion::Refused;
+            }
+            Some(Admission::TooSmall | Admission::TooLarge) | None => return Demotion::Refused,
+        }
+        self.small_credit = (self.small_credit + bytes).min(half_share(shared));
+        Demotion::Done
+    }
+
+    /// Counts the records that flash has lost, and charges its index to the memory limit.
+    fn settle(&mut self, shared: &Shared, log: &mut ShardLog, removals: &mut Removals, now: Now) {
+        for (entry, loss) in self.tier.take_removed() {
+            let (reason, at) = match loss {
+                Loss::Expired => (RemovalReason::Expired, None),
+                Loss::Flushed => (RemovalReason::Flushed, None),
+                Loss::Evicted => (RemovalReason::FlashFull, Some(now.wall)),
+                Loss::Failed => (RemovalReason::FlashFailed, Some(now.wall)),
+            };
+            removals.note(entry.partial_hash(), reason, at);
+        }
+        let (losses, counters) =
+            (self.tier.take_losses(), &shared.shards[usize::from(log.id.0)].counters);
+        counters.lost_on_flash.add(losses.evicted);
+        counters.reclaimed.add(losses.reclaimed);
+        log.untrack(losses.version);
+        let bytes = self.tier.index_bytes();
+        let before = std::mem::replace(&mut self.charged, bytes);
+        shared.pool.add_table(bytes.saturating_sub(before));
+        if before > bytes {
+            shared.pool.release_table(before - bytes);
+        }
+    }
 }
 
 /// Half of a shard's memory: the limit for the index of its flash.
@@ -74,8 +215,8 @@ impl Shard {
     /// of each turn. Returns whether work is left that does not wait for the disk.
     pub fn poll_flash(&mut self, now: Now) -> bool {
         let (owner, shared) = (&mut self.owner, &*self.shared);
-        let flushed = owner.log.flushed(shared);
-        let Some(flash) = &mut owner.flash else { return false };
+        let flushed = owner.storage.log.flushed(shared);
+        let Some(flash) = &mut owner.storage.flash else { return false };
         let last_poll = std::mem::replace(&mut flash.polled, now);
         if flash.started_millis == 0 {
             flash.started_millis = now.unix_millis;
@@ -83,228 +224,118 @@ impl Shard {
         flash.tier.review_wait(last_poll, now);
         let has_work = flash.tier.poll(flushed, half_share(shared), &shared.turns, now);
         let is_postponed = !owner.store_loaded(shared, now);
-        owner.settle_flash(shared, now);
+        let storage = &mut owner.storage;
+        if let Some(flash) = &mut storage.flash {
+            flash.settle(shared, &mut storage.log, &mut storage.removals, now);
+        }
+        storage.publish_sizes(shared);
         has_work || is_postponed
     }
 
     /// Whether something has happened since the last call that a write, a request or a cursor may
     /// have waited for. Repeat them then.
     pub fn take_flash_progress(&mut self) -> bool {
-        self.owner.flash.as_mut().is_some_and(|flash| flash.tier.take_advanced())
+        self.owner.storage.flash.as_mut().is_some_and(|flash| flash.tier.take_advanced())
     }
 
     /// Whether repeating a write that was told to try again is useless until
     /// [`Shard::take_flash_progress`] returns true.
     #[inline]
     pub fn waits_for_flash(&self) -> bool {
-        self.owner.flash.as_ref().is_some_and(|flash| flash.tier.is_waiting())
+        self.owner.storage.flash.as_ref().is_some_and(|flash| flash.tier.is_waiting())
     }
 
     /// Whether a cursor waits for a record on flash. Its steps then return nothing.
     pub fn is_walk_waiting(&self) -> bool {
-        self.owner.flash.as_ref().is_some_and(|flash| flash.tier.is_walk_waiting())
+        self.owner.storage.flash.as_ref().is_some_and(|flash| flash.tier.is_walk_waiting())
     }
 
     /// The next read or write that this shard needs.
     pub fn next_flash_io(&mut self) -> Option<FlashIo> {
-        self.owner.flash.as_mut()?.tier.next_io()
+        self.owner.storage.flash.as_mut()?.tier.next_io()
     }
 
     /// Accepts an I/O of [`Shard::next_flash_io`] with the number of bytes that it has transferred.
     pub fn finish_flash_io(&mut self, io: FlashIo, result: &io::Result<usize>, now: Now) {
-        let flash = self.owner.flash.as_mut().expect("only a flash tier has I/O");
+        let flash = self.owner.storage.flash.as_mut().expect("only a flash tier has I/O");
         flash.tier.finish_io(io, result.as_ref().ok().copied(), &self.shared.turns, now);
     }
 
     /// Works on a reader's request for a record of this shard. Call it again after each
     /// [`Shard::take_flash_progress`] until it returns true.
     pub fn serve_flash_request(&mut self, request: &mut FlashRequest, now: Now) -> bool {
-        let flash = self.owner.flash.as_mut().expect("only a flash tier has requests");
+        let flash = self.owner.storage.flash.as_mut().expect("only a flash tier has requests");
         flash.tier.serve(request, &self.shared.turns, now)
     }
 
     /// Starts to write the write buffers, however full they are. Do this before
     /// [`Engine::save_flash`](crate::Engine::save_flash).
     pub fn write_flash_buffers(&mut self, now: Now) {
-        self.owner.flash.iter_mut().for_each(|flash| flash.tier.write_buffers(now));
+        self.owner.storage.flash.iter_mut().for_each(|flash| flash.tier.write_buffers(now));
     }
 
     /// The number of this shard's records that were read from flash with a wrong checksum.
     pub fn corrupted_on_flash(&self) -> u64 {
-        self.owner.flash.as_ref().map_or(0, |flash| flash.tier.corrupted())
+        self.owner.storage.flash.as_ref().map_or(0, |flash| flash.tier.corrupted())
     }
 
     /// Like [`Shard::corrupted_on_flash`], with the records whose read has failed.
     pub fn unreadable_on_flash(&self) -> u64 {
-        self.owner.flash.as_ref().map_or(0, |flash| flash.tier.unreadable())
+        self.owner.storage.flash.as_ref().map_or(0, |flash| flash.tier.unreadable())
     }
 
     /// Whether a write to flash has not completed.
     /// [`Engine::save_flash`](crate::Engine::save_flash) leaves its records out.
     pub fn is_writing_flash(&self) -> bool {
-        self.owner.flash.as_ref().is_some_and(|flash| flash.tier.is_writing())
+        self.owner.storage.flash.as_ref().is_some_and(|flash| flash.tier.is_writing())
     }
 
     /// The length of the key's record if it is on flash, rounded up by at most an eighth. It may
     /// have expired.
     pub fn bytes_on_flash(&self, key: &[u8]) -> Option<u32> {
-        Some(self.owner.on_flash(KeyHash::of(key))?.entry.bytes())
+        Some(self.owner.storage.on_flash(KeyHash::of(key))?.entry.bytes())
     }
 
     /// Moves the records to flash that it accepts at the moment, although memory is free. For
     /// tests. Cost: a pass over all records in memory.
     pub fn demote_all(&mut self, now: Now) {
-        let (owner, shared) = (&mut self.owner, &*self.shared);
-        let (index, view) = (&owner.part(shared).index, |at| RecordView::at(&shared.arena, at));
+        let (storage, shared) = (&mut self.owner.storage, &*self.shared);
+        let (index, view) = (&storage.part(shared).index, |at| RecordView::at(&shared.arena, at));
         let (mut next, mut found) = (Some(Order(0)), Vec::new());
         while let Some(from) = next {
             let hash = |at| view(at).hash();
-            next =
-                owner.records.index().visit_home(index, from, |_| true, hash, |at| found.push(at));
+            next = storage.records.index().visit_home(
+                index,
+                from,
+                |_| true,
+                hash,
+                |at| found.push(at),
+            );
         }
         for location in found {
             let hash = view(location).hash();
-            if state(view(location), owner.log.flushed(shared), now) == RecordState::Alive
-                && owner.admission(shared, view(location), hash, now) == Some(Admission::Ready)
-                && let Some(place) = owner.records.place_of(shared, hash, location)
+            if state(view(location), storage.log.flushed(shared), now) == RecordState::Alive
+                && let Some(flash) = &mut storage.flash
+                && flash.admission(shared, &storage.log.writers, view(location), hash, now)
+                    == Some(Admission::Ready)
+                && let Some(place) = storage.records.place_of(shared, hash, location)
             {
-                owner.demote(shared, hash, (place, false), now);
+                storage.demote(shared, hash, (place, false), now);
             }
         }
-        owner.publish_items(shared);
+        storage.publish_items(shared);
     }
 }
 
 impl Owner {
-    pub(crate) fn on_flash(&self, hash: KeyHash) -> Option<FlashPlace> {
-        self.flash.as_ref()?.tier.find(hash)
-    }
-
-    /// The record on flash of the first key, if it has been read. Otherwise asks for it, and for
-    /// those of the next keys.
-    pub(crate) fn read_for_walk(&self, hashes: &[KeyHash]) -> Option<RecordView<'_>> {
-        let tier = &self.flash.as_ref()?.tier;
-        let mut entries = hashes.iter().take(KEYS_AHEAD).filter_map(|hash| tier.find(*hash));
-        let Some(walked) = tier.walked(entries.next()?.entry, true) else {
-            entries.for_each(|place| _ = tier.walked(place.entry, false));
-            return None;
-        };
-        walked.consume();
-        Some(walked.view)
-    }
-
-    /// Whether eviction waits until the disk has caught up.
-    #[inline]
-    pub(super) fn is_eviction_blocked(&self) -> bool {
-        self.flash.as_ref().is_some_and(|flash| flash.tier.is_blocked())
-    }
-
-    /// `None` without flash, and for records that stay in memory or are evicted anyway.
-    fn admission(
-        &mut self,
-        shared: &Shared,
-        view: RecordView<'_>,
-        hash: KeyHash,
-        now: Now,
-    ) -> Option<Admission> {
-        if view.kind() != RecordKind::Value || view.is_lock() {
-            return None;
-        }
-        if self.writers.are_peers()
-            && self.writers.may_restore(view)
-            && self.needs_tombstone(shared, view, now)
-        {
-            return (!self.flash.as_ref()?.tier.is_too_small(view)).then_some(Admission::Skipped);
-        }
-        let flash = self.flash.as_mut()?;
-        if view.total() as u64 > shared.pool.configured() / RECORD_SHARE_MAX {
-            return Some(Admission::TooLarge);
-        }
-        Some(flash.tier.admit(view, hash, half_share(shared), now))
-    }
-
-    /// Whether a record that peers may lack must stay off flash, because a dropped segment leaves
-    /// no tombstones. A write of this node's clients needs one to remove older values at the peers.
-    /// A record that expires soon needs one to reject older values here. For all other records,
-    /// see [`Owner::may_have_dropped_newer`].
-    fn needs_tombstone(&self, shared: &Shared, view: RecordView<'_>, now: Now) -> bool {
-        let (started, version) = (self.flash.as_ref().map(|it| it.started_millis), view.version());
-        // Clients may write shortly before the first poll.
-        let is_recent = started.is_some_and(|started| version.unix_millis() + 1000 >= started);
-        version.node() == shared.options.node && is_recent
-            || view.expiry().left(now).is_some_and(|left| left < TOMBSTONE_SECONDS)
-    }
-
-    /// Whether a peer's record may be outdated, because flash may have dropped a newer one of its
-    /// key. Call this only if the key has no record in memory.
-    pub(super) fn may_have_dropped_newer(&self, hash: KeyHash, draft: &Draft<'_>) -> bool {
-        let (&Writers::Peers { exchanged }, Some(flash)) = (&self.writers, &self.flash) else {
-            return false;
-        };
-        flash.tier.evicted_version() > exchanged.max(draft.version)
-            && draft.kind == RecordKind::Value
-            && self.on_flash(hash).is_none()
-    }
-
-    /// Whether the eviction of a record has to wait until the disk has caught up.
-    #[inline(never)]
-    pub(super) fn awaits_flash(&mut self, shared: &Shared, location: Location, now: Now) -> bool {
-        let view = RecordView::at(&shared.arena, location);
-        !view.is_dead()
-            && state(view, self.log.flushed(shared), now) == RecordState::Alive
-            && self.admission(shared, view, view.hash(), now) == Some(Admission::Later)
-    }
-
-    /// Offers flash a live record that would be evicted. With `may_copy`, small records are kept
-    /// as long as that copies less than is demoted, because each of them frees little memory.
-    #[inline(never)]
-    pub(super) fn demote(
-        &mut self,
-        shared: &Shared,
-        hash: KeyHash,
-        (place, may_copy): (Place, bool),
-        now: Now,
-    ) -> Demotion {
-        let view = RecordView::at(&shared.arena, place.location);
-        let (admission, bytes) = (self.admission(shared, view, hash, now), view.total() as u64);
-        let flash = self.flash.as_mut().expect("the caller has checked it");
-        match admission {
-            Some(Admission::Ready | Admission::Later) if flash.writing == Some(hash) => {
-                return Demotion::Kept;
-            }
-            Some(Admission::Ready) => flash.tier.demote(view, hash, &shared.turns, now),
-            Some(Admission::Later) => return Demotion::Kept,
-            Some(Admission::TooSmall) if may_copy && flash.small_credit >= bytes => {
-                flash.small_credit -= bytes;
-                // As the oldest records, the small ones would soon be the only ones to evict.
-                view.set_access(with_tick(view.access(), shared.clock.tick()));
-                return Demotion::Kept;
-            }
-            Some(Admission::Skipped) => {
-                flash.tier.count_skipped();
-                return Demotion::Refused;
-            }
-            Some(Admission::TooSmall | Admission::TooLarge) | None => return Demotion::Refused,
-        }
-        flash.small_credit = (flash.small_credit + bytes).min(half_share(shared));
-        self.keep_for_followers(shared, place.location);
-        // The dead record needs no access word. Cursors see by it whether flash still has this
-        // value.
-        if shared.options.log_changes
-            && let Some(on_flash) = self.on_flash(hash)
-        {
-            view.set_access(on_flash.tag());
-        }
-        self.drop_record(shared, place);
-        Demotion::Done
-    }
-
     /// Puts the records that were read into memory. Returns false if one has to wait for memory.
     fn store_loaded(&mut self, shared: &Shared, now: Now) -> bool {
-        while let Some(returning) = self.flash.as_mut().and_then(|it| it.tier.next_returning()) {
-            self.flash.iter().for_each(|it| it.tier.doubt(Some(returning.view().hash())));
+        while let Some(returning) =
+            self.storage.flash.as_mut().and_then(|it| it.tier.next_returning())
+        {
+            self.storage.flash.iter().for_each(|it| it.tier.doubt(Some(returning.view().hash())));
             let stored = self.store_returning(shared, &returning, now);
-            let tier = &mut self.flash.as_mut().expect("it had a record").tier;
+            let tier = &mut self.storage.flash.as_mut().expect("it had a record").tier;
             if stored == Err(Shortage::Temporary) && returning.purpose() != Purpose::Recache {
                 tier.postpone_load(returning);
                 tier.doubt(None);
@@ -324,7 +355,8 @@ impl Owner {
         now: Now,
     ) -> Result<bool, Shortage> {
         let (view, place) = (returning.view(), returning.place());
-        let is_current = |owner: &Self| owner.flash.iter().any(|it| it.tier.is_current(place));
+        let is_current =
+            |owner: &Self| owner.storage.flash.iter().any(|it| it.tier.is_current(place));
         if !is_current(self) {
             return Ok(false);
         }
@@ -334,7 +366,7 @@ impl Owner {
             return Ok(false);
         }
         // A read in the turn that began the load has marked the entry since.
-        if self.on_flash(view.hash()).unwrap_or(place).entry.is_fetched() {
+        if self.storage.on_flash(view.hash()).unwrap_or(place).entry.is_fetched() {
             view.set_fetched();
         }
         let (credit, late) = match returning.purpose() {
@@ -343,7 +375,7 @@ impl Owner {
             Purpose::Repeat => (CREDIT_OF_A_STORE, TOKEN_LATE),
         };
         let draft = Draft {
-            access: self.count_write(
+            access: self.storage.count_write(
                 shared,
                 (view.hash(), &view.draft()),
                 false,
@@ -353,34 +385,11 @@ impl Owner {
             ..view.exact_draft()
         };
         let bytes = draft.shape().total() as u64;
-        let location = self.append(shared, &draft, Queue::Small, now, shared.limit_for_writes());
+        let location =
+            self.storage.append(shared, &draft, Queue::Small, now, shared.limit_for_writes());
         let location = location.ok_or_else(|| shared.shortage(bytes))?;
-        self.insert(shared, view.hash(), NewRecord::of(&draft, location), now).map(|()| true)
-    }
-
-    /// Counts the records that flash has lost, and charges its index to the memory limit.
-    pub(crate) fn settle_flash(&mut self, shared: &Shared, now: Now) {
-        let Some(mut flash) = self.flash.take() else { return };
-        for (entry, loss) in flash.tier.take_removed() {
-            let (reason, at) = match loss {
-                Loss::Expired => (RemovalReason::Expired, None),
-                Loss::Flushed => (RemovalReason::Flushed, None),
-                Loss::Evicted => (RemovalReason::FlashFull, Some(now.wall)),
-                Loss::Failed => (RemovalReason::FlashFailed, Some(now.wall)),
-            };
-            self.note_removal(entry.partial_hash(), reason, at);
-        }
-        let (losses, counters) = (flash.tier.take_losses(), &self.part(shared).counters);
-        counters.lost_on_flash.add(losses.evicted);
-        counters.reclaimed.add(losses.reclaimed);
-        self.log.untrack(losses.version);
-        let bytes = flash.tier.index_bytes();
-        let before = std::mem::replace(&mut flash.charged, bytes);
-        shared.pool.add_table(bytes.saturating_sub(before));
-        if before > bytes {
-            shared.pool.release_table(before - bytes);
-        }
-        self.flash = Some(flash);
-        self.publish_sizes(shared);
+        self.storage
+            .insert(shared, view.hash(), NewRecord::of(&draft, location), now)
+            .map(|()| true)
     }
 }

@@ -16,20 +16,11 @@ use crate::time::{Expiry, Now, Seconds};
 use crate::version::Version;
 use crate::write::{Outcome, Status};
 
-/// The settings by which other nodes control this shard's flushes.
-#[derive(Default)]
-pub(super) struct FlushRules {
-    /// The primary executes delayed flushes, not this node.
-    is_replica: bool,
-    /// The version of the next flush, if it was agreed with other nodes.
-    agreed: Option<Version>,
-}
-
 impl Shard {
     /// Sets whether this node is a replica. A replica leaves a delayed flush to its primary: a
     /// version issued here could hide later writes of the primary.
     pub fn set_replica(&mut self, is_replica: bool) {
-        self.owner.log.flushes.is_replica = is_replica;
+        self.owner.storage.log.flushes.is_replica = is_replica;
     }
 
     /// Makes the next flush of this shard delete everything up to exactly `version`, as agreed with
@@ -38,10 +29,10 @@ impl Shard {
     ///
     /// Errors: this node has a version above `version`. The error is its latest version.
     pub fn agree_on_flush(&mut self, version: Version) -> Result<(), Version> {
-        self.owner.log.observe_all(&self.shared);
-        let latest = self.owner.log.clock.latest();
-        self.owner.log.flushes.agreed = (latest <= version).then_some(version);
-        self.owner.log.flushes.agreed.map(drop).ok_or(latest)
+        self.owner.storage.log.observe_all(&self.shared);
+        let latest = self.owner.storage.log.clock.latest();
+        self.owner.storage.log.flushes.agreed = (latest <= version).then_some(version);
+        self.owner.storage.log.flushes.agreed.map(drop).ok_or(latest)
     }
 
     /// The time of the pending flush, if there is one.

@@ -98,7 +98,7 @@ impl Shard {
         draft.expiry = match draft.kind {
             RecordKind::Tombstone if draft.is_replaced_delete() => {
                 let home = KeyHash::of(draft.key).shard(shared.options.shards);
-                if home != owner.shard_id() {
+                if home != owner.storage.id {
                     return Ok((InstallOutcome::WrongShard(home), total));
                 }
                 return Ok((owner.log_delete(shared, &draft, mode.known, now), total));
@@ -108,8 +108,9 @@ impl Shard {
                 mode.lock_expiry(draft.expiry, now)
             }
             RecordKind::Value
-                if owner.packer.as_ref().is_some_and(|it| {
-                    !mode.is_new_write(&draft) && it.backlog.delays_install(owner, shared, total)
+                if self.packer.as_ref().is_some_and(|it| {
+                    !mode.is_new_write(&draft)
+                        && it.backlog.delays_install(&owner.storage, shared, total)
                 }) =>
             {
                 return Ok((InstallOutcome::TryAgain, total));
@@ -134,7 +135,7 @@ impl Shard {
         let is_own = |hash: &KeyHash| draft.kind != RecordKind::Flush && hash.shard(shards) == id;
         let changed = self.change(
             || Some(KeyHash::of(draft.key)).filter(is_own),
-            |owner, _, place| owner.must_compare(place, draft, mode, now),
+            |flash, _, place| flash.must_compare(place, draft, mode, now),
             |owner, shared| match draft.kind {
                 RecordKind::Flush => owner.install_flush(shared, draft, mode),
                 RecordKind::Touch => owner.install_touch(shared, draft, mode, now),
@@ -145,12 +146,13 @@ impl Shard {
             |installed| installed.is_ok_and(|it| it != InstallOutcome::TryAgain),
         );
         if let Some(mark) = mode.copy {
-            self.owner.note_copied(mark, changes);
+            let storage = &mut self.owner.storage;
+            storage.bulk_load.note_copied(mark, storage.log.changes - changes);
         }
         match changed {
             Changed::InMemory(installed) | Changed::OnFlash(installed) => installed,
             Changed::Unread(place) => {
-                self.owner.load(place, Purpose::Command);
+                self.owner.storage.load(place, Purpose::Command);
                 Ok(InstallOutcome::TryAgain)
             }
         }
@@ -167,22 +169,24 @@ impl Owner {
     ) -> InstallOutcome {
         let hash = KeyHash::of(draft.key);
         let home = hash.shard(shared.options.shards);
-        if home != self.shard_id() {
+        if home != self.storage.id {
             return InstallOutcome::WrongShard(home);
         }
         if draft.kind == RecordKind::Tombstone && !mode.is_backup {
-            self.note_received_tombstone(shared, draft);
+            self.storage.log.note_received_tombstone(shared, draft);
         }
-        self.log.clock.observe(draft.version);
-        if is_flushed(draft.version, || draft.token, self.log.flushed(shared)) {
-            return match self.writers.are_sites() && !mode.is_backup {
+        self.storage.log.clock.observe(draft.version);
+        if is_flushed(draft.version, || draft.token, self.storage.log.flushed(shared)) {
+            return match self.storage.log.writers.are_sites() && !mode.is_backup {
                 true => self.log_delete(shared, draft, mode.known, now),
                 false => InstallOutcome::Older,
             };
         }
-        let stamp = draft.explicit_cas.map(|_| self.observe_stamp(shared, draft, mode.known, now));
+        let stamp = draft
+            .explicit_cas
+            .map(|_| self.storage.log.observe_stamp(shared, draft, mode.known, now));
         let logged_at = stamp.unwrap_or(draft.version);
-        let found = self.records.find(shared, hash, draft.key);
+        let found = self.storage.records.find(shared, hash, draft.key);
         if let Some(place) = found {
             let view = RecordView::at(&shared.arena, place.location);
             let is_restored = view.token() & TOKEN_RESTORED != 0;
@@ -191,7 +195,7 @@ impl Owner {
             if mode.is_backup && !is_restored && draft.version.unix_millis() > now.unix_millis {
                 return InstallOutcome::Older;
             }
-            match compare(view, draft, mode.copy, self.writers.are_peers()) {
+            match compare(view, draft, mode.copy, self.storage.log.writers.are_peers()) {
                 RelativeAge::Same if mode.is_backup && !is_restored => {
                     return InstallOutcome::Older;
                 }
@@ -207,12 +211,15 @@ impl Owner {
                 RelativeAge::Older => {}
             }
         }
-        if found.is_none() && self.may_have_dropped_newer(hash, draft) {
+        if found.is_none()
+            && let Some(flash) = &self.storage.flash
+            && flash.may_have_dropped_newer(&self.storage.log.writers, hash, draft)
+        {
             return InstallOutcome::Older;
         }
         let draft = &Draft {
             token: draft.token
-                | self.log.late_token(logged_at, mode.known)
+                | self.storage.log.late_token(logged_at, mode.known)
                 | if mode.is_backup { TOKEN_RESTORED } else { 0 },
             mark: mode.copy.map_or(0, |mark| mark.0),
             ..*draft
@@ -239,30 +246,33 @@ impl Owner {
     ) -> InstallOutcome {
         let room = self.make_room(shared, draft.shape().total(), draft.expiry, now);
         // Making room can move or remove the key's record, but it adds no key.
-        let present = found.and_then(|_| self.records.find(shared, hash, draft.key));
-        let stored = room.and_then(|()| self.put_over(shared, hash, draft, present, now));
+        let present = found.and_then(|_| self.storage.records.find(shared, hash, draft.key));
+        let stored = room.and_then(|()| self.storage.put_over(shared, hash, draft, present, now));
         // The sender had room for the record, and has told its client so. Its layout differs from
         // this node's, and the overdraft makes up for that.
-        let stored = stored.or_else(|shortage| self.overdraw(shared, hash, draft, shortage, now));
+        let stored =
+            stored.or_else(|shortage| self.storage.overdraw(shared, hash, draft, shortage, now));
         match stored {
             Ok(_) => return InstallOutcome::Applied,
             Err(Shortage::Temporary) => return InstallOutcome::TryAgain,
             Err(Shortage::Permanent) => {}
         }
-        if let Some(place) = self.records.find(shared, hash, draft.key) {
-            self.remove_key(shared, place);
+        if let Some(place) = self.storage.records.find(shared, hash, draft.key) {
+            self.storage.remove_key(shared, place);
         }
         let reason =
             RemovalReason::of_tombstone(draft.kind, draft.token).unwrap_or(RemovalReason::NoRoom);
-        self.note_removal(hash, reason, Some(now.wall));
-        self.log.forget(self.log.clock.logged_at(draft.version, draft.explicit_cas));
-        if self.writers.are_sites() {
-            self.log.untrack(draft.version);
+        self.storage.removals.note(hash, reason, Some(now.wall));
+        self.storage
+            .log
+            .forget(self.storage.log.clock.logged_at(draft.version, draft.explicit_cas));
+        if self.storage.log.writers.are_sites() {
+            self.storage.log.untrack(draft.version);
         }
         if draft.kind == RecordKind::Tombstone {
             return InstallOutcome::Applied;
         }
-        self.part(shared).counters.no_memory.add(1);
+        self.storage.part(shared).counters.no_memory.add(1);
         InstallOutcome::NoMemory
     }
 
@@ -276,11 +286,11 @@ impl Owner {
         draft: &Draft<'_>,
         now: Now,
     ) -> InstallOutcome {
-        let present = self.records.find(shared, hash, draft.key);
+        let present = self.storage.records.find(shared, hash, draft.key);
         let is_recent = !draft.expiry.is_past(now.minus(TOMBSTONE_SECONDS));
         if shared.options.log_changes && (present.is_some() || is_recent) {
             let (token, mark) = (token_after_expiry(draft.kind, draft.token), draft.mark);
-            let explicit_cas = self.log.clock.stamp_of(draft.version, draft.explicit_cas);
+            let explicit_cas = self.storage.log.clock.stamp_of(draft.version, draft.explicit_cas);
             let tombstone = Draft {
                 token,
                 mark,
@@ -293,8 +303,8 @@ impl Owner {
         } else if let Some(place) = present {
             let reason = RemovalReason::of_tombstone(draft.kind, draft.token)
                 .unwrap_or(RemovalReason::Expired);
-            self.note_removal(hash, reason, Some(now.wall));
-            self.remove_key(shared, place);
+            self.storage.removals.note(hash, reason, Some(now.wall));
+            self.storage.remove_key(shared, place);
         }
         InstallOutcome::Expired
     }
@@ -314,18 +324,19 @@ impl Owner {
             ExpiryChange { before, expiry: mode.value_expiry(change.expiry, now), ..change };
         let hash = KeyHash::of(draft.key);
         let home = hash.shard(shared.options.shards);
-        if home != self.shard_id() {
+        if home != self.storage.id {
             return Ok(InstallOutcome::WrongShard(home));
         }
-        self.log.clock.observe(draft.version);
-        let place = self.records.find(shared, hash, draft.key);
+        self.storage.log.clock.observe(draft.version);
+        let place = self.storage.records.find(shared, hash, draft.key);
         let view = place.map(|place| RecordView::at(&shared.arena, place.location));
         let is_client_write =
             |view: RecordView<'_>| mode.is_backup && view.token() & TOKEN_RESTORED == 0;
         let is_ended = |view: &RecordView<'_>| {
             change.is_for_any()
                 && !view.is_lock()
-                && self.log.clock.logged_at(view.version(), view.explicit_cas()) < draft.version
+                && self.storage.log.clock.logged_at(view.version(), view.explicit_cas())
+                    < draft.version
         };
         let change = view
             .filter(is_ended)
@@ -361,9 +372,7 @@ impl Owner {
         if change.before == expiry || view.kind() == RecordKind::Tombstone {
             return InstallOutcome::Older;
         }
-        view.set_expiry(expiry);
-        let home = self.records.home_of(shared, view.location());
-        self.reclaimer.widen_expiry(&mut self.records, home, expiry);
+        self.storage.set_expiry(shared, view, expiry);
         self.forward_touch(shared, key, change, now);
         InstallOutcome::Applied
     }
@@ -371,7 +380,7 @@ impl Owner {
     /// Logs a received touch for followers of this node. If several nodes accept writes, touches
     /// are not forwarded, because the nodes would return them to each other endlessly.
     fn forward_touch(&mut self, shared: &Shared, key: &[u8], change: ExpiryChange, now: Now) {
-        if !self.writers.are_peers() && !change.is_for_any() {
+        if !self.storage.log.writers.are_peers() && !change.is_for_any() {
             self.log_touch(shared, key, change, now);
         }
     }
@@ -394,16 +403,16 @@ impl Owner {
         if version > draft.version {
             return Err(RecordError::Version(version.0));
         }
-        self.log.clock.observe(draft.version);
+        self.storage.log.clock.observe(draft.version);
         // A backup's delayed flush is part of its records' expiry times, and must not delete newer
         // records of this node.
         if draft.expiry != Expiry::NEVER
             && !mode.is_backup
-            && draft.version > self.log.flushed(shared)
+            && draft.version > self.storage.log.flushed(shared)
         {
             shared.pending_flush.request(draft.version, draft.expiry);
         }
-        Ok(if self.log.raise_flushed(shared, version) {
+        Ok(if self.storage.log.raise_flushed(shared, version) {
             InstallOutcome::Applied
         } else {
             InstallOutcome::Older

@@ -19,9 +19,11 @@ use crate::metadata::{
 use crate::record::{
     CopiedAge, Draft, Location, ParsedRecord, RecordKind, RecordView, continue_lock, imported,
 };
+use crate::shard::Shard;
 use crate::shard::install::{InstallMode, InstallOutcome};
 use crate::shard::records::NewRecord;
-use crate::shard::{Owner, Shard};
+use crate::shard::save::note_turn;
+use crate::shard::storage::Storage;
 use crate::shared::Shared;
 use crate::time::{Expiry, Now, Seconds};
 use crate::version::Version;
@@ -62,21 +64,23 @@ impl Shard {
         on_loaded: impl Fn(u64),
         now: Now,
     ) -> Result<LoadSummary, LoadRefusal> {
-        let (owner, shared) = (&mut self.owner, &*self.shared);
-        owner.log.clock.observe(saved.position.max(saved.flushed));
-        owner.log.raise_flushed(shared, saved.flushed);
-        owner.continue_flush(shared, saved.flush_at);
-        owner.part(shared).index.populate();
-        let mut loaded = LoadSummary::default();
-        HeapKind::ALL.into_iter().try_for_each(|kind| owner.load_heap(shared, &saved, kind))?;
-        let (expected, mut slabs) = (saved.keys(), std::mem::take(&mut saved.slabs));
+        let log = &mut self.owner.storage.log;
+        log.clock.observe(saved.position.max(saved.flushed));
+        log.raise_flushed(&self.shared, saved.flushed);
+        self.continue_flush(saved.flush_at);
+        let (storage, shared) = (&mut self.owner.storage, &*self.shared);
+        storage.part(shared).index.populate();
+        let (expected, loaded) = (saved.keys(), LoadSummary::default());
+        let mut loader = Loader { shared, storage, now, expected, loaded, has_packed: false };
+        HeapKind::ALL.into_iter().try_for_each(|kind| loader.load_heap(&saved, kind))?;
+        let mut slabs = std::mem::take(&mut saved.slabs);
         slabs.reverse();
         while let Some(slab) = slabs.pop() {
             let walk =
                 RecordWalk::new(&shared.arena, (&saved, &slab), shared.slab_bytes).verified()?;
             match slab.is_extent() {
-                true => owner.load_extent(shared, (&slab, walk), (now, expected), &mut loaded)?,
-                false => owner.load_slab(shared, (&slab, walk), (now, expected), &mut loaded)?,
+                true => loader.load_extent((&slab, walk))?,
+                false => loader.load_slab((&slab, walk))?,
             }
             on_loaded(slab.filled);
             // The shard's tables need this memory in a container that is just large enough.
@@ -84,9 +88,12 @@ impl Shard {
                 slabs.shrink_to_fit();
             }
         }
-        owner.records.heaps.park(shared, 0);
-        owner.publish_sizes(shared);
-        Ok(loaded)
+        loader.storage.records.heaps.park(shared, 0);
+        loader.storage.publish_sizes(shared);
+        if loader.has_packed {
+            self.packer.get_or_insert_default();
+        }
+        Ok(loader.loaded)
     }
 }
 
@@ -110,41 +117,39 @@ impl Shard {
 
     /// Like [`Shard::continue_from`], without the rest of the metadata.
     pub(crate) fn continue_clocks(&mut self, metadata: &[SavedClock]) {
-        let (owner, shared) = (&mut self.owner, &*self.shared);
+        let (storage, shared) = (&mut self.owner.storage, &*self.shared);
         metadata
             .iter()
-            .for_each(|saved| owner.log.clock.observe(saved.position.max(saved.flushed)));
+            .for_each(|saved| storage.log.clock.observe(saved.position.max(saved.flushed)));
         // Use the lowest version: a later flush of another shard must not hide live records.
         let flushed = metadata.iter().map(|saved| saved.flushed).min();
-        owner.log.raise_flushed(shared, flushed.unwrap_or(Version::ZERO));
-        owner.continue_flush(shared, metadata.iter().filter_map(|saved| saved.flush_at).min());
-        owner.begin_after(shared, owner.log.clock.latest());
+        storage.log.raise_flushed(shared, flushed.unwrap_or(Version::ZERO));
+        self.continue_flush(metadata.iter().filter_map(|saved| saved.flush_at).min());
+        self.begin_after(self.latest());
     }
 
     /// Starts the log after the loaded records. After a crash, the versions of the last turn's
     /// deleted records are unknown, so the clock skips ahead.
     pub(crate) fn begin_log(&mut self, has_crashed: bool) {
-        let clock = &mut self.owner.log.clock;
+        let clock = &mut self.owner.storage.log.clock;
         if has_crashed {
             clock.observe(Version::last_of(clock.latest().unix_millis() + TURN_MILLIS));
         }
-        self.owner.begin_after(&self.shared, self.owner.log.clock.latest());
+        self.begin_after(self.latest());
     }
 
     /// Moves the clock to the present and publishes it. A flush on another shard must cover the
     /// loaded records, and positions must pass the versions that a replica gave its touches.
     pub(crate) fn end_load(&mut self, now: Now) {
-        self.owner.log.clock.next(now.unix_millis);
-        self.owner.publish_latest(&self.shared);
-        if let Some(catalog) = &self.owner.records.slabs.catalog {
-            self.owner.note_turn(&self.shared, catalog, now);
-        }
+        self.owner.storage.log.clock.next(now.unix_millis);
+        self.owner.storage.log.publish_latest(&self.shared);
+        note_turn(&self.shared, &self.owner.storage, self.packer.is_some(), now);
     }
 
     /// Executes a delayed flush that became due during the restart. All shards must have ended
     /// their load.
     pub(crate) fn flush_if_due(&mut self, now: Now) {
-        self.owner.log.flush_if_due(&self.shared, now);
+        self.owner.storage.log.flush_if_due(&self.shared, now);
     }
 
     /// Installs the live records of previous slabs that belong to this shard. The slabs must be
@@ -163,7 +168,7 @@ impl Shard {
                 if record.is_alive {
                     let draft = &mut record.parsed.draft;
                     if draft.is_packed {
-                        self.owner.packer.get_or_insert_default();
+                        self.packer.get_or_insert_default();
                     }
                     draft.access = metadata.format.access(draft.access, now);
                     continue_lock(draft, now);
@@ -178,7 +183,7 @@ impl Shard {
             }
             loaded.lost += u64::from(walk.bytes < saved.1.filled && self.id().0 == 0);
         }
-        self.owner.publish_sizes(shared);
+        self.owner.storage.publish_sizes(shared);
         Ok(loaded)
     }
 
@@ -214,40 +219,47 @@ impl Shard {
             });
         }
     }
-}
 
-impl Shard {
     /// Evicts for other shards, or waits 100 us for them.
     pub(crate) fn maintain_or_pause(&mut self, now: Now) {
         if !self.maintain(now) {
             thread::sleep(PAUSE);
         }
     }
-}
 
-impl Owner {
-    fn continue_flush(&mut self, shared: &Shared, at: Option<Seconds>) {
+    fn continue_flush(&mut self, at: Option<Seconds>) {
         if let Some(at) = at {
-            shared.pending_flush.request(self.log.clock.latest(), Expiry::at(at));
+            self.shared
+                .pending_flush
+                .request(self.owner.storage.log.clock.latest(), Expiry::at(at));
         }
     }
 
     /// Followers of a previous shard may have any position up to its last one, and it is unknown
     /// what its log had lost.
-    fn begin_after(&mut self, shared: &Shared, position: Version) {
-        shared.untracked_before.fetch_max(position.0, Ordering::Relaxed);
-        self.log.issued = position;
-        self.log.forget(position);
+    fn begin_after(&mut self, position: Version) {
+        self.shared.untracked_before.fetch_max(position.0, Ordering::Relaxed);
+        self.owner.storage.log.issued = position;
+        self.owner.storage.log.forget(position);
         self.marks = Marks::ALL;
     }
+}
 
+/// Adds the slabs and extents of a memory file to a shard, in place.
+struct Loader<'a> {
+    shared: &'a Shared,
+    storage: &'a mut Storage,
+    now: Now,
+    /// The index grows only beyond this number of keys.
+    expected: u64,
+    loaded: LoadSummary,
+    has_packed: bool,
+}
+
+impl Loader<'_> {
     /// Builds a heap around its saved extents.
-    fn load_heap(
-        &mut self,
-        shared: &Shared,
-        saved: &ShardMetadata,
-        kind: HeapKind,
-    ) -> Result<(), LoadRefusal> {
+    fn load_heap(&mut self, saved: &ShardMetadata, kind: HeapKind) -> Result<(), LoadRefusal> {
+        let shared = self.shared;
         let extents = saved.extents().filter(|it| it.heap() == kind);
         let mut spans: Vec<_> = extents.map(|it| it.span(shared.slab_bytes)).collect();
         spans.sort_unstable_by_key(|span| span.offset);
@@ -255,20 +267,18 @@ impl Owner {
             return Err(LoadRefusal::Mapping(spans.last().map_or(0, |span| span.end())));
         };
         shared.pool.add_table(loaded.usage().resident);
-        self.records.heaps.with(shared, kind, |heap| *heap = loaded);
+        self.storage.records.heaps.with(shared, kind, |heap| *heap = loaded);
         Ok(())
     }
 
     fn load_extent(
         &mut self,
-        shared: &Shared,
         (saved, mut walk): (&SlabMetadata, RecordWalk<'_>),
-        (now, expected): (Now, u64),
-        loaded: &mut LoadSummary,
     ) -> Result<(), LoadRefusal> {
-        let Some(found) = self.next_record(shared, &mut walk)? else {
-            self.records.heaps.retire_span(saved.heap(), saved.span(shared.slab_bytes));
-            loaded.lost += 1;
+        let shared = self.shared;
+        let Some(found) = self.next_record(&mut walk)? else {
+            self.storage.records.heaps.retire_span(saved.heap(), saved.span(shared.slab_bytes));
+            self.loaded.lost += 1;
             return Ok(());
         };
         let is_misplaced =
@@ -277,39 +287,38 @@ impl Owner {
             return Err(LoadRefusal::Inconsistent("the length of an extent"));
         }
         let place = ((saved.heap(), saved.span(shared.slab_bytes)), saved.filled);
-        let order = self.records.slabs.take_sequence();
+        let order = self.storage.records.slabs.take_sequence();
         let expiry = RecordView::at(&shared.arena, found.location).expiry();
-        let home = Home::Extent(self.records.extents.add(
+        let home = Home::Extent(self.storage.records.extents.add(
             &shared.arena,
             place,
             (order, saved.queue),
             expiry,
         ));
-        self.records.heaps.adopt(shared, saved.filled);
-        if !self.load_record(shared, home, &found, (now, expected), loaded)? {
-            self.retire(shared, home);
+        self.storage.records.heaps.adopt(shared, saved.filled);
+        if !self.load_record(home, &found)? {
+            self.storage.log.retire(shared, &mut self.storage.records, home);
         }
         Ok(())
     }
 
     fn load_slab(
         &mut self,
-        shared: &Shared,
         (saved, mut walk): (&SlabMetadata, RecordWalk<'_>),
-        (now, expected): (Now, u64),
-        loaded: &mut LoadSummary,
     ) -> Result<(), LoadRefusal> {
+        let shared = self.shared;
         let offset = saved.start(shared.slab_bytes);
         // An open slab needs its whole memory for further records, even in a copy of the file.
         if saved.form == SlabForm::Open && !shared.arena.commit(offset, shared.slab_bytes) {
             return Err(LoadRefusal::Mapping(offset + shared.slab_bytes));
         }
-        let id = self.records.add_slab(shared, saved.number, saved.queue, saved.class.into());
-        self.records.slabs.get_mut(id).filled = saved.filled;
+        let id =
+            self.storage.records.add_slab(shared, saved.number, saved.queue, saved.class.into());
+        self.storage.records.slabs.get_mut(id).filled = saved.filled;
         let mut batch = Vec::with_capacity(BATCH);
         loop {
             while batch.len() < BATCH
-                && let Some(found) = self.next_record(shared, &mut walk)?
+                && let Some(found) = self.next_record(&mut walk)?
             {
                 // Readers would take its length for a corrupted one.
                 if found.total > shared.in_slab_bytes_max {
@@ -321,30 +330,27 @@ impl Owner {
                 break;
             }
             for found in batch.drain(..) {
-                self.load_record(shared, Home::Slab(id), &found, (now, expected), loaded)?;
+                self.load_record(Home::Slab(id), &found)?;
             }
         }
-        loaded.lost += u64::from(walk.bytes < saved.filled);
-        self.records.slabs.get_mut(id).filled = walk.bytes;
-        self.records.slabs.list(id);
+        self.loaded.lost += u64::from(walk.bytes < saved.filled);
+        self.storage.records.slabs.get_mut(id).filled = walk.bytes;
+        self.storage.records.slabs.list(id);
         if saved.form == SlabForm::Sealed {
-            self.records.slabs.seal(saved.queue, saved.class.into());
+            self.storage.records.slabs.seal(saved.queue, saved.class.into());
         }
-        self.retire_if_dead(shared, id);
+        self.storage.retire_if_dead(shared, id);
         Ok(())
     }
 
     /// Verifies the next record and prefetches its index bucket.
     #[inline(always)]
-    fn next_record(
-        &self,
-        shared: &Shared,
-        walk: &mut RecordWalk<'_>,
-    ) -> Result<Option<LoadedRecord>, LoadRefusal> {
+    fn next_record(&self, walk: &mut RecordWalk<'_>) -> Result<Option<LoadedRecord>, LoadRefusal> {
+        let shared = self.shared;
         let Some(record) = walk.next()? else { return Ok(None) };
         let Draft { version, kind, access, age, key, .. } = record.parsed.draft;
         let (hash, total) = (KeyHash::of(key), record.parsed.total as u64);
-        self.part(shared).index.prefetch(hash);
+        self.storage.part(shared).index.prefetch(hash);
         Ok(Some(LoadedRecord {
             version,
             kind,
@@ -357,29 +363,23 @@ impl Owner {
         }))
     }
 
-    /// Returns whether the record is alive. The index grows beyond the `expected` number of keys.
-    fn load_record(
-        &mut self,
-        shared: &Shared,
-        home: Home,
-        found: &LoadedRecord,
-        (now, expected): (Now, u64),
-        loaded: &mut LoadSummary,
-    ) -> Result<bool, LoadRefusal> {
+    /// Returns whether the record is alive.
+    fn load_record(&mut self, home: Home, found: &LoadedRecord) -> Result<bool, LoadRefusal> {
+        let shared = self.shared;
         let LoadedRecord { version, kind, hash, location, total, is_alive, age, .. } = found;
         let mut access = found.access;
-        self.log.clock.observe(*version);
+        self.storage.log.clock.observe(*version);
         let view = RecordView::at(&shared.arena, *location);
         if *is_alive && view.is_held_lock() {
             let mut lock = Draft { access, ..view.draft() };
-            continue_lock(&mut lock, now);
+            continue_lock(&mut lock, self.now);
             view.set_expiry(lock.expiry);
             access = lock.access;
-            self.records.count_lock(shared, &lock);
+            self.storage.records.count_lock(shared, &lock);
         }
         let expiry = view.expiry();
         if let Home::Slab(id) = home {
-            let slab = self.records.slabs.get_mut(id);
+            let slab = self.storage.records.slabs.get_mut(id);
             slab.version_max = slab.version_max.max(*version);
             slab.expiry.include(expiry);
         }
@@ -388,40 +388,40 @@ impl Owner {
             return Ok(false);
         }
         if !matches!(kind, RecordKind::Value | RecordKind::Tombstone)
-            || hash.shard(shared.options.shards) != self.id
+            || hash.shard(shared.options.shards) != self.storage.id
         {
             return Err(LoadRefusal::Inconsistent("a live record in the wrong place"));
         }
-        if view.is_flushed(self.log.flushed(shared)) || expiry.is_past(now) {
+        if view.is_flushed(self.storage.log.flushed(shared)) || expiry.is_past(self.now) {
             view.set_dead();
-            loaded.expired += 1;
+            self.loaded.expired += 1;
             return Ok(false);
         }
         if let Home::Slab(id) = home {
-            let slab = self.records.slabs.get_mut(id);
+            let slab = self.storage.records.slabs.get_mut(id);
             slab.records += 1;
             slab.live += total;
         }
-        self.part(shared).counters.total_items.add(1);
-        loaded.records += 1;
-        loaded.bytes += total;
+        self.storage.part(shared).counters.total_items.add(1);
+        self.loaded.records += 1;
+        self.loaded.bytes += total;
         let draft = Draft { age: *age, ..view.draft() };
-        view.set_access(self.count_write(
+        view.set_access(self.storage.count_write(
             shared,
             (*hash, &draft),
             false,
-            imported(access, now.seconds),
+            imported(access, self.now.seconds),
         ));
         view.set_mark(0);
         if draft.is_packed {
-            self.packer.get_or_insert_default();
-            self.records.count_packed(shared, &draft);
+            self.has_packed = true;
+            self.storage.records.count_packed(shared, &draft);
         }
         let new = NewRecord { location: *location, bytes: *total, kind: *kind };
-        if loaded.records > expected || !self.records.insert(shared, *hash, new) {
+        if self.loaded.records > self.expected || !self.storage.records.insert(shared, *hash, new) {
             // If no place is free and none can be freed, this record is lost and counted as
             // evicted.
-            let _ = self.insert(shared, *hash, new, now);
+            let _ = self.storage.insert(shared, *hash, new, self.now);
         }
         Ok(true)
     }

@@ -44,13 +44,13 @@ impl Shard {
                 return Outcome::bare(Status::NotFound);
             };
             // Making room can move the record, so its value is copied.
-            let mut value = std::mem::take(&mut owner.records.locks.spare_value);
+            let mut value = std::mem::take(&mut owner.storage.records.locks.spare_value);
             value.clear();
             value.extend_from_slice(held.value());
             let compare = Some(shared.cas_of(held));
             let renewal = Store { compare, ..Store::set(&value, held.flags(), expiry) };
             let outcome = owner.store_lock(shared, write, &renewal, 0, now);
-            owner.records.locks.spare_value = value;
+            owner.storage.records.locks.spare_value = value;
             match outcome.status {
                 Status::Stored => Outcome { status: Status::Touched, ..outcome },
                 _ => outcome,
@@ -64,13 +64,13 @@ impl Shard {
         now: Now,
         change: impl FnOnce(&mut Owner, &Shared) -> Outcome,
     ) -> Outcome {
-        let (owner, shared) = (&mut self.owner, &*self.shared);
-        owner.log.observe_flush(shared, now);
-        owner.records.expire_locks(shared, now);
+        let (storage, shared) = (&mut self.owner.storage, &*self.shared);
+        storage.log.observe_flush(shared, now);
+        storage.records.expire_locks(shared, now);
         match self.change(|| Some(hash), |_, _, _| true, change, |_| false) {
             Changed::InMemory(outcome) | Changed::OnFlash(outcome) => outcome,
             Changed::Unread(place) => {
-                self.owner.load(place, Purpose::Command);
+                self.owner.storage.load(place, Purpose::Command);
                 Outcome::bare(Status::TryAgain)
             }
         }
@@ -78,7 +78,7 @@ impl Shard {
 
     /// The locks of this shard, as of its latest lock command or [`Shard::maintain`].
     pub fn lock_usage(&self) -> LockUsage {
-        self.owner.records.locks.total()
+        self.owner.storage.records.locks.total()
     }
 }
 
@@ -89,7 +89,7 @@ impl Owner {
         write: &Write<'_>,
         now: Now,
     ) -> Option<RecordView<'s>> {
-        let place = self.find_live(shared, write, now)?;
+        let place = self.storage.find_live(shared, write, now)?;
         Some(RecordView::at(&shared.arena, place.location)).filter(|it| it.is_lock())
     }
 
@@ -132,7 +132,7 @@ impl Owner {
             (StoreMode::Set, Some(_), Some(_)) => {}
             _ => return Outcome::bare(Status::NotStored),
         }
-        lock.version = self.log.clock.next(now.unix_millis);
+        lock.version = self.storage.log.clock.next(now.unix_millis);
         match self.put_lock(shared, write.hash, &lock, now) {
             Ok(()) => lock.outcome(shared.cas_mask()),
             Err(Shortage::Temporary) => Outcome::bare(Status::TryAgain),
@@ -142,7 +142,7 @@ impl Owner {
 
     fn has_room_for_lock(&self, shared: &Shared, bytes: u64) -> bool {
         let share = shared.pool.configured() / u64::from(shared.options.shards);
-        self.records.locks.total().bytes + bytes <= share * LOCK_PERCENT / 100
+        self.storage.records.locks.total().bytes + bytes <= share * LOCK_PERCENT / 100
     }
 
     fn release_lock(
@@ -152,7 +152,7 @@ impl Owner {
         named: Option<u64>,
         now: Now,
     ) -> Outcome {
-        let found = self.find_live(shared, write, now);
+        let found = self.storage.find_live(shared, write, now);
         let found = found.map(|place| RecordView::at(&shared.arena, place.location));
         // A plain delete also removes a value from before the key became a lock.
         let Some(held) = found.filter(|it| it.is_lock() || named.is_none()) else {
@@ -178,7 +178,9 @@ impl Owner {
     ) -> Result<(), Shortage> {
         // A shortage shows again in the next step, unless the overdraft has room.
         _ = self.make_room(shared, lock.shape().total(), lock.expiry, now);
-        let present = self.records.find(shared, hash, lock.key);
-        self.put_within(shared, hash, lock, present, shared.pool.hard_limit(), now).map(drop)
+        let present = self.storage.records.find(shared, hash, lock.key);
+        self.storage
+            .put_within(shared, hash, lock, present, shared.pool.hard_limit(), now)
+            .map(drop)
     }
 }

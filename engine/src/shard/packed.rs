@@ -4,11 +4,11 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::shard_log::ShardLog;
 use crate::limits::DICTIONARIES_MAX;
 use crate::packing::{Dictionary, PackingStatus};
 use crate::record::{Draft, PackedHead, RecordView, Shape};
 use crate::shared::Shared;
+use crate::slab::{SETTLED, Slab};
 use crate::version::Version;
 
 #[derive(Default)]
@@ -17,6 +17,8 @@ pub(crate) struct PackedLedger {
     uses: Vec<DictionaryUse>,
     /// A bit for each retired dictionary that live records have.
     pub(super) retired: u64,
+    /// The packer has passed the log before this sequence.
+    pub(super) passed: u64,
 }
 
 #[derive(Default)]
@@ -77,7 +79,14 @@ impl PackedLedger {
     }
 
     /// Releases the dictionaries that nothing needs. `on_flash` has a bit for those of flash.
-    pub(super) fn review(&mut self, shared: &Shared, log: &mut ShardLog, on_flash: u64) {
+    /// Returns the version up to which the log's dead records are no longer readable.
+    pub(super) fn review(
+        &mut self,
+        shared: &Shared,
+        is_followed: impl Fn(Version) -> bool,
+        on_flash: u64,
+    ) -> Version {
+        let mut lost = Version::ZERO;
         shared.dictionaries.make_room(|number| {
             self.uses.get(number).filter(|_| on_flash >> number & 1 == 0).map(|it| it.records)
         });
@@ -85,17 +94,24 @@ impl PackedLedger {
         for (number, used) in self.uses.iter_mut().enumerate() {
             let Some(dictionary) = &used.dictionary else { continue };
             self.retired |= u64::from(used.records > 0 && dictionary.is_retired()) << number;
-            let is_followed = !log.followers.have_read(used.lost)
-                && used.lost > log.forgotten.max(log.flushed(shared));
-            if used.records > 0 || on_flash >> number & 1 != 0 || is_followed {
+            if used.records > 0 || on_flash >> number & 1 != 0 || is_followed(used.lost) {
                 used.unused_since = None;
             } else if shared
                 .turns
                 .passed(*used.unused_since.get_or_insert_with(|| shared.turns.retire()))
             {
-                log.forget_both(std::mem::take(used).lost, Version::ZERO);
+                lost = lost.max(std::mem::take(used).lost);
                 shared.dictionaries.releases.fetch_add(1, Ordering::Relaxed);
             }
         }
+        lost
+    }
+
+    /// The first class of the slabs to which a record of `slab` is copied.
+    pub(super) fn first_class(&self, slab: &Slab, view: RecordView<'_>) -> usize {
+        let is_passed = slab.sequence < self.passed
+            || slab.class >= SETTLED
+            || self.passed > 0 && view.is_packed();
+        if is_passed { SETTLED } else { 0 }
     }
 }

@@ -11,7 +11,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use super::Owner;
+use super::Storage;
 use super::backlog::{PackingBacklog, publish};
 use crate::home::{Home, LogPart};
 use crate::index::Place;
@@ -19,6 +19,8 @@ use crate::limits::PLAIN_SHARE;
 use crate::packing::{Compressor, Encoder, FRAME_BYTES, PackStep, is_promising};
 use crate::reader::{RecordState, state};
 use crate::record::{CREDIT_MAX, CREDIT_OF_A_STORE, Draft, Location, RecordView};
+use crate::shard::patrol::Patrol;
+use crate::shard::storage::slab_class;
 use crate::shared::Shared;
 use crate::slab::{Queue, SETTLED, Slab};
 use crate::time::{Now, Seconds};
@@ -65,14 +67,6 @@ pub(crate) struct Packer {
 }
 
 impl Packer {
-    /// The first class of the slabs to which a record of `slab` is copied.
-    pub(super) fn first_class(&self, slab: &Slab, view: RecordView<'_>) -> usize {
-        let is_passed = slab.sequence < self.sequence
-            || slab.class >= SETTLED
-            || self.sequence > 0 && view.is_packed();
-        if is_passed { SETTLED } else { 0 }
-    }
-
     fn skims(&self) -> bool {
         self.futile_bytes > FUTILE_BYTES_MAX
     }
@@ -82,34 +76,42 @@ impl Packer {
     }
 
     /// A training pauses the packer, because it would use an outdated dictionary or none.
-    fn may_pack(&self, owner: &Owner, shared: &Shared) -> bool {
-        (self.has_ripe() || owner.part(shared).packing.has_wanted())
+    fn may_pack(&self, storage: &Storage, shared: &Shared) -> bool {
+        (self.has_ripe() || storage.part(shared).packing.has_wanted())
             && (self.backlog.is_critical || !shared.dictionaries.is_training())
     }
 
     /// Publishes whether the shard has work for [`Packer::step`]. Returns whether it must check
     /// again soon.
-    pub(super) fn observe(&mut self, owner: &Owner, shared: &Shared, now: Now) -> bool {
+    #[inline(never)]
+    pub(super) fn end_turn(&mut self, storage: &mut Storage, shared: &Shared, now: Now) -> bool {
+        storage.values.end_turn();
         if shared.plain_prefixes.get().is_some() {
             let idle_strides = if self.skims() { SKIM_FACTOR } else { 0 };
-            self.backlog.observe((owner, shared), self.sequence, idle_strides, now.seconds);
+            self.backlog.observe((storage, shared), self.sequence, idle_strides, now.seconds);
         }
-        let is_due = self.may_pack(owner, shared) || self.needs_review(owner, shared, now);
-        publish(&owner.part(shared).packing.is_due, is_due);
+        let is_due = self.may_pack(storage, shared) || self.needs_review(storage, shared, now);
+        publish(&storage.part(shared).packing.is_due, is_due);
         self.has_ripe()
     }
 
-    fn needs_review(&self, owner: &Owner, shared: &Shared, now: Now) -> bool {
-        now.seconds > self.reviewed.0 || owner.log.flushed(shared) != self.reviewed.1
+    fn needs_review(&self, storage: &Storage, shared: &Shared, now: Now) -> bool {
+        now.seconds > self.reviewed.0 || storage.log.flushed(shared) != self.reviewed.1
     }
 
     /// Does up to about a millisecond of work.
-    pub(super) fn step(&mut self, owner: &mut Owner, shared: &Shared, now: Now) {
-        if self.needs_review(owner, shared, now) {
-            self.review(owner, shared, now);
+    pub(super) fn step(
+        &mut self,
+        storage: &mut Storage,
+        patrol: &mut Patrol,
+        shared: &Shared,
+        now: Now,
+    ) {
+        if self.needs_review(storage, shared, now) {
+            self.review(storage, patrol, shared, now);
         }
-        let status = &owner.part(shared).packing;
-        if !self.may_pack(owner, shared) {
+        let status = &storage.part(shared).packing;
+        if !self.may_pack(storage, shared) {
             return publish(&status.is_due, false);
         }
         self.unfinished = self.unfinished.filter(|_| self.has_ripe());
@@ -117,7 +119,7 @@ impl Packer {
             (self.encoder, self.is_sampling) =
                 shared.dictionaries.begin_step(std::mem::take(&mut self.tally), now.seconds);
         }
-        self.encoder.iter().for_each(|encoder| owner.records.packed.hold(&encoder.dictionary));
+        self.encoder.iter().for_each(|encoder| storage.records.packed.hold(&encoder.dictionary));
         // Unpacking gets less time than packing, so that reads cannot make the cache shrink.
         let is_busy = self.unfinished.is_some() || status.is_pressing.load(Relaxed);
         self.budget = if is_busy { 0 } else { STEP_WORK / 2 };
@@ -125,14 +127,15 @@ impl Packer {
             && let Some(hash) = status.next_wanted()
         {
             self.spend(VISIT_WORK);
-            if let Some(place) = owner.records.find_hash(shared, hash) {
-                self.convert(owner, shared, place, now);
+            if let Some(place) = storage.records.find_hash(shared, hash) {
+                self.convert(storage, shared, place, now);
             }
         }
         self.budget = STEP_WORK;
         if self.has_ripe() {
-            owner.records.vacancies.close();
-            self.advance(owner, shared, now);
+            storage.records.vacancies.close();
+            self.advance(storage, shared, now);
+            storage.records.packed.passed = self.sequence;
         }
     }
 
@@ -141,24 +144,26 @@ impl Packer {
     }
 
     /// Frees the dictionaries that are no longer needed.
-    fn review(&mut self, owner: &mut Owner, shared: &Shared, now: Now) {
-        self.reviewed = (now.seconds, owner.log.flushed(shared));
+    fn review(&mut self, storage: &mut Storage, patrol: &mut Patrol, shared: &Shared, now: Now) {
+        self.reviewed = (now.seconds, storage.log.flushed(shared));
         (self.encoder, self.unfinished) = (None, None);
         shared.dictionaries.review(&shared.pool, self.reviewed.1, now.seconds);
-        let on_flash = owner.flash.as_ref().map_or(0, |flash| flash.tier.dictionaries());
-        owner.records.packed.review(shared, &mut owner.log, on_flash);
-        if owner.records.packed.retired != 0 {
-            let held = owner.bytes_held();
-            owner
-                .patrol
-                .hurry((held / 8).min(RETIRING_BYTES_MIN).max(held / RETIRING_SECONDS), held);
+        let on_flash = storage.flash.as_ref().map_or(0, |flash| flash.tier.dictionaries());
+        let log = &mut storage.log;
+        let is_followed =
+            |lost| !log.followers.have_read(lost) && lost > log.forgotten.max(log.flushed(shared));
+        let lost = storage.records.packed.review(shared, is_followed, on_flash);
+        log.forget_both(lost, Version::ZERO);
+        if storage.records.packed.retired != 0 {
+            let held = storage.bytes_held();
+            patrol.hurry((held / 8).min(RETIRING_BYTES_MIN).max(held / RETIRING_SECONDS), held);
         }
     }
 
-    fn advance(&mut self, owner: &mut Owner, shared: &Shared, now: Now) {
+    fn advance(&mut self, storage: &mut Storage, shared: &Shared, now: Now) {
         while self.budget > 0 {
             self.spend(VISIT_WORK);
-            let Some(part) = owner
+            let Some(part) = storage
                 .records
                 .log_order()
                 .first_from(self.sequence)
@@ -169,28 +174,36 @@ impl Packer {
             if part.sequence != self.sequence {
                 (self.sequence, self.offset) = (part.sequence, 0);
             }
-            if part.is_damaged || self.pass_part(owner, shared, part, now) {
+            if part.is_damaged || self.pass_part(storage, shared, part, now) {
                 (self.sequence, self.offset, self.unfinished) = (part.sequence + 1, 0, None);
             }
         }
     }
 
     /// Continues in a slab or an extent. Returns whether it has reached its end.
-    fn pass_part(&mut self, owner: &mut Owner, shared: &Shared, part: LogPart, now: Now) -> bool {
-        let Home::Slab(id) = part.home else { return self.pass_records(owner, shared, part, now) };
-        let Slab { queue, class, .. } = *owner.records.slabs.get(id);
+    fn pass_part(
+        &mut self,
+        storage: &mut Storage,
+        shared: &Shared,
+        part: LogPart,
+        now: Now,
+    ) -> bool {
+        let Home::Slab(id) = part.home else {
+            return self.pass_records(storage, shared, part, now);
+        };
+        let Slab { queue, class, .. } = *storage.records.slabs.get(id);
         if class >= SETTLED {
             return true;
         }
         if part.is_open {
-            owner.records.slabs.seal(queue, class);
-            owner.retire_if_dead(shared, id);
+            storage.records.slabs.seal(queue, class);
+            storage.retire_if_dead(shared, id);
         }
         // Otherwise the cleaner would find it half dead, and move its plain rest to the window.
-        owner.records.slabs.get_mut(id).live_min = 0;
-        let is_done = self.pass_records(owner, shared, part, now);
+        storage.records.slabs.get_mut(id).live_min = 0;
+        let is_done = self.pass_records(storage, shared, part, now);
         if is_done {
-            owner.records.slabs.rerank(id);
+            storage.records.slabs.rerank(id);
         }
         is_done
     }
@@ -198,7 +211,7 @@ impl Packer {
     /// A part that is retired meanwhile stays readable, because a step recycles no memory.
     fn pass_records(
         &mut self,
-        owner: &mut Owner,
+        storage: &mut Storage,
         shared: &Shared,
         part: LogPart,
         now: Now,
@@ -218,8 +231,8 @@ impl Packer {
             self.futile_bytes +=
                 if is_plain && self.unfinished.is_none() { next - self.offset } else { 0 };
             if !is_plain
-                || !is_candidate(owner, shared, view, now)
-                || self.pack(owner, shared, view, now)
+                || !is_candidate(storage, shared, view, now)
+                || self.pack(storage, shared, view, now)
             {
                 self.offset = next;
             }
@@ -228,7 +241,13 @@ impl Packer {
     }
 
     /// Returns false if the record needs another call.
-    fn pack(&mut self, owner: &mut Owner, shared: &Shared, view: RecordView<'_>, now: Now) -> bool {
+    fn pack(
+        &mut self,
+        storage: &mut Storage,
+        shared: &Shared,
+        view: RecordView<'_>,
+        now: Now,
+    ) -> bool {
         let (value, identity) = (view.value(), Some((view.location(), view.version())));
         let is_new = self.unfinished.take() != identity;
         if is_new && self.is_sampling {
@@ -238,27 +257,28 @@ impl Packer {
             self.refusals = self.refusals.wrapping_add(1);
             return true;
         }
-        let Some(place) = owner.records.place_of(shared, view.hash(), view.location()) else {
+        let Some(place) = storage.records.place_of(shared, view.hash(), view.location()) else {
             return true;
         };
         if self.backlog.sheds && self.refusals == 0 && view.credit() <= CREDIT_OF_A_STORE {
             self.spend(VISIT_WORK);
             self.futile_bytes = 0;
-            return owner.evict_or_demote(shared, view.hash(), place, now);
+            return storage.evict_or_demote(shared, view.hash(), place, now);
         }
         let is_hot = view.credit() == CREDIT_MAX && view.idle_seconds(now.seconds) <= 1;
         if is_hot && let Some(left) = self.hot_allowance.checked_sub(value.len() as u64) {
             self.hot_allowance = left;
             self.backlog.rewritten += view.total() as u64;
             self.spend(MOVE_WORK + value.len() / 16);
-            return self.has_moved(shared, replace(owner, shared, place, view.exact_draft(), now));
+            return self
+                .has_moved(shared, replace(storage, shared, place, view.exact_draft(), now));
         }
         if is_new {
             self.compressor.restart();
         }
         let (step, bytes) = self.compressor.step(value, self.encoder.as_deref());
         self.spend(bytes + MOVE_WORK);
-        owner.part(shared).packing.input_bytes.add(bytes as u64);
+        storage.part(shared).packing.input_bytes.add(bytes as u64);
         let packed = self.compressor.packed();
         match step {
             PackStep::Unfinished => (self.unfinished, self.futile_bytes) = (identity, 0),
@@ -275,7 +295,7 @@ impl Packer {
                     (self.hot_allowance + value.len() as u64).min(hot_bytes_max(shared));
                 self.futile_bytes = 0;
                 let draft = Draft { is_packed: true, value: [packed, &[]], ..view.draft() };
-                let is_replaced = replace(owner, shared, place, draft, now);
+                let is_replaced = replace(storage, shared, place, draft, now);
                 return self.has_moved(shared, is_replaced);
             }
         }
@@ -291,18 +311,18 @@ impl Packer {
 
     /// Gives a packed record the newest dictionary if its own is retired. Otherwise makes it plain,
     /// or reports it as corrupted.
-    fn convert(&mut self, owner: &mut Owner, shared: &Shared, place: Place, now: Now) {
-        let Some(view) = owner.plausible_record(shared, place.location) else {
-            return owner.mark_corrupt_at(shared, place.location);
+    fn convert(&mut self, storage: &mut Storage, shared: &Shared, place: Place, now: Now) {
+        let Some(view) = storage.records.plausible_record(shared, place.location) else {
+            return storage.mark_corrupt_at(shared, place.location);
         };
-        if !view.is_packed() || owner.remove_if_expired(shared, view.hash(), place, now) {
+        if !view.is_packed() || storage.remove_if_expired(shared, view.hash(), place, now) {
             return;
         }
         self.spend(MOVE_WORK + view.plain_len());
-        let Some(value) = owner.plain_value(shared, view) else {
-            return owner.mark_corrupt_at(shared, place.location);
+        let Some(value) = storage.values.plain_value(shared, view) else {
+            return storage.mark_corrupt_at(shared, place.location);
         };
-        let is_retired = owner.records.packed.is_retired(view);
+        let is_retired = storage.records.packed.is_retired(view);
         // A longer value needs several steps, which the cursor gives it.
         if is_retired
             && self.backlog.is_full
@@ -312,19 +332,19 @@ impl Packer {
             if self.is_sampling {
                 shared.dictionaries.offer(&value, view.version(), now.seconds);
             }
-            owner.part(shared).packing.input_bytes.add(value.len() as u64);
+            storage.part(shared).packing.input_bytes.add(value.len() as u64);
             let bytes = self.compressor.measure(&value, self.encoder.as_deref());
             self.tally = (self.tally.0 + value.len(), self.tally.1 + bytes);
             if bytes < value.len() {
                 let draft = Draft { value: [self.compressor.packed(), &[]], ..view.draft() };
-                replace(owner, shared, place, draft, now);
+                replace(storage, shared, place, draft, now);
                 return;
             }
         }
         if is_retired || value.len() as u64 <= hot_bytes_max(shared) {
             self.backlog.rewritten += view.plain_total() as u64;
             let draft = Draft { is_packed: false, value: [&value, &[]], ..view.draft() };
-            replace(owner, shared, place, draft, now);
+            replace(storage, shared, place, draft, now);
         }
     }
 }
@@ -334,16 +354,22 @@ fn hot_bytes_max(shared: &Shared) -> u64 {
     shared.share_bytes() / PLAIN_SHARE / 2
 }
 
-fn is_candidate(owner: &Owner, shared: &Shared, view: RecordView<'_>, now: Now) -> bool {
+fn is_candidate(storage: &Storage, shared: &Shared, view: RecordView<'_>, now: Now) -> bool {
     !view.is_lock()
-        && state(view, owner.log.flushed(shared), now) == RecordState::Alive
+        && state(view, storage.log.flushed(shared), now) == RecordState::Alive
         && !shared.is_excepted(view.key())
         && is_promising(view.value())
 }
 
 /// Replaces a record with its other form. Returns false if there is no memory.
-fn replace(owner: &mut Owner, shared: &Shared, place: Place, draft: Draft<'_>, now: Now) -> bool {
-    let (records, view) = (&owner.records, RecordView::at(&shared.arena, place.location));
+fn replace(
+    storage: &mut Storage,
+    shared: &Shared,
+    place: Place,
+    draft: Draft<'_>,
+    now: Now,
+) -> bool {
+    let (records, view) = (&storage.records, RecordView::at(&shared.arena, place.location));
     let home = records.home_of(shared, place.location);
     let (queue, age) = match home {
         Home::Slab(id) => (records.slabs.get(id).queue, records.slabs.get(id).age),
@@ -354,8 +380,8 @@ fn replace(owner: &mut Owner, shared: &Shared, place: Place, draft: Draft<'_>, n
     };
     let (queue, first_class) =
         if draft.is_packed { (queue.when_cleaned(), SETTLED) } else { (queue.base(), 0) };
-    let draft = Draft { token: owner.token_of_copy(home, view), ..draft };
-    let is_replaced = owner.append_again(
+    let draft = Draft { token: storage.log.token_of_copy(&storage.records, home, view), ..draft };
+    let is_replaced = storage.append_again(
         shared,
         place,
         &draft,
@@ -363,8 +389,8 @@ fn replace(owner: &mut Owner, shared: &Shared, place: Place, draft: Draft<'_>, n
         now,
     );
     if queue == Queue::Moved {
-        let class = first_class + owner.class(shared, draft.expiry, now);
-        owner.records.slabs.include_age(class, age);
+        let class = first_class + slab_class(shared, draft.expiry, now);
+        storage.records.slabs.include_age(class, age);
     }
     is_replaced
 }

@@ -44,8 +44,8 @@ impl Shard {
             return Receive::Later;
         }
         let shard = write.hash.shard(shared.options.shards);
-        if shard == owner.id {
-            owner.records.heaps.recycle(shared);
+        if shard == owner.storage.id {
+            owner.storage.records.heaps.recycle(shared);
         }
         let reserved = shared.reserve_extent(shard, bytes).or_else(|shortage| {
             if shared.options.evictions {

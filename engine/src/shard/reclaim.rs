@@ -1,27 +1,26 @@
-//! Decides about expiry, cleaning and eviction; `eviction` carries the decisions out. Each job
-//! walks one slab, in steps of a limited number of records. An extent needs no job.
+//! Frees memory by expiry, cleaning and eviction. A slab is walked in steps, and an extent is freed
+//! at once.
 //!
 //! They are chosen in this order: expired extents; a slab whose records have all expired; one that
 //! is mostly dead, whose live records are copied; one with some expired records; the oldest one
 //! with tombstones, if these exceed their share; the choice of `evictor`.
 
-use crate::expiry::ExpirySpan;
 use crate::extent::ExtentId;
 use crate::hash::KeyHash;
 use crate::home::Home;
-use crate::limits::TOMBSTONE_PERCENT;
-use crate::record::{Location, RecordKind, RecordView};
+use crate::index::Place;
+use crate::limits::{BEYOND_LIMIT, TOMBSTONE_PERCENT};
+use crate::record::{Draft, Location, RecordKind, RecordView};
 use crate::shard::GroupRole;
-use crate::shard::census::Census;
-use crate::shard::compaction::Compactor;
 use crate::shard::evictor::{Evictor, Tally};
 use crate::shard::records::Records;
 use crate::shard::search::SlabSearch;
-use crate::shard::shard_log::ShardLog;
+use crate::shard::storage::{Storage, slab_class};
+use crate::shard::walk::{CorruptSlab, Purpose, SlabWalk, WalkBatch};
 use crate::shard::writers::Writers;
 use crate::shared::{ShardShared, Shared};
-use crate::slab::{Queue, SlabId, Slabs};
-use crate::time::{Expiry, Now};
+use crate::slab::{Queue, SlabId, SlabState, Slabs};
+use crate::time::Now;
 use crate::version::Version;
 
 /// Minimum percentage of a slab that cleaning it must free.
@@ -30,18 +29,12 @@ const CLEAN_PERCENT_MIN: u64 = 12;
 const CLEAN_PERCENT_MIN_OF_REPLICA: u64 = 6;
 /// The minimum percentage without evictions, when nearly every gain is worth the copy.
 const CLEAN_PERCENT_MIN_NO_EVICTIONS: u64 = 2;
-/// Records whose index buckets are prefetched together.
-const BATCH: usize = 16;
+/// Bytes that take as long to write to flash as a small record takes to evict. Work is counted in
+/// small records: with a value of 1 MB, a record counts as 245.
+const BYTES_PER_RECORD: u64 = 4096;
 
-/// The records of a slab cannot be walked, because the one at this offset is corrupted.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct CorruptSlab(pub u64);
-
-/// The next live records of a slab.
-pub(super) type JobBatch = [Option<(Location, KeyHash)>; BATCH];
-
-/// What happens to a live record that a job has reached.
-pub(super) enum RecordFate {
+/// What happens to a live record that a walk has reached.
+enum RecordFate {
     Keep,
     /// It is a tombstone that is no longer needed.
     Purge,
@@ -50,45 +43,11 @@ pub(super) enum RecordFate {
     Move(Queue),
 }
 
-/// The purpose of a walk over a slab.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Purpose {
-    /// Remove expired and flushed records.
-    Sweep,
-    /// Like a sweep, and also remove the tombstones that no peer needs.
-    Purge,
-    /// Copy the live records to another slab.
-    Clean,
-    /// Evict the records that are not worth keeping.
-    Evict,
-    /// Copy the records that an eviction has kept.
-    Promote,
-}
-
-/// A walk over one slab.
-#[derive(Debug)]
-struct Job {
-    id: SlabId,
-    purpose: Purpose,
-    /// Offset of the next record.
-    offset: u64,
-    /// Expiry times of the remaining records, for a sweep.
-    remaining_expiry: ExpirySpan,
-    /// Bytes of the records that an eviction has kept.
-    kept: u64,
-}
-
-/// Chooses the jobs that free memory, walks their slabs, and decides about each record. It changes
-/// the queues, but neither the index nor the log.
+/// Chooses the slabs and extents that free memory, and removes, moves or keeps their records.
 #[derive(Default)]
 pub(super) struct Reclaimer {
-    /// The slab that is currently swept, cleaned or evicted.
-    job: Option<Job>,
     search: SlabSearch,
     pub evictor: Evictor,
-    pub compactor: Compactor,
-    /// The rounds that writes have run in `make_room` in this turn.
-    pub rounds: u64,
     /// Extents that may have expired. Kept to save an allocation.
     expired: Vec<ExtentId>,
     /// Number of steps. While it is unchanged, reclamation has not changed the index.
@@ -96,72 +55,37 @@ pub(super) struct Reclaimer {
 }
 
 impl Reclaimer {
-    /// The slab of the present job.
-    #[inline]
-    pub fn walked_slab(&self) -> Option<SlabId> {
-        self.job.as_ref().map(|job| job.id)
-    }
-
-    /// That slab, if the job copies its records.
-    pub fn cleaned_slab(&self) -> Option<SlabId> {
-        let job = self.job.as_ref()?;
-        matches!(job.purpose, Purpose::Clean | Purpose::Promote).then_some(job.id)
-    }
-
-    pub fn is_evicting(&self) -> bool {
-        self.job.as_ref().is_some_and(|job| job.purpose == Purpose::Evict)
-    }
-
-    /// Ends the job if it walks this slab.
-    pub fn abandon(&mut self, home: Home) {
-        self.job.take_if(|job| Home::Slab(job.id) == home);
-    }
-
     /// The latest flushed version whose records have all been found.
     #[inline]
     pub fn swept(&self, records: &Records) -> Version {
         self.search.swept().min(records.extents.swept())
     }
 
-    /// Without a job, starts one that is worthwhile although memory is not short.
+    /// Chooses what frees memory next. For a slab, it starts a walk.
     #[inline]
-    pub fn tidy(&mut self, shared: &Shared, records: &mut Records, flushed: Version, now: Now) {
-        if self.job.is_none() {
-            self.job = self.find_expired(&mut records.slabs, flushed, now).or_else(|| {
-                let id = SlabSearch::next_sparse(&records.slabs, records.live_in_slabs(shared))?;
-                Some(Job::new(id, Purpose::Clean))
-            });
-        }
-    }
-
-    /// Chooses what frees memory next. For a slab, it starts a job.
-    #[inline]
-    pub fn choose(
+    fn choose(
         &mut self,
         shared: &Shared,
-        records: &mut Records,
-        log: &ShardLog,
-        census: &Census,
+        Storage { records, log, census, walk, .. }: &mut Storage,
         now: Now,
     ) -> Option<Home> {
         let (part, slabs) = (records.part(shared), &mut records.slabs);
         let expired = self.find_expired(slabs, log.flushed(shared), now);
-        self.job =
-            expired.or_else(|| self.find_dead((shared, part), slabs, log.followers.role, now));
-        if self.job.is_some() || !shared.options.evictions {
-            return self.walked_slab().map(Home::Slab);
+        *walk = expired.or_else(|| self.find_dead((shared, part), slabs, log.followers.role, now));
+        if walk.is_some() || !shared.options.evictions {
+            return walk.as_ref().map(|walk| Home::Slab(walk.id));
         }
         let home = self.evictor.choose(shared, records, census)?;
         if let Home::Slab(id) = home {
             // It is freed or queued again, so its rank need not follow each eviction.
             records.slabs.get_mut(id).live_min = 0;
-            self.job = Some(Job::new(id, Purpose::Evict));
+            *walk = Some(SlabWalk::new(id, Purpose::Evict));
         }
         Some(home)
     }
 
-    fn find_expired(&mut self, slabs: &mut Slabs, flushed: Version, now: Now) -> Option<Job> {
-        Some(Job::new(self.search.next_expired(slabs, flushed, now)?, Purpose::Sweep))
+    fn find_expired(&mut self, slabs: &mut Slabs, flushed: Version, now: Now) -> Option<SlabWalk> {
+        Some(SlabWalk::new(self.search.next_expired(slabs, flushed, now)?, Purpose::Sweep))
     }
 
     /// Chooses a slab that has memory to free without an eviction.
@@ -171,7 +95,7 @@ impl Reclaimer {
         slabs: &mut Slabs,
         role: GroupRole,
         now: Now,
-    ) -> Option<Job> {
+    ) -> Option<SlabWalk> {
         let percent_min = match role {
             _ if !shared.options.evictions => CLEAN_PERCENT_MIN_NO_EVICTIONS,
             GroupRole::Replica => CLEAN_PERCENT_MIN_OF_REPLICA,
@@ -181,125 +105,17 @@ impl Reclaimer {
             && percent >= percent_min
         {
             self.search.resume_probes();
-            return Some(Job::new(id, Purpose::Clean));
+            return Some(SlabWalk::new(id, Purpose::Clean));
         }
         if let Some(id) = self.search.most_overdue(slabs, now) {
-            return Some(Job::new(id, Purpose::Sweep));
+            return Some(SlabWalk::new(id, Purpose::Sweep));
         }
         if part.counters.tombstones.value() == 0 {
             return None;
         }
         let percent = if shared.is_overdrawn() { 0 } else { TOMBSTONE_PERCENT };
         let id = slabs.take_oldest_tombstones(shared.share_bytes() * percent / 100)?;
-        Some(Job::new(id, Purpose::Purge))
-    }
-
-    /// Continues the search for extents that may be expired or flushed. Returns how many
-    /// [`Reclaimer::next_expired_extent`] has.
-    #[inline]
-    pub fn find_expired_extents(
-        &mut self,
-        shared: &Shared,
-        records: &mut Records,
-        flushed: Version,
-        now: Now,
-    ) -> usize {
-        if records.extents.is_new_flush(flushed) {
-            records.heaps.forget_writes(shared, now.seconds);
-        }
-        records.extents.find_expired(flushed, now, &mut self.expired);
-        self.expired.len()
-    }
-
-    #[inline]
-    pub fn next_expired_extent(&mut self) -> Option<ExtentId> {
-        self.expired.pop().inspect(|_| self.steps += 1)
-    }
-
-    /// Whether the job has passed all live records of its slab.
-    #[inline]
-    pub fn is_at_end(&self, slabs: &Slabs) -> bool {
-        self.job.as_ref().is_some_and(|job| {
-            let slab = slabs.get(job.id);
-            job.offset >= slab.filled || slab.records == 0
-        })
-    }
-
-    /// Collects the job's next live records, and prefetches their index buckets. Returns the bytes
-    /// that it has passed.
-    #[inline]
-    pub fn next_batch(
-        &mut self,
-        shared: &Shared,
-        records: &Records,
-        batch: &mut JobBatch,
-    ) -> Result<u64, CorruptSlab> {
-        let job = self.job.as_mut().expect("records are only walked during a job");
-        let (slab, index) = (records.slabs.get(job.id), &records.part(shared).index);
-        let (start, filled) = (slab.start(shared.slab_bytes), slab.filled);
-        let (mut at, mut count, corrupt) = (job.offset, 0, CorruptSlab(start + job.offset));
-        while at < filled && count < BATCH {
-            let location = Location::from_offset(start + at);
-            let view = RecordView::at(&shared.arena, location);
-            shared.arena.prefetch_ahead(start + at);
-            if view.is_dead() {
-                at += view.plausible_shape(filled - at).ok_or(corrupt)?.total() as u64;
-                continue;
-            }
-            let (total, hash) = view.measure(filled - at).ok_or(corrupt)?;
-            index.prefetch(hash);
-            at += total;
-            batch[count] = Some((location, hash));
-            count += 1;
-        }
-        Ok(at - std::mem::replace(&mut job.offset, at))
-    }
-
-    /// Lets the next batch begin with this record of the last one.
-    pub fn repeat_from(&mut self, shared: &Shared, location: Location) {
-        if let Some(job) = &mut self.job {
-            job.offset = location.offset() % shared.slab_bytes;
-        }
-    }
-
-    /// Accounts for a record's new expiry in its slab or extent, and in a sweep of that slab.
-    pub fn widen_expiry(&mut self, records: &mut Records, home: Home, expiry: Expiry) {
-        let id = match home {
-            Home::Slab(id) => id,
-            Home::Extent(id) => return records.extents.set_expiry(id, expiry),
-        };
-        let span = &mut records.slabs.get_mut(id).expiry;
-        let earliest = span.earliest();
-        span.include(expiry);
-        if span.earliest() != earliest {
-            records.slabs.rerank(id);
-        }
-        if let Some(job) = self.job.as_mut().filter(|job| job.id == id) {
-            job.remaining_expiry.include(expiry);
-        }
-    }
-
-    /// Decides about a record of the job's slab. If it stays there, call [`Reclaimer::note_kept`].
-    #[inline(always)]
-    pub fn decide(
-        &self,
-        shared: &Shared,
-        records: &Records,
-        writers: &Writers,
-        view: RecordView<'_>,
-    ) -> RecordFate {
-        let job = self.job.as_ref().expect("records are only checked during a job");
-        let is_purgeable = || {
-            view.kind() != RecordKind::Value && !(writers.are_peers() && writers.may_restore(view))
-        };
-        match job.purpose {
-            Purpose::Purge if is_purgeable() => RecordFate::Purge,
-            Purpose::Sweep | Purpose::Purge => RecordFate::Keep,
-            Purpose::Clean => RecordFate::Move(records.slabs.get(job.id).queue.when_cleaned()),
-            Purpose::Promote => RecordFate::Move(Queue::Main),
-            Purpose::Evict if self.keeps(shared, records, writers, view) => RecordFate::Keep,
-            Purpose::Evict => RecordFate::Evict,
-        }
+        Some(SlabWalk::new(id, Purpose::Purge))
     }
 
     /// Whether a record at the end of a queue stays. A tombstone may still have to reject an older
@@ -316,39 +132,33 @@ impl Reclaimer {
             && writers.may_restore(view)
             && records.has_room_for_tombstones(shared, view.total())
             && !self.evictor.is_desperate();
-        view.is_held_lock() || is_needed || !self.evictor.evicts(shared, view)
+        view.is_held_lock()
+            || is_needed
+            || !self.evictor.evicts(shared, &records.replacements, view)
     }
 
-    #[inline]
-    pub fn note_kept(&mut self, view: RecordView<'_>) {
-        match &mut self.job {
-            Some(job) if job.purpose == Purpose::Evict => job.kept += view.total() as u64,
-            Some(job) => job.remaining_expiry.include(view.expiry()),
-            None => {}
-        }
-    }
-
-    /// Ends the job. The records that an eviction has kept may need another one.
-    pub fn end_job(&mut self, shared: &Shared, records: &mut Records) -> Result<(), CorruptSlab> {
-        let Some(job) = self.job.take() else { return Ok(()) };
-        let slab = records.slabs.get_mut(job.id);
-        let expects_records = job.kept > 0 || !job.remaining_expiry.is_empty();
+    /// Ends the walk. The records that an eviction has kept may need another one.
+    fn end_walk(&mut self, shared: &Shared, storage: &mut Storage) -> Result<(), CorruptSlab> {
+        let Some(walk) = storage.walk.take() else { return Ok(()) };
+        let records = &mut storage.records;
+        let slab = records.slabs.get_mut(walk.id);
+        let expects_records = walk.kept > 0 || !walk.remaining_expiry.is_empty();
         if slab.records > 0 && !expects_records {
             // The index refers to a record that the walk did not find, or whose key has changed.
             return Err(CorruptSlab(slab.start(shared.slab_bytes)));
         }
         let (filled, queue, is_empty) = (slab.filled, slab.queue.base(), slab.records == 0);
-        match job.purpose {
+        match walk.purpose {
             Purpose::Sweep | Purpose::Purge => {
-                slab.expiry = job.remaining_expiry;
-                records.slabs.rerank(job.id);
+                slab.expiry = walk.remaining_expiry;
+                records.slabs.rerank(walk.id);
             }
             Purpose::Evict => {
-                let tally = Tally { bytes: filled, kept: job.kept };
+                let tally = Tally { bytes: filled, kept: walk.kept };
                 match self.evictor.count_slab(shared, queue, tally) {
                     _ if is_empty => {}
-                    true => self.job = Some(Job::new(job.id, Purpose::Promote)),
-                    false => records.slabs.requeue(job.id, Queue::Main),
+                    true => storage.walk = Some(SlabWalk::new(walk.id, Purpose::Promote)),
+                    false => records.slabs.requeue(walk.id, Queue::Main),
                 }
             }
             Purpose::Promote => {}
@@ -356,10 +166,278 @@ impl Reclaimer {
         }
         Ok(())
     }
-}
 
-impl Job {
-    fn new(id: SlabId, purpose: Purpose) -> Self {
-        Self { id, purpose, offset: 0, remaining_expiry: ExpirySpan::EMPTY, kept: 0 }
+    /// Decides about a record of the walk's slab.
+    #[inline(always)]
+    fn decide(
+        &self,
+        shared: &Shared,
+        storage: &Storage,
+        (id, purpose): (SlabId, Purpose),
+        view: RecordView<'_>,
+    ) -> RecordFate {
+        let (records, writers) = (&storage.records, &storage.log.writers);
+        let is_purgeable = || {
+            view.kind() != RecordKind::Value && !(writers.are_peers() && writers.may_restore(view))
+        };
+        match purpose {
+            Purpose::Purge if is_purgeable() => RecordFate::Purge,
+            Purpose::Sweep | Purpose::Purge => RecordFate::Keep,
+            Purpose::Clean => RecordFate::Move(records.slabs.get(id).queue.when_cleaned()),
+            Purpose::Promote => RecordFate::Move(Queue::Main),
+            Purpose::Evict if self.keeps(shared, records, writers, view) => RecordFate::Keep,
+            Purpose::Evict => RecordFate::Evict,
+        }
+    }
+
+    /// Removes expired records and cleans sparse slabs although memory is not short. Returns true
+    /// if there is more to do now.
+    pub(super) fn tidy(
+        &mut self,
+        shared: &Shared,
+        storage: &mut Storage,
+        now: Now,
+        records: usize,
+    ) -> bool {
+        let mut swept = 0;
+        while swept < records
+            && let count @ 1.. = self.sweep_extents(shared, storage, now)
+        {
+            swept += count;
+        }
+        if storage.walk.is_none() {
+            let (records, flushed) = (&mut storage.records, storage.log.flushed(shared));
+            storage.walk = self.find_expired(&mut records.slabs, flushed, now).or_else(|| {
+                let id = SlabSearch::next_sparse(&records.slabs, records.live_in_slabs(shared))?;
+                Some(SlabWalk::new(id, Purpose::Clean))
+            });
+        }
+        if let Some(id) = storage.walked_slab() {
+            self.continue_walk(shared, storage, id, now, records);
+        }
+        storage.walked_slab().is_some() || swept >= records
+    }
+
+    /// Continues the current walk for up to `records`, starts one, or reclaims an extent. Returns
+    /// the work in small records, or `None` if nothing can be reclaimed.
+    pub(super) fn reclaim(
+        &mut self,
+        shared: &Shared,
+        storage: &mut Storage,
+        now: Now,
+        records: usize,
+    ) -> Option<usize> {
+        if storage.walked_slab().is_none() {
+            if let count @ 1.. = self.sweep_extents(shared, storage, now) {
+                return Some(count);
+            }
+            let mut passed = 0;
+            while let Home::Extent(id) = self.choose(shared, storage, now)? {
+                if !self.evictor.pass_over(shared, &mut storage.records, id) {
+                    return Some(
+                        self.reclaim_extent(shared, storage, id, now).saturating_add(passed),
+                    );
+                }
+                passed += 1;
+                if passed >= records {
+                    return Some(passed);
+                }
+            }
+        }
+        let cleaned = storage.walk.as_ref().filter(|walk| walk.copies()).map(|walk| walk.id);
+        self.continue_walk(shared, storage, storage.walked_slab()?, now, records);
+        // If cleaning found no memory, it has left a slab with live records: nothing can be freed.
+        let has_failed = |id| {
+            let slab = storage.records.slabs.get(id);
+            storage.walked_slab().is_none() && slab.state == SlabState::Sealed && slab.records > 0
+        };
+        (!cleaned.is_some_and(has_failed)).then_some(records)
+    }
+
+    /// Evicts or keeps the record of an extent, unless it has to wait for flash. Returns the work.
+    fn reclaim_extent(
+        &mut self,
+        shared: &Shared,
+        storage: &mut Storage,
+        id: ExtentId,
+        now: Now,
+    ) -> usize {
+        let (location, bytes) =
+            (storage.records.extents.get(id).location(), storage.records.extents.get(id).bytes());
+        if let Some(flash) = &mut storage.flash
+            && storage.records.plausible_record(shared, location).is_some()
+            && flash.delays_eviction(shared, &storage.log, location, now)
+        {
+            return usize::MAX;
+        }
+        self.steps += 1;
+        self.evict_extent(shared, storage, id, now);
+        1 + if storage.flash.is_some() { (bytes / BYTES_PER_RECORD) as usize } else { 0 }
+    }
+
+    /// Removes some expired or flushed extents. Returns the number that it has checked.
+    #[inline]
+    fn sweep_extents(&mut self, shared: &Shared, storage: &mut Storage, now: Now) -> usize {
+        let flushed = storage.log.flushed(shared);
+        if storage.records.extents.is_new_flush(flushed) {
+            storage.records.heaps.forget_writes(shared, now.seconds);
+        }
+        storage.records.extents.find_expired(flushed, now, &mut self.expired);
+        let count = self.expired.len();
+        while let Some(id) = self.expired.pop() {
+            self.steps += 1;
+            if let Some((view, place)) = storage.find_extent(shared, id)
+                && !storage.remove_if_expired(shared, view.hash(), place, now)
+            {
+                storage.records.extents.set_expiry(id, view.expiry());
+            }
+        }
+        count
+    }
+
+    /// Walks over up to `records` records of the walk's slab. After the last record, the same step
+    /// ends the walk.
+    fn continue_walk(
+        &mut self,
+        shared: &Shared,
+        storage: &mut Storage,
+        id: SlabId,
+        now: Now,
+        records: usize,
+    ) {
+        self.steps += 1;
+        let mut left = records;
+        loop {
+            let Some(walk) = &mut storage.walk else { return };
+            if walk.is_at_end(&storage.records.slabs) {
+                break;
+            }
+            if left == 0 {
+                return;
+            }
+            let mut batch = WalkBatch::default();
+            match walk.next_batch(shared, &storage.records, &mut batch) {
+                Ok(bytes) => left = left.saturating_sub((bytes / BYTES_PER_RECORD) as usize),
+                Err(CorruptSlab(at)) => return storage.mark_corrupt(shared, Home::Slab(id), at),
+            }
+            for &(location, hash) in batch.iter().flatten() {
+                if !self.reclaim_record(shared, storage, location, hash, now) {
+                    if let Some(walk) = &mut storage.walk {
+                        walk.repeat_from(shared, location);
+                    }
+                    return;
+                }
+                left = left.saturating_sub(1);
+            }
+        }
+        match self.end_walk(shared, storage) {
+            Ok(()) => storage.retire_if_dead(shared, id),
+            Err(CorruptSlab(at)) => storage.mark_corrupt(shared, Home::Slab(id), at),
+        }
+    }
+
+    /// Removes, moves or keeps one record of the walk's slab. Returns false if that has to wait.
+    #[inline(always)]
+    fn reclaim_record(
+        &mut self,
+        shared: &Shared,
+        storage: &mut Storage,
+        location: Location,
+        hash: KeyHash,
+        now: Now,
+    ) -> bool {
+        let Some(&SlabWalk { id, purpose, .. }) = storage.walk.as_ref() else { return false };
+        if let Some(flash) = &mut storage.flash
+            && purpose == Purpose::Evict
+            && flash.delays_eviction(shared, &storage.log, location, now)
+        {
+            return false;
+        }
+        let view = RecordView::at(&shared.arena, location);
+        let Some(place) = storage.records.place_of(shared, hash, location) else { return true };
+        if storage.remove_if_expired(shared, hash, place, now) {
+            return true;
+        }
+        match self.decide(shared, storage, (id, purpose), view) {
+            RecordFate::Purge => storage.evict_record(shared, hash, place, now),
+            RecordFate::Move(queue) => {
+                return self.relocate(shared, storage, (id, place), queue, now);
+            }
+            RecordFate::Evict if storage.evict_or_demote(shared, hash, place, now) => {}
+            RecordFate::Evict | RecordFate::Keep => {
+                if let Some(walk) = &mut storage.walk {
+                    walk.note_kept(view);
+                }
+            }
+        }
+        true
+    }
+
+    /// Evicts the record of an extent, unless it is a lock or flash wants it to stay.
+    pub(super) fn evict_extent(
+        &mut self,
+        shared: &Shared,
+        storage: &mut Storage,
+        id: ExtentId,
+        now: Now,
+    ) {
+        let Some((view, place)) = storage.find_extent(shared, id) else { return };
+        let (hash, queue) = (view.hash(), storage.records.extents.get(id).queue);
+        if storage.remove_if_expired(shared, hash, place, now) {
+            return;
+        }
+        let bytes = view.total() as u64;
+        let stays = view.is_held_lock() || !storage.evict_or_demote(shared, hash, place, now);
+        self.evictor.end_extent(
+            shared,
+            &mut storage.records,
+            id,
+            queue,
+            Tally { bytes, kept: if stays { bytes } else { 0 } },
+        );
+    }
+
+    /// Copies a record of the slab `id` to the end of a queue. Returns false if the walk cannot
+    /// continue now. A full cache waits until readers have released memory, and evicts the record
+    /// only if the system has none. Any other cache abandons the walk.
+    fn relocate(
+        &mut self,
+        shared: &Shared,
+        storage: &mut Storage,
+        (id, place): (SlabId, Place),
+        queue: Queue,
+        now: Now,
+    ) -> bool {
+        let view = RecordView::at(&shared.arena, place.location);
+        let draft = Draft {
+            token: storage.log.token_of_copy(&storage.records, Home::Slab(id), view),
+            ..view.exact_draft()
+        };
+        let first_class = storage.records.packed.first_class(storage.records.slabs.get(id), view);
+        if !storage.append_again(
+            shared,
+            place,
+            &draft,
+            (queue, first_class, shared.pool.hard_limit()),
+            now,
+        ) {
+            if !shared.options.evictions || !shared.is_short() || view.is_held_lock() {
+                storage.walk = None;
+                return false;
+            }
+            if shared.pool.has_retired() && !shared.pool.is_restricted() {
+                return false;
+            }
+            if !storage.append_again(shared, place, &draft, (queue, first_class, BEYOND_LIMIT), now)
+            {
+                return storage.evict_or_demote(shared, view.hash(), place, now);
+            }
+        }
+        storage.part(shared).counters.records_moved.add(1);
+        if queue == Queue::Moved {
+            let class = first_class + slab_class(shared, draft.expiry, now);
+            storage.records.slabs.include_age(class, storage.records.slabs.get(id).age);
+        }
+        true
     }
 }

@@ -5,6 +5,8 @@
 mod growth;
 
 use super::packed::PackedLedger;
+use crate::marks::Replacements;
+use crate::version::Version;
 use std::sync::atomic::Ordering;
 
 use crate::extent::{ExtentId, ExtentState, Extents};
@@ -36,6 +38,8 @@ pub(crate) struct Records {
     pub(super) retired: RetiredMemory,
     pub(super) locks: LockLedger,
     pub(crate) packed: PackedLedger,
+    /// The records that running full copies will send again, or remove.
+    pub(super) replacements: Replacements,
 }
 
 /// A record that is in the log, but not yet in the index.
@@ -75,11 +79,12 @@ impl Records {
             retired: RetiredMemory::default(),
             locks: LockLedger::default(),
             packed: PackedLedger::default(),
+            replacements: Replacements::default(),
         }
     }
 
     #[inline]
-    pub(super) fn part<'s>(&self, shared: &'s Shared) -> &'s ShardShared {
+    pub(crate) fn part<'s>(&self, shared: &'s Shared) -> &'s ShardShared {
         &shared.shards[usize::from(self.id.0)]
     }
 
@@ -379,5 +384,91 @@ impl Records {
         let (counters, usage) = (&self.part(shared).counters, self.locks.total());
         counters.locks.set(usage.count);
         counters.lock_bytes.set(usage.bytes);
+    }
+
+    /// The latest version when a late record was last added to `home`. A follower has that record
+    /// if it has a higher position of this shard.
+    pub(crate) fn late_at(&self, home: Home) -> Version {
+        match home {
+            Home::Slab(id) => self.slabs.get(id).late_at,
+            Home::Extent(id) => self.extents.get(id).late_at,
+        }
+    }
+
+    /// The version up to which followers need a slab or an extent, even when its records are dead.
+    pub(super) fn lost(&self, home: Home) -> Version {
+        match home {
+            Home::Slab(id) => self.slabs.get(id).lost_max,
+            Home::Extent(id) => self.extents.get(id).lost,
+        }
+    }
+
+    /// The version up to which followers need the deletes in a slab. Extents hold no deletes.
+    pub(super) fn lost_delete(&self, home: Home) -> Version {
+        match home {
+            Home::Slab(id) => self.slabs.get(id).lost_delete_max,
+            Home::Extent(_) => Version::ZERO,
+        }
+    }
+
+    /// Notes that followers below `needed` lack a dead record.
+    #[inline]
+    pub(super) fn keep_until(&mut self, shared: &Shared, view: RecordView<'_>, needed: Version) {
+        let lost = match self.home_of(shared, view.location()) {
+            Home::Slab(id) => {
+                let slab = self.slabs.get_mut(id);
+                if view.is_delete() {
+                    slab.lost_delete_max = slab.lost_delete_max.max(needed);
+                }
+                &mut slab.lost_max
+            }
+            Home::Extent(id) => &mut self.extents.get_mut(id).lost,
+        };
+        *lost = needed.max(*lost);
+    }
+
+    /// Counts a record that was just appended as dead. Followers below `needed` lack it.
+    pub(super) fn hand_to_followers(
+        &mut self,
+        shared: &Shared,
+        location: Location,
+        needed: Version,
+    ) {
+        let Home::Slab(id) = self.home_of(shared, location) else {
+            unreachable!("touches and tombstones are small")
+        };
+        let slab = self.slabs.get_mut(id);
+        slab.records -= 1;
+        slab.live -= RecordView::at(&shared.arena, location).total() as u64;
+        self.keep_until(shared, RecordView::at(&shared.arena, location), needed);
+    }
+
+    /// The record at a location, unless its lengths are impossible there.
+    pub(crate) fn plausible_record<'s>(
+        &self,
+        shared: &'s Shared,
+        location: Location,
+    ) -> Option<RecordView<'s>> {
+        let home = self.log_order().get(self.home_of(shared, location));
+        let end = home.start + home.filled;
+        let view = RecordView::at(&shared.arena, location);
+        view.is_plausible(end - location.offset()).then_some(view)
+    }
+
+    /// The record of a key in any state, unless its length is corrupted.
+    pub(super) fn record_of<'s>(
+        &self,
+        shared: &'s Shared,
+        hash: KeyHash,
+        key: &[u8],
+    ) -> Option<RecordView<'s>> {
+        let view = RecordView::at(&shared.arena, self.find(shared, hash, key)?.location);
+        shared.has_plausible_length(view).then_some(view)
+    }
+
+    /// Bytes reserved for the growth of the index. Without evictions slabs could use all memory,
+    /// and the index could never grow: so memory is reserved once the next table is close.
+    pub(super) fn index_bytes_held(&self, shared: &Shared) -> u64 {
+        self.index().upcoming_bytes(&self.part(shared).index, shared.small_table_bytes())
     }
 }

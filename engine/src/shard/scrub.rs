@@ -27,19 +27,19 @@ impl Shard {
     /// Verifies the checksum of a key's record, which the caller suspects to be corrupted. On a
     /// mismatch its slab is emptied as in [`Shard::scrub_step`]. Cost: one pass over the record.
     pub fn verify_key(&mut self, key: &[u8]) {
-        let (owner, shared) = (&mut self.owner, &*self.shared);
-        let Some(place) = owner.records.find(shared, KeyHash::of(key), key) else { return };
-        owner.is_intact_at(shared, place.location);
+        let (storage, shared) = (&mut self.owner.storage, &*self.shared);
+        let Some(place) = storage.records.find(shared, KeyHash::of(key), key) else { return };
+        storage.is_intact_at(shared, place.location);
     }
 
     /// Verifies the checksums of about the next `bytes` of the log, whatever the size of its
     /// records. On a mismatch [`Shard::maintain`] empties the slab, and [`Shard::take_damaged`]
     /// reports the lost records. Cost: one pass over the bytes.
     pub fn scrub_step(&mut self, cursor: &mut ScrubCursor, bytes: u64) -> ScrubProgress {
-        let (owner, shared) = (&mut self.owner, &*self.shared);
+        let (storage, shared) = (&mut self.owner.storage, &*self.shared);
         let mut progress = ScrubProgress::default();
         while progress.bytes < bytes {
-            let Some(part) = owner.records.log_order().first_from(cursor.sequence) else {
+            let Some(part) = storage.records.log_order().first_from(cursor.sequence) else {
                 *cursor = ScrubCursor::default();
                 progress.is_done = true;
                 break;
@@ -54,7 +54,7 @@ impl Shard {
             let offset = part.start + cursor.read_to;
             let view = RecordView::at(&shared.arena, Location::from_offset(offset));
             if !view.is_plausible(part.filled - cursor.read_to) {
-                owner.mark_corrupt(shared, part.home, offset);
+                storage.mark_corrupt(shared, part.home, offset);
                 continue;
             }
             let total = view.total() as u64;
@@ -67,10 +67,10 @@ impl Shard {
                     progress.bytes += total.min(left);
                     cursor.read_to += total;
                 }
-                Some(false) => owner.mark_corrupt(shared, part.home, offset),
+                Some(false) => storage.mark_corrupt(shared, part.home, offset),
             }
         }
-        let counters = &owner.part(shared).counters;
+        let counters = &storage.part(shared).counters;
         counters.scrubbed_bytes.add(progress.bytes);
         counters.scrub_passes.add(u64::from(progress.is_done));
         progress

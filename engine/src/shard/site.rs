@@ -8,11 +8,10 @@
 use std::sync::atomic::Ordering;
 
 use crate::flash::Purpose;
-use crate::limits::SITE_AHEAD_MILLIS_MAX;
 use crate::reader::{RecordState, state};
 use crate::record::{
-    DEAD_MARK, Draft, RecordKind, RecordView, SourceLosses, TOKEN_DELETED, TOKEN_DISCARDED,
-    TOKEN_LATE, TOKEN_REPLACED, is_delete,
+    DEAD_MARK, Draft, RecordKind, RecordView, TOKEN_DELETED, TOKEN_DISCARDED, TOKEN_LATE,
+    TOKEN_REPLACED, is_delete,
 };
 use crate::shard::store::draft;
 use crate::shard::writers::Writers;
@@ -49,13 +48,13 @@ impl Shard {
     /// [`Shard::set_exchanged`], whose rules for touches and deletes then apply. CAS uniques omit
     /// the number, so that they still fit a double.
     pub fn set_site(&mut self, number: u8, now: Now) {
-        let (owner, shared) = (&mut self.owner, &*self.shared);
-        if !owner.writers.are_sites() {
+        let (storage, shared) = (&mut self.owner.storage, &*self.shared);
+        if !storage.log.writers.are_sites() {
             shared.cas_mask.store(STAMP_MASK, Ordering::Relaxed);
-            owner.log.clock.set_node(number);
-            owner.writers = Writers::of_site(number);
+            storage.log.clock.set_node(number);
+            storage.log.writers = Writers::of_site(number);
         }
-        owner.review_site(shared, false, now);
+        storage.log.review_site(shared, false, now);
     }
 
     /// Records that the site has lost changes up to this version without a trace. Values of other
@@ -69,7 +68,7 @@ impl Shard {
 
     /// The number of this shard's site.
     pub fn site(&self) -> Option<u8> {
-        self.owner.writers.site()
+        self.owner.storage.log.writers.site()
     }
 
     /// Executes a set or a delete of another site, and advances [`Shard::latest`] even if nothing
@@ -86,19 +85,19 @@ impl Shard {
     pub fn apply_from_site(&mut self, write: &Write<'_>, origin: SiteOrigin, now: Now) -> Outcome {
         let (owner, shared) = (&mut self.owner, &*self.shared);
         // The other shards of a node learn their site one turn later at most.
-        if !owner.writers.are_sites() {
+        if !owner.storage.log.writers.are_sites() {
             return Outcome::bare(Status::TryAgain);
         }
-        owner.log.observe_flush(shared, now);
-        owner.log.clock.observe(origin.version.advanced(RENEWALS_PASSED, 0));
-        owner.log.touched = owner.log.clock.next(now.unix_millis);
-        let Some(draft) = site_draft(write, origin, owner.log.touched, now) else {
+        owner.storage.log.observe_flush(shared, now);
+        owner.storage.log.clock.observe(origin.version.advanced(RENEWALS_PASSED, 0));
+        owner.storage.log.touched = owner.storage.log.clock.next(now.unix_millis);
+        let Some(draft) = site_draft(write, origin, owner.storage.log.touched, now) else {
             return Outcome::bare(Status::NotStored);
         };
-        owner.review_site(shared, draft.kind == RecordKind::Value, now);
+        owner.storage.log.review_site(shared, draft.kind == RecordKind::Value, now);
         let changed = self.change(
             || Some(write.hash),
-            |owner, _, place| owner.must_compare(place, &draft, InstallMode::default(), now),
+            |flash, _, place| flash.must_compare(place, &draft, InstallMode::default(), now),
             |owner, shared| owner.install_from_site(shared, write, &draft, origin, now),
             |status| *status != Status::TryAgain,
         );
@@ -109,8 +108,8 @@ impl Shard {
             Changed::OnFlash(Status::NotFound) => Outcome::bare(Status::Deleted),
             Changed::InMemory(status) | Changed::OnFlash(status) => Outcome::bare(status),
             Changed::Unread(place) => {
-                self.owner.load(place, Purpose::Command);
-                let is_stalled = self.owner.is_flash_stalled();
+                self.owner.storage.load(place, Purpose::Command);
+                let is_stalled = self.owner.storage.is_flash_stalled();
                 if is_stalled { Outcome::STALLED } else { Outcome::bare(Status::TryAgain) }
             }
         }
@@ -152,25 +151,6 @@ fn wins(draft: &Draft<'_>, present: RecordView<'_>) -> bool {
 }
 
 impl Owner {
-    fn review_site(&mut self, shared: &Shared, has_received_value: bool, now: Now) {
-        self.writers.review(has_received_value, || shared.has_lost_records(self.id), now);
-    }
-
-    /// The record that replaces `touched` after a touch. Its version directly follows the former
-    /// one, so it undoes no write or delete that another site has made since.
-    pub(super) fn renewal<'d>(
-        &mut self,
-        draft: Draft<'d>,
-        touched: Version,
-        site: u8,
-        now: Now,
-    ) -> Draft<'d> {
-        let version = touched.advanced(1, site);
-        self.log.clock.observe(version);
-        self.log.touched = self.log.clock.next(now.unix_millis);
-        Draft { version, explicit_cas: Some(self.log.touched.0 & STAMP_MASK), ..draft }
-    }
-
     fn install_from_site(
         &mut self,
         shared: &Shared,
@@ -179,8 +159,9 @@ impl Owner {
         origin: SiteOrigin,
         now: Now,
     ) -> Status {
-        let (is_value, flushed) = (draft.kind == RecordKind::Value, self.log.flushed(shared));
-        let found = self.records.find(shared, write.hash, write.key);
+        let (is_value, flushed) =
+            (draft.kind == RecordKind::Value, self.storage.log.flushed(shared));
+        let found = self.storage.records.find(shared, write.hash, write.key);
         let present = found.map(|place| RecordView::at(&shared.arena, place.location));
         if present.is_some_and(|present| !wins(draft, present)) {
             return Status::Exists;
@@ -189,13 +170,13 @@ impl Owner {
             return if is_value { Status::NotStored } else { Status::NotFound };
         }
         let is_tracked = present.is_some_and(|present| present.kind() == RecordKind::Value)
-            || self.on_flash(write.hash).is_some()
-            || draft.version > self.untracked_with_sources(shared);
+            || self.storage.on_flash(write.hash).is_some()
+            || draft.version > self.storage.log.untracked_with_sources(shared);
         let status = match present {
             _ if is_value && !is_tracked && !origin.is_first_copy => Status::NotStored,
             _ if is_value => {
                 let room = self.make_room(shared, draft.shape().total(), draft.expiry, now);
-                match room.and_then(|()| self.put(shared, write.hash, draft, now)) {
+                match room.and_then(|()| self.storage.put(shared, write.hash, draft, now)) {
                     Ok(_) => return Status::Stored,
                     Err(Shortage::Temporary) => return Status::TryAgain,
                     Err(shortage) => self.fail(shared, shortage).status,
@@ -217,78 +198,6 @@ impl Owner {
         }
     }
 
-    /// After a full copy, followers need one too. At a site they still get every change, because
-    /// a copy has the deletes, and says which changes its source has dropped.
-    pub(crate) fn note_full_copy(&mut self) {
-        let dropped = self.log.dropped;
-        self.log.invalidate_positions();
-        if self.writers.are_sites() {
-            self.log.dropped = dropped;
-        }
-    }
-
-    /// Appends the records that say what a full copy of this shard lacks.
-    pub(crate) fn append_losses(
-        &self,
-        shared: &Shared,
-        needs_only_deletes: bool,
-        out: &mut Vec<u8>,
-    ) {
-        let (untracked, (changes, deletes)) =
-            (self.untracked_with_sources(shared), self.log.dropped);
-        for (has_deletes, own) in [(false, changes), (true, deletes)] {
-            if has_deletes || !needs_only_deletes {
-                let before =
-                    shared.dropped_before[usize::from(has_deletes)].load(Ordering::Relaxed);
-                SourceLosses { untracked, forgotten: own.max(Version(before)) }
-                    .append_to(has_deletes, out);
-            }
-        }
-    }
-
-    /// Like [`Shard::untracked`], including the nodes and processes that this node's records have
-    /// come from.
-    pub(crate) fn untracked_with_sources(&self, shared: &Shared) -> Version {
-        self.log.untracked.max(Version(shared.untracked_before.load(Ordering::Relaxed)))
-    }
-
-    /// Advances the clock beyond the stamp of a record from another node. Returns the stamp, or the
-    /// version if the record has none.
-    #[inline(never)]
-    pub(super) fn observe_stamp(
-        &mut self,
-        shared: &Shared,
-        draft: &Draft<'_>,
-        known: Version,
-        now: Now,
-    ) -> Version {
-        // A client may have chosen any CAS unique, which must not carry the clock far ahead.
-        let latest = self.log.clock.latest().max(known).unix_millis().max(now.unix_millis);
-        let limit = Version::last_of(latest + 2 * SITE_AHEAD_MILLIS_MAX);
-        if self.writers.are_sites()
-            && let Some(stamp) = draft.version.stamp(draft.explicit_cas, limit)
-        {
-            self.log.clock.observe(stamp);
-            self.review_site(shared, draft.kind == RecordKind::Value, now);
-        }
-        self.log.clock.logged_at(draft.version, draft.explicit_cas)
-    }
-
-    /// Keeps a tombstone in the log although it is about to be replaced or removed: other sites
-    /// need every delete.
-    #[inline(never)]
-    pub(super) fn keep_delete(&mut self, shared: &Shared, tombstone: RecordView<'_>) {
-        if tombstone.is_delete() {
-            tombstone.add_token(TOKEN_REPLACED);
-            let needed = self.log.needed_until(
-                tombstone.version(),
-                tombstone.explicit_cas(),
-                tombstone.token(),
-            );
-            self.keep_until(shared, tombstone, needed);
-        }
-    }
-
     /// Logs a delete that has no effect in this shard, for other sites. Followers of the node that
     /// has sent it may have everything up to `known`.
     #[cold]
@@ -302,8 +211,9 @@ impl Owner {
         if !is_delete(delete.kind, delete.token) {
             return InstallOutcome::Older;
         }
-        self.log.clock.observe(delete.version);
-        let is_late = self.observe_stamp(shared, delete, known, now) <= self.log.issued.max(known);
+        self.storage.log.clock.observe(delete.version);
+        let is_late = self.storage.log.observe_stamp(shared, delete, known, now)
+            <= self.storage.log.issued.max(known);
         let dead = Draft {
             token: TOKEN_REPLACED | if is_late { TOKEN_LATE } else { 0 },
             mark: DEAD_MARK,
@@ -315,7 +225,7 @@ impl Owner {
         {
             return InstallOutcome::TryAgain;
         }
-        let needed = self.log.needed_until(dead.version, dead.explicit_cas, dead.token);
+        let needed = self.storage.log.needed_until(dead.version, dead.explicit_cas, dead.token);
         self.append_dead(shared, &dead, needed, now);
         InstallOutcome::Older
     }

@@ -58,8 +58,8 @@ impl Owner {
         store: &Store<'_>,
         now: Now,
     ) -> Outcome {
-        let found = self.records.find(shared, write.hash, write.key);
-        let present = found.and_then(|place| self.keep_if_live(shared, write, place, now));
+        let found = self.storage.records.find(shared, write.hash, write.key);
+        let present = found.and_then(|place| self.storage.keep_if_live(shared, write, place, now));
         let status = match (store.mode, present) {
             (StoreMode::Add, Some(place)) => {
                 RecordView::at(&shared.arena, place.location)
@@ -100,7 +100,7 @@ impl Owner {
     /// flags, expiry and access history of the request.
     #[inline(never)]
     fn join(&mut self, shared: &Shared, write: &Write<'_>, store: &Store<'_>, now: Now) -> Outcome {
-        let Some(place) = self.find_intact(shared, write, now) else {
+        let Some(place) = self.storage.find_intact(shared, write, now) else {
             let Some(expiry) = store.vivify else { return Outcome::bare(Status::NotStored) };
             let mut draft = Draft { expiry, ..draft(write, store, now) };
             return self.commit(shared, write, &mut draft, Known::Nothing, now);
@@ -113,7 +113,7 @@ impl Owner {
         if item_bytes(write.key.len(), view.flags(), joined)
             > u64::from(shared.options.item_bytes_max)
         {
-            self.part(shared).counters.too_large.add(1);
+            self.storage.part(shared).counters.too_large.add(1);
             return Outcome::bare(Status::TooLarge);
         }
         let room = view.plain_total() + store.value.len() + RECORD_ALIGN;
@@ -121,11 +121,11 @@ impl Owner {
             return self.fail(shared, shortage);
         }
         // Making room may have moved or evicted the record.
-        let Some(place) = self.find_live(shared, write, now) else {
+        let Some(place) = self.storage.find_live(shared, write, now) else {
             return Outcome::bare(Status::NotStored);
         };
         let view = RecordView::at(&shared.arena, place.location);
-        let Some(present) = self.plain_value(shared, view) else {
+        let Some(present) = self.storage.values.plain_value(shared, view) else {
             return Outcome::bare(Status::NotStored);
         };
         let value = match store.mode {
@@ -147,12 +147,18 @@ impl Owner {
         known: Known,
         now: Now,
     ) -> Outcome {
-        let steps = self.reclaimer.steps;
+        let steps = self.pacer.reclaimer.steps;
         let has_room = match write.incoming() {
             // The value is already in its extent, so no room is needed.
             Some(incoming) => {
-                self.reclaim_for_extent(shared, draft.shape().total() as u64, true, now);
-                draft.received = Some(incoming.take_extent(self.id, draft.shape()));
+                self.pacer.reclaim_for_extent(
+                    shared,
+                    &mut self.storage,
+                    draft.shape().total() as u64,
+                    true,
+                    now,
+                );
+                draft.received = Some(incoming.take_extent(self.storage.id, draft.shape()));
                 Ok(())
             }
             None => self.make_room(shared, draft.shape().total(), draft.expiry, now),
@@ -160,10 +166,10 @@ impl Owner {
         if let Err(shortage) = has_room {
             return self.fail(shared, shortage);
         }
-        let search = || self.records.find(shared, write.hash, write.key);
+        let search = || self.storage.records.find(shared, write.hash, write.key);
         let present = match known {
             Known::Absent => None,
-            Known::At(place) if self.reclaimer.steps == steps => Some(place),
+            Known::At(place) if self.pacer.reclaimer.steps == steps => Some(place),
             Known::At(_) | Known::Nothing => search(),
         };
         debug_assert_eq!(present, search(), "records move only in a step");
@@ -179,9 +185,11 @@ impl Owner {
         present: Option<Place>,
         now: Now,
     ) -> Outcome {
-        draft.version = self.log.clock.next(now.unix_millis);
+        draft.version = self.storage.log.clock.next(now.unix_millis);
         let bytes_max = shared.limit_for_writes();
-        if let Err(shortage) = self.put_within(shared, write.hash, draft, present, bytes_max, now) {
+        if let Err(shortage) =
+            self.storage.put_within(shared, write.hash, draft, present, bytes_max, now)
+        {
             return self.fail(shared, shortage);
         }
         draft.outcome(shared.cas_mask())
@@ -192,7 +200,7 @@ impl Owner {
         if shortage == Shortage::Temporary {
             return Outcome::bare(Status::TryAgain);
         }
-        self.part(shared).counters.no_memory.add(1);
+        self.storage.part(shared).counters.no_memory.add(1);
         Outcome::bare(Status::NoMemory)
     }
 
@@ -206,7 +214,7 @@ impl Owner {
         explicit_cas: Option<u64>,
         now: Now,
     ) -> Outcome {
-        if self.find_live(shared, write, now).is_some() {
+        if self.storage.find_live(shared, write, now).is_some() {
             return Outcome::bare(Status::Exists);
         }
         let store = Store { explicit_cas, ..Store::set(&[], 0, expiry) };

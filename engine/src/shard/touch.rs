@@ -23,9 +23,9 @@ impl Owner {
         fetches: bool,
         now: Now,
     ) -> Outcome {
-        let place = match self.writers.are_several() {
-            true => self.find_intact(shared, write, now),
-            false => self.find_live(shared, write, now),
+        let place = match self.storage.log.writers.are_several() {
+            true => self.storage.find_intact(shared, write, now),
+            false => self.storage.find_live(shared, write, now),
         };
         let Some(place) = place else { return Outcome::bare(Status::NotFound) };
         let view = RecordView::at(&shared.arena, place.location);
@@ -43,13 +43,15 @@ impl Owner {
         }
         // A new record lacks the mark of a lock, which would keep it from being evicted.
         // The dead copy of a loaded record could give followers its old expiry again.
-        if !self.writers.are_several() && view.token() & (TOKEN_LOCK | TOKEN_LOADED) == 0 {
+        if !self.storage.log.writers.are_several()
+            && view.token() & (TOKEN_LOCK | TOKEN_LOADED) == 0
+        {
             self.touch_in_place(shared, write, place, expiry, now);
             return outcome;
         }
         match self.rewrite_with_expiry(shared, write, expiry, now) {
-            Ok(true) if self.writers.are_sites() => {
-                let place = self.records.find(shared, write.hash, write.key);
+            Ok(true) if self.storage.log.writers.are_sites() => {
+                let place = self.storage.records.find(shared, write.hash, write.key);
                 let cas = place.map(|it| shared.cas_of(RecordView::at(&shared.arena, it.location)));
                 Outcome { cas: cas.unwrap_or(outcome.cas), ..outcome }
             }
@@ -74,12 +76,10 @@ impl Owner {
     ) {
         let view = RecordView::at(&shared.arena, place.location);
         let change = ExpiryChange { version: view.version(), before: view.expiry(), expiry };
-        view.set_expiry(expiry);
+        self.storage.set_expiry(shared, view, expiry);
         if view.token() & TOKEN_RESTORED != 0 {
             view.clear_restored();
         }
-        let home = self.records.home_of(shared, place.location);
-        self.reclaimer.widen_expiry(&mut self.records, home, expiry);
         self.log_touch(shared, write.key, change, now);
     }
 
@@ -98,7 +98,8 @@ impl Owner {
     ) -> Result<bool, Shortage> {
         let new_draft = |owner: &Self, place: Place| {
             let view = RecordView::at(&shared.arena, place.location);
-            let (token, version) = (view.token() & TOKEN_OF_CLIENTS, owner.log.clock.latest());
+            let (token, version) =
+                (view.token() & TOKEN_OF_CLIENTS, owner.storage.log.clock.latest());
             Draft {
                 version,
                 expiry,
@@ -108,21 +109,26 @@ impl Owner {
                 ..view.draft()
             }
         };
-        let Some(place) = self.find_live(shared, write, now) else { return Ok(false) };
+        let Some(place) = self.storage.find_live(shared, write, now) else { return Ok(false) };
         let room = self.make_room(shared, new_draft(self, place).shape().total(), expiry, now);
         if matches!(room, Err(Shortage::Temporary)) {
             return Err(Shortage::Temporary);
         }
         // Making room may have moved or evicted the record.
-        let Some(place) = self.find_live(shared, write, now) else { return Ok(false) };
+        let Some(place) = self.storage.find_live(shared, write, now) else { return Ok(false) };
         let present = RecordView::at(&shared.arena, place.location);
-        let draft = match self.writers.site().filter(|_| !present.is_lock()) {
-            Some(site) => self.renewal(new_draft(self, place), present.version(), site, now),
-            None => {
-                Draft { version: self.log.clock.next(now.unix_millis), ..new_draft(self, place) }
+        let draft = match self.storage.log.writers.site().filter(|_| !present.is_lock()) {
+            Some(site) => {
+                self.storage.log.renewal(new_draft(self, place), present.version(), site, now)
             }
+            None => Draft {
+                version: self.storage.log.clock.next(now.unix_millis),
+                ..new_draft(self, place)
+            },
         };
-        let stored = room.and_then(|()| self.put(shared, write.hash, &draft, now));
-        stored.or_else(|it| self.overdraw(shared, write.hash, &draft, it, now)).map(|_| true)
+        let stored = room.and_then(|()| self.storage.put(shared, write.hash, &draft, now));
+        stored
+            .or_else(|it| self.storage.overdraw(shared, write.hash, &draft, it, now))
+            .map(|_| true)
     }
 }

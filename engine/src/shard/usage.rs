@@ -11,8 +11,10 @@ use crate::record::{
     credit_of, with_age, with_credit, with_idle_seconds,
 };
 use crate::shard::followers::GroupRole;
-use crate::shard::journal::{Journal, KeyEvent};
-use crate::shard::{Owner, RemovalReason, Shard};
+use crate::shard::journal::KeyEvent;
+use crate::shard::patrol::Patrol;
+use crate::shard::storage::Storage;
+use crate::shard::{RemovalReason, Shard};
 use crate::shared::Shared;
 use crate::time::Now;
 use crate::version::Version;
@@ -80,20 +82,63 @@ impl UsageNotes {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct UsageCursor(u64);
 
-/// What a shard has to tell its group.
+/// Runs the patrol, which finds the reads that the shard has to tell its group.
 #[derive(Default)]
 pub(super) struct Usage {
-    pub(super) journal: Journal,
+    pub(super) patrol: Patrol,
     /// The written bytes for which the patrol has been paced, and those that no report has used.
     written: u64,
     allowance: u64,
+}
+
+impl Usage {
+    /// Continues the patrol. Returns whether it is behind.
+    #[inline]
+    pub(super) fn patrol(&mut self, shared: &Shared, storage: &mut Storage, now: Now) -> bool {
+        let counters = &storage.part(shared).counters;
+        let held = || counters.committed_bytes.value();
+        let (patrol, Storage { records, journal, census, log, .. }) = (&mut self.patrol, storage);
+        let is_new_second = patrol.keep_pace(now.seconds, held);
+        if is_new_second {
+            census.publish_short(shared, records);
+        }
+        let reports = log.followers.role != GroupRole::Alone;
+        let written = census.written;
+        if reports && (is_new_second || written != self.written) {
+            let new = written - std::mem::replace(&mut self.written, written);
+            let idle = if is_new_second { IDLE_RECORDS } else { 0 };
+            let idle_bytes = idle * held() / records.index().keys().max(1);
+            let stored = new as f64 * shared.pool.limit() as f64 / shared.plain_limit() as f64;
+            patrol.hurry(stored as u64 * PASSES_PER_TURNOVER + idle_bytes, held());
+            let earned = (self.allowance + new).min(held() / PASSES_PER_TURNOVER);
+            self.allowance = earned.max(idle * WRITTEN_PER_READ);
+        }
+        let may_continue = |allowance: u64| !reports || allowance >= WRITTEN_PER_READ;
+        if !patrol.is_due() || !may_continue(self.allowance) {
+            return false;
+        }
+        patrol.step((shared, records), now.seconds, |view, access| {
+            if records.packed.is_retired(view)
+                && !records.part(shared).packing.want_plain(view.hash())
+            {
+                return None;
+            }
+            if !reports || access & ACCESS_UNREPORTED == 0 {
+                return Some(access);
+            }
+            self.allowance = self.allowance.checked_sub(WRITTEN_PER_READ)?;
+            journal.push(KeyEvent::Read, view.key(), || shared.share_bytes());
+            Some(access & !ACCESS_UNREPORTED)
+        });
+        patrol.is_due() && may_continue(self.allowance)
+    }
 }
 
 impl Shard {
     /// The position after all evictions and reads so far.
     #[inline]
     pub fn usage_end(&self) -> UsageCursor {
-        UsageCursor(self.owner.usage.journal.end())
+        UsageCursor(self.owner.storage.journal.end())
     }
 
     /// Appends up to 1,024 notes for a node that hashes with `hasher`, and that has been sent the
@@ -104,14 +149,14 @@ impl Shard {
         (hasher, sent): (&KeyHasher, Version),
         notes: &mut UsageNotes,
     ) {
-        let (owner, shared) = (&self.owner, &*self.shared);
-        let entries = std::iter::from_fn(|| owner.usage.journal.next(&mut cursor.0));
+        let (storage, shared) = (&self.owner.storage, &*self.shared);
+        let entries = std::iter::from_fn(|| storage.journal.next(&mut cursor.0));
         for (event, key) in entries.take(NOTES_MAX) {
             let own_hash = KeyHash::of(key);
-            let place = owner.records.find(shared, own_hash, key);
+            let place = storage.records.find(shared, own_hash, key);
             let view = place.map(|place| RecordView::at(&shared.arena, place.location));
             match (event, view.filter(|view| view.kind() == RecordKind::Value)) {
-                (KeyEvent::Evicted, None) if owner.on_flash(own_hash).is_none() => {
+                (KeyEvent::Evicted, None) if storage.on_flash(own_hash).is_none() => {
                     notes.evicted.push(hasher.hash(key))
                 }
                 (KeyEvent::Read, Some(view)) if view.version() <= sent => {
@@ -132,12 +177,12 @@ impl Shard {
         now: Now,
         mut on_read: impl FnMut(ReadNote, bool),
     ) {
-        let (owner, shared) = (&mut self.owner, &*self.shared);
+        let (storage, shared) = (&mut self.owner.storage, &*self.shared);
         let hashes = notes.evicted.iter().copied().chain(notes.read.iter().map(|note| note.hash));
-        hashes.for_each(|hash| owner.part(shared).index.prefetch(hash));
-        notes.evicted.iter().for_each(|hash| owner.follow_eviction(shared, *hash, now));
-        notes.read.iter().for_each(|note| on_read(*note, owner.follow_read(shared, *note, now)));
-        owner.publish_items(shared);
+        hashes.for_each(|hash| storage.part(shared).index.prefetch(hash));
+        notes.evicted.iter().for_each(|hash| follow_eviction(storage, shared, *hash, now));
+        notes.read.iter().for_each(|note| on_read(*note, follow_read(storage, shared, *note, now)));
+        storage.publish_items(shared);
     }
 }
 
@@ -153,67 +198,24 @@ impl Reader {
     }
 }
 
-impl Owner {
-    fn follow_eviction(&mut self, shared: &Shared, hash: KeyHash, now: Now) {
-        let Some(place) = self.records.find_hash(shared, hash) else { return };
-        let view = RecordView::at(&shared.arena, place.location);
-        if view.kind() == RecordKind::Value && !view.is_lock() {
-            let part = self.part(shared);
-            part.counters.evicted_by_peers.add(1);
-            self.census.room.evicted += view.total() as u64;
-            self.records.index().remember_ghost(&part.index, hash);
-            self.note_removal(hash, RemovalReason::EvictedSomewhere, Some(now.wall));
-            self.remove_or_tombstone(shared, place, now);
-        }
+fn follow_eviction(storage: &mut Storage, shared: &Shared, hash: KeyHash, now: Now) {
+    let Some(place) = storage.records.find_hash(shared, hash) else { return };
+    let view = RecordView::at(&shared.arena, place.location);
+    if view.kind() == RecordKind::Value && !view.is_lock() {
+        let part = storage.part(shared);
+        part.counters.evicted_by_peers.add(1);
+        storage.census.room.evicted += view.total() as u64;
+        storage.records.index().remember_ghost(&part.index, hash);
+        storage.removals.note(hash, RemovalReason::EvictedSomewhere, Some(now.wall));
+        storage.remove_or_tombstone(shared, place, now);
     }
+}
 
-    fn follow_read(&mut self, shared: &Shared, note: ReadNote, now: Now) -> bool {
-        if let Some(place) = self.records.find_hash(shared, note.hash) {
-            note.apply(shared, RecordView::at(&shared.arena, place.location), 0, now);
-            return true;
-        }
-        // Flash drops its oldest records, however often they are read.
-        self.on_flash(note.hash).inspect(|place| self.load(*place, Purpose::Recache)).is_some()
+fn follow_read(storage: &mut Storage, shared: &Shared, note: ReadNote, now: Now) -> bool {
+    if let Some(place) = storage.records.find_hash(shared, note.hash) {
+        note.apply(shared, RecordView::at(&shared.arena, place.location), 0, now);
+        return true;
     }
-
-    /// Continues the patrol. Returns whether it is behind.
-    #[inline]
-    pub(super) fn patrol(&mut self, shared: &Shared, now: Now) -> bool {
-        let counters = &self.part(shared).counters;
-        let held = || counters.committed_bytes.value();
-        let Self { patrol, usage, records, .. } = self;
-        let is_new_second = patrol.keep_pace(now.seconds, held);
-        if is_new_second {
-            self.census.publish_short(shared, records);
-        }
-        let reports = self.log.followers.role != GroupRole::Alone;
-        let written = self.census.written;
-        if reports && (is_new_second || written != usage.written) {
-            let new = written - std::mem::replace(&mut usage.written, written);
-            let idle = if is_new_second { IDLE_RECORDS } else { 0 };
-            let idle_bytes = idle * held() / records.index().keys().max(1);
-            let stored = new as f64 * shared.pool.limit() as f64 / shared.plain_limit() as f64;
-            patrol.hurry(stored as u64 * PASSES_PER_TURNOVER + idle_bytes, held());
-            let earned = (usage.allowance + new).min(held() / PASSES_PER_TURNOVER);
-            usage.allowance = earned.max(idle * WRITTEN_PER_READ);
-        }
-        let may_continue = |usage: &Usage| !reports || usage.allowance >= WRITTEN_PER_READ;
-        if !patrol.is_due() || !may_continue(usage) {
-            return false;
-        }
-        patrol.step((shared, records), now.seconds, |view, access| {
-            if records.packed.is_retired(view)
-                && !records.part(shared).packing.want_plain(view.hash())
-            {
-                return None;
-            }
-            if !reports || access & ACCESS_UNREPORTED == 0 {
-                return Some(access);
-            }
-            usage.allowance = usage.allowance.checked_sub(WRITTEN_PER_READ)?;
-            usage.journal.push(KeyEvent::Read, view.key(), || shared.share_bytes());
-            Some(access & !ACCESS_UNREPORTED)
-        });
-        patrol.is_due() && may_continue(usage)
-    }
+    // Flash drops its oldest records, however often they are read.
+    storage.on_flash(note.hash).inspect(|place| storage.load(*place, Purpose::Recache)).is_some()
 }

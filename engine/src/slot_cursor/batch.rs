@@ -45,11 +45,15 @@ impl<'s> HomeBatch<'s> {
 
     /// Replaces the batch with the accepted slots of up to `homes` homes. Reads no record.
     pub(super) fn collect(&mut self, from: Order, homes: u64, accepts: impl Fn(Slot) -> bool) {
-        let owner = &self.shard.owner;
-        let index = &owner.part(&self.shard.shared).index;
+        let storage = &self.shard.owner.storage;
+        let index = &storage.part(&self.shard.shared).index;
         self.from = from;
-        self.end =
-            owner.records.index().collect_homes(index, (from, homes), accepts, &mut self.locations);
+        self.end = storage.records.index().collect_homes(
+            index,
+            (from, homes),
+            accepts,
+            &mut self.locations,
+        );
     }
 
     /// The length of all records.
