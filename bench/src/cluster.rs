@@ -7,7 +7,7 @@
 //!    |----> moves -> timed_clients                       waits and guarantees while slots move
 //!    |----> growth, move_speed -> probes, slot_pairs     hit ratio and speed, also of Valkey
 //!    |----> lost, histories                              rows that check guarantees
-//!    |        |-> guarantees -> disturbance              one cluster, many disturbances
+//!    |        |-> guarantees                             one cluster, many disturbances
 //!    |        '-> registers                              checks histories for linearizability
 //!    |----> operations, link, zone -> site               machines, zones, addresses and names
 //!    |----> locks                                        locks under faults, and their speed
@@ -18,7 +18,6 @@
 //! ```
 
 mod backups;
-mod disturbance;
 mod failover;
 mod false_failovers;
 mod forward;
@@ -33,7 +32,6 @@ mod moves;
 mod nodes;
 mod operations;
 mod probes;
-mod random_moves;
 mod registers;
 mod site;
 mod slot_pairs;
@@ -48,7 +46,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use clap::{Args, ValueEnum};
+use clap::Args;
+use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
+use ringcache_test_support::fault::Fault;
 use ringcache_test_support::network::VirtualNetwork;
 
 use crate::compare::report::RowReport;
@@ -58,7 +58,6 @@ use crate::compare::setup::{find_program, program};
 use crate::error::BenchError;
 use crate::load::checked_duration;
 use crate::process::load_average;
-use disturbance::Disturbance;
 use locks::LockArgs;
 use operations::OperationsArgs;
 
@@ -85,8 +84,8 @@ pub struct ClusterArgs {
     locks: LockArgs,
     /// Disturbances of the rows `lost` and `histories`, in turn; by default, all that this machine
     /// allows
-    #[arg(long, value_delimiter = ',')]
-    disturb: Vec<Disturbance>,
+    #[arg(long, value_delimiter = ',', value_parser = fault_parser(Fault::LOSSLESS))]
+    disturb: Vec<Fault>,
     /// Move slots during these disturbances; without --rows, measure only these two rows
     #[arg(long)]
     moves: bool,
@@ -126,7 +125,7 @@ pub struct ClusterSetup {
     operations: OperationsArgs,
     locks: LockArgs,
     /// Disturbances of the rows that check guarantees.
-    disturbances: Vec<Disturbance>,
+    disturbances: Vec<Fault>,
     /// Whether slots move during the disturbances.
     moves: bool,
     valkey: Option<PathBuf>,
@@ -182,11 +181,18 @@ fn check_guarantees(report: &RowReport) -> Result<(), BenchError> {
     if violated.is_empty() { Ok(()) } else { Err(BenchError::Violation(violated.join("; "))) }
 }
 
+/// Accepts the names of these faults.
+fn fault_parser(faults: &'static [Fault]) -> impl TypedValueParser<Value = Fault> {
+    let values = faults.iter().map(|it| PossibleValue::new(it.name()).help(it.description()));
+    PossibleValuesParser::new(values)
+        .map(|name| *faults.iter().find(|it| it.name() == name).expect("clap has checked it"))
+}
+
 impl ClusterArgs {
     fn setup(&self) -> Result<ClusterSetup, BenchError> {
         let (mut disturbances, mut untested_note) = (self.disturb.clone(), None);
         if disturbances.is_empty() {
-            disturbances = Disturbance::value_variants().to_vec();
+            disturbances = Fault::LOSSLESS.to_vec();
         }
         if disturbances.iter().any(|disturbance| disturbance.needs_network())
             && let Err(error) = VirtualNetwork::check()

@@ -17,9 +17,9 @@ const SHORT_ROUND: [(Event, Pressure); 4] = [
     (Event::Move, Pressure::BusyCore),
     (Event::Kill, Pressure::PausedReaders),
 ];
-const EVENTS: [Event; 7] = {
-    use Event::{Crash, Drain, Flush, Kill, Move, Restart, Terminate};
-    [Kill, Crash, Terminate, Restart, Move, Drain, Flush]
+const EVENTS: [Event; 9] = {
+    use Event::{Crash, Drain, Flush, Incident, Kill, Move, Restart, Terminate};
+    [Kill, Crash, Terminate, Restart, Move, Drain, Flush, Incident, Incident]
 };
 /// Each half of a shorter campaign does not reach the usual peaks.
 const ROUNDS_FOR_GROWTH: usize = 40;

@@ -17,7 +17,9 @@ use std::time::Duration;
 
 use ringcache_test_support::application::Application;
 use ringcache_test_support::error::or_panic;
+use ringcache_test_support::fault::{Fault, Incident};
 use ringcache_test_support::process::Signal;
+use ringcache_test_support::random::Random;
 use ringcache_test_support::server::{built, skip};
 use ringcache_test_support::wait::await_value;
 use ringcache_test_support::writers::client::OperationClient;
@@ -38,6 +40,7 @@ struct Run {
     changes: u64,
     /// Keeps an evicting cache full.
     application: Application,
+    random: Random,
 }
 
 impl Run {
@@ -82,7 +85,7 @@ impl Run {
         }
         let writers = Writers::start(plan, deployment.targets());
         writers.await_changes(writers.keys().len() as u64 + changes);
-        Some(Run { deployment, writers, plan, changes, application })
+        Some(Run { deployment, writers, plan, changes, application, random: Random(!seed) })
     }
 
     fn event(&self) -> Event {
@@ -182,6 +185,7 @@ impl Run {
                 self.writers.redirect(Vec::new());
                 self.deployment.heal(victim);
             }
+            Event::Incident => self.cause_incident(),
             Event::Pause => self.deployment.pause_disk(),
             Event::Move | Event::Drain => {
                 let deployment = &self.deployment;
@@ -217,6 +221,22 @@ impl Run {
             }
         }
         true
+    }
+
+    /// Spares the first node, whose growth the campaign measures.
+    fn cause_incident(&mut self) {
+        use Fault::{Kill, KillReplica, Restart, Suspend};
+        let fault = *self.random.pick(&[Kill, KillReplica, Restart, Suspend]);
+        let (nodes, seed) = (&mut self.deployment.nodes, self.random.next());
+        let mut targets = nodes.targets();
+        let incident = or_panic(Incident::new(nodes, fault, seed, |group| !group.contains(&0)));
+        println!("{}, in the group of node {}", fault.name(), incident.primary());
+        if fault.leaves_old_primary() {
+            targets.remove(incident.primary());
+            self.writers.redirect(targets);
+        }
+        or_panic(incident.cause());
+        self.hold();
     }
 
     /// Ends the writes, and waits until the replicas have them.

@@ -40,9 +40,10 @@ axis! {
     /// What happens to a primary. `Restart` keeps its records with `-e`, and `Reboot` loses that
     /// file. `Renew` replaces the authority and all certificates before a restart. `Pause` stops
     /// the disk with the files of all nodes. `StalledLog` is `Terminate` while no log is read.
-    /// After a `Crash`, the node starts at once with its memory file.
+    /// After a `Crash`, the node starts at once with its memory file. An `Incident` is a random
+    /// `Fault` of the kit.
     Event: Kill, Terminate, Restart, Move, Drain, Restore, Flush, Reboot, Renew, Pause, StalledLog,
-    Crash
+    Crash, Incident
 }
 axis! {
     /// What other users of the machine do during an event of the campaign. A `Job` loads new keys
@@ -63,8 +64,8 @@ impl Setup {
         let Setup(shape, memory, _, transport, event) = self;
         let needs_links =
             memory == Memory::Unequal || matches!(transport, Transport::Tls | Transport::SlowLink);
-        // The campaign has this shape and this event.
-        (shape != Shape::Recommended && event != Event::Crash)
+        // The campaign has this shape and these events.
+        (shape != Shape::Recommended && !matches!(event, Event::Crash | Event::Incident))
             && (shape != Shape::Single || !needs_links)
             && (event != Event::Renew || transport == Transport::Tls)
             && (self.is_cluster() || !matches!(event, Event::Move | Event::Drain))

@@ -2,13 +2,13 @@
 
 use std::time::{Duration, Instant};
 
+use ringcache_test_support::fault::restart_all;
 use ringcache_test_support::cluster::Cluster;
 use ringcache_test_support::error::KitError;
 use ringcache_test_support::writers::client::OperationClient;
 use ringcache_test_support::writers::ledger::{ClientOperation, StoredValue};
 
 use super::ClusterSetup;
-use super::disturbance::restart_all;
 use super::nodes::{ClusterPlan, key_number_of, start_cluster};
 use crate::compare::rounds::median;
 use crate::compare::row::{Goal, Ratio, Row, RowOutcome, RowResult, Table};

@@ -3,13 +3,12 @@
 
 use std::time::Duration;
 
+use ringcache_test_support::fault::{Fault, Incident, move_during};
 use ringcache_test_support::cluster::Cluster;
 
 use super::ClusterSetup;
-use super::disturbance::Disturbance;
 use super::moves::failed_attempts;
 use super::nodes::{ClusterPlan, start_cluster};
-use super::random_moves::move_during;
 use crate::compare::row::{Goal, Ratio, RowOutcome, RowResult, Table};
 use crate::error::BenchError;
 use crate::faults::log::NodeLog;
@@ -48,7 +47,7 @@ struct DisturbanceTotals {
 /// times, with each of `disturbances` in turn.
 pub fn check<C: CheckedClients>(
     setup: &ClusterSetup,
-    disturbances: &[Disturbance],
+    disturbances: &[Fault],
     flags: &str,
 ) -> Result<RowResult, BenchError> {
     let balance = if setup.moves { "off" } else { "on" };
@@ -67,14 +66,14 @@ pub fn check<C: CheckedClients>(
         // On a busy machine, a replica may just have fallen behind. Then its primary is allowed to
         // lose writes.
         nodes.await_healthy()?;
+        let seed = random.bits();
+        let cause = |nodes: &mut Cluster| Incident::new(nodes, *disturbance, seed, |_| true)?.cause();
         let disturbed = match setup.moves {
-            true => move_during(&mut nodes, random.bits(), |nodes| {
-                disturbance.apply(nodes, &mut random)
-            }),
-            false => disturbance.apply(&mut nodes, &mut random),
+            true => move_during(&mut nodes, random.bits(), cause),
+            false => cause(&mut nodes),
         };
         let checked = disturbed
-            .and_then(|()| Ok(nodes.await_healthy()?))
+            .and_then(|()| nodes.await_healthy()).map_err(BenchError::from)
             .and_then(|()| clients.check(&nodes));
         let checked = checked.unwrap_or_else(|error| CheckResult {
             figures: vec![0.0; C::FIGURES.len()],
@@ -84,7 +83,7 @@ pub fn check<C: CheckedClients>(
         let is_broken = !checked.violations.is_empty();
         let with_run = |violation| format!("run {run}, {name}: {violation}");
         violations.extend(checked.violations.into_iter().map(with_run));
-        add(&mut lines, &name, &checked.figures);
+        add(&mut lines, name, &checked.figures);
         if is_broken {
             break;
         }

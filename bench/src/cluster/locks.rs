@@ -10,17 +10,16 @@
 mod campaign;
 mod commands;
 mod contenders;
-mod faults;
 mod history;
 mod speed;
 
 use std::path::PathBuf;
 
 use clap::Args;
+use ringcache_test_support::fault::Fault;
 
-use super::ClusterSetup;
+use super::{ClusterSetup, fault_parser};
 use crate::compare::row::Row;
-use faults::LockFault;
 
 /// The rows that this module measures.
 pub const ROWS: &[Row<ClusterSetup>] = &[
@@ -41,8 +40,8 @@ pub const ROWS: &[Row<ClusterSetup>] = &[
 #[derive(Args, Clone, Debug, Default)]
 pub struct LockArgs {
     /// Faults of the row `locks`; by default, all
-    #[arg(long, value_delimiter = ',')]
-    lock_faults: Vec<LockFault>,
+    #[arg(long, value_delimiter = ',', value_parser = fault_parser(Fault::OF_LOCKS))]
+    lock_faults: Vec<Fault>,
     /// Run the row `locks` with ordinary keys, to see that it detects violations
     #[arg(long)]
     plain_keys: bool,

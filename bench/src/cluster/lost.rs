@@ -1,11 +1,11 @@
 //! The row for acknowledged writes: clients continuously set, delete, increment and touch records.
 //! After each disturbance, every record must match the clients' ledgers.
 
+use ringcache_test_support::fault::Fault;
 use ringcache_test_support::cluster::Cluster;
 use ringcache_test_support::writers::{OutcomeCounts, WriterPlan, Writers};
 
 use super::ClusterSetup;
-use super::disturbance::Disturbance;
 use super::guarantees::{CheckResult, CheckedClients, check, merge_results};
 use crate::compare::row::{Row, RowOutcome};
 use crate::error::BenchError;
@@ -21,12 +21,12 @@ pub const ROWS: &[Row<ClusterSetup>] = &[Row {
 /// In `serve` mode, clients of a primary that was replaced can read stale values while it is cut
 /// off. So the disturbances that leave such a primary are tested in `stop` mode.
 fn measure(setup: &ClusterSetup) -> Result<RowOutcome, BenchError> {
-    let (stopping, serving): (Vec<Disturbance>, Vec<Disturbance>) = setup
+    let (stopping, serving): (Vec<Fault>, Vec<Fault>) = setup
         .disturbances
         .iter()
         .copied()
         // The ledger has absolute expiry times, which a node with a wrong clock would misread.
-        .filter(|disturbance| *disturbance != Disturbance::ClockStep)
+        .filter(|disturbance| *disturbance != Fault::ClockStep)
         .partition(|disturbance| disturbance.leaves_old_primary());
     let mut row_results = Vec::new();
     for (disturbances, flags) in [(serving, ""), (stopping, "--without-majority stop")] {

@@ -12,6 +12,7 @@
 //! writers                            clients that check each reply against a model
 //! application                        a client that keeps a cache full, and counts its hits
 //! cluster                            several nodes, and when they are ready
+//! fault                              the faults of a cluster, and their repair
 //! records                            fixed records, and waits until nodes have them
 //! ```
 
@@ -26,6 +27,7 @@ pub mod disk;
 pub mod documents;
 pub mod error;
 pub mod etcd;
+pub mod fault;
 pub mod frames;
 pub mod http;
 pub mod network;

@@ -7,6 +7,7 @@
 use std::thread;
 use std::time::Duration;
 
+use ringcache_test_support::fault::move_during;
 use ringcache_test_support::cluster::Cluster;
 use ringcache_test_support::wait::await_condition;
 use ringcache_test_support::writers::client::OperationClient;
@@ -16,7 +17,6 @@ use super::tool::BackupTool;
 use crate::client::BlockingClient;
 use crate::cluster::ClusterSetup;
 use crate::cluster::nodes::{ClusterPlan, read_keys, start_cluster};
-use crate::cluster::random_moves::move_during;
 use crate::compare::row::{Goal, RowOutcome, RowResult, Table};
 use crate::error::BenchError;
 use crate::faults::log::NodeLog;

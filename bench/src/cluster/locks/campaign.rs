@@ -8,14 +8,13 @@ use std::ops::Range;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use clap::ValueEnum;
+use ringcache_test_support::fault::{Fault, Incident};
 use ringcache_test_support::cluster::Cluster;
 use ringcache_test_support::network::VirtualNetwork;
 use ringcache_test_support::wait::await_condition;
 use ringcache_test_support::writers::client::unix_millis;
 
 use super::contenders::{Contender, LEAD, LockContest, TTL_MAX};
-use super::faults::{LockFault, LockIncident, MEMORY_MIB};
 use super::history::{BreachKind, find_breaches};
 use crate::cluster::ClusterSetup;
 use crate::cluster::nodes::{ClusterPlan, start_cluster};
@@ -46,7 +45,7 @@ const NOTES_MAX: usize = 12;
 
 /// The results of one run.
 struct LockRun {
-    fault: LockFault,
+    fault: Fault,
     /// The figures of [`SUMS`].
     sums: [u64; SUMS.len()],
     /// The time from the repair until every lock was granted again.
@@ -74,9 +73,9 @@ pub fn measure(setup: &ClusterSetup) -> Result<RowOutcome, BenchError> {
 }
 
 /// The fault of a run. Consecutive runs have all faults, in an order that depends on the seed.
-fn fault_of(setup: &ClusterSetup, run: usize) -> LockFault {
+fn fault_of(setup: &ClusterSetup, run: usize) -> Fault {
     let chosen = setup.locks.lock_faults.as_slice();
-    let faults = if chosen.is_empty() { LockFault::value_variants() } else { chosen };
+    let faults = if chosen.is_empty() { Fault::OF_LOCKS } else { chosen };
     let mut random = Random::new(Random::new(setup.seed).bits() ^ (run / faults.len()) as u64);
     *random.shuffled(faults)[run % faults.len()]
 }
@@ -88,7 +87,7 @@ fn run_cluster(
 ) -> Result<Vec<LockRun>, BenchError> {
     let (replication, majority) = MODES[cluster % MODES.len()];
     let plan = ClusterPlan::replicated(&format!(
-        "--replication-mode {replication} --without-majority {majority} -m {MEMORY_MIB} \
+        "--replication-mode {replication} --without-majority {majority} -m 8 \
          -e {{node}}.memory -o relaxed_privileges --lock-prefix lock: --lock-ttl-max {TTL_MAX}"
     ));
     let nodes = start_cluster(setup, ClusterPlan { count: 4, has_network: true, ..plan })?;
@@ -142,7 +141,7 @@ struct LockCampaign<'a> {
 
 impl LockCampaign<'_> {
     /// Also returns whether the cluster is fit for another run.
-    fn run(&mut self, name: &str, fault: LockFault) -> (LockRun, bool) {
+    fn run(&mut self, name: &str, fault: Fault) -> (LockRun, bool) {
         self.note(name);
         let outcome = self.disturb(fault);
         let mut failures = self.contest.take_unexpected_replies();
@@ -171,16 +170,16 @@ impl LockCampaign<'_> {
     }
 
     /// Returns the time from the repair until every lock was granted again.
-    fn disturb(&mut self, fault: LockFault) -> Result<Duration, BenchError> {
+    fn disturb(&mut self, fault: Fault) -> Result<Duration, BenchError> {
         let contest = self.contest;
         let key = &self.random.pick(&Vec::from_iter(&contest.locks)).key;
-        // Each fault has its own numbers, so that it does not change those of later faults.
-        let mut random = Random::new(self.random.bits());
         std::thread::sleep(LEAD);
-        let incident = LockIncident::new(&mut self.nodes, key, &mut random)?;
+        let owner = self.nodes.index_of(&self.nodes.node(0).admin.owner(key)?);
+        let has_key = |group: &[usize]| owner.is_some_and(|it| group.contains(&it));
+        let incident = Incident::new(&mut self.nodes, fault, self.random.bits(), has_key)?;
         contest.plan_pauses(&mut self.random);
         std::thread::sleep(LEAD);
-        incident.cause(fault)?;
+        incident.cause()?;
         self.note("repaired");
         let repaired = contest.now();
         await_condition(|| {
@@ -206,7 +205,7 @@ fn row_result(runs: &[LockRun]) -> RowResult {
         (0..SUMS.len()).map(sum).chain([longest.as_secs_f64()]).collect::<Vec<_>>()
     };
     let mut by_fault = BTreeMap::<String, Vec<&LockRun>>::new();
-    runs.iter().for_each(|run| by_fault.entry(run.fault.name()).or_default().push(run));
+    runs.iter().for_each(|run| by_fault.entry(run.fault.name().to_owned()).or_default().push(run));
     let mut lines = Vec::from_iter(by_fault.into_iter().map(|(name, runs)| (name, figures(&runs))));
     let totals = figures(&Vec::from_iter(runs));
     let forbidden = SUMS.iter().zip(&totals).skip(FIRST_FORBIDDEN);
