@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use ringcache_test_support::fault::restart_all;
 use ringcache_test_support::cluster::Cluster;
 use ringcache_test_support::error::KitError;
+use ringcache_test_support::fault::restart_all;
 use ringcache_test_support::writers::client::OperationClient;
 use ringcache_test_support::writers::ledger::{ClientOperation, StoredValue};
 

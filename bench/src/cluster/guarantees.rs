@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use ringcache_test_support::fault::{Fault, Incident, move_during};
 use ringcache_test_support::cluster::Cluster;
+use ringcache_test_support::fault::{Fault, Incident, move_during};
 
 use super::ClusterSetup;
 use super::moves::failed_attempts;
@@ -67,13 +67,15 @@ pub fn check<C: CheckedClients>(
         // lose writes.
         nodes.await_healthy()?;
         let seed = random.bits();
-        let cause = |nodes: &mut Cluster| Incident::new(nodes, *disturbance, seed, |_| true)?.cause();
+        let cause =
+            |nodes: &mut Cluster| Incident::new(nodes, *disturbance, seed, |_| true)?.cause();
         let disturbed = match setup.moves {
             true => move_during(&mut nodes, random.bits(), cause),
             false => cause(&mut nodes),
         };
         let checked = disturbed
-            .and_then(|()| nodes.await_healthy()).map_err(BenchError::from)
+            .and_then(|()| nodes.await_healthy())
+            .map_err(BenchError::from)
             .and_then(|()| clients.check(&nodes));
         let checked = checked.unwrap_or_else(|error| CheckResult {
             figures: vec![0.0; C::FIGURES.len()],

@@ -1,8 +1,8 @@
 //! The row for acknowledged writes: clients continuously set, delete, increment and touch records.
 //! After each disturbance, every record must match the clients' ledgers.
 
-use ringcache_test_support::fault::Fault;
 use ringcache_test_support::cluster::Cluster;
+use ringcache_test_support::fault::Fault;
 use ringcache_test_support::writers::{OutcomeCounts, WriterPlan, Writers};
 
 use super::ClusterSetup;

@@ -94,7 +94,7 @@ impl FlipCounters {
 }
 
 /// Creates the handlers that flip bits in both directions of each connection.
-pub fn handlers(counters: &Arc<FlipCounters>) -> Box<HandlerFactory> {
+fn handlers(counters: &Arc<FlipCounters>) -> Box<HandlerFactory> {
     let counters = Arc::clone(counters);
     Box::new(move || {
         let seed = counters.connections.fetch_add(1, Ordering::Relaxed);
@@ -255,7 +255,8 @@ pub fn run(goal: u64, seed: u64, ringcached: &Path, folder: &Directory) -> Resul
             writers: 3,
             faults: 0,
         };
-        let mut group = ReplicationGroup::start(&plan, ringcached, folder, Some(&counters))?;
+        let mut group =
+            ReplicationGroup::start(&plan, ringcached, folder, Some(&|| handlers(&counters)))?;
         time += flip_bits(&counters, &plan, &mut group, &mut violations)?;
         violations.extend(group.nodes.iter().filter_map(|node| node.panic()));
     }

@@ -3,7 +3,6 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ringcache_engine::Version;
@@ -11,14 +10,13 @@ use ringcache_replication::wire::frame::HEADER_BYTES;
 use ringcache_replication::wire::greeting::GREETING_BYTES;
 use ringcache_test_support::admin::number;
 use ringcache_test_support::network::VirtualNetwork;
-use ringcache_test_support::proxy::{FrameSizes, Proxy};
+use ringcache_test_support::proxy::{FrameSizes, HandlerFactory, Proxy};
 use ringcache_test_support::server::{Directory, Server};
 use ringcache_test_support::writers::client::OperationClient;
 use ringcache_test_support::writers::records::{FetchedRecord, identify};
 use ringcache_test_support::writers::{WriterPlan, Writers};
 use serde_json::Value;
 
-use super::flips::{self, FlipCounters};
 use super::plan::{FaultKind, FaultPlan};
 use crate::child::campaign_node;
 use crate::error::BenchError;
@@ -41,13 +39,13 @@ pub struct ReplicationGroup {
 }
 
 impl ReplicationGroup {
-    /// Starts the nodes of `plan`, which all replicate the first one. With `flips`, bits of the
-    /// data between them are flipped.
+    /// Starts the nodes of `plan`, which all replicate the first one. `flips` creates the
+    /// handlers that damage the data between them.
     pub fn start(
         plan: &FaultPlan,
         ringcached: &Path,
         folder: &Directory,
-        flips: Option<&Arc<FlipCounters>>,
+        flips: Option<&dyn Fn() -> Box<HandlerFactory>>,
     ) -> Result<ReplicationGroup, BenchError> {
         let network = match plan.kind {
             FaultKind::Namespace => Some(VirtualNetwork::new(plan.workers.len())?),
@@ -71,7 +69,7 @@ impl ReplicationGroup {
                     launch.flags.extend(["-l".to_owned(), network.host(index)]);
                     launch.wrapper.extend(network.wrapper(index));
                 }
-                (None, Some(flips)) => proxies.push(Proxy::start_with(0, flips::handlers(flips))?),
+                (None, Some(flips)) => proxies.push(Proxy::start_with(0, flips())?),
                 (None, None) => proxies.push(Proxy::start_seeded(0, seed, Some(FRAME_SIZES))?),
             }
             nodes.push(Server::prepare(launch));

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::entry::Entry;
 use super::io::{FlashBuffer, FlashIo, Origin, SpareBuffers};
+use super::lateness::elapsed;
 use super::log::FlashLog;
 use super::options::FLASH_BLOCK_BYTES;
 use super::seal::{SEAL_BYTES, SEALED_HEADER_BYTES, sealed_length};
@@ -60,7 +61,7 @@ impl Cleaner {
 
     /// The time that the read in flight has taken.
     pub(super) fn delay(&self, now: Now) -> Option<Duration> {
-        Some(super::tier::elapsed(self.job.as_ref()?.reading_since?, now))
+        Some(elapsed(self.job.as_ref()?.reading_since?, now))
     }
 
     /// Starts with a closed segment that has been written. Its records need one free segment.

@@ -1,8 +1,10 @@
 //! Notices that the disk has stalled. Slow I/O is never given up, because its records are intact:
 //! commands only stop waiting for it.
 
+use std::time::Duration;
+
 use super::io::FlashIo;
-use crate::time::Seconds;
+use crate::time::{Now, Seconds};
 
 /// Counts the I/O in flight by the second in which it was started. An I/O is late when the steady
 /// clock has ticked twice, which takes one to two seconds.
@@ -40,4 +42,9 @@ impl Lateness {
     pub(super) fn is_stalled(&self) -> bool {
         self.in_flight[2] > 0
     }
+}
+
+/// The time since `since`. A step of the wall clock makes it seem long.
+pub(super) fn elapsed(since: Now, now: Now) -> Duration {
+    Duration::from_millis(now.unix_millis.abs_diff(since.unix_millis))
 }

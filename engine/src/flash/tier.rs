@@ -10,7 +10,7 @@ use super::cleaner::Cleaner;
 use super::entry::{Entry, FlashPlace};
 use super::index::FlashIndex;
 use super::io::{FlashIo, Origin};
-use super::lateness::Lateness;
+use super::lateness::{Lateness, elapsed};
 use super::layout::SEGMENTS_FEW;
 use super::loads::{FlashRequest, Loads, Purpose, Returning};
 use super::log::FlashLog;
@@ -35,11 +35,6 @@ const SWEEP_PAGES_URGENT: usize = 64;
 /// At most this much of the time between two polls counts as a wait for the disk. A waiting worker
 /// polls more often, so a longer time means that the process was paused.
 const POLL_GAP_MAX: Duration = Duration::from_millis(20);
-
-/// The time since `since`. A step of the wall clock makes it seem long.
-pub(super) fn elapsed(since: Now, now: Now) -> Duration {
-    Duration::from_millis(now.unix_millis.abs_diff(since.unix_millis))
-}
 
 /// Whether freeing the next segment can wait. With few segments, an empty one wastes much space.
 fn has_time(log: &FlashLog) -> bool {

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use super::entry::{Entry, EntryKey};
 use super::io::{FlashBuffer, FlashIo, Origin, SpareBuffers};
+use super::lateness::elapsed;
 use super::options::FLASH_BLOCK_BYTES;
 use super::seal::write_sealed;
 use super::segments::{Loss, SegmentState, Segments};
@@ -210,7 +211,7 @@ impl Writer {
 
     /// The time that the oldest write has taken; `None` if all have completed.
     pub(super) fn delay(&self, now: Now) -> Option<Duration> {
-        self.pending.front().map(|write| super::tier::elapsed(write.since, now))
+        self.pending.front().map(|write| elapsed(write.since, now))
     }
 
     /// The bytes from `offset` on, if they are in a buffer that is still being filled.

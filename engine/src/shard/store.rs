@@ -227,22 +227,6 @@ impl Owner {
     }
 }
 
-impl Draft<'_> {
-    /// The outcome of the write that has stored this record.
-    #[inline(always)]
-    pub(super) fn outcome(&self, cas_mask: u64) -> Outcome {
-        Outcome {
-            status: Status::Stored,
-            cas: self.explicit_cas.unwrap_or(self.version.0 & cas_mask),
-            number: 0,
-            value_bytes: self.shape().value_len as u32,
-            flags: self.flags,
-            expiry: self.expiry,
-            expiry_before: self.expiry,
-        }
-    }
-}
-
 /// Creates the draft of a stored record; `put_outcome` sets its version.
 pub(super) fn draft<'a>(write: &Write<'a>, store: &Store<'a>, now: Now) -> Draft<'a> {
     Draft {

@@ -21,8 +21,9 @@ mod take;
 mod transfer;
 mod verify;
 
+pub(crate) use catalog::RESUME_WITHIN_DEFAULT;
 pub(crate) use catalog::{PlaceOptions, PruneOptions, list, prune};
 pub(crate) use options::{PARALLEL_DEFAULT, Share, StoreOptions, TransferOptions};
 pub(crate) use restore::{RestoreOptions, restore};
-pub(crate) use take::{BackupOptions, RESUME_WITHIN_DEFAULT, take};
+pub(crate) use take::{BackupOptions, take};
 pub(crate) use verify::{VerifyOptions, verify};

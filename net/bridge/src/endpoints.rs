@@ -11,7 +11,7 @@ use crate::files::{ExportConfig, ImportConfig};
 use crate::gap::{GapKind, OnGap};
 use crate::pipeline::{PipelineContext, Source, Target, TargetWatch};
 use crate::postgres::PostgresSourceConfig;
-use crate::queues::kafka::{KafkaSourceConfig, KafkaTargetConfig};
+use crate::queues::kafka::{KafkaSource, KafkaSourceConfig, KafkaTargetConfig};
 use crate::queues::rabbitmq::{RabbitSourceConfig, RabbitTargetConfig};
 use crate::site::SiteConfig;
 use crate::sql::{LoadConfig, TableConfig};
@@ -106,7 +106,9 @@ impl SourceConfig {
                 }
                 Ok(Box::new(source))
             }
-            Self::Kafka(config) => config.open(cx, position, target.cache()).await,
+            Self::Kafka(config) => {
+                Ok(Box::new(KafkaSource::open(config, cx, position, target.cache()).await?))
+            }
             Self::Rabbitmq(config) => config.open(cx, position).await,
             Self::File(config) => config.open(cx, position),
             Self::Sql(config) => config.open(cx, position, target.cache().is_some()).await,

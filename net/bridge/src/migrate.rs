@@ -43,12 +43,16 @@ use crate::progress::PipelineCounts;
 use crate::server_url::{self, ServerUrl};
 use crate::supervisor::{StopSignals, log_progress};
 use crate::{backup, metrics};
+use changed_keys::Reporter;
 use ledger::Ledger;
 use leftovers::{Leftover, LeftoverReason};
 use marks::CopyMarks;
+use memcached::Memcached;
 use new_cache::NewCacheState;
+use old_server::OldServer;
 pub(crate) use options::MigrateOptions;
 use owners::KeyOwners;
+use redis::Redis;
 use session::Session;
 use totals::KeyTotals;
 
@@ -193,7 +197,7 @@ impl<'m> Migration<'m> {
     /// Returns the keys in databases and on primaries that `--from` does not cover.
     async fn find_unnamed(&self) -> Result<Vec<Leftover>> {
         let surveys = self.sources.iter().map(async |MigrationSource { url, cx, .. }| {
-            let asking = async { old_server::connect(url, cx.timeout, None).await?.survey().await };
+            let asking = async { connect_old(url, cx.timeout, None).await?.survey().await };
             let survey = with_timeout(cx.timeout, "the old server", asking).await;
             let survey = survey.map_err(|error| error.context(&cx.name))?;
             if survey.disturbs_eviction && !self.has_begun.get() {
@@ -275,4 +279,20 @@ fn seconds(count: u32) -> Duration {
 /// The Unix time in seconds.
 fn now() -> u32 {
     unix_time().as_secs() as u32
+}
+
+/// Connects within `timeout`. If `changed` is given, every key that the server reports as changed
+/// is added to it.
+async fn connect_old(
+    url: &ServerUrl,
+    timeout: Duration,
+    changed: Option<Reporter>,
+) -> Result<Box<dyn OldServer>> {
+    let connecting = async {
+        Ok(match url.database {
+            Some(_) => Box::new(Redis::connect(url, timeout, changed).await?) as Box<dyn OldServer>,
+            None => Box::new(Memcached::connect(url, timeout, changed).await?),
+        })
+    };
+    with_timeout(timeout, "the old server", connecting).await.map_err(|error| url.explain(error))
 }

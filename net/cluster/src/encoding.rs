@@ -20,11 +20,12 @@ pub use moves::move_message_bytes;
 pub use voter_file::{VOTER_FILE_BYTES, VOTER_FILE_BYTES_MAX, VoterFile, VoterFileWrite};
 
 use bytes::{Buf, TryGetError};
+use topology::no_group;
 
 use crate::format::{self, FormatMismatch, FormatRange, OptionalFields};
-use crate::ids::Address;
-use crate::topology::Topology;
-use crate::topology::limits::{ADDRESS_BYTES_MAX, entries_max};
+use crate::ids::{Address, GroupId};
+use crate::topology::limits::{ADDRESS_BYTES_MAX, SLOTS, entries_max};
+use crate::topology::{SlotRange, Topology};
 
 /// Bytes of a frame before its payload: the length of the payload and its checksum (CRC-32C).
 pub const FRAME_HEADER_BYTES: usize = 8;
@@ -177,6 +178,10 @@ impl Writer {
         self.u32(bytes.len() as u32).bytes.extend(bytes);
         self
     }
+
+    fn owner(&mut self, owner: Option<GroupId>) -> &mut Self {
+        self.small(owner.map_or(no_group(self.format), |group| group.0))
+    }
 }
 
 struct Reader<'a> {
@@ -313,6 +318,18 @@ impl<'a> Reader<'a> {
     /// Checks that nothing follows.
     fn end(&self) -> Result<(), DecodeError> {
         if self.rest.is_empty() { Ok(()) } else { Err(DecodeError::Size) }
+    }
+
+    fn owner(&mut self) -> Result<Option<GroupId>, DecodeError> {
+        self.small().map(|group| (group != no_group(self.format)).then_some(GroupId(group)))
+    }
+
+    fn range(&mut self) -> Result<SlotRange, DecodeError> {
+        let range = SlotRange { first: self.u16()?, count: self.u16()? };
+        let is_valid = range.count > 0 && range.first < SLOTS && range.count <= SLOTS - range.first;
+        is_valid
+            .then_some(range)
+            .ok_or(DecodeError::Invalid("a range of slots exceeds the key space"))
     }
 }
 

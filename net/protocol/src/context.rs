@@ -4,6 +4,7 @@
 //! A worker passes a [`SessionContext`] to every call into a session. The session wraps it in a
 //! [`CommandContext`], which adds the state that the commands of this call share.
 
+use locking::HAS_LOCKS;
 use ringcache_engine::{
     Now, Outcome, Reader, Shard, ShardId, SiteOrigin, Status, Write, WriteRefusal,
 };
@@ -12,7 +13,7 @@ use crate::counters::CommandCounters;
 use crate::dump::DumpStep;
 use crate::fetch::Upstream;
 use crate::forward::ClusterContext;
-use crate::lock::SessionLocks;
+use crate::lock::{LockRefusal, SessionLocks, lock_command};
 use crate::node_control::{NodeControl, SessionId};
 use crate::observe::{Observer, Streams};
 use crate::reply::ReadContext;
@@ -240,5 +241,47 @@ impl<'a> SessionContext<'a> {
             None => Some(self.shard.apply(write, self.now)),
         };
         outcome.map_or(WriteDispatch::Pending(self.shard.id()), WriteDispatch::Done)
+    }
+
+    /// Whether the key is a lock. Cost without a lock prefix: one branch.
+    #[inline]
+    pub fn is_lock(&self, key: &[u8]) -> bool {
+        self.locks.as_ref().is_some_and(|it| it.filter.may_match(key) && it.executor.is_lock(key))
+    }
+
+    /// Counts a write to a lock that is not executed, and returns the reason.
+    #[cold]
+    pub fn refuse_lock_write(&self, refusal: LockRefusal) -> LockRefusal {
+        self.locks.as_ref().expect(HAS_LOCKS).executor.count_invalid();
+        refusal
+    }
+
+    /// Like [`SessionContext::write_to`], for a key that is a lock.
+    #[cold]
+    pub fn write_to_lock(&mut self, owner: ShardId, write: &Write<'_>) -> WriteDispatch {
+        let ttl_max = self.locks.as_ref().expect(HAS_LOCKS).executor.ttl_max();
+        let write = match lock_command(write.op, ttl_max, self.now) {
+            Ok(op) if self.shared.options.cas && !self.shared.options.small_cas => {
+                Write { op, ..*write }
+            }
+            Ok(_) => {
+                return WriteDispatch::Done(self.refuse_lock_write(LockRefusal::NoCas).outcome());
+            }
+            Err(refusal) => return WriteDispatch::Done(self.refuse_lock_write(refusal).outcome()),
+        };
+        if owner != self.shard.id() {
+            self.outbox.send_lock(owner, self.session_id, &write);
+            return WriteDispatch::Pending(owner);
+        }
+        if let Some(refusal) = self.check_refusal() {
+            return WriteDispatch::Done(Outcome::bare(Status::Refused(refusal)));
+        }
+        let outcome =
+            self.locks.as_mut().expect(HAS_LOCKS).executor.apply(self.shard, &write, self.now);
+        let confirmed = match self.gate.as_mut().filter(|_| outcome.status.is_change()) {
+            Some(gate) => gate.confirm(self.shard, self.session_id, outcome),
+            None => Some(outcome),
+        };
+        confirmed.map_or(WriteDispatch::Pending(owner), WriteDispatch::Done)
     }
 }

@@ -16,6 +16,8 @@ use crate::context::upload::Upload;
 use crate::context::write_prefetch::WritePrefetch;
 use crate::context::{CommandContext, Flow, KeyList, Login, SessionContext};
 use crate::dump::DumpStep;
+use crate::fetch::FetchRequest;
+use crate::forward::ForwardError;
 use crate::limits::{LINE_BYTES_MAX, LINE_BYTES_MIN};
 use crate::node_control::Misuse;
 use crate::observe::events::CloseReason;
@@ -29,7 +31,6 @@ use crate::wire::{line, scan};
 pub mod datagram;
 pub mod dialect;
 mod long_line;
-mod outcomes;
 pub mod relayed;
 mod spare;
 #[cfg(test)]
@@ -37,6 +38,7 @@ mod tests;
 pub mod upload;
 
 use dialect::Dialect;
+use ringcache_engine::{Outcome, Reader, ShardId, SlotSpan};
 
 /// The worker's next action for a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -471,6 +473,122 @@ impl Session {
             ReadReply::Value { cas, .. } => Some(KeyList { cas, touch: None }),
             ReadReply::Meta(_) | ReadReply::Binary(_) => None,
         };
+    }
+
+    /// Accepts the outcome of a write that went to `shard`, then resumes processing buffered input.
+    pub fn handle_outcome(
+        &mut self,
+        shard: ShardId,
+        outcome: &Outcome,
+        context: &mut SessionContext<'_>,
+        output: &mut SendBuffer,
+    ) -> SessionProgress {
+        self.record_outcome(shard, outcome, context, output);
+        self.resume(context, output)
+    }
+
+    pub(super) fn record_outcome(
+        &mut self,
+        shard: ShardId,
+        outcome: &Outcome,
+        context: &mut SessionContext<'_>,
+        output: &mut SendBuffer,
+    ) {
+        self.pending_replies.handle_outcome(shard, outcome);
+        self.encode_ready_replies(context, output);
+    }
+
+    /// Accepts the result of a read from the upstream, then resumes processing buffered input.
+    pub fn handle_fetched(
+        &mut self,
+        request: &FetchRequest,
+        context: &mut SessionContext<'_>,
+        output: &mut SendBuffer,
+    ) -> SessionProgress {
+        self.pending_replies.handle_fetched(request.number, &request.outcome);
+        self.encode_ready_replies(context, output);
+        self.resume(context, output)
+    }
+
+    /// Whether a command waits for [`Session::handle_flash`].
+    pub fn waits_for_record(&self) -> bool {
+        self.pending_replies.flash_wait.is_some()
+    }
+
+    /// Ends a wait for the flash tier, then resumes processing buffered input. Call this when the
+    /// worker's reader has woken the session.
+    pub fn handle_flash(
+        &mut self,
+        context: &mut SessionContext<'_>,
+        output: &mut SendBuffer,
+    ) -> SessionProgress {
+        self.end_flash_wait(context, output);
+        self.resume(context, output)
+    }
+
+    pub(super) fn end_flash_wait(&mut self, context: &SessionContext<'_>, output: &mut SendBuffer) {
+        self.pending_replies.flash_wait = None;
+        self.encode_ready_replies(context, output);
+    }
+
+    pub(super) fn encode_ready_replies(
+        &mut self,
+        context: &SessionContext<'_>,
+        output: &mut SendBuffer,
+    ) {
+        let read_context = context.read_context();
+        while let Some(ready) = self.pending_replies.next_ready() {
+            let text = self.pending_replies.text(&ready);
+            if let Err(unread) = command::encode_deferred_reply(&ready, text, read_context, output)
+            {
+                return self.pending_replies.await_record(
+                    context.reader,
+                    context.session_id,
+                    unread,
+                );
+            }
+            self.pending_replies.pop_ready(output);
+        }
+    }
+
+    /// Whether a pending reply still needs a record in these slots. Such a reply reads its record
+    /// when all earlier ones are complete, so the record must stay even if its slot has moved.
+    pub fn has_pending_reads(&self, slots: SlotSpan) -> bool {
+        self.pending_replies.has_pending_reads(slots)
+    }
+
+    /// Accepts the reply to a command that another node has executed. Call
+    /// [`Session::handle_forwarded`] after one or several of them.
+    #[inline]
+    pub fn store_forwarded(
+        &mut self,
+        number: u32,
+        reply: Result<&[u8], ForwardError>,
+        reader: &Reader,
+    ) {
+        self.pending_replies.handle_forwarded(number, reply, reader);
+    }
+
+    /// Roughly how many replies precede that of this forwarded command. Zero means that it can be
+    /// sent as soon as it arrives.
+    pub fn replies_before(&self, number: u32) -> usize {
+        self.pending_replies.count_before(number)
+    }
+
+    /// The length of the large replies from other nodes that wait for earlier ones.
+    pub fn forwarded_bytes(&self) -> usize {
+        self.pending_replies.forwarded_large_bytes()
+    }
+
+    /// Sends the stored replies that no earlier one holds back, then resumes processing buffered
+    /// input.
+    pub fn handle_forwarded(
+        &mut self,
+        context: &mut SessionContext<'_>,
+        output: &mut SendBuffer,
+    ) -> SessionProgress {
+        self.encode_ready_replies(context, output);
+        self.resume(context, output)
     }
 }
 

@@ -12,10 +12,8 @@
 //! and the final sweep removes all records without it. Records that belong to other shards of this
 //! node are sent to their workers. A frame is acknowledged when its last record has been applied.
 
-mod accepting;
 mod ack_pace;
 mod batch;
-mod replies;
 pub mod shard_job;
 mod shards;
 mod usage;
@@ -31,13 +29,13 @@ use ringcache_engine::{Authority, InstallMode, Now, ShardId, SourceShard, Versio
 use crate::counters::ReceiverCounters;
 use crate::guarantee::AckMode;
 use crate::history::{Progress, ReplicationState, ShardOffset};
-use crate::limits::link_waiting_bytes_max;
+use crate::limits::{LINK_REWIND_PINGS_MAX, link_waiting_bytes_max};
 use crate::log_receiver::batch::{Batch, BatchProgress};
 use crate::log_receiver::shard_job::{JobId, NewCopy, ShardJob};
-use crate::wire::frame::{self, Frame, FrameKind, FrameReader};
+use crate::wire::frame::{self, FLAG_COPY_END, FLAG_REWOUND, Frame, FrameKind, FrameReader};
 use crate::wire::link_error::LinkError;
 use crate::wire::liveness::{Liveness, Moment};
-use crate::wire::message::{Ack, FollowRequest, Refuse, RelayRequest, Welcome};
+use crate::wire::message::{Ack, FollowRequest, Refuse, RelayRequest, Welcome, parse_clear};
 use ack_pace::AckPace;
 pub(crate) use batch::unpack;
 use usage::UsageReceiver;
@@ -481,6 +479,169 @@ impl LogReceiver {
     /// front is always received completely.
     pub fn is_full(&self) -> bool {
         self.reader.len() > link_waiting_bytes_max(self.value_bytes_max) && self.reader.has_frame()
+    }
+
+    /// Checks whether this is the next frame, and counts it. Returns false if it must be ignored:
+    /// it is damaged or follows a damaged one, so the primary sends it again.
+    fn accept(&mut self, frame: &Frame<'_>) -> Result<bool, LinkError> {
+        let header = frame.header;
+        if self.pings_since_damage.is_some() && header.flags & FLAG_REWOUND == 0 {
+            return Ok(false);
+        }
+        self.pings_since_damage = None;
+        if header.sequence != self.accepted + 1 {
+            return Err(LinkError::Order(header.sequence));
+        }
+        if frame.is_intact {
+            self.accepted = header.sequence;
+        } else {
+            self.report_damage(header.sequence);
+        }
+        Ok(frame.is_intact)
+    }
+
+    /// Number of accepted frames that the primary counts: the welcome and the records.
+    fn received_frames(&self) -> u64 {
+        self.accepted + u64::from(self.phase != Phase::Greeted)
+    }
+
+    /// Compares the `sequence` of a ping, the number of frames that the primary has sent, with the
+    /// number received. After a damaged frame they differ until it is sent again. If the `Nack` was
+    /// lost, that never happens, so only `LINK_REWIND_PINGS_MAX` pings are tolerated.
+    pub(super) fn check_order(&mut self, sequence: u64) -> Result<(), LinkError> {
+        let is_in_order = match &mut self.pings_since_damage {
+            Some(pings) => {
+                *pings += 1;
+                *pings < LINK_REWIND_PINGS_MAX
+            }
+            None => sequence == self.received_frames(),
+        };
+        if is_in_order { Ok(()) } else { Err(LinkError::Order(sequence)) }
+    }
+
+    /// Evicts what the primary has evicted, and counts its reads.
+    pub(super) fn follow_usage(
+        &mut self,
+        frame: &Frame<'_>,
+        shards: &mut impl Shards,
+    ) -> Result<(), LinkError> {
+        if self.accept(frame)? {
+            let usage = self.usage.as_mut().ok_or(LinkError::Unexpected(frame.header.kind))?;
+            let (id, bytes) = (JobId::Frame(frame.header.sequence), frame.header.frame_bytes());
+            let (jobs, position) = (usage.apply(frame.payload, id, shards)?, Version::ZERO);
+            self.pending_bytes += bytes;
+            self.pending.push_back(PendingFrame { id, bytes, position, ends_copy: false, jobs });
+        }
+        Ok(())
+    }
+
+    /// Begins to install a frame of records.
+    pub(super) fn begin(
+        &mut self,
+        frame: &Frame<'_>,
+        shards: &impl Shards,
+        moment: Moment,
+    ) -> Result<(), LinkError> {
+        let header = frame.header;
+        if !self.accept(frame)? {
+            return Ok(());
+        }
+        if frame.is_too_large() {
+            shards.note_too_large();
+            let bytes = header.payload_bytes;
+            self.counters.note_refused(
+                moment.now,
+                &format_args!("{bytes} bytes are too large for this node (-m)"),
+            );
+        }
+        let (batch, position) = Batch::open(frame, moment.now)?;
+        let ends_copy = header.flags & FLAG_COPY_END != 0;
+        let bytes = header.frame_bytes();
+        let sequence = header.sequence;
+        let pending =
+            PendingFrame { id: JobId::Frame(sequence), bytes, position, ends_copy, jobs: 0 };
+        self.for_others.resize_with(usize::from(shards.count()), Vec::new);
+        self.current = Some(CurrentFrame { sequence, batch, pending });
+        Ok(())
+    }
+
+    /// Removes the records of some slots from all shards. Records that arrive later are installed
+    /// after that.
+    pub(super) fn clear(
+        &mut self,
+        frame: &Frame<'_>,
+        shards: &mut impl Shards,
+    ) -> Result<(), LinkError> {
+        if self.accept(frame)? {
+            let (clear, id) = (parse_clear(frame.payload)?, JobId::Frame(frame.header.sequence));
+            self.progress.offset.reached = self.progress.offset.reached.max(clear.version);
+            self.expect_job_per_shard(id, shards);
+            shards.clear(self.part, clear, id);
+        }
+        Ok(())
+    }
+
+    /// Appends new replies to `out`. Must only be called when the previous output has been sent.
+    pub(super) fn reply(
+        &mut self,
+        shards: &impl Shards,
+        moment: Moment,
+        out: &mut SendBuffer,
+        on_event: &mut impl FnMut(ReceiverEvent),
+    ) {
+        if let Some(sequence) = self.damaged.take() {
+            self.sent += 1;
+            frame::push(&mut out.bytes, FrameKind::Nack, 0, sequence, &[]);
+        }
+        let relay_request = shards.relay_request();
+        if self.is_peer && self.phase != Phase::Greeted && self.relay_request != relay_request {
+            self.relay_request = relay_request;
+            self.sent += 1;
+            frame::push(&mut out.bytes, FrameKind::Relay, 0, 0, &relay_request.to_bytes());
+        }
+        if let Some(reply) = self.usage.as_mut().and_then(|usage| usage.reply(shards, moment.at)) {
+            self.sent += 1;
+            frame::push(&mut out.bytes, FrameKind::UsageReply, 0, 0, &reply.to_bytes());
+        }
+        self.acknowledge(shards, moment, out, on_event);
+        self.liveness.poll(moment, self.sent, &mut out.bytes);
+    }
+
+    /// Acknowledges everything that was applied since the last acknowledgement, in one frame.
+    fn acknowledge(
+        &mut self,
+        shards: &impl Shards,
+        moment: Moment,
+        out: &mut SendBuffer,
+        on_event: &mut impl FnMut(ReceiverEvent),
+    ) {
+        let is_following = self.phase == Phase::Following;
+        let position = if is_following { self.progress.offset.position } else { Version::ZERO };
+        let ack = Ack { sequence: self.applied, position };
+        let is_behind = self.phase != Phase::Greeted && shards.delays_writers();
+        let is_news = self.ack_pace.note_behind(is_behind, moment.at);
+        if ack == self.last_ack && !is_news && !self.ack_pace.repeats(moment.at) {
+            return;
+        }
+        self.counters.position.store(position.0, std::sync::atomic::Ordering::Release);
+        if !self.ack_pace.admit(moment.at, is_news || !is_following || shards.is_semi_sync()) {
+            return;
+        }
+        self.last_ack = ack;
+        self.sent += 1;
+        frame::push(&mut out.bytes, FrameKind::Ack, 0, is_behind.into(), &ack.to_bytes());
+        on_event(ReceiverEvent::Applied(position));
+    }
+
+    /// Tells the primary that this node is shutting down, so that writes do not wait for it.
+    pub fn announce_shutdown(&self, out: &mut SendBuffer) {
+        frame::push(&mut out.bytes, FrameKind::Refuse, 0, 0, &[Refuse::Leaving as u8]);
+    }
+
+    pub(super) fn report_damage(&mut self, sequence: u64) {
+        self.counters.nacks.add(1);
+        self.pings_since_damage = Some(0);
+        self.damaged = Some(sequence);
     }
 }
 

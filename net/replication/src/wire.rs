@@ -1,6 +1,7 @@
 //! The bytes between two nodes: the handshake, frames and their payloads, and the heartbeat.
 
 pub mod frame;
+mod frame_error;
 pub mod greeting;
 pub mod link_error;
 pub mod liveness;

@@ -336,7 +336,7 @@ impl Worker {
             self.local.locks.as_ref().and_then(|locks| locks.next_timeout(at)).map(at_least),
             self.forwarding.as_ref().and_then(|part| part.next_timeout(at)).map(at_least),
         ];
-        sleeping::earliest(timeouts)
+        earliest(timeouts)
     }
 
     /// Stops accepting connections and requests.
@@ -359,4 +359,10 @@ impl Worker {
         let link_progress = self.links.as_ref().and_then(|links| links.delays_stop());
         shutdown.is_over(&self.local.shared, is_drained, link_progress)
     }
+}
+
+/// The shortest of these timeouts. In most turns there is none, which this finds out quickly.
+#[inline(always)]
+fn earliest<const N: usize>(timeouts: [Option<Duration>; N]) -> Option<Duration> {
+    if timeouts.iter().all(Option::is_none) { None } else { timeouts.into_iter().flatten().min() }
 }

@@ -67,7 +67,16 @@ impl Fault {
     pub const LOSSLESS: &[Self] = {
         use Fault::*;
         &[
-            Kill, KillBoth, KillReplica, FullDisk, ClockStep, Restart, Suspend, Cut, Mute, Deafen,
+            Kill,
+            KillBoth,
+            KillReplica,
+            FullDisk,
+            ClockStep,
+            Restart,
+            Suspend,
+            Cut,
+            Mute,
+            Deafen,
             Lossy,
         ]
     };

@@ -7,8 +7,8 @@
 use std::thread;
 use std::time::Duration;
 
-use ringcache_test_support::fault::move_during;
 use ringcache_test_support::cluster::Cluster;
+use ringcache_test_support::fault::move_during;
 use ringcache_test_support::wait::await_condition;
 use ringcache_test_support::writers::client::OperationClient;
 

@@ -8,8 +8,8 @@ use std::ops::Range;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use ringcache_test_support::fault::{Fault, Incident};
 use ringcache_test_support::cluster::Cluster;
+use ringcache_test_support::fault::{Fault, Incident};
 use ringcache_test_support::network::VirtualNetwork;
 use ringcache_test_support::wait::await_condition;
 use ringcache_test_support::writers::client::unix_millis;

@@ -9,7 +9,6 @@ use chrono::DateTime;
 use super::destination;
 use super::options::StoreOptions;
 use super::store::{FileStore, Location};
-use super::take::RESUME_WITHIN_DEFAULT;
 use super::transfer::mebibytes;
 use crate::change::unix_time;
 use crate::error::{Error, ErrorContext, Result};
@@ -163,6 +162,9 @@ async fn describe(store: &dyn FileStore, name: &str) -> Result<Option<ListedBack
     let (plan, bytes) = (decode_versioned(UNFINISHED, &text)?, store.list().await?.values().sum());
     Ok(Some(ListedBackup { name, plan, state: BackupState::Unfinished, records: 0, bytes }))
 }
+
+/// A nightly job must not complete the backup of the night before.
+pub(crate) const RESUME_WITHIN_DEFAULT: u64 = 6 * 3600;
 
 #[cfg(test)]
 mod tests {

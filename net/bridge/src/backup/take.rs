@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use ringcache_monitor::admin::{AdminRequest, PartOrigin, PartOutcome, Piece};
 use ringcache_uring::sys;
 
-use super::catalog::with_time;
+use super::catalog::{RESUME_WITHIN_DEFAULT, with_time};
 use super::decoder::PartDecoder;
 use super::destination;
 use super::nodes::{AdminConnection, PartEvent};
@@ -33,8 +33,6 @@ const LARGE_PART_BYTES: u64 = 16 << 30;
 /// A small cache gets parts of this size, so that it is restored in parallel too.
 const SMALL_PART_BYTES: u64 = 1 << 20;
 const SMALL_PARTS_MAX: u64 = 16;
-/// A nightly job must not complete the backup of the night before.
-pub(crate) const RESUME_WITHIN_DEFAULT: u64 = 6 * 3600;
 const BUSY_PAUSE: Duration = Duration::from_millis(100);
 
 #[derive(clap::Args)]

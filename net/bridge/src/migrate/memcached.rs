@@ -10,8 +10,7 @@ use tokio::task::JoinSet;
 
 use super::changed_keys::Reporter;
 use super::leftovers::LeftoverReason;
-use super::old_server::{OldServer, Original};
-use super::survey::{OldPrimary, Survey};
+use super::old_server::{OldPrimary, OldServer, Original, Survey};
 use crate::cache::{CacheConfig, CacheConnection};
 use crate::change::{Action, Change};
 use crate::error::Result;

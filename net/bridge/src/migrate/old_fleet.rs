@@ -7,11 +7,11 @@ use futures_util::future::try_join_all;
 use ringcache_protocol::client::MetaRequest;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::Migration;
 use super::changed_keys::{ChangedKeys, Reporter};
 use super::key_state::Reading;
 use super::leftovers::LeftoverReason;
-use super::old_server::{self, OldServer};
+use super::old_server::OldServer;
+use super::{Migration, connect_old};
 use crate::change::Action;
 use crate::error::{Result, with_timeout};
 
@@ -46,7 +46,7 @@ impl<'m> OldFleet<'m> {
         let connecting = (0..).zip(&migration.sources).map(async |(server, source)| {
             let reporter = Reporter { queue: Arc::clone(&changed), server };
             let reporter = migration.options.follows().then_some(reporter);
-            let connected = old_server::connect(&source.url, source.cx.timeout, reporter).await;
+            let connected = connect_old(&source.url, source.cx.timeout, reporter).await;
             connected.map_err(|error| error.context(&source.cx.name))
         });
         Ok(Self { migration, servers: try_join_all(connecting).await?, changed })

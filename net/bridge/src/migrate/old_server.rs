@@ -1,21 +1,15 @@
 //! The interface of a server that is migrated.
 
 use std::num::NonZeroU32;
-use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
-use super::changed_keys::Reporter;
 use super::leftovers::LeftoverReason;
-use super::memcached::Memcached;
-use super::redis::Redis;
-use super::survey::Survey;
 use crate::change::Action;
-use crate::error::{Result, with_timeout};
+use crate::error::Result;
 use crate::fleet::KeySink;
-use crate::server_url::ServerUrl;
 
 /// A key's state on the old server, as the action that reproduces it. `Err` is the reason why the
 /// key cannot be copied.
@@ -52,18 +46,23 @@ pub(super) trait OldServer {
     async fn fetch(&mut self, keys: &[Bytes], value_bytes_max: usize) -> Result<Vec<Original>>;
 }
 
-/// Connects within `timeout`. If `changed` is given, every key that the server reports as changed
-/// is added to it.
-pub(super) async fn connect(
-    url: &ServerUrl,
-    timeout: Duration,
-    changed: Option<Reporter>,
-) -> Result<Box<dyn OldServer>> {
-    let connecting = async {
-        Ok(match url.database {
-            Some(_) => Box::new(Redis::connect(url, timeout, changed).await?) as Box<dyn OldServer>,
-            None => Box::new(Memcached::connect(url, timeout, changed).await?),
-        })
-    };
-    with_timeout(timeout, "the old server", connecting).await.map_err(|error| url.explain(error))
+/// What an old server reports about keys outside its own listing.
+#[derive(Default)]
+pub(super) struct Survey {
+    /// The number of each database that is not empty, and its number of keys.
+    pub databases: Vec<(u16, u64)>,
+    /// The primaries of the server's cluster, if it is in one.
+    pub primaries: Vec<OldPrimary>,
+    /// The ID of the primary whose keys this server has.
+    pub primary_id: Option<String>,
+    /// Reasons for which an unknown number of keys may be out of reach, with advice.
+    pub doubts: Vec<(LeftoverReason, &'static str)>,
+    /// Whether the migration's reads may change which keys the server evicts.
+    pub disturbs_eviction: bool,
+}
+
+/// A primary of an old cluster.
+pub(super) struct OldPrimary {
+    pub id: String,
+    pub address: String,
 }

@@ -18,8 +18,7 @@ use tokio::task::JoinSet;
 
 use super::changed_keys::Reporter;
 use super::leftovers::LeftoverReason;
-use super::old_server::{OldServer, Original};
-use super::survey::Survey;
+use super::old_server::{OldServer, Original, Survey};
 use crate::change::{Action, expires_after};
 use crate::error::{Error, Result};
 use crate::fleet::{KeySink, ListedKey, PAGE_KEYS};

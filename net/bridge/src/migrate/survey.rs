@@ -5,34 +5,14 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
+use super::connect_old;
 use super::leftovers::{Leftover, LeftoverReason};
-use super::old_server;
+use super::old_server::{OldPrimary, Survey};
 use crate::error::with_timeout;
 use crate::server_url::ServerUrl;
 
 /// For counting the keys of a primary that is not named, and may be out of reach.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// What an old server reports about keys outside its own listing.
-#[derive(Default)]
-pub(super) struct Survey {
-    /// The number of each database that is not empty, and its number of keys.
-    pub databases: Vec<(u16, u64)>,
-    /// The primaries of the server's cluster, if it is in one.
-    pub primaries: Vec<OldPrimary>,
-    /// The ID of the primary whose keys this server has.
-    pub primary_id: Option<String>,
-    /// Reasons for which an unknown number of keys may be out of reach, with advice.
-    pub doubts: Vec<(LeftoverReason, &'static str)>,
-    /// Whether the migration's reads may change which keys the server evicts.
-    pub disturbs_eviction: bool,
-}
-
-/// A primary of an old cluster.
-pub(super) struct OldPrimary {
-    pub id: String,
-    pub address: String,
-}
 
 /// Returns the keys that none of the `servers` lists.
 pub(super) async fn find_unnamed(servers: &[(&ServerUrl, Survey)]) -> Vec<Leftover> {
@@ -67,7 +47,7 @@ pub(super) async fn find_unnamed(servers: &[(&ServerUrl, Survey)]) -> Vec<Leftov
 }
 
 async fn unnamed_primary(url: &ServerUrl) -> Leftover {
-    let counting = async { old_server::connect(url, COUNT_TIMEOUT, None).await?.key_count().await };
+    let counting = async { connect_old(url, COUNT_TIMEOUT, None).await?.key_count().await };
     let keys = with_timeout(COUNT_TIMEOUT, url.address(), counting).await.ok().flatten();
     // An empty primary counts too, because its slots can be written at any time.
     let keys = keys.filter(|keys| *keys > 0);

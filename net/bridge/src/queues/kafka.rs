@@ -27,6 +27,7 @@ mod target;
 mod topic;
 
 pub(crate) use self::settings::KafkaSourceConfig;
+pub(crate) use self::source::KafkaSource;
 pub(crate) use self::target::KafkaTargetConfig;
 
 /// The header of a clear that has the number of its copies. Each copy then covers only the keys of

@@ -15,7 +15,7 @@ use crate::topology::limits::{
 };
 use crate::topology::{
     Balancing, ControlPlane, Group, Handover, Member, MoveReason, Placement, Settings, SlotMap,
-    SlotPin, SlotRange, Topology, Transfer, VoterEntry, WithoutMajority,
+    SlotPin, Topology, Transfer, VoterEntry, WithoutMajority,
 };
 
 /// A list of more than this number of ranges takes more bytes than one group id per slot.
@@ -249,7 +249,7 @@ impl Group {
 }
 
 /// The id that means "no group" where a group can be missing.
-fn no_group(format: u16) -> u16 {
+pub(super) fn no_group(format: u16) -> u16 {
     if format < format::WIDE { u8::MAX.into() } else { u16::MAX }
 }
 
@@ -316,26 +316,6 @@ impl SlotMap {
         is_shortest
             .then_some(slots)
             .ok_or(DecodeError::Invalid("slots are not encoded in the shortest way"))
-    }
-}
-
-impl Writer {
-    fn owner(&mut self, owner: Option<GroupId>) -> &mut Self {
-        self.small(owner.map_or(no_group(self.format), |group| group.0))
-    }
-}
-
-impl Reader<'_> {
-    fn owner(&mut self) -> Result<Option<GroupId>, DecodeError> {
-        self.small().map(|group| (group != no_group(self.format)).then_some(GroupId(group)))
-    }
-
-    fn range(&mut self) -> Result<SlotRange, DecodeError> {
-        let range = SlotRange { first: self.u16()?, count: self.u16()? };
-        let is_valid = range.count > 0 && range.first < SLOTS && range.count <= SLOTS - range.first;
-        is_valid
-            .then_some(range)
-            .ok_or(DecodeError::Invalid("a range of slots exceeds the key space"))
     }
 }
 

@@ -1,7 +1,9 @@
 //! The reports that a node has collected from all nodes of its cluster.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 
+use super::hot::{HOT_ROWS, HotPrefix, HotRow};
 use crate::events::Event;
 use crate::history::ChartPeriod;
 use crate::report::{MonitorReport, add_event, second};
@@ -64,6 +66,37 @@ impl CollectedReports {
     pub(super) fn answering(&self) -> impl Iterator<Item = (&String, &MonitorReport)> {
         let nodes = self.0.iter().filter(|(_, node)| node.error.is_none());
         nodes.map(|(address, node)| (address, &node.report))
+    }
+
+    pub(super) fn hottest(&self, of: fn(&MonitorReport) -> Vec<(String, u64)>) -> Vec<HotRow> {
+        let rows = self.answering().flat_map(|(node, report)| {
+            let row = |(name, requests_per_second)| HotRow {
+                name,
+                node: node.clone(),
+                requests_per_second,
+            };
+            of(report).into_iter().map(row)
+        });
+        let mut rows: Vec<HotRow> = rows.collect();
+        rows.sort_by_key(|row| Reverse(row.requests_per_second));
+        rows.truncate(HOT_ROWS);
+        rows
+    }
+
+    pub(super) fn hottest_prefixes(&self) -> Vec<HotPrefix> {
+        let mut sums = BTreeMap::<&str, u64>::new();
+        for (name, rate) in self.answering().flat_map(|(_, report)| &report.hot.prefixes) {
+            let sum = sums.entry(name).or_default();
+            *sum = sum.saturating_add(*rate);
+        }
+        let row = |(name, requests_per_second): (&str, u64)| HotPrefix {
+            name: name.to_owned(),
+            requests_per_second,
+        };
+        let mut rows: Vec<HotPrefix> = sums.into_iter().map(row).collect();
+        rows.sort_by_key(|row| Reverse(row.requests_per_second));
+        rows.truncate(HOT_ROWS);
+        rows
     }
 }
 

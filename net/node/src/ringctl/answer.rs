@@ -19,7 +19,8 @@ use ringcache_node::admin::client::ClusterQuery;
 
 use crate::Command;
 use crate::cluster::ClusterCommand;
-use crate::connection::{NodeConnection, RequestError};
+use crate::connection::NodeConnection;
+use crate::error::RequestError;
 use crate::result::TypedResult;
 
 /// The input of an answer in addition to the node's result.

@@ -11,7 +11,7 @@ use ringcache_cluster::limits::SLOTS;
 use ringcache_cluster::status::WarmingStatus;
 use ringcache_monitor::admin::{AdminRequest, MoveOptions};
 
-use crate::connection::RequestError;
+use crate::error::RequestError;
 use crate::printer::Printer;
 use crate::{Slots, keys};
 pub use tables::{columns, end_of_wait, plan_with_summary_first, table, warming};

@@ -29,7 +29,7 @@ use ring::rand::{SecureRandom, SystemRandom};
 use ringcache_monitor::key_text::unescape;
 use ringcache_uring::sys;
 
-use crate::connection::RequestError;
+use crate::error::RequestError;
 use crate::printer::Printer;
 use crate::{Cli, keys};
 use guard::Guard;

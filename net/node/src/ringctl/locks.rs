@@ -10,7 +10,8 @@ use ringcache_monitor::units;
 use serde_json::{Value, json};
 
 use crate::cluster::columns;
-use crate::connection::{NodeConnection, RequestError};
+use crate::connection::NodeConnection;
+use crate::error::RequestError;
 use crate::printer::Printer;
 use crate::result::{TypedResult, amend};
 use crate::{EXIT_FAILED, keys};

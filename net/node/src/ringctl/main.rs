@@ -5,6 +5,7 @@ mod answer;
 mod cluster;
 mod completions;
 mod connection;
+mod error;
 mod inspect;
 mod keys;
 mod lock;
@@ -37,7 +38,8 @@ use serde_json::{Value, json};
 
 use answer::{Background, quoted};
 use cluster::ClusterCommand;
-use connection::{NodeConnection, RequestError};
+use connection::NodeConnection;
+use error::RequestError;
 use inspect::InspectCommand;
 use printer::Printer;
 use remote::Remote;
@@ -317,7 +319,7 @@ fn run(cli: Cli, printer: &Printer) -> Result<ExitCode, RequestError> {
             let (timeout, connect) = (Duration::from_secs(timeout.into()), move || connect(&cli));
             let (status, verdict) =
                 cluster::wait::until_restart_is_safe(timeout, connect, printer)?;
-            printer.end_of_wait(&status, &verdict);
+            printer.text_or_result(Some(cluster::end_of_wait(&verdict)), &status);
         }
         Command::Cluster(ClusterCommand::Leave(ref args)) => {
             args.run(&mut connect(&cli)?, printer)?

@@ -5,13 +5,11 @@ use std::cell::{Cell, OnceCell, RefCell};
 use std::io::{self, IsTerminal, Write};
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
-use ringcache_cluster::verdict::VerdictStatus;
 use ringcache_monitor::admin::{ListedKey, ProgressLine};
 use ringcache_monitor::key_text::printable;
 use serde_json::{Value, json};
 
-use crate::cluster;
-use crate::connection::RequestError;
+use crate::error::RequestError;
 use crate::inspect::{InspectCommand, KEYS_HEADER, key_row};
 use crate::result::{TypedResult, amend};
 
@@ -157,11 +155,6 @@ impl Printer {
             Some(text) => drop(self.answer(&text)),
             None => self.result(result),
         }
-    }
-
-    /// Prints the result of `cluster wait`.
-    pub fn end_of_wait(&self, status: &Value, verdict: &VerdictStatus) {
-        self.text_or_result(Some(cluster::end_of_wait(verdict)), status);
     }
 
     /// Prints an error: on stderr as text, or on stdout as JSON.

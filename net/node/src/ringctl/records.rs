@@ -11,7 +11,8 @@ use ringcache_monitor::admin::{AdminRequest, Deletion, StoredValue};
 use ringcache_monitor::key_text::{escape, printable, readable};
 use serde::Deserialize;
 
-use crate::connection::{NodeConnection, RequestError};
+use crate::connection::NodeConnection;
+use crate::error::RequestError;
 use crate::keys;
 use crate::printer::Printer;
 

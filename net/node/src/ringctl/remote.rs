@@ -16,7 +16,7 @@ use ringcache_node::peer::credentials::{Credentials, FOR_PROXIES, TlsFiles};
 use ringcache_replication::wire::greeting::{GreetingError, Hello, Purpose};
 use rustls::ClientConfig;
 
-use crate::connection::RequestError;
+use crate::error::RequestError;
 
 /// No command is silent for this long unless the network or the machine has failed.
 const SILENCE_MAX: Duration = Duration::from_secs(120);

@@ -14,7 +14,7 @@ use ringcache_node::peer::credentials::{FOR_PROXIES, SecretFile};
 use ringcache_replication::secrets::Secrets;
 use serde_json::json;
 
-use crate::connection::RequestError;
+use crate::error::RequestError;
 use crate::printer::Printer;
 
 /// A step in the replacement of a secret.

@@ -15,7 +15,8 @@ use ringcache_monitor::key_text::printable;
 use ringcache_monitor::overview::{ChartQuery, Overview};
 use serde_json::Value;
 
-use crate::connection::{NodeConnection, RequestError};
+use crate::connection::NodeConnection;
+use crate::error::RequestError;
 use crate::keys;
 use crate::printer::{Printer, json_line};
 

@@ -36,8 +36,10 @@ use super::open_files::DescriptorShares;
 use super::records::Records;
 use super::saved_state::SavedState;
 use crate::admin::AdminContext;
+use crate::cluster::moves::{MoveContext, export};
 use crate::cluster::{self, Cluster, ClusterOptions, JoinedCluster};
 use crate::config::{Listen, ReplicationConfig, SocketOptions};
+use crate::limits::MOVE_SILENCE_MAX;
 use crate::node::reload::Reload;
 use crate::peer::PeerStream;
 use crate::peer::admission::{Admission, AdmittedNode};
@@ -312,5 +314,32 @@ impl ThreadContext {
         let admitted = admitted.map(|admitted| Box::new(admitted) as LinkPermit);
         let new_link = NewLink { socket: socket.into(), channel, admitted, link };
         self.request(worker, WorkerRequest::OpenLink(Box::new(new_link)));
+    }
+
+    /// Hands slots over to another primary.
+    pub(super) fn export_slots(&self, mut stream: PeerStream, peer: &Hello, address: &str) {
+        let Some(cluster) = &self.cluster else {
+            return self
+                .refusal_log
+                .refusal(address, &"it belongs to a cluster, and this node has no --cluster");
+        };
+        let context = self.move_context(Arc::clone(cluster));
+        let timeout_set = stream.set_timeout(Some(MOVE_SILENCE_MAX));
+        let served =
+            timeout_set.and_then(|()| export(&mut stream, NodeId(peer.node as u64), &context));
+        if let Err(error) = served {
+            tracing::info!(node = address, "a hand-over of slots was interrupted: {error}");
+        }
+    }
+
+    /// Returns the context for the source and the target of a hand-over.
+    pub(super) fn move_context(&self, cluster: Arc<crate::cluster::Cluster>) -> MoveContext {
+        MoveContext {
+            cluster,
+            replication: Arc::clone(&self.replication),
+            tasks: self.tasks.clone(),
+            host: Arc::new(self.clone()),
+            began: self.shared.began,
+        }
     }
 }

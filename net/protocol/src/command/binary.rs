@@ -12,10 +12,9 @@ use ringcache_engine::limits::{ITEM_BYTES_MAX, KEY_BYTES_MAX};
 use ringcache_engine::send_buffer::SendBuffer;
 use ringcache_engine::{KeyHash, Op, Outcome, Write};
 
-use crate::command::routing;
 use crate::context::{CommandContext, Flow, Login};
 use crate::observe::events::CloseReason;
-use crate::reply::{ReadContext, ReplyTemplate, Verb};
+use crate::reply::{KeyPlace, ReadContext, ReplyTemplate, Verb};
 
 pub mod admin;
 pub mod arithmetic;
@@ -26,6 +25,7 @@ pub mod stat;
 pub mod store;
 pub mod touch;
 
+use super::routing::forward;
 use crate::wire::frame::{
     BinaryHeader, FrameStatus, HEADER_BYTES, Opcode, REQUEST, RequestTag, push_error,
 };
@@ -159,7 +159,7 @@ fn run_request<'i>(
         return Flow::Wait;
     }
     if context.session.cluster.is_some()
-        && let Some(flow) = routing::forward_request(context, request)
+        && let Some(flow) = forward_request(context, request)
     {
         return flow;
     }
@@ -242,4 +242,38 @@ fn close_with(
     }
     push_error(tag, status, context.sink());
     Flow::Close(CloseReason::Error)
+}
+
+/// Forwards a command of the binary protocol. Returns `None` if this node executes it.
+fn forward_request(
+    context: &mut CommandContext<'_, '_, '_>,
+    request: &BinaryRequest<'_>,
+) -> Option<Flow> {
+    let value_bytes = match request.tag.opcode {
+        Opcode::Set | Opcode::Add | Opcode::Replace | Opcode::Append | Opcode::Prepend => {
+            Some(request.value_bytes)
+        }
+        Opcode::Delete | Opcode::Increment | Opcode::Decrement => None,
+        Opcode::Touch | Opcode::GetAndTouch | Opcode::GetKeyAndTouch => None,
+        _ => return None,
+    };
+    let hash = KeyHash::of(request.key);
+    let fits =
+        value_bytes.is_none_or(|bytes| context.session.shared.options.fits(request.key, 0, bytes));
+    if !context.is_served_elsewhere(hash) || !fits {
+        return None;
+    }
+    let has_value = matches!(request.tag.opcode, Opcode::GetAndTouch | Opcode::GetKeyAndTouch);
+    let verb = Verb::Forwarded { is_read: false, has_value, place: KeyPlace::Alone };
+    let template = ReplyTemplate { verb, silent: has_value && request.tag.quiet };
+    let (data_bytes, stored) = (value_bytes.map(|bytes| (bytes, 0)), request.tag.to_bytes());
+    Some(forward(
+        context,
+        (hash, request.key),
+        request.input,
+        request.head_bytes,
+        data_bytes,
+        template,
+        &stored,
+    ))
 }

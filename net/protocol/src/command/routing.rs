@@ -8,7 +8,6 @@
 use ringcache_engine::KeyHash;
 use ringcache_engine::limits::KEY_BYTES_MAX;
 
-use crate::command::binary::BinaryRequest;
 use crate::command::meta::debug::has_base64_key;
 use crate::command::text::store::parse_data_bytes;
 use crate::context::{CommandContext, Flow};
@@ -128,44 +127,10 @@ pub fn forward_set(
     forward(context, (hash, set.key), input, set.line_bytes as usize, Some(data), template, &[])
 }
 
-/// Forwards a command of the binary protocol. Returns `None` if this node executes it.
-pub fn forward_request(
-    context: &mut CommandContext<'_, '_, '_>,
-    request: &BinaryRequest<'_>,
-) -> Option<Flow> {
-    let value_bytes = match request.tag.opcode {
-        Opcode::Set | Opcode::Add | Opcode::Replace | Opcode::Append | Opcode::Prepend => {
-            Some(request.value_bytes)
-        }
-        Opcode::Delete | Opcode::Increment | Opcode::Decrement => None,
-        Opcode::Touch | Opcode::GetAndTouch | Opcode::GetKeyAndTouch => None,
-        _ => return None,
-    };
-    let hash = KeyHash::of(request.key);
-    let fits =
-        value_bytes.is_none_or(|bytes| context.session.shared.options.fits(request.key, 0, bytes));
-    if !context.is_served_elsewhere(hash) || !fits {
-        return None;
-    }
-    let has_value = matches!(request.tag.opcode, Opcode::GetAndTouch | Opcode::GetKeyAndTouch);
-    let verb = Verb::Forwarded { is_read: false, has_value, place: KeyPlace::Alone };
-    let template = ReplyTemplate { verb, silent: has_value && request.tag.quiet };
-    let (data_bytes, stored) = (value_bytes.map(|bytes| (bytes, 0)), request.tag.to_bytes());
-    Some(forward(
-        context,
-        (hash, request.key),
-        request.input,
-        request.head_bytes,
-        data_bytes,
-        template,
-        &stored,
-    ))
-}
-
 /// Forwards the command at the start of `input`, once it is complete. `head_bytes` is its length up
 /// to the value. `data_bytes` holds the lengths of the value and of its terminator, if it has a
 /// value.
-fn forward(
+pub(super) fn forward(
     context: &mut CommandContext<'_, '_, '_>,
     key: (KeyHash, &[u8]),
     input: &[u8],

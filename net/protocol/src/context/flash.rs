@@ -4,38 +4,12 @@
 //! calls `Session::handle_flash`, and then repeats it. A reply that reads its record waits in the
 //! same way.
 
-use ringcache_engine::{KeyHash, Lookup, Reader, UnreadRecord};
+use ringcache_engine::{KeyHash, Lookup, UnreadRecord};
 
 use super::command::CommandContext;
-use super::pending_replies::PendingReplies;
+use super::pending_replies::FlashWait;
 use crate::limits::FLASH_AHEAD_BYTES_MAX;
-use crate::node_control::SessionId;
 use crate::reply::meta::PlainGet;
-
-/// The kind of command that waits for the flash tier.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FlashWait {
-    /// It only reads.
-    Read,
-    /// It may write.
-    Write,
-}
-
-impl PendingReplies {
-    /// Starts a wait with `start`, unless one is in progress: its end repeats everything.
-    fn await_flash(&mut self, wait: FlashWait, start: impl FnOnce()) {
-        if self.flash_wait.is_none() {
-            self.flash_wait = Some(wait);
-            start();
-        }
-    }
-
-    /// Waits for the record of the oldest reply.
-    #[cold]
-    pub fn await_record(&mut self, reader: &Reader, session_id: SessionId, unread: UnreadRecord) {
-        self.await_flash(FlashWait::Read, || reader.await_flash(session_id.0, unread, []));
-    }
-}
 
 impl<'r> CommandContext<'_, '_, 'r> {
     /// Waits for the record of a read, and for the next ones of the batch.

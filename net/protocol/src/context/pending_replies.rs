@@ -19,17 +19,17 @@ use std::collections::VecDeque;
 use std::ops::Range;
 
 use ringcache_engine::send_buffer::SendBuffer;
-use ringcache_engine::{KeyHash, Outcome, ShardId, Slot, SlotSpan, Status};
+use ringcache_engine::{KeyHash, Outcome, Reader, ShardId, Slot, SlotSpan, Status, UnreadRecord};
 
 use self::forwarded::ForwardedValues;
 use self::key_filter::KeyFilter;
 use self::line_end::LineEnd;
-use super::flash::FlashWait;
 use crate::limits::{
     BACKLOG_KEPT_BYTES, BACKLOG_KEPT_REPLIES, FORWARDED_BYTES_INITIAL, OUTPUT_BYTES_HIGH,
     SESSION_READS_WAITING_MAX, SESSION_WRITE_BYTES_WAITING_MAX, SESSION_WRITES_WAITING_MAX,
     SPARE_BACKLOGS_MAX,
 };
+use crate::node_control::SessionId;
 use crate::reply::{ReplyTemplate, Verb};
 
 /// A session's pending replies, in the order of its commands. Usually there are none, and then it
@@ -424,6 +424,20 @@ impl PendingReplies {
             backlog.queue.iter_mut().for_each(|pending| pending.text = 0..0);
         }
     }
+
+    /// Starts a wait with `start`, unless one is in progress: its end repeats everything.
+    pub(super) fn await_flash(&mut self, wait: FlashWait, start: impl FnOnce()) {
+        if self.flash_wait.is_none() {
+            self.flash_wait = Some(wait);
+            start();
+        }
+    }
+
+    /// Waits for the record of the oldest reply.
+    #[cold]
+    pub fn await_record(&mut self, reader: &Reader, session_id: SessionId, unread: UnreadRecord) {
+        self.await_flash(FlashWait::Read, || reader.await_flash(session_id.0, unread, []));
+    }
 }
 
 impl Backlog {
@@ -494,4 +508,13 @@ impl Backlog {
             }
         });
     }
+}
+
+/// The kind of command that waits for the flash tier.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FlashWait {
+    /// It only reads.
+    Read,
+    /// It may write.
+    Write,
 }

@@ -1,18 +1,17 @@
-//! Executes a command that another node has forwarded, and receives the reply to one that this node
-//! has forwarded.
+//! Executes a command that another node has forwarded.
 
 use ringcache_engine::limits::KEY_BYTES_MAX;
 use ringcache_engine::send_buffer::SendBuffer;
-use ringcache_engine::{KeyHash, Outcome, Reader, ShardId, SlotSpan};
+use ringcache_engine::{KeyHash, Outcome, ShardId, SlotSpan};
 
 use super::dialect::Dialect;
 use super::{Login, Session, SessionProgress};
 use crate::command::routing::{is_forwarded_line, is_forwarded_request};
 use crate::command::{binary, text};
-use crate::context::flash::FlashWait;
+use crate::context::pending_replies::FlashWait;
 use crate::context::{CommandContext, Flow, SessionContext};
 use crate::fetch::FetchRequest;
-use crate::forward::{DISCARD, ForwardError};
+use crate::forward::DISCARD;
 use crate::reply::UNKNOWN;
 use crate::reply::binary::push_miss;
 use crate::reply::meta::push_token;
@@ -140,48 +139,6 @@ pub(super) fn run<'i>(context: &mut CommandContext<'_, 'i, '_>, rest: &'i [u8]) 
             Some(Flow::Consumed(rest.len()))
         }
         _ => Some(binary::run(context, rest, &mut Login::Done)),
-    }
-}
-
-impl Session {
-    /// Whether a pending reply still needs a record in these slots. Such a reply reads its record
-    /// when all earlier ones are complete, so the record must stay even if its slot has moved.
-    pub fn has_pending_reads(&self, slots: SlotSpan) -> bool {
-        self.pending_replies.has_pending_reads(slots)
-    }
-
-    /// Accepts the reply to a command that another node has executed. Call
-    /// [`Session::handle_forwarded`] after one or several of them.
-    #[inline]
-    pub fn store_forwarded(
-        &mut self,
-        number: u32,
-        reply: Result<&[u8], ForwardError>,
-        reader: &Reader,
-    ) {
-        self.pending_replies.handle_forwarded(number, reply, reader);
-    }
-
-    /// Roughly how many replies precede that of this forwarded command. Zero means that it can be
-    /// sent as soon as it arrives.
-    pub fn replies_before(&self, number: u32) -> usize {
-        self.pending_replies.count_before(number)
-    }
-
-    /// The length of the large replies from other nodes that wait for earlier ones.
-    pub fn forwarded_bytes(&self) -> usize {
-        self.pending_replies.forwarded_large_bytes()
-    }
-
-    /// Sends the stored replies that no earlier one holds back, then resumes processing buffered
-    /// input.
-    pub fn handle_forwarded(
-        &mut self,
-        context: &mut SessionContext<'_>,
-        output: &mut SendBuffer,
-    ) -> SessionProgress {
-        self.encode_ready_replies(context, output);
-        self.resume(context, output)
     }
 }
 

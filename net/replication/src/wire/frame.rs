@@ -15,6 +15,7 @@ use ringcache_engine::checksum::crc32c;
 use ringcache_engine::limits::ITEM_BYTES_MAX;
 
 use crate::limits::{LINK_LARGE_SLACK_BYTES, LINK_PAYLOAD_BYTES_MAX};
+pub use crate::wire::frame_error::FrameError;
 use crate::wire::message::{Ack, CLEAR_BYTES, FollowRequest, RelayRequest, Welcome};
 
 /// Length of the header, in bytes.
@@ -138,26 +139,6 @@ pub struct FrameHeader {
     /// CRC32C of the payload. For a `Large` only of the part before the value, because the record
     /// has its own checksum.
     pub payload_crc: u32,
-}
-
-/// An invalid frame. The link ends.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum FrameError {
-    /// The checksum of the header does not match.
-    #[error("checksum mismatch in a frame header")]
-    Header,
-    /// An unknown kind or flag, perhaps of another version.
-    #[error("unknown frame kind {0}")]
-    Kind(u8),
-    /// The payload is longer than this kind allows.
-    #[error("frame too long: {0} bytes")]
-    Long(u32),
-    /// The checksum of the payload does not match, and this kind can't be requested again.
-    #[error("checksum mismatch in a frame")]
-    Payload,
-    /// The payload does not have the format of its kind.
-    #[error("a malformed frame: {0}")]
-    Malformed(&'static str),
 }
 
 impl FrameHeader {

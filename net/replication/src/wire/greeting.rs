@@ -13,9 +13,7 @@
 //! is zeros, which a node with a secret refuses. The proof authenticates the nodes, but only TLS
 //! protects the data that follows.
 
-mod hints;
 pub mod versions;
-mod worker_tag;
 
 use bytes::Buf;
 use ring::hmac;
@@ -34,6 +32,19 @@ const HELLO_BYTES: usize = 8 + 2 + 2 + 16 + 8 + 1 + 1 + 2 + 2 + 32 + 4;
 
 /// Length of the handshake of each side, in bytes: its hello and its proof.
 pub const GREETING_BYTES: usize = HELLO_BYTES + PROOF_BYTES;
+
+/// The place of the hints. They tell the acceptor which secrets the dialer has, because the
+/// acceptor gives its proof first.
+///
+/// Each of two hints replaces 4 bytes at the end of the nonce by an HMAC of the bytes before them.
+/// Nodes that know no hints accept any nonce, and get a proof with the older secret.
+const HINTS_AT: usize = 24;
+
+/// Begins the tag that names the worker of a connection for forwarded commands.
+///
+/// The tag replaces the first 10 of the nonce's 32 random bytes. Nodes that do not know it accept
+/// any nonce, and the proof covers it. They would compute the proof without the reserved bytes.
+const MARK: &[u8; 8] = b"RCWORKER";
 
 /// The purpose of a connection. The dialer chooses it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -166,6 +177,52 @@ impl Hello {
             shard,
             nonce: *fields.first_chunk().ok_or(GreetingError::Damaged)?,
         })
+    }
+
+    fn hint(&self, secret: &[u8]) -> [u8; 4] {
+        let tag = hmac::sign(
+            &hmac::Key::new(hmac::HMAC_SHA256, secret),
+            &[b"hint", &self.nonce[..HINTS_AT]].concat(),
+        );
+        *tag.as_ref().first_chunk().expect("SHA-256 has 32 bytes")
+    }
+
+    pub(super) fn with_hints(self, secrets: &[Vec<u8>]) -> Self {
+        let mut nonce = self.nonce;
+        for (place, secret) in nonce[HINTS_AT..].as_chunks_mut().0.iter_mut().zip(secrets) {
+            *place = self.hint(secret);
+        }
+        Self { nonce, ..self }
+    }
+
+    pub(super) fn hints_at(&self, secret: &[u8]) -> bool {
+        self.nonce[HINTS_AT..].as_chunks().0.contains(&self.hint(secret))
+    }
+
+    /// Tags the hello. A dialer names its worker. An acceptor uses zero, to state that it keeps the
+    /// commands of each such worker in order across connections.
+    #[must_use]
+    pub fn with_worker(mut self, worker: u16) -> Self {
+        self.nonce[..8].copy_from_slice(MARK);
+        self.nonce[8..10].copy_from_slice(&worker.to_le_bytes());
+        self
+    }
+
+    /// Tags the hello of a follower that knows the slots of a cluster with `--client-hashing`.
+    #[must_use]
+    pub fn knowing_slot_rule(self) -> Self {
+        self.with_worker(0)
+    }
+
+    /// Whether the dialer would derive the slots of this node's keys from the seed.
+    pub fn needs_seeded_slots(&self) -> bool {
+        matches!(self.purpose, Purpose::Link | Purpose::Comparison | Purpose::Subscription)
+            && self.worker().is_none()
+    }
+
+    /// The number from [`Hello::with_worker`], or `None` if the hello has no tag.
+    pub fn worker(&self) -> Option<u16> {
+        self.nonce.strip_prefix(MARK)?.first_chunk().copied().map(u16::from_le_bytes)
     }
 }
 

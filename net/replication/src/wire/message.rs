@@ -6,7 +6,7 @@ use ringcache_engine::{HashSeed, Slot, SlotClear, SlotSpan, Version};
 
 use crate::guarantee::Guarantee;
 use crate::history::{HistoryId, ReplicationState, ShardOffset};
-use crate::wire::frame::FrameError;
+use crate::wire::frame_error::FrameError;
 
 impl From<TryGetError> for FrameError {
     fn from(_: TryGetError) -> Self {

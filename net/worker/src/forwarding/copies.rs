@@ -12,7 +12,8 @@ use ringcache_engine::KeyHash;
 use ringcache_protocol::forward::RecordCopy;
 use rustc_hash::FxHashMap;
 
-use crate::forwarding::values::{KnownValue, ValueDigest};
+use super::terms::ValueDigest;
+use crate::forwarding::values::KnownValue;
 use crate::limits::COPY_LARGE_BYTES;
 
 /// An entry's share of the table and of its queues, and the overhead of its allocations.

@@ -9,7 +9,8 @@ mod world;
 use ringcache_protocol::forward::ForwardError;
 use ringcache_protocol::forward::PrimaryNeed::{Confirmation, Execution, Nothing};
 
-use world::{ROUND_TRIP, World};
+use node::ROUND_TRIP;
+use world::World;
 
 #[test]
 fn a_hot_key_that_changes_and_expires_rarely_leaves_its_node() {

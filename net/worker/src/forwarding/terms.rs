@@ -6,9 +6,9 @@
 
 use bytes::Buf;
 use ringcache_engine::send_buffer::SendBuffer;
+use xxhash_rust::xxh3::xxh3_128_with_seed;
 
 use super::frame::{ForwardHeader, InvalidFrame};
-use super::values::ValueDigest;
 
 /// A session and the hash of a key. Their commands are executed in order.
 pub type SequenceId = (u64, u64);
@@ -67,5 +67,15 @@ impl RequestTerms {
     /// Whether the sender has this value.
     pub fn holds(&self, value: &[u8]) -> bool {
         self.held.is_some_and(|held| held == ValueDigest::of(self.sequence.1, value))
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ValueDigest(pub [u8; 16]);
+
+impl ValueDigest {
+    /// `hash` is that of the key, which clients cannot compute.
+    pub fn of(hash: u64, value: &[u8]) -> Self {
+        Self(xxh3_128_with_seed(value, hash).to_le_bytes())
     }
 }

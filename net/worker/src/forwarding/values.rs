@@ -9,20 +9,9 @@ use std::sync::Arc;
 
 use ringcache_engine::send_buffer::SendBuffer;
 use ringcache_protocol::wire::replies::value_range;
-use xxhash_rust::xxh3::xxh3_128_with_seed;
 
 use super::frame::ForwardHeader;
-use super::terms::RequestTerms;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ValueDigest(pub [u8; 16]);
-
-impl ValueDigest {
-    /// `hash` is that of the key, which clients cannot compute.
-    pub fn of(hash: u64, value: &[u8]) -> Self {
-        Self(xxh3_128_with_seed(value, hash).to_le_bytes())
-    }
-}
+use super::terms::{RequestTerms, ValueDigest};
 
 /// A large value that a key has had.
 #[derive(Clone)]

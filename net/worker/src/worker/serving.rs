@@ -30,8 +30,7 @@ use ringcache_uring::driver::{Outgoing, Received, ReceivedValue};
 use ringcache_uring::sys;
 
 use super::handshakes::TlsConnection;
-use super::sleeping::earliest;
-use super::{Host, Local, observing};
+use super::{Host, Local, earliest, observing};
 use crate::forwarding::room::{AwaitedReply, ReplyRoom};
 use crate::limits::{
     PACKING_PAUSE, RESUME_WORK_MIN, REVIEW_PAUSE, SHORTENED_PER_TURN, STARVING_MANY,

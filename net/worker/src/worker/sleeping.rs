@@ -146,12 +146,6 @@ pub(super) fn wake_at_next_second(now: Now, driver: &mut Driver) {
     driver.set_alarm(|| Duration::from_millis(1000 - now.unix_millis % 1000 + CLOCK_STEP_MILLIS));
 }
 
-/// The shortest of these timeouts. In most turns there is none, which this finds out quickly.
-#[inline(always)]
-pub(super) fn earliest<const N: usize>(timeouts: [Option<Duration>; N]) -> Option<Duration> {
-    if timeouts.iter().all(Option::is_none) { None } else { timeouts.into_iter().flatten().min() }
-}
-
 /// A timeout costs a timer in the kernel, which is needless if the alarm comes first.
 #[inline]
 pub(super) fn wait_for(timeout: Option<Duration>) -> Wait {

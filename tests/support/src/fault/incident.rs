@@ -202,7 +202,8 @@ impl<'a> Incident<'a> {
     fn fill_memory(&mut self) -> Result<(), KitError> {
         const VALUE_BYTES: u64 = 16 << 10;
         let address = self.nodes.node(self.primary()).address();
-        let (mut client, mut stats) = (Connection::open(address)?, OperationClient::connect(address)?);
+        let (mut client, mut stats) =
+            (Connection::open(address)?, OperationClient::connect(address)?);
         let evictions = stats.stat("evictions")?;
         let bytes = 2 * self.nodes.groups()?.len() as u64 * stats.stat("limit_maxbytes")?;
         let (name, value) = (self.random.next(), "x".repeat(VALUE_BYTES as usize));

@@ -5,7 +5,7 @@ use redis::{InfoDict, Pipeline, Value, from_redis_value};
 use super::{Redis, classify};
 use crate::error::Result;
 use crate::migrate::leftovers::LeftoverReason;
-use crate::migrate::survey::{OldPrimary, Survey};
+use crate::migrate::old_server::{OldPrimary, Survey};
 
 /// The number of databases that are tried one by one if `INFO` is refused.
 const DATABASES_MAX: u16 = 1024;

@@ -9,19 +9,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use rdkafka::message::{BorrowedHeaders, BorrowedMessage, Headers};
 use rdkafka::{ClientConfig, Message as _};
 use serde::Deserialize;
-use serde_json::Value;
 
 use super::PARTITIONS_HEADER;
 use super::client::KafkaAccess;
 use super::member::SESSION_MILLIS;
 use super::positions::FirstOffset;
-use super::source::KafkaSource;
 use crate::cache::CacheConfig;
 use crate::change::{Action, Change, KeyShare};
 use crate::error::{Error, Result};
 use crate::gap::{GapKind, OnGap};
 use crate::json;
-use crate::pipeline::{PipelineContext, Source};
 use crate::queues::debezium::EventDecoder;
 use crate::queues::message::{DecodedMessage, MessageKind};
 use crate::queues::message::{Format, MESSAGE_BYTES_MAX, Message, RecordRule, too_large};
@@ -57,12 +54,8 @@ pub(crate) struct KafkaSourceConfig {
 }
 
 impl KafkaSourceConfig {
-    pub(crate) async fn open(
-        &self,
-        cx: &PipelineContext,
-        position: Option<&Value>,
-        cache: Option<&CacheConfig>,
-    ) -> Result<Box<dyn Source>> {
+    /// Fails if the settings contradict each other.
+    pub(super) fn check(&self) -> Result<()> {
         if self.group.is_empty() {
             return Err(Error::fatal("`group` is empty: name a consumer group"));
         }
@@ -78,8 +71,7 @@ impl KafkaSourceConfig {
         if cfg!(panic = "abort") && self.format == Format::Value {
             tracing::warn!("an invalid Kafka header would crash this build: use --profile bridge");
         }
-        self.access.refuse(&["group.id", "enable.auto.commit", "enable.auto.offset.store"])?;
-        Ok(Box::new(KafkaSource::open(self, cx, position, cache).await?))
+        self.access.refuse(&["group.id", "enable.auto.commit", "enable.auto.offset.store"])
     }
 
     /// By default, only a gap in the target is repaired, because that deletes nothing.

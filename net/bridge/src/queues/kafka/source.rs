@@ -38,7 +38,7 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 /// The offsets of a partition, where it is read, and the cause of a gap before that.
 type Resumption = (OffsetFacts, ReadPosition, Option<String>);
 
-pub(super) struct KafkaSource {
+pub(crate) struct KafkaSource {
     config: KafkaSourceConfig,
     cx: PipelineContext,
     cache: Option<CacheConfig>,
@@ -65,12 +65,13 @@ pub(super) struct KafkaSource {
 }
 
 impl KafkaSource {
-    pub(super) async fn open(
+    pub(crate) async fn open(
         config: &KafkaSourceConfig,
         cx: &PipelineContext,
         saved: Option<&Value>,
         cache: Option<&CacheConfig>,
     ) -> Result<Self> {
+        config.check()?;
         let (topic, group) = (config.access.topic.clone(), config.group.clone());
         let probe = Arc::new(TopicProbe::new(&config.access, cx)?);
         let partitions = probe.partitions().await?;

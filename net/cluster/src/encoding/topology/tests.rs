@@ -3,6 +3,7 @@
 
 use super::*;
 use crate::limits::{ADDRESS_BYTES_MAX, FOUNDERS_MAX};
+use crate::topology::SlotRange;
 use crate::{Address, FormatMismatch, OptionalFields};
 
 fn decode(bytes: &[u8]) -> Result<Topology, DecodeError> {

@@ -7,7 +7,8 @@ use ringcache_cluster::{Settings, timing};
 use ringcache_monitor::admin::AdminRequest;
 use serde::Deserialize;
 
-use crate::connection::{NodeConnection, RequestError};
+use crate::connection::NodeConnection;
+use crate::error::RequestError;
 use crate::printer::Printer;
 
 /// Returns at once unless a person reads the output and can answer.

@@ -11,7 +11,8 @@ use ringcache_monitor::admin::{AdminRequest, FailureCode};
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::connection::{NodeConnection, RequestError};
+use crate::connection::NodeConnection;
+use crate::error::RequestError;
 use crate::printer::Printer;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

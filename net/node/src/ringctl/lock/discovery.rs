@@ -8,7 +8,8 @@ use ringcache_monitor::admin::{AdminQuery, AdminRequest, FailureCode, NodeStatus
 use ringcache_node::admin::client::ClusterQuery;
 use ringcache_node::threads;
 
-use crate::connection::{NodeConnection, RequestError};
+use crate::connection::NodeConnection;
+use crate::error::RequestError;
 use crate::{Cli, DEFAULT_PORT};
 
 const STATUS_TIME_MAX: Duration = Duration::from_secs(10);

@@ -17,7 +17,8 @@ use rustls::{ClientConfig, ClientConnection, StreamOwned};
 
 use super::owner::{LockReply, LockRequest, LockService};
 use super::wire::{LockSettings, WantedLock, read_line};
-use crate::connection::{ByteStream, RequestError};
+use crate::connection::ByteStream;
+use crate::error::RequestError;
 use crate::locks::LOCKS_ARE_OFF;
 
 /// The timeout of the first connection to each server.

@@ -1,5 +1,4 @@
-//! The server's side of slot moves: implements [`MoveHost`], and serves primaries that take over
-//! slots from this node.
+//! The server's side of slot moves: implements [`MoveHost`].
 
 use std::fs::File;
 use std::io;
@@ -10,20 +9,20 @@ use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
-use ringcache_cluster::{NodeId, NodeLoad};
+use ringcache_cluster::NodeLoad;
 use ringcache_engine::SlotSpan;
 use ringcache_protocol::sampler::Volume;
 use ringcache_replication::links::LinkEnd;
 use ringcache_replication::state::import::Import;
 use ringcache_replication::verify::ComparedNode;
-use ringcache_replication::wire::greeting::{Hello, Purpose};
+use ringcache_replication::wire::greeting::Purpose;
 use ringcache_uring::sys;
 use ringcache_worker::worker::message::WorkerRequest;
 
 use super::ThreadContext;
 use crate::admin::local_node::LocalNode;
-use crate::cluster::moves::{MoveContext, MoveHost, export};
-use crate::limits::{MOVE_REPLY_TIME_MAX, MOVE_SILENCE_MAX};
+use crate::cluster::moves::MoveHost;
+use crate::limits::MOVE_REPLY_TIME_MAX;
 use crate::peer::PeerStream;
 
 impl MoveHost for ThreadContext {
@@ -115,33 +114,4 @@ impl MoveHost for ThreadContext {
 fn reachable_bytes(path: &Path) -> Option<u64> {
     let file = File::open(path).ok()?;
     Some(file.metadata().ok()?.blocks() * 512 + sys::free_bytes(file.as_fd()).ok()??)
-}
-
-impl ThreadContext {
-    /// Hands slots over to another primary.
-    pub(super) fn export_slots(&self, mut stream: PeerStream, peer: &Hello, address: &str) {
-        let Some(cluster) = &self.cluster else {
-            return self
-                .refusal_log
-                .refusal(address, &"it belongs to a cluster, and this node has no --cluster");
-        };
-        let context = self.move_context(Arc::clone(cluster));
-        let timeout_set = stream.set_timeout(Some(MOVE_SILENCE_MAX));
-        let served =
-            timeout_set.and_then(|()| export(&mut stream, NodeId(peer.node as u64), &context));
-        if let Err(error) = served {
-            tracing::info!(node = address, "a hand-over of slots was interrupted: {error}");
-        }
-    }
-
-    /// Returns the context for the source and the target of a hand-over.
-    pub(super) fn move_context(&self, cluster: Arc<crate::cluster::Cluster>) -> MoveContext {
-        MoveContext {
-            cluster,
-            replication: Arc::clone(&self.replication),
-            tasks: self.tasks.clone(),
-            host: Arc::new(self.clone()),
-            began: self.shared.began,
-        }
-    }
 }

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, VecDeque};
 use ringcache_cluster::reads::RecordId;
 use ringcache_engine::send_buffer::SendBuffer;
 
-use super::world::{ROUND_TRIP, Random};
 use crate::forwarding::frame::{ForwardHeader, ForwardKind, ForwardReader};
 use crate::forwarding::payloads::{CheckedRecord, parse_id};
 use crate::forwarding::sequences::{OrderedCommand, SequenceVerdict, Sequences};
@@ -178,5 +177,16 @@ impl ModelNode {
     pub fn lose_link(&mut self) {
         self.finish_writes();
         (self.requests, self.replies, self.sequences) = Default::default();
+    }
+}
+
+pub const ROUND_TRIP: u64 = 10;
+
+pub struct Random(pub u64);
+
+impl Random {
+    pub fn below(&mut self, bound: u64) -> u64 {
+        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        (self.0 >> 33) % bound
     }
 }

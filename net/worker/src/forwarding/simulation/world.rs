@@ -12,24 +12,13 @@ use ringcache_protocol::forward::{
 use ringcache_protocol::node_control::SessionId;
 use ringcache_protocol::wire::replies::value_range;
 
-use super::node::{ModelNode, numbers};
+use super::node::{ModelNode, ROUND_TRIP, Random, numbers};
 use crate::forwarding::frame::{ForwardHeader, ForwardKind};
 use crate::forwarding::room::ReplyRoom;
 use crate::forwarding::router::Router;
 use crate::forwarding::router::tests::one_group;
 use crate::routes::{Destination, Routes};
 use crate::write_times::WriteTimes;
-
-pub const ROUND_TRIP: u64 = 10;
-
-pub struct Random(u64);
-
-impl Random {
-    pub fn below(&mut self, bound: u64) -> u64 {
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        (self.0 >> 33) % bound
-    }
-}
 
 /// A write stores its position in the history, counted from 1, as its version.
 pub struct ClientCommand {

@@ -8,7 +8,6 @@ use ringcache_protocol::observe::events::CloseReason;
 use ringcache_protocol::session::{AwaitedInput, Session, SessionProgress};
 use ringcache_uring::connection::ConnectionId;
 
-use super::fairness::RecentWork;
 use super::holding::ConnectionMemory;
 use super::latency::Timing;
 use super::pace::ReceivePace;
@@ -18,7 +17,10 @@ use super::unfinished::RequestWait;
 use super::writers::WriteAllowance;
 use crate::clients::{ClientInfo, ClientState};
 use crate::endpoint::Endpoint;
-use crate::limits::{TLS_INCOMPLETE_BYTES_MAX, TRANSFERRED_BYTES_MIN, UPLOAD_DIRECT_BYTES_MIN};
+use crate::limits::{
+    LIGHT_WORK_MAX, RECEIVED_BYTE_WORK, TLS_INCOMPLETE_BYTES_MAX, TRANSFERRED_BYTES_MIN,
+    UPLOAD_DIRECT_BYTES_MIN,
+};
 use crate::options::ListenerSettings;
 use crate::worker::table::Table;
 
@@ -289,6 +291,27 @@ impl Connections {
     }
 }
 
+/// The decaying maximum of the work per call into a session, in sent bytes. It halves with each
+/// call, so a heavy client does not become light by one short request.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RecentWork(usize);
+
+impl RecentWork {
+    pub fn with(self, work: usize) -> Self {
+        Self(work.max(self.0 / 2))
+    }
+
+    pub fn is_light(self) -> bool {
+        self.0 < LIGHT_WORK_MAX
+    }
+
+    /// Whether the client is light, also after executing `request_bytes`.
+    #[inline]
+    pub fn stays_light(self, request_bytes: usize) -> bool {
+        self.is_light() && Self(request_bytes * RECEIVED_BYTE_WORK).is_light()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::net::TcpListener;
@@ -326,5 +349,13 @@ mod tests {
         let third = connections.reserve();
         assert_eq!(third.connection, first.connection);
         assert_ne!(third.generation, first.generation);
+    }
+
+    #[test]
+    fn a_client_without_requests_is_light() {
+        use super::{LIGHT_WORK_MAX, RecentWork};
+        assert!(RecentWork::default().is_light());
+        assert!(!RecentWork(LIGHT_WORK_MAX + 1).is_light());
+        const { assert!(LIGHT_WORK_MAX < crate::limits::TURN_WORK_MAX) };
     }
 }

@@ -197,27 +197,6 @@ impl Backlog {
     }
 }
 
-/// The decaying maximum of the work per call into a session, in sent bytes. It halves with each
-/// call, so a heavy client does not become light by one short request.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct RecentWork(usize);
-
-impl RecentWork {
-    fn with(self, work: usize) -> Self {
-        Self(work.max(self.0 / 2))
-    }
-
-    fn is_light(self) -> bool {
-        self.0 < LIGHT_WORK_MAX
-    }
-
-    /// Whether the client is light, also after executing `request_bytes`.
-    #[inline]
-    pub fn stays_light(self, request_bytes: usize) -> bool {
-        self.is_light() && Self(request_bytes * RECEIVED_BYTE_WORK).is_light()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -231,12 +210,5 @@ mod tests {
         }
         assert_eq!(schedule.pace_writers(true, || usize::MAX, now), None);
         assert_eq!(schedule.pace_writers(true, || CROWD_SESSIONS, now), Some(CROWD_SESSIONS + 1));
-    }
-
-    #[test]
-    fn a_client_without_requests_is_light() {
-        assert!(RecentWork::default().is_light());
-        assert!(!RecentWork(LIGHT_WORK_MAX + 1).is_light());
-        const { assert!(LIGHT_WORK_MAX < TURN_WORK_MAX) };
     }
 }
