@@ -17,7 +17,9 @@ mod resources;
 mod sockets;
 
 pub use address::RawAddress;
-pub use allocator::{fit_allocator_to_address_space, keep_freed_buffers, release_freed_buffers};
+pub use allocator::{
+    HeapLimit, fit_allocator_to_address_space, keep_freed_buffers, release_freed_buffers,
+};
 pub use children::{Reaped, adopt_orphans, reap, send_signal};
 pub use clocks::{boot_time, cpu_times, monotonic_millis, thread_cpu_time, unix_millis};
 pub use events::{Poller, await_input, drain_event, event, signal_event};

@@ -175,6 +175,9 @@ impl Monitor {
         sys::use_short_slices();
         let mut second = self.millis() / 1000;
         let (mut density, mut has_moves, mut unready) = (RecordDensity::default(), false, None);
+        // Four queues for each worker, and as much for all other threads.
+        let free_bytes_max = 4 * self.shared.options.queue_bytes * (self.shared.workers.len() + 1);
+        let mut heap_limit = sys::HeapLimit::default();
         while !self.shared.stopping.load(Ordering::Relaxed) {
             let every = self.cluster.as_ref().map(|cluster| cluster.pace(TOPOLOGY_INTERVAL));
             thread::sleep(self.until_multiple_of(every.map_or(1000, |it| it.as_millis() as u64)));
@@ -204,6 +207,7 @@ impl Monitor {
                 self.lock().recorder.record(reading, millis);
                 readings::update_sizing(&self.shared);
                 sys::release_freed_buffers();
+                heap_limit.update(free_bytes_max);
             }
             self.start_collectors();
         }

@@ -31,3 +31,30 @@ pub fn release_freed_buffers() {
         libc::malloc_trim(0)
     };
 }
+
+/// Stops the growth of the heaps while they have more than a given amount of free memory.
+///
+/// Small blocks that live long divide that memory into holes. glibc extends a heap for each buffer
+/// that fits into none, and later buffers touch all holes in turn, so a process would grow for
+/// hours. Such buffers are mapped separately instead. Those that fit into a hole cost no more.
+#[derive(Default)]
+pub struct HeapLimit {
+    is_reached: bool,
+}
+
+impl HeapLimit {
+    /// Call this regularly. Cost: a walk over all free blocks.
+    pub fn update(&mut self, free_bytes_max: usize) {
+        #[cfg(target_env = "gnu")]
+        {
+            // SAFETY: no pointers. `mallinfo2` would need glibc 2.33.
+            let free_bytes = unsafe { libc::mallinfo() }.fordblks.cast_unsigned() as usize;
+            let is_reached = free_bytes > free_bytes_max;
+            if std::mem::replace(&mut self.is_reached, is_reached) != is_reached {
+                let mapped_from = if is_reached { 64 << 10 } else { 4 << 20 };
+                // SAFETY: no pointers.
+                unsafe { libc::mallopt(libc::M_MMAP_THRESHOLD, mapped_from) };
+            }
+        }
+    }
+}
