@@ -215,9 +215,13 @@ impl Arena {
     /// single pages otherwise. The advice is withdrawn at once, or the kernel would fill the page
     /// again after parts of it have been released.
     pub(crate) fn populate_huge(&self, offset: u64) {
-        for advice in [Advice::HugePage, Advice::PopulateWrite, Advice::NoHugePage] {
-            self.advise(advice, offset, HUGE_PAGE_BYTES);
+        let at = self.in_map(offset) as usize;
+        let advise = |advice| self.map.advise(advice, at, HUGE_PAGE_BYTES as usize);
+        // Linux populates since 5.14.
+        if advise(Advice::HugePage) && !advise(Advice::PopulateWrite) {
+            self.map.fault_in(at);
         }
+        advise(Advice::NoHugePage);
     }
 
     /// The label of a memory file.

@@ -65,6 +65,9 @@ impl BackingFile {
             // SAFETY: the call takes no pointer, and holes are punched only under clause 5.
             match checked(unsafe { libc::fallocate(file, mode, offset, length) }.into()) {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) if error.kind() == io::ErrorKind::Unsupported => {
+                    return Err(io::Error::new(error.kind(), "its file system lacks fallocate"));
+                }
                 result => return result.map(drop),
             }
         }

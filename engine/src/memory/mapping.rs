@@ -54,11 +54,23 @@ impl Mapping {
         true
     }
 
-    /// Gives advice that the kernel may ignore.
-    pub(super) fn advise(&self, advice: Advice, offset: usize, bytes: usize) {
+    /// Gives advice that the kernel may ignore. Returns whether it knows the advice.
+    pub(super) fn advise(&self, advice: Advice, offset: usize, bytes: usize) -> bool {
         assert!(offset + bytes <= self.len, "clause 1: the range is outside the mapping");
         // SAFETY: checked above (1). No `Advice` changes the contents.
-        unsafe { libc::madvise(self.start.add(offset).cast(), bytes, advice as i32) };
+        unsafe { libc::madvise(self.start.add(offset).cast(), bytes, advice as i32) == 0 }
+    }
+
+    /// Causes the page fault of a write at an aligned offset, at which another thread may write.
+    pub(super) fn fault_in(&self, offset: usize) {
+        assert!(offset + 4 <= self.len, "clause 1: the range is outside the mapping");
+        let operation = libc::FUTEX_WAKE_OP | libc::FUTEX_PRIVATE_FLAG;
+        let (unused, or_zero) = (0_u32, libc::FUTEX_OP(libc::FUTEX_OP_OR, 0, 0, 0));
+        // SAFETY: checked above (1). The kernel's atomic `|= 0` leaves the contents as they are.
+        unsafe {
+            let word = self.start.add(offset);
+            libc::syscall(libc::SYS_futex, &raw const unused, operation, 0, 0, word, or_zero)
+        };
     }
 }
 
@@ -107,4 +119,29 @@ pub(super) unsafe fn release_pages(map: *mut u8, range: Range<u64>) {
         result
     };
     checked(result).expect("the kernel accepts pages of a private anonymous mapping");
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_fault_allocates_a_page_and_changes_no_byte() {
+        let map = Mapping::reserve(4 << 20).unwrap();
+        assert!(map.extend(4 << 20));
+        let is_resident = || {
+            let mut state = 0_u8;
+            // SAFETY: one page of the mapping needs one byte.
+            assert_eq!(unsafe { libc::mincore(map.start.cast(), 1, &raw mut state) }, 0);
+            state & 1 == 1
+        };
+        assert!(!is_resident());
+        map.fault_in(0);
+        assert!(is_resident());
+        // SAFETY: no other thread has the mapping.
+        unsafe { map.start.write(7) };
+        map.fault_in(0);
+        // SAFETY: as above.
+        assert_eq!(unsafe { map.start.read() }, 7);
+    }
 }

@@ -143,7 +143,13 @@ pub fn lock_contents(file: BorrowedFd<'_>, is_locked: bool) -> io::Result<()> {
     lock.l_type = if is_locked { libc::F_WRLCK } else { libc::F_UNLCK } as libc::c_short;
     // SAFETY: the kernel reads the lock during the call.
     let result = unsafe { libc::fcntl(file.as_raw_fd(), libc::F_OFD_SETLK, &raw const lock) };
-    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    match io::Error::last_os_error() {
+        _ if result == 0 => Ok(()),
+        error if error.raw_os_error() == Some(libc::EINVAL) => {
+            Err(io::Error::other("the kernel or the file system lacks locks of F_OFD_SETLK"))
+        }
+        error => Err(error),
+    }
 }
 
 /// Makes reads and writes of a file bypass the page cache, and returns the alignment that they
