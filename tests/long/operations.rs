@@ -43,7 +43,14 @@ fn the_log_tells_of_commands_failovers_and_losses() {
     await_log(nodes.node(kept[1]), r#""event":"records_lost""#);
     let log = nodes.node(kept[1]).stderr();
     assert!(!log.contains("secret value") && !log.contains('\x1b'));
-    assert!(log.lines().all(|line| serde_json::from_str::<Value>(line).is_ok()), "{log}");
+    let lines = Vec::from_iter(log.lines().map(|it| serde_json::from_str::<Value>(it).expect(it)));
+    let all = |event| lines.iter().filter(move |line: &&Value| line["event"] == event);
+    let has_node = |event, at| all(event).any(|line| line["node"] == nodes.address(at));
+    assert!(has_node("node_down", kept[0]) && has_node("failover", kept[1]), "{log}");
+    assert!(all("failover").chain(all("records_lost")).all(|it| it["group"].is_u64()), "{log}");
+    let of_set = Vec::from_iter(lines.iter().filter(|line| line["command"] == "set"));
+    assert!(of_set.len() == 1 && of_set[0]["result"] == "done", "{log}");
+    nodes.await_that("it names the loss", |it| it["verdict"].to_string().contains("recent_loss"));
 }
 
 #[test]
@@ -70,7 +77,8 @@ fn a_secret_is_replaced_in_any_order_and_proxies_have_their_own() {
     for (step, from, to) in
         [("add", "old", "both"), ("retire", "both", "new"), ("proxy", "new", "proxy")]
     {
-        nodes.node(0).control(&["secret", step, &path(from), &path(to)]);
+        let advice = nodes.node(0).ringctl(&["secret", step, &path(from), &path(to)]).stdout;
+        assert_eq!(String::from_utf8_lossy(&advice).contains("secret proxy"), step != "proxy");
     }
     let host = nodes.address(0);
     let opens = |file: &str| {
@@ -103,6 +111,8 @@ fn a_secret_is_replaced_in_any_order_and_proxies_have_their_own() {
     fs::write(path("taken"), list.lines().find_map(|it| it.strip_prefix("secret ")).unwrap())
         .unwrap();
     assert_eq!(["proxy", "taken"].map(opens), [false; 2]);
+    fs::copy(path("new"), path("proxy")).unwrap();
+    await_log(&proxy, "this proxy now has the secret of the nodes");
 }
 
 #[test]
@@ -115,6 +125,8 @@ fn records_are_read_and_written_without_a_login() {
     assert_eq!(node.ringctl(&["get", r"a\x20b\x00"]).stdout, b"two\r\nlines");
     assert!(refusal(&node, &["set", "long", &"v".repeat(5000)]).contains("large"));
     assert!(refusal(&node, &["delete", "--prefix", "a"]).contains("-F"));
+    let listed = node.ringctl(&["keys", "--prefix", "a*"]);
+    assert!(String::from_utf8_lossy(&[listed.stdout, listed.stderr].concat()).contains("pattern"));
     assert_eq!(node.ringctl(&["delete", r"a b\x00"]).stdout, b"Deleted 1 key.\n");
     assert_eq!(node.ringctl(&["get", r"a b\x00"]).status.code(), Some(6));
 }

@@ -51,6 +51,8 @@ pub struct Observations {
     pub(crate) unix_seconds: u64,
     /// When an upgraded cluster may leave its format.
     pub(crate) rises_at: Time,
+    /// When this node learned that a group had lost its records.
+    pub(crate) lost_at: Option<Time>,
     last_tick: Time,
 }
 
@@ -110,6 +112,7 @@ impl Observations {
             listing: None,
             unix_seconds: 0,
             rises_at: now,
+            lost_at: None,
             last_tick: now,
         }
     }
@@ -204,6 +207,9 @@ impl Observations {
         let with_time = |pin| (pin, self.hot_pins.get(&pin).copied().unwrap_or(now));
         self.hot_pins = hot.map(|pin| with_time((pin.range.first, pin.group))).collect();
         self.learned_at = now;
+        if old.is_some_and(|old| old.fields.last_loss() < new.fields.last_loss()) {
+            self.lost_at = Some(now);
+        }
         let settings = &new.settings.fields;
         if old.is_none_or(|old| old.settings.fields.client_servers() != settings.client_servers()) {
             self.listing = ServerListing::of(settings).map(Arc::new);

@@ -141,6 +141,9 @@ impl ClusterProblem {
         Self { kind, health, text: text.into(), advice: advice.into() }
     }
 
+    /// The kinds of problems that one of the kind `node_down` explains.
+    pub const EFFECTS_OF_NODE_DOWN: [&str; 2] = ["voter_missing", "replica_missing"];
+
     /// Whether this is a note on something that an operator has to decide.
     pub fn awaits_operator(&self) -> bool {
         ["flag_differs", "format_will_rise"].contains(&self.kind)
@@ -239,6 +242,26 @@ impl ClusterVerdict {
     /// The first problem, unless all nodes do their work.
     pub fn main_problem(&self) -> Option<&ClusterProblem> {
         main_problem(&self.problems)
+    }
+
+    /// The problems for people: a dead node and its effects are one, in the place of the first.
+    pub fn grouped_problems(&self) -> Vec<ClusterProblem> {
+        let mut problems = self.problems.clone();
+        let Some(down) = self.problems.iter().find(|it| it.kind == "node_down") else {
+            return problems;
+        };
+        let is_effect =
+            |it: &ClusterProblem| ClusterProblem::EFFECTS_OF_NODE_DOWN.contains(&it.kind);
+        let mut group = down.clone();
+        for effect in self.problems.iter().filter(|it| is_effect(it)) {
+            group.text += &format!(". Also: {}", effect.text);
+            (group.health, group.advice) = (group.health.max(effect.health), effect.advice.clone());
+        }
+        let is_part = |it: &ClusterProblem| it == down || is_effect(it);
+        let place = problems.iter().take_while(|it| !is_part(it)).count();
+        problems.retain(|it| !is_part(it));
+        problems.insert(place, group);
+        problems
     }
 
     /// One sentence on the keys that fail now.

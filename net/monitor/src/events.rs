@@ -93,8 +93,32 @@ pub const EVENT_KINDS: [EventKind; 16] = [
     FORMAT_RAISED,
 ];
 
-/// A change of a cluster, with its sentence.
-pub type ClusterEvent = (EventKind, String);
+/// A change of a cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClusterEvent {
+    /// Its name and severity.
+    pub kind: EventKind,
+    /// Its sentence.
+    pub text: String,
+    /// The address of the node that has changed.
+    pub node: Option<String>,
+    /// The group that has changed. For a move, that is its target.
+    pub group: Option<u16>,
+}
+
+impl EventKind {
+    fn of_cluster(self, text: String) -> ClusterEvent {
+        ClusterEvent { kind: self, text, node: None, group: None }
+    }
+
+    fn of_group(self, group: u16, text: String) -> ClusterEvent {
+        ClusterEvent { group: Some(group), ..self.of_cluster(text) }
+    }
+
+    fn of_node(self, node: &MemberLayout, text: String) -> ClusterEvent {
+        ClusterEvent { kind: self, text, node: Some(node.address.clone()), group: node.group }
+    }
+}
 
 type MembersById<'a> = BTreeMap<u64, &'a MemberLayout>;
 type Primaries<'a> = BTreeMap<u16, &'a MemberLayout>;
@@ -118,8 +142,10 @@ pub(crate) fn changes(before: &ClusterLayout, after: &ClusterLayout) -> Vec<Clus
     }
     primaries.retain(|group, _| !lost.contains(group));
     for (group, slots) in losses.into_iter().map(|(group, count)| (group, slots(count))) {
-        events
-            .push((RECORDS_LOST, format!("Group {group} was lost, with the records of {slots}.")));
+        events.push(
+            RECORDS_LOST
+                .of_group(group, format!("Group {group} was lost, with the records of {slots}.")),
+        );
     }
     let is_lossy = after.record.last_takeover > before.record.last_takeover;
     let has_failed = |former: u64| match (new.get(&former), after.epoch > before.epoch + 1) {
@@ -131,12 +157,12 @@ pub(crate) fn changes(before: &ClusterLayout, after: &ClusterLayout) -> Vec<Clus
         members.clone().filter_map(|it| change_of_role((&old, &primaries), has_failed, it)),
     );
     if is_lossy {
-        let failovers = events.iter_mut().filter(|(kind, _)| *kind == FAILOVER);
-        failovers.for_each(|(_, text)| *text += " The last writes may be lost.");
+        let failovers = events.iter_mut().filter(|event| event.kind == FAILOVER);
+        failovers.for_each(|event| event.text += " The last writes may be lost.");
     }
     let addresses: BTreeSet<&String> = members.map(|member| &member.address).collect();
     for gone in before.members.iter().filter(|it| !addresses.contains(&it.address)) {
-        events.push((NODE_REMOVED, format!("{} was removed.", gone.address)));
+        events.push(NODE_REMOVED.of_node(gone, format!("{} was removed.", gone.address)));
     }
     events.extend(changes_of_owners(sources, after));
     events.extend(changes_of_moves(before, after));
@@ -165,21 +191,21 @@ fn changes_of_record(before: &LayoutRecord, after: &LayoutRecord) -> Vec<Cluster
     let mut events = vec![];
     for ((name, old), new) in before.settings.iter().zip(after.settings.values()) {
         if old != new {
-            events.push((
-                SETTING_CHANGED,
-                format!("The setting {name} was changed from {old} to {new}{by}."),
-            ));
+            events
+                .push(SETTING_CHANGED.of_cluster(format!(
+                    "The setting {name} was changed from {old} to {new}{by}."
+                )));
         }
     }
     if before.format != after.format {
-        events.push((
-            FORMAT_RAISED,
-            format!("The format rose from {} to {}.", before.format, after.format),
-        ));
+        events.push(
+            FORMAT_RAISED
+                .of_cluster(format!("The format rose from {} to {}.", before.format, after.format)),
+        );
     }
     if before.voters != after.voters {
         let names = Vec::from_iter(after.voters.iter().cloned()).join(", ");
-        events.push((VOTERS_CHANGED, format!("The voters are now {names}.")));
+        events.push(VOTERS_CHANGED.of_cluster(format!("The voters are now {names}.")));
     }
     events
 }
@@ -193,7 +219,9 @@ fn change_of_state(before: &MembersById<'_>, member: &MemberLayout) -> Option<Cl
         (Some(false), true) => (NODE_UP, "is up again"),
         _ => return None,
     };
-    Some((kind, format!("{} {what}.", member.address)))
+    let event = kind.of_node(member, format!("{} {what}.", member.address));
+    // A node that is down may have left its group already.
+    Some(ClusterEvent { group: event.group.or_else(|| before.get(&member.id)?.group), ..event })
 }
 
 fn change_of_role(
@@ -205,24 +233,24 @@ fn change_of_role(
     if member.role == ShownRole::Replica {
         let was_in_sync = before.get(&member.id).is_some_and(|old| old.is_in_sync);
         return match (was_in_sync, member.is_in_sync) {
-            (false, true) => {
-                Some((REPLICA_IN_SYNC, format!("{name} is in sync with group {group}.")))
-            }
-            (true, false) => Some((
-                REPLICA_OUT_OF_SYNC,
-                format!("{name} is no longer in sync with group {group}."),
-            )),
+            (false, true) => Some(
+                REPLICA_IN_SYNC.of_node(member, format!("{name} is in sync with group {group}.")),
+            ),
+            (true, false) => Some(
+                REPLICA_OUT_OF_SYNC
+                    .of_node(member, format!("{name} is no longer in sync with group {group}.")),
+            ),
             _ => None,
         };
     }
     let Some(former) = primaries.get(&group) else {
-        return Some((ROLE_CHANGED, format!("{name} formed group {group}.")));
+        return Some(ROLE_CHANGED.of_node(member, format!("{name} formed group {group}.")));
     };
     let text = format!("{name} took over group {group} from {}", former.address);
     let was_planned = !has_failed(former.id);
     (former.id != member.id && member.resumed != Some(former.id)).then(|| match was_planned {
-        true => (ROLE_CHANGED, format!("{text}, as planned.")),
-        false => (FAILOVER, format!("Failover: {text}.")),
+        true => ROLE_CHANGED.of_node(member, format!("{text}, as planned.")),
+        false => FAILOVER.of_node(member, format!("Failover: {text}.")),
     })
 }
 
@@ -232,18 +260,17 @@ fn changes_of_owners(sources: Vec<Option<u16>>, after: &ClusterLayout) -> Vec<Cl
     for owners in sources.into_iter().zip(after.owners()).filter(|(from, to)| from != to) {
         *counts.entry(owners).or_insert(0) += 1;
     }
-    let describe = |(owners, count)| {
-        let slots = slots(count);
-        Some(match owners {
-            (Some(from), Some(to)) => {
-                (SLOTS_MOVED, format!("{slots} moved from group {from} to group {to}."))
-            }
-            (None, Some(to)) => {
-                (SLOTS_MOVED, format!("Group {to} took over {slots} without records."))
-            }
-            (_, None) => return None,
-        })
-    };
+    let describe =
+        |(owners, count)| {
+            let slots = slots(count);
+            Some(match owners {
+                (Some(from), Some(to)) => SLOTS_MOVED
+                    .of_group(to, format!("{slots} moved from group {from} to group {to}.")),
+                (None, Some(to)) => SLOTS_MOVED
+                    .of_group(to, format!("Group {to} took over {slots} without records.")),
+                (_, None) => return None,
+            })
+        };
     counts.into_iter().filter_map(describe).collect()
 }
 
@@ -259,7 +286,9 @@ fn changes_of_moves(before: &ClusterLayout, after: &ClusterLayout) -> Vec<Cluste
             _ => return None,
         };
         let (slots, from, to) = (slots(moving.count), moving.from, moving.to);
-        Some((kind, format!("A move of {slots} from group {from} to group {to} {what}.")))
+        Some(
+            kind.of_group(to, format!("A move of {slots} from group {from} to group {to} {what}.")),
+        )
     });
     changed.collect()
 }

@@ -352,7 +352,7 @@ impl NodeRecorder {
     pub fn record_layout(&mut self, layout: ClusterLayout, millis: u64) -> Vec<ClusterEvent> {
         let changes =
             self.layout.as_ref().map_or(vec![], |before| events::changes(before, &layout));
-        for (kind, text) in &changes {
+        for ClusterEvent { kind, text, .. } in &changes {
             add_event(&mut self.recorded.cluster_events, millis, kind.1.notice(text));
         }
         self.layout = Some(layout);

@@ -147,9 +147,9 @@ pub fn show_verdict(verdict: &ClusterVerdict) -> ShownVerdict {
         ClusterHealth::Failing => Severity::Critical,
     };
     // The main problem stays first when they are sorted by severity.
-    let problems = verdict.problems.iter().map(|problem| {
-        let is_main = verdict.main_problem() == Some(problem);
-        (severity(if is_main { verdict.health } else { problem.health }), with_command(problem))
+    let problems = verdict.grouped_problems().into_iter().enumerate().map(|(at, problem)| {
+        let is_main = at == 0 && verdict.main_problem().is_some();
+        (severity(if is_main { verdict.health } else { problem.health }), with_command(&problem))
     });
     ShownVerdict {
         health: verdict.health.name().to_owned(),

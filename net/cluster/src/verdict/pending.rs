@@ -1,5 +1,5 @@
-//! Notes on what waits for an operator: flags that are not the setting, and a format that will
-//! rise.
+//! Notes on what waits for an operator: flags that are not the setting, a format that will rise,
+//! and a recent loss.
 
 use super::ClusterHealth::Healthy;
 use super::{ClusterProblem, Sight, list};
@@ -7,6 +7,8 @@ use crate::declarations::{DeclaredFlag, FlagObstacle, all_flags, declares};
 use crate::plan::time_to_rise;
 
 const FLAGS_SHOWN_MAX: usize = 16;
+/// About the time in which an operator answers an alert.
+const LOSS_SHOWN_MINUTES: u64 = 15;
 
 pub(super) fn problems(sight: &Sight<'_>) -> Vec<ClusterProblem> {
     let mut flags = all_flags(sight.topology);
@@ -16,6 +18,7 @@ pub(super) fn problems(sight: &Sight<'_>) -> Vec<ClusterProblem> {
         .filter_map(|flag| difference(sight, flag))
         .take(FLAGS_SHOWN_MAX)
         .chain(rise(sight))
+        .chain(recent_loss(sight))
         .collect()
 }
 
@@ -68,4 +71,13 @@ fn rise(sight: &Sight<'_>) -> Option<ClusterProblem> {
          --cluster-format {current}"
     );
     (hours > 0).then(|| ClusterProblem::new(Healthy, "format_will_rise", text, advice))
+}
+
+fn recent_loss(sight: &Sight<'_>) -> Option<ClusterProblem> {
+    let minutes = sight.now.saturating_sub(sight.node.observations().lost_at?).as_secs() / 60;
+    let text = format!("a group has lost its records less than {} min ago", minutes + 1);
+    let advice = "expect more misses until clients have stored them again. The log has the event \
+                  `records_lost`";
+    (minutes < LOSS_SHOWN_MINUTES)
+        .then(|| ClusterProblem::new(Healthy, "recent_loss", text, advice))
 }

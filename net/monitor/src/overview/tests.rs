@@ -38,7 +38,7 @@ fn moving(progress: Option<MoveProgress>) -> ClusterLayout {
 fn changes(before: &ClusterLayout, after: &ClusterLayout) -> Vec<Notice> {
     crate::events::changes(before, after)
         .into_iter()
-        .map(|(kind, text)| kind.1.notice(text))
+        .map(|event| event.kind.1.notice(event.text))
         .collect()
 }
 

@@ -81,14 +81,29 @@ pub(super) fn execute(
     if !is_recorded(&request) {
         return run(request, origin, who, context, sink);
     }
-    let (event, command) = ("command", printable(&json!(request).to_string()));
-    tracing::info!(target: EVENTS, event, who, "An operator has sent {command}.");
-    let result = run(request, origin, who, context, sink);
-    let end = result
-        .as_ref()
-        .map_or_else(|it| printable(&format!("has failed: {it}")), |_| "is done.".into());
-    tracing::info!(target: EVENTS, event, who, "{command} {end}");
-    result
+    let (command, words) = describe(&request);
+    // Other commands can run for hours.
+    if !matches!(request, AdminRequest::Set { .. } | AdminRequest::Delete { .. }) {
+        tracing::info!(target: EVENTS, event = "command_began", who, command, "{words}");
+    }
+    let outcome = run(request, origin, who, context, sink);
+    let (result, reason) = match &outcome {
+        Ok(_) => ("done", String::new()),
+        Err(error) => ("failed", printable(&format!(": {error}"))),
+    };
+    tracing::info!(target: EVENTS, event = "command", who, command, result, "{words}{reason}");
+    outcome
+}
+
+/// The name of a command, and that name with the arguments that are set.
+fn describe(request: &AdminRequest) -> (String, String) {
+    let Value::Object(mut fields) = json!(request) else { unreachable!("it has a tag") };
+    let command = fields.remove("command").and_then(|it| it.as_str().map(str::to_owned));
+    let command = command.unwrap_or_default();
+    fields.retain(|_, value| !(value.is_null() || *value == false || *value == 0));
+    let arguments = fields.iter().map(|(name, value)| format!(" {name}={value}"));
+    let words = printable(&format!("{command}{}", String::from_iter(arguments)));
+    (command, words)
 }
 
 /// Whether the log names the request and its sender. `cluster leave` repeats its request too often.

@@ -35,12 +35,17 @@ impl EventLog {
     }
 
     /// Logs a change that has led to the topology of `epoch`.
-    pub fn add(&self, epoch: u64, (kind, text): &ClusterEvent) {
+    pub fn add(&self, epoch: u64, ClusterEvent { kind, text, node, group }: &ClusterEvent) {
         let (EventKind(event, severity), text) = (*kind, printable(text));
+        let node = node.as_deref();
         match severity {
-            Severity::Normal => tracing::info!(target: EVENTS, event, epoch, "{text}"),
-            Severity::Warning => tracing::warn!(target: EVENTS, event, epoch, "{text}"),
-            Severity::Critical => tracing::error!(target: EVENTS, event, epoch, "{text}"),
+            Severity::Normal => tracing::info!(target: EVENTS, event, epoch, node, group, "{text}"),
+            Severity::Warning => {
+                tracing::warn!(target: EVENTS, event, epoch, node, group, "{text}")
+            }
+            Severity::Critical => {
+                tracing::error!(target: EVENTS, event, epoch, node, group, "{text}")
+            }
         }
         let position = EVENT_KINDS.iter().position(|other| other == kind);
         self.counts[position.expect("all kinds are listed")].fetch_add(1, Ordering::Relaxed);

@@ -46,10 +46,17 @@ impl HealthLog {
             return;
         }
         let (health, summary) = (verdict.health.name(), verdict.summary());
+        let event = "health_changed";
         match problem.map(|problem| problem.sentences()) {
-            Some(problem) => tracing::warn!("the cluster is {health}. {summary} {problem}"),
+            Some(problem) => {
+                tracing::warn!(event, health, "the cluster is {health}. {summary} {problem}")
+            }
             // At the same level, or the log would show only the beginning.
-            None => tracing::warn!("the cluster has recovered, and is {health}. {summary}"),
+            None => tracing::warn!(
+                event,
+                health,
+                "the cluster has recovered, and is {health}. {summary}"
+            ),
         }
     }
 

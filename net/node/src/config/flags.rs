@@ -18,6 +18,13 @@ use distribution::{
     cluster_flags, link_flags, location_flags, read_flags, replication_flags, setting_flags,
 };
 
+const EXAMPLES: &str = "
+Examples:
+  ringcached -l 127.0.0.1 -m 1024 --http 9150    one node, with its dashboard
+  ringcached --check -m 1024 -t 2                tests flags, and changes nothing
+  ringcached -m 4096 --replicas 1 --replication-secret FILE --cluster a:12211,b:12211
+                                                 a node of a cluster that fails over
+";
 const NUMBERS_HELP: &str = "\
 The numbers of memcached's flags and of -o may have a suffix, in any letter case. Sizes take b, k,
 m, g or t (also kb, ki, kib), in powers of 1024. Times take us, ms, s, m, min, h or d. A port may be
@@ -92,7 +99,7 @@ impl Flags {
 fn help() -> String {
     let flags = command().render_help();
     format!(
-        "memcached {MEMCACHED_VERSION}\nringcached {}\n{flags}\n{}",
+        "memcached {MEMCACHED_VERSION}\nringcached {}\n{EXAMPLES}\n{flags}\n{}",
         env!("CARGO_PKG_VERSION"),
         options::help()
     )

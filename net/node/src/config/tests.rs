@@ -220,8 +220,12 @@ fn doubtful_values_warn() {
 #[test]
 fn refused_lines_have_memcacheds_exit_code() {
     let table = [
-        ("--bogus", 1, "unrecognized option '--bogus'\nIllegal argument \"?\""),
-        ("-x", 1, "invalid option -- 'x'\nIllegal argument \"?\""),
+        (
+            "--bogus",
+            1,
+            "unrecognized option '--bogus'\nIllegal argument \"?\"\n--help lists the flags.",
+        ),
+        ("-x", 1, "invalid option -- 'x'\nIllegal argument \"?\"\n--help lists the flags."),
         ("-vx", 1, "invalid option -- 'x'"),
         ("-P", 1, "requires an argument"),
         ("-A --disable-admin", 64, "remove one of them"),

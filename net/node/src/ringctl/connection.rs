@@ -15,8 +15,9 @@ use crate::search::{self, Search};
 
 /// The error for a port whose process cannot be reached for commands.
 const UNREACHABLE_SOCKET: &str = "a process listens there, but its socket for operators cannot be \
-    reached: run ringctl as root or as the node's user, or start the node with --admin-socket PATH \
-    and ringctl with --socket PATH";
+    reached. It may be memcached: then start the node on another port, and name that with -p. \
+    Otherwise run ringctl as root or as the node's user, or start the node with --admin-socket \
+    PATH and ringctl with --socket PATH";
 
 /// The transport of a connection.
 pub trait ByteStream: Read + Write {}

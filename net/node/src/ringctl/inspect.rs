@@ -72,6 +72,12 @@ impl InspectCommand {
     pub fn describe(&self, result: &TypedResult) -> Option<String> {
         Some(match (self, result) {
             (Self::Hot { by, .. }, TypedResult::Hot(report)) => hot_tables(report, *by),
+            (
+                Self::Keys { prefix: Some(prefix), .. },
+                TypedResult::Keys(ListingEnd { listed: 0, .. }),
+            ) if prefix.ends_with('*') => {
+                "No key matches. --prefix takes no pattern: omit the *.\n".to_owned()
+            }
             (_, TypedResult::Keys(end)) => match end {
                 ListingEnd { has_more: true, .. } => "More keys match: raise --limit.\n".to_owned(),
                 ListingEnd { listed: 0, .. } => "No key matches.\n".to_owned(),

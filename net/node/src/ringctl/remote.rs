@@ -11,8 +11,8 @@ use clap::Args;
 use ring::rand::{SecureRandom, SystemRandom};
 use ringcache_node::certificates::files::{read_authorities, read_chain, read_key};
 use ringcache_node::certificates::options::KeyFormat;
-use ringcache_node::peer::PeerStream;
 use ringcache_node::peer::credentials::{Credentials, FOR_PROXIES, TlsFiles};
+use ringcache_node::peer::{GreetingTimeout, PeerStream};
 use ringcache_replication::wire::greeting::{GreetingError, Hello, Purpose};
 use rustls::ClientConfig;
 
@@ -132,11 +132,14 @@ impl Remote {
 
     fn explain(&self, error: &io::Error) -> String {
         let inner = error.get_ref().and_then(|inner| (inner as &dyn Error).downcast_ref());
+        // A port for clients answers with an error, or waits for the end of a line.
+        let is_client_port = inner == Some(&GreetingError::Foreign)
+            || error.get_ref().is_some_and(|inner| inner.is::<GreetingTimeout>());
         match inner {
             Some(GreetingError::Secret) if self.secret.is_none() => {
                 "the node requires a secret: pass its file with --secret".to_owned()
             }
-            Some(GreetingError::Foreign) => {
+            _ if is_client_port => {
                 format!("{error}: --host needs its --replication-port, in a cluster -p plus 1000")
             }
             _ if self.host.as_ref().is_some_and(|host| !host.contains(':')) => {

@@ -47,13 +47,15 @@ impl SecretCommand {
                 SystemRandom::new().fill(&mut random).expect("the kernel provides random bytes");
                 (
                     old.with_keys(vec![present.clone(), URL_SAFE_NO_PAD.encode(random).into()]),
-                    "copy it over the secret of each node, proxy and bridge",
+                    "copy it over the secret of each node and bridge. Proxies get a file of their \
+                     own: make that from this one with `ringctl secret proxy`",
                 )
             }
             (Self::Add(_), _) => return Err("it has two secrets already: retire the older one"),
             (Self::Retire(_), [_, newer]) => (
                 old.with_keys(vec![newer.clone()]),
-                "when `ringctl status` shows that secret everywhere, copy the file to all",
+                "when `ringctl status` shows that secret everywhere, copy the file to each node \
+                 and bridge. Make the file for proxies from it with `ringctl secret proxy`",
             ),
             (Self::Retire(_), _) => return Err("it has only one secret: add another one first"),
             (Self::Proxy(_), _) => {

@@ -39,7 +39,9 @@ pub(super) fn reword(error: &clap::Error) -> ConfigError {
     ConfigError::new(
         EXIT_FAILURE,
         match longer.len() {
-            0 | 1 => format!("ringcached: {first}\nIllegal argument \"?\""),
+            0 | 1 => {
+                format!("ringcached: {first}\nIllegal argument \"?\"\n--help lists the flags.")
+            }
             _ => format!(
                 "ringcached: option '{flag}' is ambiguous; possibilities: {}",
                 longer.join(" ")

@@ -38,6 +38,12 @@ impl SecretFile {
         if !former.fingerprints().iter().any(|it| secrets.fingerprints().contains(it)) {
             tracing::warn!("the file has none of the former secrets: nodes with those are refused");
         }
+        if former.is_for_proxies() && !secrets.is_for_proxies() {
+            tracing::warn!(
+                "this proxy now has the secret of the nodes, which can administer the cluster: \
+                 replace its file with one from `ringctl secret proxy`"
+            );
+        }
         if secrets != former {
             let names = secrets.fingerprints().join(" and ");
             tracing::info!(target: EVENTS, event = "secrets", "The secrets are now {names}.");

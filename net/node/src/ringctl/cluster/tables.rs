@@ -9,7 +9,7 @@ use ringcache_cluster::move_plan::MovePreview;
 use ringcache_cluster::status::{
     ClusterStatus, FormedCluster, HandoverStatus, MemberStatus, SlotsHandover, WarmingStatus,
 };
-use ringcache_cluster::verdict::{ClusterHealth, ProblemStatus, VerdictStatus};
+use ringcache_cluster::verdict::{ClusterHealth, ClusterProblem, ProblemStatus, VerdictStatus};
 use ringcache_monitor::admin::{ClusterHotEntry, ClusterHotReport};
 use ringcache_monitor::key_text::printable;
 use ringcache_monitor::layout::MoveProgress;
@@ -101,7 +101,7 @@ fn verdict(verdict: Option<&VerdictStatus>) -> Vec<String> {
     // One dead node is one problem: the missing voter and replica are its effects.
     let down = problems.iter().find(|problem| problem.kind == "node_down");
     let is_effect = |it: &&ProblemStatus| {
-        down.is_some() && ["voter_missing", "replica_missing"].contains(&&it.kind[..])
+        down.is_some() && ClusterProblem::EFFECTS_OF_NODE_DOWN.contains(&&it.kind[..])
     };
     let effects: Vec<_> = problems.iter().filter(is_effect).collect();
     let problems = problems.iter().filter(|it| !is_effect(it)).map(|problem| {
