@@ -65,9 +65,9 @@ def free_port() -> int:
 
 
 @contextmanager
-def running(command: str) -> Iterator[Server]:
-    port = free_port()
-    command += f" -l 127.0.0.1 -p {port} -U 0 -t 2" + " -u root" * (os.geteuid() == 0)
+def running(command: str, port: int = 0, workers: int = 2) -> Iterator[Server]:
+    port = port or free_port()
+    command += f" -l 127.0.0.1 -p {port} -U 0 -t {workers}" + " -u root" * (os.geteuid() == 0)
     with subprocess.Popen(shlex.split(command), stderr=subprocess.DEVNULL) as process:
         try:
             yield Server(process, port)

@@ -8,6 +8,8 @@
 
 /// Runs a test against a cluster of three nodes.
 mod cluster;
+/// The settings that the manual recommends, while a node is killed.
+mod connecting;
 /// Rust crates.
 mod crates;
 /// Clients of Java and Go, also during a failover.
@@ -21,7 +23,7 @@ mod scripts;
 /// The clients' own test suites, unchanged.
 mod suites;
 
-use ringcache_test_support::{certificates, server};
+use ringcache_test_support::{certificates, server, wait};
 
 use std::path::PathBuf;
 

@@ -128,7 +128,7 @@ pub(crate) fn changes(before: &ClusterLayout, after: &ClusterLayout) -> Vec<Clus
     let [old, new]: [MembersById<'_>; 2] =
         [before, after].map(|layout| layout.members.iter().map(|it| (it.id, it)).collect());
     let (members, lost) = (after.members.iter(), lost_groups(before, after));
-    let mut events = changes_of_record(&before.record, &after.record);
+    let mut events = changes_of_record(&before.record, &after.record, before.epoch);
     events.extend(members.clone().filter_map(|member| change_of_state(&old, member)));
     let mut primaries = before.primaries();
     let sources: Vec<_> = before
@@ -185,7 +185,8 @@ fn lost_groups(before: &ClusterLayout, after: &ClusterLayout) -> BTreeSet<u16> {
     before.owners().filter(|group| !kept.contains(group)).flatten().collect()
 }
 
-fn changes_of_record(before: &LayoutRecord, after: &LayoutRecord) -> Vec<ClusterEvent> {
+/// `epoch` is that of `before`.
+fn changes_of_record(before: &LayoutRecord, after: &LayoutRecord, epoch: u64) -> Vec<ClusterEvent> {
     let author = after.author.as_ref().filter(|(term, _)| *term >= before.settings_term);
     let by = author.map_or(String::new(), |(_, author)| format!(" by {author}"));
     let mut events = vec![];
@@ -198,10 +199,11 @@ fn changes_of_record(before: &LayoutRecord, after: &LayoutRecord) -> Vec<Cluster
         }
     }
     if before.format != after.format {
-        events.push(
-            FORMAT_RAISED
-                .of_cluster(format!("The format rose from {} to {}.", before.format, after.format)),
-        );
+        // The first topology has the oldest format, which every founder can read.
+        events.push(FORMAT_RAISED.of_cluster(match epoch {
+            1 => format!("The cluster has formed, and uses format {}.", after.format),
+            _ => format!("The format rose from {} to {}.", before.format, after.format),
+        }));
     }
     if before.voters != after.voters {
         let names = Vec::from_iter(after.voters.iter().cloned()).join(", ");

@@ -66,7 +66,7 @@ auth:
   usersSecret: ""
   # Log in with SASL in the binary protocol, instead of the text protocol.
   sasl: false
-  # A secret whose key "password" opens the live page and /metrics, in place of the nodes' secret.
+  # A secret whose key "password" opens the dashboard and /metrics, in place of the nodes' secret.
   pageSecret: ""
 
 # Secrets with tls.crt, tls.key and ca.crt, as cert-manager writes them. Renewals need no restart.

@@ -392,19 +392,19 @@ fn http_flags() -> [Arg; 3] {
         long_only(
             "http",
             "addr",
-            "[HOST:]PORT for the live page, /metrics, /healthz and /readyz; loopback without HOST \
+            "[HOST:]PORT for the dashboard, /metrics, /healthz and /readyz; loopback without HOST \
              (default: off)",
         ),
         long_only(
             "http-password",
             "file",
-            "the live page and /metrics ask for the password in this file",
+            "the dashboard and /metrics ask for the password in this file",
         )
         .value_parser(value_parser!(PathBuf)),
         long_only(
             "http-name",
             "name",
-            "a DNS name under which browsers may open the live page; can be repeated",
+            "a DNS name under which browsers may open the dashboard; can be repeated",
         )
         .action(ArgAction::Append),
     ]

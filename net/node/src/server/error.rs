@@ -22,7 +22,7 @@ pub enum ServeError {
     #[error(transparent)]
     Refused(#[from] UnsupportedMachine),
     /// A listening socket could not be opened.
-    #[error("failed to listen on {what}: {source}")]
+    #[error("failed to listen on {what}: {source}{}", advice_for(source))]
     Listen {
         /// The port or path.
         what: String,
@@ -143,4 +143,11 @@ pub(super) fn start_thread(
 ) -> Result<(), ServeError> {
     let started = threads::spawn(name, run);
     started.map(drop).map_err(|source| ServeError::System { what: "cannot start a thread", source })
+}
+
+fn advice_for(error: &io::Error) -> &'static str {
+    match error.kind() {
+        io::ErrorKind::AddrInUse => ". Stop the server that has it, or choose another, as with -p",
+        _ => "",
+    }
 }

@@ -28,7 +28,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} needs {{ $value | humanizeDuration }} for the slowest 1 % of its reads."
-          description: Look for a busy node or a hot key on the live page.
+          description: Look for a busy node or a hot key on the dashboard.
       - alert: RingcacheTooSmall
         expr: histogram_quantile(0.9, rate(ringcache_eviction_age_seconds_bucket[10m])) < 60
         for: 30m
