@@ -61,7 +61,7 @@ fn the_recommended_setup_survives_events_under_pressure() {
     let (mut random, mut footprints) = (Random(seed), Vec::new());
     for round in 0..rounds {
         if round == 0 || run.event() == Event::Flush {
-            fill(&run, &mut random);
+            fill(&run, &mut random, 4);
         }
         let drawn = (*random.pick(&EVENTS), *random.pick(Pressure::ALL));
         let (event, pressure) = SHORT_ROUND.get(round as usize).copied().unwrap_or(drawn);
@@ -90,11 +90,13 @@ fn the_recommended_setup_survives_events_under_pressure() {
 #[test]
 fn a_loading_job_causes_no_full_copy() {
     let run = Run::start(SETUP, 1).expect("it needs no other program");
+    // With `semi-sync`, the job would wait for the replica in any case.
+    run.deployment.nodes.set("replication-mode", "async");
     let mut random = Random(1);
     // A busy machine can cause a failover at any time, but not in each of three attempts.
     let is_followed = (0..3).any(|_| {
         let before = run.deployment.full_copies();
-        fill(&run, &mut random);
+        fill(&run, &mut random, 24);
         run.deployment.full_copies() == before
     });
     assert!(is_followed, "each job has caused a full copy");
@@ -103,8 +105,8 @@ fn a_loading_job_causes_no_full_copy() {
 }
 
 /// Turns the cache over, and then lets the writers store their keys again.
-fn fill(run: &Run, random: &mut Random) {
-    let bytes = 4 * run.deployment.cache_bytes();
+fn fill(run: &Run, random: &mut Random, times: u64) {
+    let bytes = times * run.deployment.cache_bytes();
     load(&mut run.deployment.serving().connect(), random, |stored| stored < bytes);
     run.write_and_hold();
 }

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
+use ringcache_test_support::documents::document;
 use ringcache_test_support::error::or_panic;
 use ringcache_test_support::random::Random;
 use ringcache_test_support::server::{Connection, ServerAddress};
@@ -72,9 +73,9 @@ impl Drop for Neighbours {
 }
 
 /// Stores new keys at full speed while `continues` accepts the bytes so far. The values shrink to
-/// about half.
+/// about a third.
 pub fn load(client: &mut Connection, random: &mut Random, continues: impl Fn(u64) -> bool) {
-    let text = String::from_iter((0..1 << 16).map(|_| format!("{:016x}", random.next())));
+    let text = String::from_utf8(document(0, random.next() >> 1, 1 << 20)).expect("ASCII");
     let mut bytes = 0;
     while continues(bytes) {
         let stores = (0..JOB_BATCH).map(|_| {
