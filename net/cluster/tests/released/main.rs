@@ -5,6 +5,7 @@
 
 mod format3;
 mod format4;
+mod format5;
 mod locks;
 mod samples;
 
