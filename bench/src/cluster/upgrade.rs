@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
+use ringcache_test_support::application::Application;
 use ringcache_test_support::cluster::Cluster;
 use ringcache_test_support::etcd::EtcdCluster;
 use ringcache_test_support::process::Signal;
@@ -35,7 +36,7 @@ pub struct UpgradeArgs {
     /// The newer ringcached; by default, the one next to this program
     #[arg(long)]
     ringcached: Option<PathBuf>,
-    /// Control planes to test: voters, etcd; by default, both
+    /// Clusters to test: voters, etcd, and full for releases with --compress; by default, the first two
     #[arg(long, value_delimiter = ',')]
     rows: Vec<String>,
     /// The etcd for the row `etcd`
@@ -69,6 +70,8 @@ struct Tally {
     /// Error replies, and connections that have failed without a restart.
     errors: Vec<String>,
     longest_wait: Duration,
+    /// For each stage, the share of a full cache's hits that has remained.
+    kept_hits: Vec<f64>,
 }
 
 impl Tally {
@@ -93,21 +96,26 @@ const ROWS: &[Row<UpgradeSetup>] = &[
     Row {
         name: "voters",
         title: "6 nodes with voter files: upgraded, rolled back and upgraded again, under writes",
-        measure: |setup| measure(setup, "voters", None),
+        measure: |setup| measure(setup, "voters", None, false),
     },
     Row {
         name: "etcd",
         title: "6 nodes with etcd: upgraded, rolled back and upgraded again, under writes",
         measure: |setup| {
             let etcd = start_etcd(&program(&setup.etcd)?, 1, &std::env::temp_dir())?;
-            measure(setup, "etcd", Some(&etcd))
+            measure(setup, "etcd", Some(&etcd), false)
         },
+    },
+    Row {
+        name: "full",
+        title: "6 full nodes with --compress and --keep always: the same, and their hits",
+        measure: |setup| measure(setup, "full", None, true),
     },
 ];
 
 /// Runs the command; exit code 1 if a write was lost or a client got an error.
 pub fn run(args: &UpgradeArgs) -> Result<(), BenchError> {
-    let rows = choose(&[ROWS], &args.rows)?;
+    let rows = choose(&[if args.rows.is_empty() { &ROWS[..2] } else { ROWS }], &args.rows)?;
     let newer = ringcached_or_own(args.ringcached.as_deref())?;
     if rows.iter().any(|row| row.name == "etcd") {
         // Before a build that takes minutes.
@@ -125,13 +133,18 @@ fn measure(
     setup: &UpgradeSetup,
     row: &str,
     etcd: Option<&EtcdCluster>,
+    is_full: bool,
 ) -> Result<RowOutcome, BenchError> {
     let (mut lines, mut notes, mut lost, mut errors) = (vec![], vec![], 0, 0);
+    let mut kept_hits = Vec::new();
+    let small = format!("-t 2 -m {FULL_MIB} --compress --keep always -e {{node}}.memory");
     for mode in ["async", "semi-sync"] {
-        let plan = ClusterPlan::replicated(&format!("--replication-mode {mode}"));
+        let flags = if is_full { small.as_str() } else { "" };
+        let plan = ClusterPlan::replicated(&format!("--replication-mode {mode} {flags}"));
         let plan = ClusterPlan { etcd: etcd.map(|etcd| etcd.cluster_url(mode)), ..plan };
         let mut nodes = plan.prepare(&setup.earlier)?;
-        let outcome = roll(setup, &mut nodes);
+        let application = is_full.then(|| Application::new((3 * FULL_MIB) << 20, &[1_000, 4_000]));
+        let outcome = roll(setup, &mut nodes, application);
         let problems =
             outcome.as_ref().map_or_else(|error| vec![error.to_string()], Tally::problems);
         if !problems.is_empty() {
@@ -146,20 +159,30 @@ fn measure(
         let mut figures = counts.map(|count| count as f64).to_vec();
         figures.push(tally.longest_wait.as_secs_f64() * 1000.0);
         lines.push((mode.to_string(), figures));
+        kept_hits.extend(tally.kept_hits);
     }
     let columns = vec!["writes", "reconnections", "lost writes", "errors", "longest wait ms"];
     let forbidden = |(name, count)| Ratio::from((name, count as f64, Some(Goal::AtMost(0.0))));
+    let mut ratios = [("lost writes", lost), ("errors", errors)].map(forbidden).to_vec();
+    if let Some(lowest) = kept_hits.into_iter().reduce(f64::min) {
+        let name = "lowest share of the hits that a stage has kept";
+        ratios.push(Ratio::from((name, lowest, Some(Goal::AtLeast(KEPT_HITS_MIN)))));
+    }
     Ok(RowOutcome::Measured(RowResult {
         table: Table { columns, lines },
-        ratios: [("lost writes", lost), ("errors", errors)].map(forbidden).to_vec(),
+        ratios,
         notes,
         ..RowResult::default()
     }))
 }
 
 /// Forms a cluster of the earlier version, upgrades it at its format, rolls it back, and upgrades
-/// it for good.
-fn roll(setup: &UpgradeSetup, nodes: &mut Cluster) -> Result<Tally, BenchError> {
+/// it for good. An `application` fills it before each stage.
+fn roll(
+    setup: &UpgradeSetup,
+    nodes: &mut Cluster,
+    mut application: Option<Application>,
+) -> Result<Tally, BenchError> {
     let (earlier, count) = (&setup.earlier, nodes.nodes.len());
     (0..count).try_for_each(|at| nodes.try_start(at, &nodes.list(count)))?;
     nodes.await_healthy()?;
@@ -168,10 +191,11 @@ fn roll(setup: &UpgradeSetup, nodes: &mut Cluster) -> Result<Tally, BenchError> 
     let plan = WriterPlan {
         sizes: ValueSizes::Small,
         batch_max: 1,
+        // Nothing may be undone, although nodes replace each other.
+        may_fail_over: false,
+        may_evict: application.is_some(),
         ..WriterPlan::busy(count as u32, earlier.seed)
     };
-    // Nothing may be undone, although nodes replace each other.
-    let plan = WriterPlan { may_fail_over: false, ..plan };
     let (mut writers, mut tally) = (Writers::start(plan, nodes.targets()), Tally::default());
     let mut random = Random::new(earlier.seed);
     let mut restart = |nodes: &mut Cluster, index: usize, program: &PathBuf, flags: &[String]| {
@@ -191,11 +215,13 @@ fn roll(setup: &UpgradeSetup, nodes: &mut Cluster) -> Result<Tally, BenchError> 
         Ok::<(), BenchError>(())
     };
     std::thread::sleep(STEP_PAUSE);
+    let mut kept_hits = Vec::new();
     for (stage, program, flags, final_format) in [
         ("held upgrade", &setup.newer, &hold[..], format),
         ("rollback", &earlier.ringcached, &[], format),
         ("upgrade", &setup.newer, &[], NEWEST_FORMAT),
     ] {
+        let before = application.as_mut().map(|it| fill(it, nodes)).transpose()?;
         for (done, index) in random.shuffled(0..count).into_iter().enumerate() {
             let step = format!("{stage} of node{index}");
             print_status(&step);
@@ -206,6 +232,8 @@ fn roll(setup: &UpgradeSetup, nodes: &mut Cluster) -> Result<Tally, BenchError> 
             }
             await_format(nodes, expected, &step)?;
         }
+        let after = application.as_ref().map(|it| it.hits(nodes.node(0)));
+        kept_hits.extend(after.zip(before).map(|(after, before)| after / before));
     }
     // This node opens a voter file of the new format.
     restart(nodes, nodes.leader()?, &setup.newer, &[])?;
@@ -216,7 +244,21 @@ fn roll(setup: &UpgradeSetup, nodes: &mut Cluster) -> Result<Tally, BenchError> 
     tally.lost.extend(discrepancies.problems());
     tally.writes = writers.changes() as usize;
     tally.errors.extend(nodes.failures()?);
-    Ok(tally)
+    let cold = kept_hits.iter().filter(|share| **share < KEPT_HITS_MIN);
+    tally.errors.extend(cold.map(|share| format!("a stage has kept {share:.3} of the hits")));
+    Ok(Tally { kept_hits, ..tally })
+}
+
+/// Returns the share of hits, once the cache compresses and evicts.
+fn fill(application: &mut Application, nodes: &Cluster) -> Result<f64, BenchError> {
+    application.run(nodes.node(0), 5.0);
+    nodes.await_healthy()?;
+    for name in ["evictions", "compressed_records"] {
+        if nodes.running().all(|node| node.stat_number(name) == 0) {
+            return Err(BenchError::Violation(format!("no node has {name}")));
+        }
+    }
+    Ok(application.hits(nodes.node(0)))
 }
 
 /// Waits until a new cluster uses the newest format that its nodes support. Returns that format.
@@ -251,6 +293,9 @@ fn format_of(status: &Value) -> u64 {
     status["format"].as_u64().unwrap_or(FORMAT_WITHOUT_STATUS)
 }
 
+/// The `-m` of the row `full`.
+const FULL_MIB: u64 = 12;
+const KEPT_HITS_MIN: f64 = 0.97;
 /// The format to which a cluster of this version rises.
 const NEWEST_FORMAT: u64 = 4;
 /// The format of the first release with clusters, whose status does not name it.

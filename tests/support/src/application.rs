@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use crate::documents::document;
 use crate::random::Random;
 use crate::server::{Connection, Server};
 
@@ -10,6 +11,8 @@ use crate::server::{Connection, Server};
 const KEYS_PER_RECORD: u64 = 8;
 /// Reads with which the hits are measured.
 const SAMPLE_READS: usize = 4000;
+/// Values begin at this many places of one text, so that they shrink only to about a third.
+const VALUE_STARTS: usize = 1 << 20;
 
 /// The load for a cache of one size.
 pub struct Application {
@@ -32,13 +35,13 @@ impl Application {
     pub fn run(&mut self, node: &Server, turnovers: f64) {
         let (mut connection, mut written) = (node.connect(), 0);
         let batch = (self.keys / KEYS_PER_RECORD / 32).clamp(1, 500) as usize;
-        let value = vec![b'v'; self.sizes.iter().copied().max().unwrap_or(0)];
+        let text = document(0, 0, self.sizes.iter().copied().max().unwrap_or(0) + VALUE_STARTS);
         while (written as f64) < turnovers * self.cache_bytes as f64 {
             let (keys, mut stores) = (draw(&mut self.random, self.keys, batch), Vec::new());
             for key in BTreeSet::from_iter(misses(&mut connection, &keys, "")) {
                 let size = self.sizes[key as usize % self.sizes.len()];
                 let command = format!("ms page:{key} {size} q\r\n");
-                [command.as_bytes(), &value[..size], b"\r\n"]
+                [command.as_bytes(), &text[key as usize * 997 % VALUE_STARTS..][..size], b"\r\n"]
                     .iter()
                     .for_each(|part| stores.extend_from_slice(part));
                 written += record_bytes(size);
