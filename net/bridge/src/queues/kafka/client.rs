@@ -1,6 +1,7 @@
 //! The settings that all clients of an end share, and what a client reports in the background.
 
 use std::collections::BTreeMap;
+use std::env::var_os;
 use std::ops::Deref;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -84,6 +85,11 @@ impl KafkaAccess {
         let mut config = ClientConfig::new();
         config.set("bootstrap.servers", self.brokers.join(","));
         config.set("client.id", "ringcache-bridge").set("allow.auto.create.topics", "false");
+        // An OpenSSL inside the program does not know where this system keeps its authorities.
+        let are_named = ["SSL_CERT_FILE", "SSL_CERT_DIR"].iter().any(|it| var_os(it).is_some());
+        if cfg!(feature = "static-libraries") && !are_named {
+            config.set("ssl.ca.location", "probe");
+        }
         config.extend(defaults.iter().map(|(name, value)| (name.to_string(), value.to_string())));
         self.add_security(&mut config)?;
         for (name, _) in ALIASES.iter().filter(|(_, alias)| self.properties.contains_key(*alias)) {
