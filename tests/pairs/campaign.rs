@@ -61,7 +61,7 @@ fn the_recommended_setup_survives_events_under_pressure() {
     let (mut random, mut footprints) = (Random(seed), Vec::new());
     for round in 0..rounds {
         if round == 0 || run.event() == Event::Flush {
-            fill(&run, &mut random, 4);
+            fill(&run, &mut random);
         }
         let drawn = (*random.pick(&EVENTS), *random.pick(Pressure::ALL));
         let (event, pressure) = SHORT_ROUND.get(round as usize).copied().unwrap_or(drawn);
@@ -92,11 +92,16 @@ fn a_loading_job_causes_no_full_copy() {
     let run = Run::start(SETUP, 1).expect("it needs no other program");
     // With `semi-sync`, the job would wait for the replica in any case.
     run.deployment.nodes.set("replication-mode", "async");
+    // A job whose writes are forwarded is too slow to outrun compression.
+    let nodes = &run.deployment.nodes;
+    let primary = nodes.primary();
+    nodes.json(&format!("move 0-16383 {} --evict", nodes.address(primary)));
     let mut random = Random(1);
     // A busy machine can cause a failover at any time, but not in each of three attempts.
     let is_followed = (0..3).any(|_| {
-        let before = run.deployment.full_copies();
-        fill(&run, &mut random, 24);
+        let (before, bytes) = (run.deployment.full_copies(), 12 * run.deployment.cache_bytes());
+        load(&mut nodes.node(primary).connect(), &mut random, |stored| stored < bytes);
+        run.write_and_hold();
         run.deployment.full_copies() == before
     });
     assert!(is_followed, "each job has caused a full copy");
@@ -105,8 +110,8 @@ fn a_loading_job_causes_no_full_copy() {
 }
 
 /// Turns the cache over, and then lets the writers store their keys again.
-fn fill(run: &Run, random: &mut Random, times: u64) {
-    let bytes = times * run.deployment.cache_bytes();
+fn fill(run: &Run, random: &mut Random) {
+    let bytes = 4 * run.deployment.cache_bytes();
     load(&mut run.deployment.serving().connect(), random, |stored| stored < bytes);
     run.write_and_hold();
 }
