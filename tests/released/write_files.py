@@ -180,6 +180,7 @@ def write_full() -> None:
 def write_compressed() -> None:
     """Stores twice the node's memory, slowly enough for its compression."""
     node = Node("compressed", NODE_PORT + 7, "--compress")
+    node.set("long", 900_000)
     for number in range(3_000):
         node.set(f"key{number}", 60_000 if number % 20 == 0 else 2_000 + number % 1_000)
         time.sleep(0.002)

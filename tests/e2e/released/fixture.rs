@@ -14,7 +14,8 @@ use serde_json::Value;
 
 use crate::server::{Directory, Launch, Server};
 
-pub const RELEASES: [&str; 5] = ["15589c2", "52dbbb8b", "b6559c46", "b9031d4c", "34908300"];
+pub const RELEASES: [&str; 6] =
+    ["15589c2", "52dbbb8b", "b6559c46", "b9031d4c", "34908300", "bd6f15cd"];
 /// The length of a memory file before the hole at its end was cut off.
 const MEMORY_FILE_BYTES: u64 = 40 << 30;
 /// Clocks count whole seconds, and the release wrote its files shortly after it listed the records.

@@ -67,9 +67,12 @@ fn a_nearly_full_cache_keeps_every_record() {
 
 #[test]
 fn compressed_records_are_loaded_with_and_without_the_flag() {
-    for flags in ["-t 2 -m 8 --compress", "-t 1 -m 64"] {
-        let fixture = Fixture::unpack(RELEASES[4], "compressed");
-        fixture.records("records").assert_in(&start(&fixture, 0, flags), flags);
+    for release in &RELEASES[4..] {
+        for flags in ["-t 2 -m 8 --compress", "-t 1 -m 64"] {
+            let (fixture, case) =
+                (Fixture::unpack(release, "compressed"), format!("{release} {flags}"));
+            fixture.records("records").assert_in(&start(&fixture, 0, flags), &case);
+        }
     }
 }
 

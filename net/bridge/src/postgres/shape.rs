@@ -115,3 +115,23 @@ impl TableShape {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::postgres::position::FollowerPosition;
+
+    /// A shape that cannot be read would hide the changes of the schema during an upgrade.
+    #[test]
+    fn the_shape_of_bd6f15cd_is_read_whole() {
+        let fixture = include_str!("../../../../tests/released/bd6f15cd/postgres-checkpoint.json");
+        let checkpoint: Value = fixture.parse().unwrap();
+        let position = FollowerPosition::decode(&checkpoint["source"]).unwrap();
+        let text = &position.stamps["shape of users"];
+        let shape: TableShape = serde_json::from_str(text).unwrap();
+        assert_eq!(shape.root.labels, ["16388/guest", "16386/admin"]);
+        assert_eq!(json!(shape), text.parse::<Value>().unwrap());
+    }
+}
