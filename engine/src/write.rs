@@ -8,6 +8,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::hash::KeyHash;
 use crate::incoming::IncomingRecord;
+use crate::record::Draft;
 use crate::time::Expiry;
 
 /// One write to one key.
@@ -262,6 +263,20 @@ pub struct Outcome {
 
 impl Outcome {
     pub(crate) const STALLED: Self = Self { number: 1, ..Self::bare(Status::TryAgain) };
+
+    /// The outcome of the write that has stored this record.
+    #[inline(always)]
+    pub(crate) fn stored(draft: &Draft<'_>, cas_mask: u64) -> Self {
+        Self {
+            status: Status::Stored,
+            cas: draft.explicit_cas.unwrap_or(draft.version.0 & cas_mask),
+            number: 0,
+            value_bytes: draft.shape().value_len as u32,
+            flags: draft.flags,
+            expiry: draft.expiry,
+            expiry_before: draft.expiry,
+        }
+    }
 
     /// Whether this is a [`Status::TryAgain`] that may recur for long, because the write needs a
     /// record on flash and the disk has stalled.

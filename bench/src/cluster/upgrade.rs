@@ -36,7 +36,7 @@ pub struct UpgradeArgs {
     /// The newer ringcached; by default, the one next to this program
     #[arg(long)]
     ringcached: Option<PathBuf>,
-    /// Clusters to test: voters, etcd, and full for releases with --compress; by default, the first two
+    /// Clusters to test: voters, etcd, full (from 0.5.0 on); by default, the first two
     #[arg(long, value_delimiter = ',')]
     rows: Vec<String>,
     /// The etcd for the row `etcd`
@@ -115,7 +115,9 @@ const ROWS: &[Row<UpgradeSetup>] = &[
 
 /// Runs the command; exit code 1 if a write was lost or a client got an error.
 pub fn run(args: &UpgradeArgs) -> Result<(), BenchError> {
-    let rows = choose(&[if args.rows.is_empty() { &ROWS[..2] } else { ROWS }], &args.rows)?;
+    let mut rows = choose(&[ROWS], &args.rows)?;
+    // Releases before 0.5.0 lack its flags.
+    rows.retain(|row| row.name != "full" || !args.rows.is_empty());
     let newer = ringcached_or_own(args.ringcached.as_deref())?;
     if rows.iter().any(|row| row.name == "etcd") {
         // Before a build that takes minutes.

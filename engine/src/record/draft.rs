@@ -8,7 +8,6 @@ use crate::record::{
 };
 use crate::time::{Expiry, Now, Seconds};
 use crate::version::Version;
-use crate::write::{Outcome, Status};
 
 /// Bytes of the header that the checksum covers.
 const CHECKED_HEADER_BYTES: usize = 14;
@@ -135,20 +134,6 @@ impl<'a> Draft<'a> {
             value: [value, &[]],
             received: None,
             is_packed: false,
-        }
-    }
-
-    /// The outcome of the write that has stored this record.
-    #[inline(always)]
-    pub(crate) fn outcome(&self, cas_mask: u64) -> Outcome {
-        Outcome {
-            status: Status::Stored,
-            cas: self.explicit_cas.unwrap_or(self.version.0 & cas_mask),
-            number: 0,
-            value_bytes: self.shape().value_len as u32,
-            flags: self.flags,
-            expiry: self.expiry,
-            expiry_before: self.expiry,
         }
     }
 }

@@ -20,6 +20,7 @@ use crate::record::{
     TOKEN_LOCK, TOKEN_RESTORED, imported, is_flushed, parse, parse_without_checksum, stored_access,
     token_after_expiry,
 };
+use crate::shard::Storage;
 use crate::shard::{Changed, Owner, RemovalReason, Shard};
 use crate::shared::{Shared, Shortage};
 use crate::time::{Expiry, Now};
@@ -172,21 +173,20 @@ impl Owner {
         if home != self.storage.id {
             return InstallOutcome::WrongShard(home);
         }
+        let Storage { log, records, flash, .. } = &mut self.storage;
         if draft.kind == RecordKind::Tombstone && !mode.is_backup {
-            self.storage.log.note_received_tombstone(shared, draft);
+            log.note_received_tombstone(shared, draft);
         }
-        self.storage.log.clock.observe(draft.version);
-        if is_flushed(draft.version, || draft.token, self.storage.log.flushed(shared)) {
-            return match self.storage.log.writers.are_sites() && !mode.is_backup {
+        log.clock.observe(draft.version);
+        if is_flushed(draft.version, || draft.token, log.flushed(shared)) {
+            return match log.writers.are_sites() && !mode.is_backup {
                 true => self.log_delete(shared, draft, mode.known, now),
                 false => InstallOutcome::Older,
             };
         }
-        let stamp = draft
-            .explicit_cas
-            .map(|_| self.storage.log.observe_stamp(shared, draft, mode.known, now));
+        let stamp = draft.explicit_cas.map(|_| log.observe_stamp(shared, draft, mode.known, now));
         let logged_at = stamp.unwrap_or(draft.version);
-        let found = self.storage.records.find(shared, hash, draft.key);
+        let found = records.find(shared, hash, draft.key);
         if let Some(place) = found {
             let view = RecordView::at(&shared.arena, place.location);
             let is_restored = view.token() & TOKEN_RESTORED != 0;
@@ -195,7 +195,7 @@ impl Owner {
             if mode.is_backup && !is_restored && draft.version.unix_millis() > now.unix_millis {
                 return InstallOutcome::Older;
             }
-            match compare(view, draft, mode.copy, self.storage.log.writers.are_peers()) {
+            match compare(view, draft, mode.copy, log.writers.are_peers()) {
                 RelativeAge::Same if mode.is_backup && !is_restored => {
                     return InstallOutcome::Older;
                 }
@@ -211,15 +211,13 @@ impl Owner {
                 RelativeAge::Older => {}
             }
         }
-        if found.is_none()
-            && let Some(flash) = &self.storage.flash
-            && flash.may_have_dropped_newer(&self.storage.log.writers, hash, draft)
-        {
+        let flash = flash.as_ref().filter(|_| found.is_none());
+        if flash.is_some_and(|it| it.may_have_dropped_newer(&log.writers, hash, draft)) {
             return InstallOutcome::Older;
         }
         let draft = &Draft {
             token: draft.token
-                | self.storage.log.late_token(logged_at, mode.known)
+                | log.late_token(logged_at, mode.known)
                 | if mode.is_backup { TOKEN_RESTORED } else { 0 },
             mark: mode.copy.map_or(0, |mark| mark.0),
             ..*draft

@@ -134,7 +134,7 @@ impl Owner {
         }
         lock.version = self.storage.log.clock.next(now.unix_millis);
         match self.put_lock(shared, write.hash, &lock, now) {
-            Ok(()) => lock.outcome(shared.cas_mask()),
+            Ok(()) => Outcome::stored(&lock, shared.cas_mask()),
             Err(Shortage::Temporary) => Outcome::bare(Status::TryAgain),
             Err(Shortage::Permanent) => Outcome::bare(Status::NoMemory),
         }
@@ -161,8 +161,10 @@ impl Owner {
         if named.is_some_and(|named| named != shared.cas_of(held)) {
             return Outcome::bare(Status::Exists);
         }
-        let outcome =
-            Outcome { status: Status::Deleted, ..held.draft().outcome(shared.cas_mask()) };
+        let outcome = Outcome {
+            status: Status::Deleted,
+            ..Outcome::stored(&held.draft(), shared.cas_mask())
+        };
         self.remove(shared, write, TOKEN_DELETED | held.token() & TOKEN_LOCK, now);
         outcome
     }

@@ -165,8 +165,8 @@ impl ReclaimPacer {
         }
     }
 
-    /// Like [`ReclaimPacer::reclaim_for_write`], for a record of `bytes` that has an extent. In a full
-    /// cache, it also reclaims the memory for the next ones.
+    /// Like [`ReclaimPacer::reclaim_for_write`], for a record of `bytes` that has an extent. In a
+    /// full cache, it also reclaims the memory for the next ones.
     #[inline(never)]
     pub(super) fn reclaim_for_extent(
         &mut self,

@@ -103,7 +103,7 @@ impl Shard {
         );
         match changed {
             Changed::InMemory(Status::Stored) | Changed::OnFlash(Status::Stored) => {
-                draft.outcome(STAMP_MASK)
+                Outcome::stored(&draft, STAMP_MASK)
             }
             Changed::OnFlash(Status::NotFound) => Outcome::bare(Status::Deleted),
             Changed::InMemory(status) | Changed::OnFlash(status) => Outcome::bare(status),

@@ -192,7 +192,7 @@ impl Owner {
         {
             return self.fail(shared, shortage);
         }
-        draft.outcome(shared.cas_mask())
+        Outcome::stored(draft, shared.cas_mask())
     }
 
     /// Returns the outcome of a write that found no memory.

@@ -48,8 +48,8 @@ impl PlainValues {
         })
     }
 
-    /// Like [`PlainValues::with_value`], for a write. It allocates for a packed record, which the write
-    /// replaces.
+    /// Like [`PlainValues::with_value`], for a write. It allocates for a packed record, which the
+    /// write replaces.
     #[inline(always)]
     pub(super) fn plain_value<'s>(
         &self,

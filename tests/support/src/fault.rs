@@ -40,7 +40,8 @@ faults! {
     Restart "restart" "Stop a primary with SIGTERM, and start it again";
     Suspend "suspend" "Suspend a primary with SIGSTOP for up to 3 seconds";
     FullDisk "full-disk" "Make all disk writes of the leader fail, and kill a primary meanwhile";
-    ClockStep "clock-step" "Set a primary's system clock a day forward or back, for up to 3 seconds";
+    ClockStep "clock-step"
+        "Set a primary's system clock a day forward or back, for up to 3 seconds";
     Clock "clock"
         "Set the system clock of each node an hour forward or back, and perhaps kill a primary";
     Cut "cut" "Cut a primary off from all other nodes for up to 3 seconds (root only)";
