@@ -111,8 +111,11 @@ fn a_secret_is_replaced_in_any_order_and_proxies_have_their_own() {
     fs::write(path("taken"), list.lines().find_map(|it| it.strip_prefix("secret ")).unwrap())
         .unwrap();
     assert_eq!(["proxy", "taken"].map(opens), [false; 2]);
+    assert!(!proxy.stderr().contains("the secret of the nodes"));
     fs::copy(path("new"), path("proxy")).unwrap();
     await_log(&proxy, "this proxy now has the secret of the nodes");
+    let proxy = nodes.start_proxy(&["--replication-secret", &path("proxy")]);
+    await_log(&proxy, "this proxy has the secret of the nodes");
 }
 
 #[test]

@@ -5,7 +5,7 @@ mod secret_file;
 mod shared_name;
 
 pub use followed_file::FollowedFile;
-pub use secret_file::{FOR_PROXIES, SecretFile};
+pub use secret_file::{FOR_NODES, FOR_PROXIES, SecretFile};
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -26,7 +26,7 @@ use crate::files::ReloadCause;
 use crate::http::HttpAccess;
 use crate::machine::Capacity;
 use crate::node::{Node, NodeParts};
-use crate::peer::credentials::{Credentials, CredentialsError, FOR_PROXIES};
+use crate::peer::credentials::{Credentials, CredentialsError, FOR_NODES, FOR_PROXIES};
 
 use super::memory_file::exposed::ExposedFile;
 use super::serving::{Loaded, Membership};
@@ -206,13 +206,13 @@ pub(super) fn read_secrets(
 fn read_link_credentials(config: &Config) -> Result<Arc<Credentials>, ServeError> {
     let links = &config.replication;
     let credentials = Credentials::read(links.secret_file.as_deref(), links.tls.as_ref())?;
-    if let Some(path) = links.secret_file.clone()
-        && credentials.secrets().is_for_proxies()
-        && config.proxy.is_none()
-    {
-        return Err(
-            CredentialsError::Secret { path, source: std::io::Error::other(FOR_PROXIES) }.into()
-        );
+    match (links.secret_file.clone(), credentials.secrets().is_for_proxies(), &config.proxy) {
+        (Some(path), true, None) => {
+            let source = std::io::Error::other(FOR_PROXIES);
+            return Err(CredentialsError::Secret { path, source }.into());
+        }
+        (Some(_), false, Some(_)) => tracing::warn!("this proxy has {FOR_NODES}"),
+        _ => {}
     }
     if let Some(warning) = credentials.secrets().warning() {
         tracing::warn!("--replication-secret: {warning}");

@@ -39,10 +39,7 @@ impl SecretFile {
             tracing::warn!("the file has none of the former secrets: nodes with those are refused");
         }
         if former.is_for_proxies() && !secrets.is_for_proxies() {
-            tracing::warn!(
-                "this proxy now has the secret of the nodes, which can administer the cluster: \
-                 replace its file with one from `ringctl secret proxy`"
-            );
+            tracing::warn!("this proxy now has {FOR_NODES}");
         }
         if secrets != former {
             let names = secrets.fingerprints().join(" and ");
@@ -52,5 +49,8 @@ impl SecretFile {
     }
 }
 
+/// What is wrong with the file of a proxy.
+pub const FOR_NODES: &str = "the secret of the nodes, which can administer the cluster: replace \
+                             its file with one from `ringctl secret proxy`";
 /// Why a node or an operator cannot use a file.
 pub const FOR_PROXIES: &str = "this is a file for proxies, which can neither join nor administer";
