@@ -71,7 +71,7 @@ struct Tally {
     errors: Vec<String>,
     longest_wait: Duration,
     /// For each stage, the share of a full cache's hits that has remained.
-    kept_hits: Vec<f64>,
+    kept_hits: Vec<(&'static str, f64)>,
 }
 
 impl Tally {
@@ -161,15 +161,20 @@ fn measure(
         let mut figures = counts.map(|count| count as f64).to_vec();
         figures.push(tally.longest_wait.as_secs_f64() * 1000.0);
         lines.push((mode.to_string(), figures));
-        kept_hits.extend(tally.kept_hits);
+        let named = tally.kept_hits.iter();
+        kept_hits
+            .extend(named.map(|(stage, share)| (format!("hits kept, {mode}, {stage}"), *share)));
     }
     let columns = vec!["writes", "reconnections", "lost writes", "errors", "longest wait ms"];
     let forbidden = |(name, count)| Ratio::from((name, count as f64, Some(Goal::AtMost(0.0))));
     let mut ratios = [("lost writes", lost), ("errors", errors)].map(forbidden).to_vec();
-    if let Some(lowest) = kept_hits.into_iter().reduce(f64::min) {
-        let name = "lowest share of the hits that a stage has kept";
-        ratios.push(Ratio::from((name, lowest, Some(Goal::AtLeast(KEPT_HITS_MIN)))));
-    }
+    let goal = Some(Goal::AtLeast(KEPT_HITS_MIN));
+    ratios.extend(kept_hits.into_iter().map(|(name, value)| Ratio {
+        name,
+        value,
+        goal,
+        interval: None,
+    }));
     Ok(RowOutcome::Measured(RowResult {
         table: Table { columns, lines },
         ratios,
@@ -235,7 +240,7 @@ fn roll(
             await_format(nodes, expected, &step)?;
         }
         let after = application.as_ref().map(|it| it.hits(nodes.node(0)));
-        kept_hits.extend(after.zip(before).map(|(after, before)| after / before));
+        kept_hits.extend(after.zip(before).map(|(after, before)| (stage, after / before)));
     }
     // This node opens a voter file of the new format.
     restart(nodes, nodes.leader()?, &setup.newer, &[])?;
@@ -246,16 +251,22 @@ fn roll(
     tally.lost.extend(discrepancies.problems());
     tally.writes = writers.changes() as usize;
     tally.errors.extend(nodes.failures()?);
-    let cold = kept_hits.iter().filter(|share| **share < KEPT_HITS_MIN);
-    tally.errors.extend(cold.map(|share| format!("a stage has kept {share:.3} of the hits")));
+    let cold = kept_hits.iter().filter(|(_, share)| *share < KEPT_HITS_MIN);
+    tally
+        .errors
+        .extend(cold.map(|(stage, share)| format!("the {stage} has kept {share:.3} of the hits")));
     Ok(Tally { kept_hits, ..tally })
 }
 
 /// Returns the share of hits, once the cache compresses and evicts.
 fn fill(application: &mut Application, nodes: &Cluster) -> Result<f64, BenchError> {
+    // Otherwise a replica of 0.5.0 falls behind, and lacks records before the upgrade begins.
+    let mode = nodes.topology()?["settings"]["replication-mode"].take();
+    nodes.set("replication-mode", "semi-sync");
     application.run(nodes.node(0), 5.0);
+    nodes.set("replication-mode", mode.as_str().unwrap_or_default());
     nodes.await_healthy()?;
-    for name in ["evictions", "compressed_records"] {
+    for name in ["evictions", "ringcache_compressed_records"] {
         if nodes.running().all(|node| node.stat_number(name) == 0) {
             return Err(BenchError::Violation(format!("no node has {name}")));
         }
