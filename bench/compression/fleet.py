@@ -69,9 +69,9 @@ class Fleet:
         for at, number in enumerate(reads):
             time.sleep(max(0, began + at / READS_PER_SECOND - time.monotonic()))
             asked = time.monotonic()
-            is_hit = self.is_hit(number)
-            times.append(time.monotonic() - asked)
-            if not is_hit:
+            if self.is_hit(number):
+                times.append(time.monotonic() - asked)
+            else:
                 self.store([number])
         # Replicas and compression finish their work.
         time.sleep(0.01)
@@ -114,8 +114,8 @@ def start_cluster(stack: ExitStack, ringcached: str) -> list[list[Server]]:
     return [nodes[at::MACHINES] for at in range(MACHINES)]
 
 
-def measure(options: argparse.Namespace, kind: str) -> Iterator[tuple[str, list[float]]]:
-    values = packages.values(kind)
+def measure(options: argparse.Namespace) -> Iterator[tuple[str, list[float]]]:
+    values = packages.values("json")
     keys = int(SURPLUS * MACHINES * MEMORY_MIB * MIB / statistics.fmean(map(len, values)))
     weights = list(itertools.accumulate(rank**-0.8 for rank in range(1, keys + 1)))
     generator = random.Random(7)
@@ -134,7 +134,7 @@ def measure(options: argparse.Namespace, kind: str) -> Iterator[tuple[str, list[
             "single nodes": Fleet(singles(options.ringcached), 1024, values),
             "cluster": Fleet(start_cluster(stack, options.ringcached), 16384, values),
         }
-        warming = draw(2 * keys)
+        warming = draw(keys)
         for fleet in fleets.values():
             fleet.warm(warming)
         for reads in map(draw, [SLICE_READS] * SLICES):
@@ -146,15 +146,13 @@ def measure(options: argparse.Namespace, kind: str) -> Iterator[tuple[str, list[
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--kinds", nargs="+", choices=packages.KINDS, default=["json", "pages"])
     parser.add_argument("--ringcached", default="target/release/ringcached")
     parser.add_argument("--memcached", default="memcached")
     options = parser.parse_args()
-    print("| values | servers | records | hits, % | after a crash | CPU per read, µs | p50, µs |")
-    print("|---" * 7 + "|")
-    for kind in options.kinds:
-        for name, cells in measure(options, kind):
-            print(f"| {kind} | {name} | {' | '.join(f'{it:,.0f}' for it in cells)} |", flush=True)
+    print("| servers | records | hits, % | after a crash | CPU per read, µs | p50 of a hit, µs |")
+    print("|---" * 6 + "|")
+    for name, cells in measure(options):
+        print(f"| {name} | {' | '.join(f'{it:,.0f}' for it in cells)} |")
 
 
 if __name__ == "__main__":
