@@ -17,10 +17,13 @@ import time
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path
+from typing import Any
 
 import packages
-import pylibmc
+import pylibmc as untyped_pylibmc
 from compare import MIB, Server, free_port, running
+
+pylibmc: Any = untyped_pylibmc
 
 MACHINES, MEMORY_MIB = 4, 64
 # There are this many times as many keys as fit uncompressed.

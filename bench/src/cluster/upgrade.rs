@@ -90,6 +90,13 @@ impl Tally {
     fn problems(&self) -> Vec<String> {
         [&self.lost[..], &self.errors].concat()
     }
+
+    fn add_kept_hits(&mut self, stage: &'static str, share: f64) {
+        if share < KEPT_HITS_MIN {
+            self.errors.push(format!("the {stage} has kept {share:.3} of the hits"));
+        }
+        self.kept_hits.push((stage, share));
+    }
 }
 
 const ROWS: &[Row<UpgradeSetup>] = &[
@@ -251,11 +258,8 @@ fn roll(
     tally.lost.extend(discrepancies.problems());
     tally.writes = writers.changes() as usize;
     tally.errors.extend(nodes.failures()?);
-    let cold = kept_hits.iter().filter(|(_, share)| *share < KEPT_HITS_MIN);
-    tally
-        .errors
-        .extend(cold.map(|(stage, share)| format!("the {stage} has kept {share:.3} of the hits")));
-    Ok(Tally { kept_hits, ..tally })
+    kept_hits.into_iter().for_each(|(stage, share)| tally.add_kept_hits(stage, share));
+    Ok(tally)
 }
 
 /// Returns the share of hits, once the cache compresses and evicts.

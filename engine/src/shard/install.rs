@@ -187,8 +187,7 @@ impl Owner {
         let stamp = draft.explicit_cas.map(|_| log.observe_stamp(shared, draft, mode.known, now));
         let logged_at = stamp.unwrap_or(draft.version);
         let found = records.find(shared, hash, draft.key);
-        if let Some(place) = found {
-            let view = RecordView::at(&shared.arena, place.location);
+        if let Some(view) = found.map(|place| RecordView::at(&shared.arena, place.location)) {
             let is_restored = view.token() & TOKEN_RESTORED != 0;
             // If the clock of the backed-up node was ahead, versions in the backup can be in the
             // future. Anything that clients have written here is newer.
