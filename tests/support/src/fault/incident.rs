@@ -263,7 +263,9 @@ fn network(nodes: &Cluster) -> &VirtualNetwork {
 
 fn any_way(random: &mut Random) -> LinkSwitch {
     use VirtualNetwork as Network;
-    *random.pick(&[Network::set_connected, Network::set_sending, Network::set_receiving])
+    let ways: [LinkSwitch; 3] =
+        [Network::set_connected, Network::set_sending, Network::set_receiving];
+    *random.pick(&ways)
 }
 
 fn cut_off(nodes: &Cluster, node: usize, time: Duration, set: LinkSwitch) -> Result<(), KitError> {
