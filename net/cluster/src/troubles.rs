@@ -34,6 +34,12 @@ struct Series {
     is_out: bool,
 }
 
+impl Series {
+    fn has_lasted(&self, time: Duration) -> bool {
+        self.first.is_some_and(|first| self.last >= first + time)
+    }
+}
+
 /// A series of failed commands ends after this time without one. A client that waits for each
 /// timeout causes a failure every 1.5 s.
 const COMMANDS_PAUSE: Duration = Duration::from_secs(6);
@@ -75,8 +81,15 @@ impl Troubles {
 
     /// The nodes with which this one has the trouble.
     pub fn lasting(&self, trouble: LinkTrouble) -> impl Iterator<Item = NodeId> {
+        // A connection that was reset is no passing fault if new ones fail. Trials take the nodes
+        // in turn, so they may not have reached this one yet.
+        let is_certain = trouble == LinkTrouble::Commands
+            && self.series.iter().any(|((kind, _), series)| {
+                *kind == LinkTrouble::Connections && series.has_lasted(kind.time_min())
+            });
+        let time_min = if is_certain { Duration::ZERO } else { trouble.time_min() };
         let series = self.series.iter().filter(move |((kind, _), series)| {
-            let is_long = series.first.is_some_and(|it| series.last >= it + trouble.time_min());
+            let is_long = series.has_lasted(time_min);
             *kind == trouble && (is_long && !series.is_out || series.outages > 1)
         });
         series.map(|((_, to), _)| *to)
@@ -102,6 +115,16 @@ mod tests {
         assert_eq!(step(Some(Connections), 12_500), [0, 0]);
         assert_eq!([step(Some(Connections), 14_500), step(None, 60_000)], [[0, 1]; 2]);
         assert_eq!(step(None, 90_000), [0, 0], "the node is down");
+    }
+
+    #[test]
+    fn one_failed_command_counts_while_new_connections_fail() {
+        let (mut troubles, at) = (Troubles::default(), Time::from_secs);
+        troubles.note_failure(Connections, NodeId(6), at(1));
+        troubles.note_failure(Commands, NodeId(7), at(2));
+        assert_eq!(troubles.lasting(Commands).count(), 0);
+        troubles.note_failure(Connections, NodeId(6), at(3));
+        assert_eq!(Vec::from_iter(troubles.lasting(Commands)), [NodeId(7)]);
     }
 
     #[test]
