@@ -65,10 +65,14 @@ fn read(node: &mut Node, cursor: &mut LogCursor) -> Vec<u8> {
 
 /// Stores `count` values of the locks' class of time to live. Returns how many were refused.
 fn flood(node: &mut Node, name: &str, count: usize) -> usize {
+    flood_with(node, name, count, &[7; 900])
+}
+
+fn flood_with(node: &mut Node, name: &str, count: usize, value: &[u8]) -> usize {
     let expiry = lock_expiry(30, node.now);
     let is_refused = |number: &usize| loop {
         let key = format!("{name}{number}");
-        match node.apply(key.as_bytes(), Op::Store(Store::set(&[7; 900], 0, expiry))).status {
+        match node.apply(key.as_bytes(), Op::Store(Store::set(value, 0, expiry))).status {
             Status::TryAgain => node.maintain(),
             status => return status != Status::Stored,
         }
@@ -155,15 +159,22 @@ fn no_rounding_and_no_clock_gap_ends_a_lock_early() {
 
 #[test]
 fn eviction_and_a_lower_limit_keep_every_lock() {
+    assert_locks_stay_among(&[7; 900], 1);
+    // Among larger records, locks would also stay because of their size.
+    assert_locks_stay_among(b"", 20);
+}
+
+/// `scale` multiplies the number of records with this value.
+fn assert_locks_stay_among(value: &[u8], scale: usize) {
     let node = &mut Node::open(&EngineOptions { memory_bytes: 8 << 20, ..options() });
     let keys: Vec<String> = (0..1000).map(|number| format!("lock:{number}")).collect();
     // Every slab gets a lock.
     for (number, key) in (1..).zip(&keys) {
         assert_eq!(acquire(node, key.as_bytes(), 30, number), Status::Stored);
-        assert_eq!(flood(node, key, 12), 0);
+        assert_eq!(flood_with(node, &format!("{key}/"), 12 * scale, value), 0);
     }
     assert!(node.engine.set_memory_limit(2 << 20));
-    assert_eq!(flood(node, "more", 20_000), 0);
+    assert_eq!(flood_with(node, "more", 20_000 * scale, value), 0);
     (0..1000).for_each(|_| node.maintain());
     let (evictions, used) = (node.evictions(), node.engine.memory_used());
     assert!(evictions > 25_000 && used <= 2 << 20, "{evictions} evictions, {used} bytes");
