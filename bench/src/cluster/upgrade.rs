@@ -103,20 +103,20 @@ const ROWS: &[Row<UpgradeSetup>] = &[
     Row {
         name: "voters",
         title: "6 nodes with voter files: upgraded, rolled back and upgraded again, under writes",
-        measure: |setup| measure(setup, "voters", None, false),
+        measure: |setup| measure(setup, "voters", None),
     },
     Row {
         name: "etcd",
         title: "6 nodes with etcd: upgraded, rolled back and upgraded again, under writes",
         measure: |setup| {
             let etcd = start_etcd(&program(&setup.etcd)?, 1, &std::env::temp_dir())?;
-            measure(setup, "etcd", Some(&etcd), false)
+            measure(setup, "etcd", Some(&etcd))
         },
     },
     Row {
-        name: "full",
+        name: FULL_ROW,
         title: "6 full nodes with --compress and --keep always: the same, and their hits",
-        measure: |setup| measure(setup, "full", None, true),
+        measure: |setup| measure(setup, FULL_ROW, None),
     },
 ];
 
@@ -124,7 +124,7 @@ const ROWS: &[Row<UpgradeSetup>] = &[
 pub fn run(args: &UpgradeArgs) -> Result<(), BenchError> {
     let mut rows = choose(&[ROWS], &args.rows)?;
     // Releases before 0.5.0 lack its flags.
-    rows.retain(|row| row.name != "full" || !args.rows.is_empty());
+    rows.retain(|row| row.name != FULL_ROW || !args.rows.is_empty());
     let newer = ringcached_or_own(args.ringcached.as_deref())?;
     if rows.iter().any(|row| row.name == "etcd") {
         // Before a build that takes minutes.
@@ -142,10 +142,9 @@ fn measure(
     setup: &UpgradeSetup,
     row: &str,
     etcd: Option<&EtcdCluster>,
-    is_full: bool,
 ) -> Result<RowOutcome, BenchError> {
     let (mut lines, mut notes, mut lost, mut errors) = (vec![], vec![], 0, 0);
-    let mut kept_hits = Vec::new();
+    let (is_full, mut ratios) = (row == FULL_ROW, Vec::new());
     let small = format!("-t 2 -m {FULL_MIB} --compress --keep always -e {{node}}.memory");
     for mode in ["async", "semi-sync"] {
         let flags = if is_full { small.as_str() } else { "" };
@@ -168,20 +167,16 @@ fn measure(
         let mut figures = counts.map(|count| count as f64).to_vec();
         figures.push(tally.longest_wait.as_secs_f64() * 1000.0);
         lines.push((mode.to_string(), figures));
-        let named = tally.kept_hits.iter();
-        kept_hits
-            .extend(named.map(|(stage, share)| (format!("hits kept, {mode}, {stage}"), *share)));
+        ratios.extend(tally.kept_hits.iter().map(|&(stage, value)| Ratio {
+            name: format!("hits kept, {mode}, {stage}"),
+            value,
+            goal: Some(Goal::AtLeast(KEPT_HITS_MIN)),
+            interval: None,
+        }));
     }
     let columns = vec!["writes", "reconnections", "lost writes", "errors", "longest wait ms"];
     let forbidden = |(name, count)| Ratio::from((name, count as f64, Some(Goal::AtMost(0.0))));
-    let mut ratios = [("lost writes", lost), ("errors", errors)].map(forbidden).to_vec();
-    let goal = Some(Goal::AtLeast(KEPT_HITS_MIN));
-    ratios.extend(kept_hits.into_iter().map(|(name, value)| Ratio {
-        name,
-        value,
-        goal,
-        interval: None,
-    }));
+    ratios.splice(..0, [("lost writes", lost), ("errors", errors)].map(forbidden));
     Ok(RowOutcome::Measured(RowResult {
         table: Table { columns, lines },
         ratios,
@@ -221,52 +216,59 @@ fn roll(
         node.try_restart()?;
         nodes.await_healthy()?;
         let mut paused = writers.pause();
-        tally.add(paused.take(), Some(index), &format!("restart of node{index}"));
+        let report = paused.take();
         // Each node has a client again.
         paused.redirect(nodes.targets());
         drop(paused);
         std::thread::sleep(STEP_PAUSE);
-        Ok::<(), BenchError>(())
+        Ok::<_, BenchError>(report)
     };
     std::thread::sleep(STEP_PAUSE);
-    let mut kept_hits = Vec::new();
     for (stage, program, flags, final_format) in [
         ("held upgrade", &setup.newer, &hold[..], format),
         ("rollback", &earlier.ringcached, &[], format),
         ("upgrade", &setup.newer, &[], NEWEST_FORMAT),
     ] {
-        let before = application.as_mut().map(|it| fill(it, nodes)).transpose()?;
+        let runs_earlier = *program == setup.newer;
+        let before = application.as_mut().map(|it| fill(it, nodes, runs_earlier)).transpose()?;
         for (done, index) in random.shuffled(0..count).into_iter().enumerate() {
             let step = format!("{stage} of node{index}");
             print_status(&step);
-            restart(nodes, index, program, flags)?;
+            tally.add(restart(nodes, index, program, flags)?, Some(index), &step);
             let expected = if done + 1 == count { final_format } else { format };
             if expected != format {
                 await_condition(|| nodes.command("upgrade").err())?;
             }
             await_format(nodes, expected, &step)?;
         }
-        let after = application.as_ref().map(|it| it.hits(nodes.node(0)));
-        kept_hits.extend(after.zip(before).map(|(after, before)| (stage, after / before)));
+        if let Some((application, before)) = application.as_ref().zip(before) {
+            tally.add_kept_hits(stage, application.hits(nodes.node(0)) / before);
+        }
     }
     // This node opens a voter file of the new format.
-    restart(nodes, nodes.leader()?, &setup.newer, &[])?;
-    await_format(nodes, NEWEST_FORMAT, "restart of the leader")?;
+    let (leader, step) = (nodes.leader()?, "restart of the leader");
+    tally.add(restart(nodes, leader, &setup.newer, &[])?, Some(leader), step);
+    await_format(nodes, NEWEST_FORMAT, step)?;
     writers.stop();
     let (discrepancies, report) = writers.check(nodes.node(0))?;
     tally.add(report, None, "the end");
     tally.lost.extend(discrepancies.problems());
     tally.writes = writers.changes() as usize;
     tally.errors.extend(nodes.failures()?);
-    kept_hits.into_iter().for_each(|(stage, share)| tally.add_kept_hits(stage, share));
     Ok(tally)
 }
 
 /// Returns the share of hits, once the cache compresses and evicts.
-fn fill(application: &mut Application, nodes: &Cluster) -> Result<f64, BenchError> {
-    // Otherwise a replica of 0.5.0 falls behind, and lacks records before the upgrade begins.
+fn fill(
+    application: &mut Application,
+    nodes: &Cluster,
+    runs_earlier: bool,
+) -> Result<f64, BenchError> {
     let mode = nodes.topology()?["settings"]["replication-mode"].take();
-    nodes.set("replication-mode", "semi-sync");
+    // Otherwise a replica of 0.5.0 falls behind, and lacks records before the upgrade begins.
+    if runs_earlier {
+        nodes.set("replication-mode", "semi-sync");
+    }
     application.run(nodes.node(0), 5.0);
     nodes.set("replication-mode", mode.as_str().unwrap_or_default());
     nodes.await_healthy()?;
@@ -310,7 +312,8 @@ fn format_of(status: &Value) -> u64 {
     status["format"].as_u64().unwrap_or(FORMAT_WITHOUT_STATUS)
 }
 
-/// The `-m` of the row `full`.
+const FULL_ROW: &str = "full";
+/// The `-m` of that row.
 const FULL_MIB: u64 = 12;
 const KEPT_HITS_MIN: f64 = 0.97;
 /// The format to which a cluster of this version rises.

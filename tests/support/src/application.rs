@@ -20,6 +20,8 @@ pub struct Application {
     /// The lengths of the values, which the keys have in turn.
     sizes: Vec<usize>,
     keys: u64,
+    /// The values are cut from it.
+    text: Vec<u8>,
     random: Random,
 }
 
@@ -28,22 +30,21 @@ impl Application {
     pub fn new(cache_bytes: u64, sizes: &[usize]) -> Self {
         let mean = sizes.iter().map(|size| record_bytes(*size)).sum::<u64>() / sizes.len() as u64;
         let keys = KEYS_PER_RECORD * cache_bytes / mean;
-        Self { cache_bytes, sizes: sizes.to_vec(), keys, random: Random(1) }
+        let text = document(0, 0, sizes.iter().copied().max().unwrap_or(0) + VALUE_STARTS);
+        Self { cache_bytes, sizes: sizes.to_vec(), keys, text, random: Random(1) }
     }
 
     /// Runs until the misses have written the whole cache this many times.
     pub fn run(&mut self, node: &Server, turnovers: f64) {
         let (mut connection, mut written) = (node.connect(), 0);
         let batch = (self.keys / KEYS_PER_RECORD / 32).clamp(1, 500) as usize;
-        let text = document(0, 0, self.sizes.iter().copied().max().unwrap_or(0) + VALUE_STARTS);
         while (written as f64) < turnovers * self.cache_bytes as f64 {
             let (keys, mut stores) = (draw(&mut self.random, self.keys, batch), Vec::new());
             for key in BTreeSet::from_iter(misses(&mut connection, &keys, "")) {
                 let size = self.sizes[key as usize % self.sizes.len()];
                 let command = format!("ms page:{key} {size} q\r\n");
-                [command.as_bytes(), &text[key as usize * 997 % VALUE_STARTS..][..size], b"\r\n"]
-                    .iter()
-                    .for_each(|part| stores.extend_from_slice(part));
+                let value = &self.text[key as usize * 997 % VALUE_STARTS..][..size];
+                stores.extend([command.as_bytes(), value, b"\r\n"].concat());
                 written += record_bytes(size);
             }
             stores.extend_from_slice(b"mn\r\n");
