@@ -81,8 +81,9 @@ impl Troubles {
 
     /// The nodes with which this one has the trouble.
     pub fn lasting(&self, trouble: LinkTrouble) -> impl Iterator<Item = NodeId> {
-        // A connection that was reset is no passing fault if new ones fail. Trials take the nodes
-        // in turn, so they may not have reached this one yet.
+        // One failed command is usually a reset connection, which is replaced at once. While new
+        // connections fail it cannot be, so it counts. They may fail to any node: trials take the
+        // nodes in turn, and may not have reached the one of the command yet.
         let is_certain = trouble == LinkTrouble::Commands
             && self.series.iter().any(|((kind, _), series)| {
                 *kind == LinkTrouble::Connections && series.has_lasted(kind.time_min())

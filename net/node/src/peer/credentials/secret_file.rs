@@ -49,7 +49,7 @@ impl SecretFile {
     }
 }
 
-/// What is wrong with the file of a proxy.
+/// Ends the warning of a proxy whose file holds more rights than a proxy needs.
 pub const FOR_NODES: &str = "the secret of the nodes, which can administer the cluster: replace \
                              its file with one from `ringctl secret proxy`";
 /// Why a node or an operator cannot use a file.
