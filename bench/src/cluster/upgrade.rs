@@ -207,7 +207,7 @@ fn roll(
     };
     let (mut writers, mut tally) = (Writers::start(plan, nodes.targets()), Tally::default());
     let mut random = Random::new(earlier.seed);
-    let mut restart = |nodes: &mut Cluster, index: usize, program: &PathBuf, flags: &[String]| {
+    let restart = |nodes: &mut Cluster, index: usize, program: &PathBuf, flags: &[String]| {
         let node = &mut nodes.nodes[index];
         node.stop_with(Signal::TERM)?;
         node.launch.program.clone_from(program);
