@@ -126,6 +126,15 @@ fn leave_evicts_only_if_it_may_and_then_says_so() {
 }
 
 #[test]
+fn leave_accepts_the_flag_that_its_refusal_suggests() {
+    let nodes = Cluster::formed(2, &["-m", "8", "-t", "1"]);
+    store(nodes.node(0), 600, 20_000);
+    await_reports(&nodes, 12_000_000);
+    let said = nodes.node(0).control(&["cluster", "leave", "--no-evict", "--evict"]);
+    assert!(said.contains("have evicted meanwhile"), "{said}");
+}
+
+#[test]
 fn a_drain_to_a_node_that_refuses_records_is_cancelled() {
     let nodes = Cluster::formed(2, &["-m", "16", "-t", "1", "-M"]);
     store(nodes.node(0), 1200, 20_000);

@@ -31,7 +31,7 @@ pub struct LeaveArgs {
     #[arg(long)]
     evict: bool,
     /// Fail if a node would have to evict records, and keep them on this node
-    #[arg(long, conflicts_with_all = ["evict", "stateful_set"])]
+    #[arg(long, overrides_with = "evict", conflicts_with = "stateful_set")]
     no_evict: bool,
 }
 
