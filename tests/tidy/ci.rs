@@ -43,6 +43,23 @@ fn a_resumed_run_repeats_the_parts_that_have_not_passed() {
 }
 
 #[test]
+fn a_resumed_run_remembers_failures() {
+    let script = "export RINGCACHE_PASSED=target/passed/tree; mkdir -p $RINGCACHE_PASSED
+        DOC='doc --workspace --no-deps --quiet'; .ci/run docs >/dev/null
+        env -u RINGCACHE_PASSED FAILING=\"$DOC\" .ci/run docs >/dev/null || true
+        FAILING='fmt --all --check' .ci/run format || .ci/run format
+        FAILING=$DOC .ci/run docs";
+    assert_fails(script, &["format passed on retry", "docs FAILED"]);
+}
+
+#[test]
+fn a_mutant_whose_test_always_fails_is_not_found() {
+    let script = "echo 'Test: --lib' >tests/mutants/any.patch
+        echo ' && echo test any ... FAILED; false' >>bin/cargo; .ci/run mutants";
+    assert_fails(script, &["any NOT FOUND: error: the test fails without the patch"]);
+}
+
+#[test]
 fn a_mutant_that_does_not_compile_is_not_found() {
     let script = "echo 'Test: --lib' >tests/mutants/typo.patch
         FAILING='test --lib' .ci/run mutants";
