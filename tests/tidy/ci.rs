@@ -8,7 +8,8 @@ use ringcache_test_support::text;
 use crate::root;
 
 const SETUP: &str = r#"
-    mkdir -p .ci bin tests/mutants passed; PATH="$PWD/bin:$PATH"; git init -q
+    MARKS=target/passed/tree; mkdir -p .ci bin tests/mutants $MARKS
+    PATH="$PWD/bin:$PATH"; git init -q
     for script in .ci/run tests/mutants/run; do cp "$0/$script" $script; done
     for stub in bin/{cargo,rustc,patch} .ci/peers; do
         printf '#!/bin/sh\necho "${0##*/} $*"; [ "$*" != "$FAILING" ]' >$stub; chmod +x $stub
@@ -37,19 +38,36 @@ fn any_failed_command_fails_its_part_and_the_others_still_run() {
 
 #[test]
 fn a_resumed_run_repeats_the_parts_that_have_not_passed() {
-    let script = "export RINGCACHE_PASSED=passed FAILING='test --no-fail-fast'
+    let script = "export RINGCACHE_PASSED=$MARKS FAILING='test --no-fail-fast'
         .ci/run format tests >/dev/null || .ci/run format tests";
     assert_fails(script, &["format passed earlier", "tests FAILED"]);
 }
 
 #[test]
 fn a_resumed_run_remembers_failures() {
-    let script = "export RINGCACHE_PASSED=target/passed/tree; mkdir -p $RINGCACHE_PASSED
+    let script = "export RINGCACHE_PASSED=$MARKS
         DOC='doc --workspace --no-deps --quiet'; .ci/run docs >/dev/null
         env -u RINGCACHE_PASSED FAILING=\"$DOC\" .ci/run docs >/dev/null || true
         FAILING='fmt --all --check' .ci/run format || .ci/run format
         FAILING=$DOC .ci/run docs";
     assert_fails(script, &["format passed on retry", "docs FAILED"]);
+}
+
+#[test]
+fn a_resumed_run_names_a_failure_of_another_run_as_a_retry() {
+    let script = "FAILING='fmt --all --check' .ci/run format ||
+        RINGCACHE_PASSED=$MARKS FAILING='test --no-fail-fast' .ci/run format tests";
+    assert_fails(script, &["format passed on retry"]);
+}
+
+#[test]
+fn a_mutant_that_has_survived_since_it_was_found_runs_again() {
+    // The test fails once, with the patch, and never again.
+    let script = "echo 'Test: --lib' >tests/mutants/any.patch
+        echo ' && mkdir ../once && echo test any ... FAILED; true' >>bin/cargo
+        RINGCACHE_PASSED=$MARKS .ci/run mutants || exit 0
+        .ci/run mutants >/dev/null || RINGCACHE_PASSED=$MARKS .ci/run mutants";
+    assert_fails(script, &["any test any ... FAILED", "any NOT FOUND", "mutants FAILED"]);
 }
 
 #[test]
