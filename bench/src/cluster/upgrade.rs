@@ -144,7 +144,7 @@ fn measure(
     etcd: Option<&EtcdCluster>,
 ) -> Result<RowOutcome, BenchError> {
     let (mut lines, mut notes, mut lost, mut errors) = (vec![], vec![], 0, 0);
-    let (is_full, mut ratios) = (row == FULL_ROW, Vec::new());
+    let (is_full, mut kept_hits) = (row == FULL_ROW, Vec::new());
     let small = format!("-t 2 -m {FULL_MIB} --compress --keep always -e {{node}}.memory");
     for mode in ["async", "semi-sync"] {
         let flags = if is_full { small.as_str() } else { "" };
@@ -167,7 +167,7 @@ fn measure(
         let mut figures = counts.map(|count| count as f64).to_vec();
         figures.push(tally.longest_wait.as_secs_f64() * 1000.0);
         lines.push((mode.to_string(), figures));
-        ratios.extend(tally.kept_hits.iter().map(|&(stage, value)| Ratio {
+        kept_hits.extend(tally.kept_hits.iter().map(|&(stage, value)| Ratio {
             name: format!("hits kept, {mode}, {stage}"),
             value,
             goal: Some(Goal::AtLeast(KEPT_HITS_MIN)),
@@ -176,7 +176,8 @@ fn measure(
     }
     let columns = vec!["writes", "reconnections", "lost writes", "errors", "longest wait ms"];
     let forbidden = |(name, count)| Ratio::from((name, count as f64, Some(Goal::AtMost(0.0))));
-    ratios.splice(..0, [("lost writes", lost), ("errors", errors)].map(forbidden));
+    let mut ratios = Vec::from([("lost writes", lost), ("errors", errors)].map(forbidden));
+    ratios.extend(kept_hits);
     Ok(RowOutcome::Measured(RowResult {
         table: Table { columns, lines },
         ratios,
@@ -229,7 +230,7 @@ fn roll(
         ("rollback", &earlier.ringcached, &[], format),
         ("upgrade", &setup.newer, &[], NEWEST_FORMAT),
     ] {
-        let runs_earlier = *program == setup.newer;
+        let runs_earlier = nodes.node(0).launch.program == earlier.ringcached;
         let before = application.as_mut().map(|it| fill(it, nodes, runs_earlier)).transpose()?;
         for (done, index) in random.shuffled(0..count).into_iter().enumerate() {
             let step = format!("{stage} of node{index}");

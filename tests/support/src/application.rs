@@ -20,7 +20,7 @@ pub struct Application {
     /// The lengths of the values, which the keys have in turn.
     sizes: Vec<usize>,
     keys: u64,
-    /// The values are cut from it.
+    /// One long document. Each value is a slice of it.
     text: Vec<u8>,
     random: Random,
 }
@@ -44,7 +44,9 @@ impl Application {
                 let size = self.sizes[key as usize % self.sizes.len()];
                 let command = format!("ms page:{key} {size} q\r\n");
                 let value = &self.text[key as usize * 997 % VALUE_STARTS..][..size];
-                stores.extend([command.as_bytes(), value, b"\r\n"].concat());
+                for part in [command.as_bytes(), value, b"\r\n"] {
+                    stores.extend_from_slice(part);
+                }
                 written += record_bytes(size);
             }
             stores.extend_from_slice(b"mn\r\n");
