@@ -81,9 +81,10 @@ impl Troubles {
 
     /// The nodes with which this one has the trouble.
     pub fn lasting(&self, trouble: LinkTrouble) -> impl Iterator<Item = NodeId> {
-        // One failed command is usually a reset connection, which is replaced at once. While new
-        // connections fail it cannot be, so it counts. They may fail to any node: trials take the
-        // nodes in turn, and may not have reached the one of the command yet.
+        // A single failed command usually means a reset connection, which is replaced at once. If
+        // new connections fail too, nothing replaces it, so that command is enough. Failed
+        // connections to any node count, because the trial connections visit the nodes in turn and
+        // may not have reached the command's node yet.
         let is_certain = trouble == LinkTrouble::Commands
             && self.series.iter().any(|((kind, _), series)| {
                 *kind == LinkTrouble::Connections && series.has_lasted(kind.time_min())
