@@ -3,6 +3,7 @@
 import gzip
 import json
 import os
+import random
 import shutil
 import signal
 import socket
@@ -16,10 +17,12 @@ from typing import Any
 
 DAY = 86_400
 IMPORT_MTIME = 1_700_000_000
+MEMORY_BYTES = 8 << 20
 NODE_PORT = 21_211
 PROGRAMS = Path(sys.argv[1]).resolve()
 OUT = Path(sys.argv[2]).resolve()
 PROCESSES = ExitStack()
+USED_KEYS = 30_000
 
 
 def spawn(program: str, *arguments: str) -> subprocess.Popen[bytes]:
@@ -99,7 +102,8 @@ class Node:
             compress(folder / "memory.gz", file.read(64 << 20).rstrip(b"\0"))
             length = file.seek(0, os.SEEK_END).to_bytes(8, "little")
             file.seek(40 << 30)
-            compress(folder / "catalog.gz", length + file.read(64 << 20).rstrip(b"\0"))
+            if catalog := file.read(64 << 20).rstrip(b"\0"):
+                compress(folder / "catalog.gz", length + catalog)
         shutil.copyfile(f"{self.name}.meta", folder / "memory.meta")
 
 
@@ -188,6 +192,38 @@ def write_compressed() -> None:
     node.save()
 
 
+def write_used(name: str, port: int, turnovers: int, *flags: str) -> None:
+    """Serves keys of skewed popularity until the misses have filled the memory several times."""
+    node = Node(name, port, *flags)
+    dice = random.Random(1)
+    written = 0
+    while written < turnovers * MEMORY_BYTES:
+        number = int(USED_KEYS * dice.random() ** 3)
+        key = f"key{number}"
+        choice = dice.randrange(40)
+        if choice == 0:
+            node.ask(f"delete {key}")
+        elif choice == 1:
+            node.ask(f"touch {key} {10 * DAY}")
+        elif choice == 2 or node.ask(f"mg {key}") == "EN":
+            # Most records are in slabs, and the others in both kinds of extents.
+            length = {0: 20_000, 1: 3_000}.get(number % 100, 600 + number % 800)
+            ttl = dice.choice([0, 0, 0, 1, 3_600, 20 * DAY])
+            node.set(key, length, f"F{number % 3} T{ttl}")
+            written += length
+    # No record may expire between the list and the stop.
+    time.sleep(3)
+    assert node.control("status")["evictions"] > 0
+    node.save()
+
+
+def write_used_caches() -> None:
+    write_used("used-cache", NODE_PORT + 8, 4)
+    if b"--compress" in subprocess.check_output([PROGRAMS / "ringcached", "--help"]):
+        # The values shrink so much that only the excepted ones can fill the memory.
+        write_used("used-compressed", NODE_PORT + 9, 3, "--compress", "--compress-except=key1")
+
+
 def write_secrets() -> None:
     folder = OUT / "secrets"
     folder.mkdir()
@@ -223,12 +259,18 @@ def write_bridge() -> None:
     write_checkpoint("start")
 
 
+def write_others() -> None:
+    with_bridge = (OUT / "bridge").exists()
+    write_pair(with_bridge)
+    write_full()
+    write_compressed()
+    write_secrets()
+    if with_bridge:
+        write_bridge()
+
+
 if __name__ == "__main__":
     with PROCESSES:
-        with_bridge = (OUT / "bridge").exists()
-        write_pair(with_bridge)
-        write_full()
-        write_compressed()
-        write_secrets()
-        if with_bridge:
-            write_bridge()
+        write_used_caches()
+        if sys.argv[3:] != ["--only-used"]:
+            write_others()

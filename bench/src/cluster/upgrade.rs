@@ -1,8 +1,11 @@
 //! `ringbench upgrade`: takes a cluster with replicas from an earlier version to this one, back,
 //! and to this one again, node by node, while clients write. No write may be lost, no client may
-//! get an error, and the format may rise only at the very end.
+//! get an error, and the format may rise only at the very end. `files` has the rows without
+//! replicas.
 
 mod earlier;
+mod files;
+mod traffic;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -36,7 +39,8 @@ pub struct UpgradeArgs {
     /// The newer ringcached; by default, the one next to this program
     #[arg(long)]
     ringcached: Option<PathBuf>,
-    /// Clusters to test: voters, etcd, full (from 0.5.0 on); by default, the first two
+    /// Setups to test: voters, etcd, full (from 0.5.0 on), files, unreplicated (from 0.3.0 on); by
+    /// default, the first two
     #[arg(long, value_delimiter = ',')]
     rows: Vec<String>,
     /// The etcd for the row `etcd`
@@ -118,13 +122,24 @@ const ROWS: &[Row<UpgradeSetup>] = &[
         title: "6 full nodes with --compress and --keep always: the same, and their hits",
         measure: |setup| measure(setup, FULL_ROW, None),
     },
+    Row {
+        name: "files",
+        title: "used single nodes with a memory file: upgraded after a stop, and after a kill",
+        measure: files::single_nodes,
+    },
+    Row {
+        name: "unreplicated",
+        title: "3 used nodes with memory files and no replicas: upgraded one after the other",
+        measure: files::cluster_without_replicas,
+    },
 ];
 
 /// Runs the command; exit code 1 if a write was lost or a client got an error.
 pub fn run(args: &UpgradeArgs) -> Result<(), BenchError> {
     let mut rows = choose(&[ROWS], &args.rows)?;
-    // Releases before 0.5.0 lack its flags.
-    rows.retain(|row| row.name != FULL_ROW || !args.rows.is_empty());
+    if args.rows.is_empty() {
+        rows.truncate(DEFAULT_ROWS);
+    }
     let newer = ringcached_or_own(args.ringcached.as_deref())?;
     if rows.iter().any(|row| row.name == "etcd") {
         // Before a build that takes minutes.
@@ -313,6 +328,8 @@ fn format_of(status: &Value) -> u64 {
     status["format"].as_u64().unwrap_or(FORMAT_WITHOUT_STATUS)
 }
 
+/// The first rows work with every release that has clusters.
+const DEFAULT_ROWS: usize = 2;
 const FULL_ROW: &str = "full";
 /// The `-m` of that row.
 const FULL_MIB: u64 = 12;

@@ -17,6 +17,7 @@ use crate::version::Version;
 
 /// More slabs and extents than a shard adds in one turn.
 const TURN_SEQUENCES: u32 = 1 << 26;
+/// By [`Queue::number`].
 const QUEUES: [Queue; 4] = [Queue::Small, Queue::Main, Queue::Main, Queue::Moved];
 
 /// What only a catalog says about a shard.
@@ -83,9 +84,11 @@ impl Metadata {
 fn describe(listing: Listing, crc: u32, slab_bytes: u64) -> SlabMetadata {
     let Listing { start, is_extent, flag, detail, .. } = listing;
     let (queue, class) = (QUEUES[usize::from(listing.queue)], detail % TTL_CLASSES as u8);
+    // The other parts of a queue are merged into it, and a class may have only one open slab.
+    let may_stay_open = listing.queue == queue.base().number() && class == detail;
     let (form, class, rest) = match is_extent {
         true => (SlabForm::Extent, u8::from(flag), detail.max(TAG_BYTES as u8)),
-        false if flag && queue == queue.base() && class == detail => (SlabForm::Open, class, 0),
+        false if flag && may_stay_open => (SlabForm::Open, class, 0),
         false => (SlabForm::Sealed, class, 0),
     };
     let (number, at) = (

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::fixture::{Fixture, PastNode, RELEASES};
+use super::fixture::{Fixture, PastNode, RELEASES, USED_RELEASES};
 use crate::server::ringcached_command;
 use crate::wait::{await_that, await_value};
 
@@ -61,6 +61,28 @@ fn a_nearly_full_cache_keeps_every_record() {
             let node = start(&fixture, 0, flags);
             fixture.records("records").assert_in(&node, &format!("{release} {flags}"));
             assert!(!node.server.stderr().contains("do not fit"), "{}", node.server.stderr());
+        }
+    }
+}
+
+#[test]
+fn a_used_cache_keeps_every_record() {
+    for release in USED_RELEASES {
+        for flags in [SAME, "-t 2 -m 8 -M", "-t 3 -m 64"] {
+            let fixture = Fixture::unpack(release, "used-cache");
+            let node = start(&fixture, 0, flags);
+            fixture.records("records").assert_in(&node, &format!("{release} {flags}"));
+        }
+    }
+}
+
+#[test]
+fn a_used_cache_with_compression_keeps_every_record() {
+    for release in &USED_RELEASES[4..] {
+        for flags in ["-t 2 -m 8 --compress --compress-except=key1", "-t 3 -m 64"] {
+            let fixture = Fixture::unpack(release, "used-compressed");
+            let node = start(&fixture, 0, flags);
+            fixture.records("records").assert_in(&node, &format!("{release} {flags}"));
         }
     }
 }
