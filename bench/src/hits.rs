@@ -33,7 +33,7 @@ pub struct HitsArgs {
     /// Trace files: .u32.gz (key numbers) or .u32size.gz (key number, value bytes)
     #[arg(required_unless_present_any = ["clusters", "patterns"])]
     traces: Vec<PathBuf>,
-    /// Access patterns whose records are read once or never; `all` for all of them
+    /// Access patterns that are difficult for eviction; `all` for all of them
     #[arg(long, value_delimiter = ',')]
     patterns: Vec<String>,
     /// Mean length of a pattern's values in bytes
@@ -62,8 +62,8 @@ pub struct HitsArgs {
     /// Threads of the servers (-t), or shards inside this process
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u16).range(1..=256))]
     threads: u16,
-    /// How many times faster than recorded a cluster's requests are replayed; times to live shrink
-    /// accordingly, but not below three seconds
+    /// How many times faster than recorded the requests of a cluster or a peak are replayed; times
+    /// to live shrink accordingly, but not below three seconds
     #[arg(long, default_value_t = 20.0)]
     speed: f64,
     /// Replay inside this process: against the engine without a server, and against ideal caches

@@ -60,7 +60,7 @@ pub struct Replay {
     pub name: String,
     /// The requests in their order.
     pub requests: Vec<TraceRequest>,
-    /// Requests per second as recorded. Only set if the requests have times to live.
+    /// Requests per second as recorded. Only set if the result depends on time.
     pub rate: Option<f64>,
     cluster: Option<TwitterCluster>,
 }
@@ -121,7 +121,8 @@ impl Replay {
     /// An access pattern for a cache of `memory_bytes`, with values of `value_bytes` on average.
     pub fn from_pattern(pattern: Pattern, memory_bytes: u64, value_bytes: u32) -> Replay {
         let requests = pattern.requests(memory_bytes, value_bytes);
-        Replay { name: pattern.name.to_string(), requests, rate: None, cluster: None }
+        let rate = pattern.seconds().map(|seconds| requests.len() as f64 / seconds);
+        Replay { name: pattern.name.to_string(), requests, rate, cluster: None }
     }
 
     /// Appends the bytes of a key.

@@ -5,12 +5,19 @@
 //! A sample of the records turns this rule into a [`Horizon`]. A walk over a queue can then decide
 //! about each record alone, in any order.
 
+mod quantile;
+
+use std::cmp::Ordering;
+
 use crate::record::{AGE_MAX, CREDIT_OF_ONE_READ};
 use crate::slab::Queue;
+use quantile::{SortKey, Weights, highest, lowest};
 
 /// One part in this many of the bytes is beyond the horizon. So a walk passes about this many bytes
 /// at most for each that it frees.
 pub(crate) const DUE_SHARE: u64 = 8;
+/// The horizon does not divide a tick that has at most one part in this many of the bytes.
+const WHOLE_TICK_SHARE: u64 = 16;
 /// The records that age slowly, in percent of all bytes. memcached's warm segment has 40.
 const WARM_PERCENT: u64 = 34;
 /// They stay this many times as long as others, but only up to [`AGE_MAX`].
@@ -36,13 +43,34 @@ impl Standing {
     pub const WORTHLESS: Self = Self { age: AGE_MAX, credit: 0, bytes: u32::MAX, lot: 0 };
 
     #[inline]
-    fn is_popular(self) -> bool {
+    fn is_popular(&self) -> bool {
         u32::from(self.credit) > CREDIT_OF_ONE_READ && self.age < AGE_MAX
+    }
+
+    /// Lower for a record that was used later.
+    #[inline]
+    fn recency(&self, idle_seconds: u32) -> SortKey {
+        SortKey::new(self.age, idle_seconds, self.lot)
+    }
+
+    /// The order of eviction: by ticks, and within a tick by seconds. If both are equal, popular
+    /// records that are not warm go first: a whole cache can be read in one tick, but only a small
+    /// part of it can be stored.
+    #[inline]
+    fn rank(&self, idle_seconds: u32, warm_below: SortKey) -> SortKey {
+        let half_ticks = if !self.is_popular() {
+            2 * self.age
+        } else if self.recency(idle_seconds) < warm_below {
+            2 * self.age / WARM_FACTOR
+        } else {
+            2 * self.age + 1
+        };
+        SortKey::new(half_ticks / 2, idle_seconds, half_ticks % 2)
     }
 
     /// Bytes times age per credit, on a logarithmic scale with eight steps for a factor of two.
     #[inline]
-    fn cost(self) -> u8 {
+    fn cost(&self) -> u8 {
         let cost = self.bytes as f32 * f32::from(self.age + 1) / f32::from(self.credit);
         // The exponent, and three bits of the mantissa.
         let steps = cost.to_bits().saturating_sub(1_f32.to_bits()) >> 20;
@@ -54,6 +82,9 @@ impl Standing {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SampledRecord {
     pub standing: Standing,
+    /// Since its last use. It orders the records of one tick, which can last for days in a cache
+    /// that does not grow.
+    pub idle_seconds: u32,
     pub queue: Queue,
     pub weight: u64,
 }
@@ -61,10 +92,10 @@ pub(crate) struct SampledRecord {
 /// Separates the records that may be evicted from those that stay. The default keeps none.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Horizon {
-    /// Popular records below this age and lot are warm.
-    warm_below: (u8, u8),
+    /// Popular records below this [`Standing::recency`] are warm.
+    warm_below: SortKey,
     /// A record is evicted if it reaches both.
-    rank_min: u8,
+    rank_min: SortKey,
     cost_min: u8,
     /// By queue: the bytes beyond the horizon that are still there.
     due: [u64; 2],
@@ -78,46 +109,43 @@ impl Horizon {
         let all: u64 = sample.iter().map(|it| it.weight).sum();
         let (due, reserve) = (all / DUE_SHARE, all * RESERVE_PERCENT / 100);
         let warm = all * WARM_PERCENT / 100;
-        let ages = Weights::by(sample, |it| it.is_popular().then_some(it.age));
-        let age = ages.lowest(warm);
-        let lots = Weights::by(sample, |it| (it.age == age && it.is_popular()).then_some(it.lot));
-        let warm_below = (age, lots.lowest(warm - ages.0[..age.into()].iter().sum::<u64>()));
+        let tolerance = all / WHOLE_TICK_SHARE;
+        let recency = |record: &SampledRecord| {
+            record.standing.is_popular().then(|| record.standing.recency(record.idle_seconds))
+        };
+        let warm_below = lowest(sample, warm, 0, recency).unwrap_or(SortKey::MAX);
         let mut new = Self { warm_below, walk_left: due * 3 / 4, ..Self::default() };
+        let rank = |record: &SampledRecord| record.standing.rank(record.idle_seconds, warm_below);
 
-        let old = Weights::by(sample, |it| Some(new.rank(it))).highest(due + reserve);
-        sample.retain(|it| new.rank(it.standing) >= old);
-        let costs = Weights::by(sample, |it| Some(it.cost()));
+        let old = highest(sample, due + reserve, tolerance, rank);
+        sample.retain(|record| rank(record) >= old);
+        let costs = Weights::by(sample, |record| Some(record.standing.cost()));
         let typical = costs.highest(due / 2);
         new.cost_min = costs.lowest(reserve).min(typical.saturating_sub(RESERVE_DISCOUNT));
 
         sample.retain(|it| it.standing.cost() >= new.cost_min);
-        new.rank_min = Weights::by(sample, |it| Some(new.rank(it))).highest(due).max(old);
-        sample.retain(|it| new.rank(it.standing) >= new.rank_min);
+        new.rank_min = highest(sample, due, tolerance, rank).max(old);
+        sample.retain(|record| rank(record) >= new.rank_min);
         for record in sample {
             new.due[record.queue as usize] += record.weight;
         }
         new
     }
 
-    /// The order of eviction, in half ticks. At equal ages, popular records that are not warm go
-    /// first: a whole cache can be read in one tick, but only a small part of it can be stored.
-    #[inline]
-    fn rank(&self, record: Standing) -> u8 {
-        match record.is_popular() {
-            true if (record.age, record.lot) < self.warm_below => 2 * record.age / WARM_FACTOR,
-            true => 2 * record.age + 1,
-            false => 2 * record.age,
-        }
-    }
-
-    #[inline]
-    pub fn evicts(&self, record: Standing) -> bool {
-        self.rank(record) >= self.rank_min && record.cost() >= self.cost_min
+    /// The ticks alone decide about most records, so their idle time is computed on demand.
+    #[inline(always)]
+    pub fn evicts(&self, record: &Standing, idle_seconds: impl FnOnce() -> u32) -> bool {
+        let is_old = match record.age.cmp(&self.age()) {
+            Ordering::Less => false,
+            Ordering::Greater if !record.is_popular() => true,
+            _ => record.rank(idle_seconds(), self.warm_below) >= self.rank_min,
+        };
+        is_old && record.cost() >= self.cost_min
     }
 
     /// All younger records stay.
     pub fn age(&self) -> u8 {
-        self.rank_min / 2
+        self.rank_min.major()
     }
 
     /// The queue in which a walk frees more, given the `bytes` of both.
@@ -149,39 +177,4 @@ impl Horizon {
     pub fn is_used_up(&self) -> bool {
         self.walk_left == 0
     }
-}
-
-/// The bytes of a sample for each value of a property.
-struct Weights([u64; 256]);
-
-impl Weights {
-    #[inline(always)]
-    fn by(sample: &[SampledRecord], property: impl Fn(Standing) -> Option<u8>) -> Self {
-        let mut weights = Self([0; 256]);
-        for record in sample {
-            if let Some(value) = property(record.standing) {
-                weights.0[usize::from(value)] += record.weight;
-            }
-        }
-        weights
-    }
-
-    /// The value at which the lowest ones exceed `bytes`.
-    fn lowest(&self, bytes: u64) -> u8 {
-        exceeds_at(self.0.iter(), bytes)
-    }
-
-    /// The value at which the highest ones exceed `bytes`.
-    fn highest(&self, bytes: u64) -> u8 {
-        u8::MAX - exceeds_at(self.0.iter().rev(), bytes)
-    }
-}
-
-fn exceeds_at<'a>(mut weights: impl Iterator<Item = &'a u64>, bytes: u64) -> u8 {
-    let mut sum = 0;
-    let position = weights.position(|weight| {
-        sum += weight;
-        sum > bytes
-    });
-    position.map_or(u8::MAX, |at| at as u8)
 }

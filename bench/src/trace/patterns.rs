@@ -1,5 +1,5 @@
 //! Access patterns that are difficult for eviction: records that are read once, some time after
-//! they were stored, or never.
+//! they were stored, or never, and caches that rest below their limit before they overflow.
 //!
 //! A turnover is the number of records that fill the cache. Lengths and delays are in percent of
 //! it. Except for the hot set, a record of a pattern is not stored again after a miss.
@@ -42,6 +42,10 @@ struct Phase {
     sizes: [u32; 2],
     /// Records that a neighbour stores and deletes at once, for each new one.
     jobs: u32,
+    /// Touches of each new record directly after its store.
+    touches: u32,
+    /// The request for a key of the hot set.
+    hot_action: TraceAction,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,6 +56,8 @@ enum AfterRead {
     Refresh,
     /// Like `Refresh`, with a touch instead of a store.
     Touch,
+    /// The record is deleted instead of read.
+    Abandon,
 }
 
 const ONCE: Phase = Phase {
@@ -66,8 +72,14 @@ const ONCE: Phase = Phase {
     is_mixed: false,
     sizes: [1, 1],
     jobs: 0,
+    touches: 0,
+    hot_action: TraceAction::Get,
 };
 const HOT: Phase = Phase { hot: 20, hot_gets: 4, ..ONCE };
+/// Only the hot set takes room.
+const REST: Phase = Phase { length: 100, delay: 1, after_read: AfterRead::Abandon, ..HOT };
+/// A key of the hot set that is evicted during the peak stays missing, like a session.
+const PEAK: Phase = Phase { length: 40, hot_action: TraceAction::Read, ..HOT };
 
 /// All patterns.
 pub const PATTERNS: &[Pattern] = &[
@@ -157,12 +169,36 @@ pub const PATTERNS: &[Pattern] = &[
             Phase { length: 100, hot: 60, hot_gets: 4, ..ONCE },
         ],
     },
+    Pattern {
+        name: "peak-sessions",
+        phases: &[
+            Phase { length: 250, delay: 70, touches: 2, hot: 10, ..REST },
+            Phase { hot: 10, ..PEAK },
+        ],
+    },
+    Pattern {
+        name: "peak-read-only",
+        phases: &[Phase { hot: 85, hot_gets: 8, ..REST }, REST, PEAK],
+    },
+    Pattern {
+        name: "peak-hot45",
+        phases: &[
+            Phase { length: 300, delay: 40, touches: 2, hot: 45, hot_gets: 8, ..REST },
+            Phase { length: 30, hot: 45, hot_gets: 8, ..PEAK },
+        ],
+    },
 ];
 
 impl Pattern {
     /// The pattern of this name.
     pub fn find(name: &str) -> Option<Pattern> {
         PATTERNS.iter().copied().find(|pattern| pattern.name == name)
+    }
+
+    /// The duration of a pattern in which the cache rests. The others run at full speed.
+    pub fn seconds(&self) -> Option<f64> {
+        let rests = self.phases.iter().any(|phase| phase.after_read == AfterRead::Abandon);
+        rests.then_some(RESTING_SECONDS)
     }
 
     /// The pattern's requests for a cache of `memory_bytes` and values of `value_bytes` on average.
@@ -203,6 +239,9 @@ impl Sequence {
                 if phase.is_aside { TraceAction::Get } else { TraceAction::Set },
                 first + step,
             );
+            for _ in 0..phase.touches {
+                self.push(phase, TraceAction::Touch, first + step);
+            }
             let reads = if matches!(phase.after_read, AfterRead::Refresh | AfterRead::Touch) {
                 3
             } else {
@@ -223,15 +262,18 @@ impl Sequence {
             for _ in 0..phase.hot_gets {
                 // The lower of two random numbers, so that some keys are requested far more often.
                 let key = self.random.below(hot).min(self.random.below(hot));
-                self.push(phase, TraceAction::Get, key);
+                self.push(phase, phase.hot_action, key);
             }
         }
     }
 
     fn read(&mut self, phase: &Phase, key: u32, is_read_again: bool) {
-        self.push(phase, if phase.is_aside { TraceAction::Get } else { TraceAction::Read }, key);
+        if phase.after_read != AfterRead::Abandon {
+            let action = if phase.is_aside { TraceAction::Get } else { TraceAction::Read };
+            self.push(phase, action, key);
+        }
         match phase.after_read {
-            AfterRead::Delete => self.push(phase, TraceAction::Delete, key),
+            AfterRead::Delete | AfterRead::Abandon => self.push(phase, TraceAction::Delete, key),
             AfterRead::Refresh if is_read_again => self.push(phase, TraceAction::Set, key),
             AfterRead::Touch if is_read_again => self.push(phase, TraceAction::Touch, key),
             AfterRead::Nothing | AfterRead::Refresh | AfterRead::Touch => {}
@@ -248,6 +290,8 @@ impl Sequence {
     }
 }
 
+/// A server gets 20 s of it at the default speed.
+const RESTING_SECONDS: f64 = 400.0;
 /// Key numbers below this belong to hot sets.
 const HOT_KEYS_MAX: u32 = 10_000_000;
 /// Key, header and index entry of a record.

@@ -109,6 +109,7 @@ impl Compactor {
                 .min(MOVED_BYTES_MAX)
                 .max(shared.release_bytes_min()),
             evictor: Some(&reclaimer.evictor).filter(|it| may_evict && !it.is_outdated(shared)),
+            now,
         };
         let mut pieces = std::mem::take(&mut self.pieces);
         // The holes are claimed first, so that no record is moved into the window.
@@ -156,6 +157,7 @@ struct WindowSearch<'a> {
     bytes: u64,
     /// `None` if all records must be moved.
     evictor: Option<&'a Evictor>,
+    now: Now,
 }
 
 impl WindowSearch<'_> {
@@ -189,7 +191,9 @@ impl WindowSearch<'_> {
             return None;
         }
         let view = RecordView::at(&self.shared.arena, extent.location());
-        if self.evictor.is_some_and(|it| it.evicts(self.shared, self.replacements, view))
+        if self
+            .evictor
+            .is_some_and(|it| it.evicts(self.shared, self.replacements, view, self.now.seconds))
             && !view.is_lock()
         {
             return Some((Piece::Evicted(id), extent.span()));

@@ -14,6 +14,7 @@ use crate::shard::census::Census;
 use crate::shard::records::Records;
 use crate::shared::{ShardShared, Shared};
 use crate::slab::{Queue, SlabState, Slabs};
+use crate::time::Seconds;
 
 /// Slabs that are walked without gain before the other queue gets a turn.
 const WASTED_SLABS_MAX: u64 = 8;
@@ -90,8 +91,9 @@ fn is_being_sent(shared: &Shared, extent: &Extent) -> bool {
 #[derive(Default)]
 pub(super) struct Evictor {
     horizon: Horizon,
-    /// The tick of the horizon's sample. Ages count up to it.
+    /// The tick and the second of the horizon's sample. Ages count up to them.
     sampled_in: u32,
+    sampled_at: Seconds,
     /// Whether other shards had older records then.
     was_spared: bool,
     /// Kept to save an allocation.
@@ -110,9 +112,10 @@ impl Evictor {
         shared: &Shared,
         records: &mut Records,
         census: &Census,
+        now: Seconds,
     ) -> Option<Home> {
         if self.is_outdated(shared) {
-            self.renew_horizon(shared, records, census);
+            self.renew_horizon(shared, records, census, now);
         }
         if self.defers(shared, records.part(shared)) {
             return None;
@@ -144,8 +147,15 @@ impl Evictor {
 
     #[cold]
     #[inline(never)]
-    fn renew_horizon(&mut self, shared: &Shared, records: &mut Records, census: &Census) {
+    fn renew_horizon(
+        &mut self,
+        shared: &Shared,
+        records: &mut Records,
+        census: &Census,
+        now: Seconds,
+    ) {
         self.sampled_in = shared.clock.tick();
+        self.sampled_at = now;
         self.sample.clear();
         // Readers may outrun the walk, or the sealed slabs have only locks and tombstones.
         let bytes: u64 = Queues::of(records).bytes().iter().sum();
@@ -178,6 +188,7 @@ impl Evictor {
             if is_reached && !view.is_lock() {
                 self.sample.push(SampledRecord {
                     standing: self.standing(shared, &records.replacements, view),
+                    idle_seconds: self.idle_seconds(view, self.sampled_at),
                     queue,
                     weight,
                 });
@@ -216,8 +227,9 @@ impl Evictor {
         shared: &Shared,
         replaced: &Replacements,
         view: RecordView<'_>,
+        now: Seconds,
     ) -> bool {
-        self.horizon.evicts(self.standing(shared, replaced, view))
+        self.horizon.evicts(&self.standing(shared, replaced, view), || self.idle_seconds(view, now))
     }
 
     #[inline(always)]
@@ -236,6 +248,14 @@ impl Evictor {
         Standing { lot, age, credit: credit_of(access) as u8, bytes: view.total() as u32 }
     }
 
+    /// The idle time at the end of the second of the sample. A record that was used later has zero,
+    /// and so is younger than all records of the sample.
+    #[inline(always)]
+    fn idle_seconds(&self, view: RecordView<'_>, now: Seconds) -> u32 {
+        let since_sample = now.0.saturating_sub(self.sampled_at.0);
+        (view.idle_seconds(now) + 1).saturating_sub(since_sample)
+    }
+
     /// Keeps an extent and returns true, if its record is inside the horizon.
     #[inline]
     pub(super) fn pass_over(
@@ -243,6 +263,7 @@ impl Evictor {
         shared: &Shared,
         records: &mut Records,
         id: ExtentId,
+        now: Seconds,
     ) -> bool {
         let extent = records.extents.get(id);
         let (queue, bytes) = (extent.queue, extent.bytes());
@@ -250,6 +271,7 @@ impl Evictor {
             shared,
             &records.replacements,
             RecordView::at(&shared.arena, extent.location()),
+            now,
         );
         if stays {
             self.end_extent(shared, records, id, queue, Tally { bytes, kept: bytes });

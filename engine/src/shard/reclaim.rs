@@ -75,7 +75,7 @@ impl Reclaimer {
         if walk.is_some() || !shared.options.evictions {
             return walk.as_ref().map(|walk| Home::Slab(walk.id));
         }
-        let home = self.evictor.choose(shared, records, census)?;
+        let home = self.evictor.choose(shared, records, census, now.seconds)?;
         if let Home::Slab(id) = home {
             // It is freed or queued again, so its rank need not follow each eviction.
             records.slabs.get_mut(id).live_min = 0;
@@ -127,6 +127,7 @@ impl Reclaimer {
         records: &Records,
         writers: &Writers,
         view: RecordView<'_>,
+        now: Now,
     ) -> bool {
         let is_needed = view.kind() == RecordKind::Tombstone
             && writers.may_restore(view)
@@ -134,7 +135,7 @@ impl Reclaimer {
             && !self.evictor.is_desperate();
         view.is_held_lock()
             || is_needed
-            || !self.evictor.evicts(shared, &records.replacements, view)
+            || !self.evictor.evicts(shared, &records.replacements, view, now.seconds)
     }
 
     /// Ends the walk. The records that an eviction has kept may need another one.
@@ -175,6 +176,7 @@ impl Reclaimer {
         storage: &Storage,
         (id, purpose): (SlabId, Purpose),
         view: RecordView<'_>,
+        now: Now,
     ) -> RecordFate {
         let (records, writers) = (&storage.records, &storage.log.writers);
         let is_purgeable = || {
@@ -185,7 +187,7 @@ impl Reclaimer {
             Purpose::Sweep | Purpose::Purge => RecordFate::Keep,
             Purpose::Clean => RecordFate::Move(records.slabs.get(id).queue.when_cleaned()),
             Purpose::Promote => RecordFate::Move(Queue::Main),
-            Purpose::Evict if self.keeps(shared, records, writers, view) => RecordFate::Keep,
+            Purpose::Evict if self.keeps(shared, records, writers, view, now) => RecordFate::Keep,
             Purpose::Evict => RecordFate::Evict,
         }
     }
@@ -233,7 +235,7 @@ impl Reclaimer {
             }
             let mut passed = 0;
             while let Home::Extent(id) = self.choose(shared, storage, now)? {
-                if !self.evictor.pass_over(shared, &mut storage.records, id) {
+                if !self.evictor.pass_over(shared, &mut storage.records, id, now.seconds) {
                     return Some(
                         self.reclaim_extent(shared, storage, id, now).saturating_add(passed),
                     );
@@ -358,7 +360,7 @@ impl Reclaimer {
         if storage.remove_if_expired(shared, hash, place, now) {
             return true;
         }
-        match self.decide(shared, storage, (id, purpose), view) {
+        match self.decide(shared, storage, (id, purpose), view, now) {
             RecordFate::Purge => storage.evict_record(shared, hash, place, now),
             RecordFate::Move(queue) => {
                 return self.relocate(shared, storage, (id, place), queue, now);

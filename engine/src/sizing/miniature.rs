@@ -1,5 +1,5 @@
 //! One simulated cache: the two eviction queues of a shard with its horizon, for records
-//! that have only a size.
+//! that have only a size. Its ages are only ticks.
 
 use std::collections::VecDeque;
 
@@ -162,7 +162,7 @@ impl Miniature {
         let (hash, key) = self.oldest(queue as usize, keys);
         let (standing, bytes) = (self.standing(hash, key), u64::from(key.size.bytes));
         // The samples change with the queues, and may always point to the other one.
-        if self.horizon.evicts(standing) || self.stalled > 2 * self.records() {
+        if self.horizon.evicts(&standing, || 0) || self.stalled > 2 * self.records() {
             self.horizon.count_walk(queue, bytes, bytes);
             self.stalled = 0;
             self.room.evicted += bytes;
@@ -202,6 +202,7 @@ impl Miniature {
                     let weight = u64::from(key.size.bytes) * stride as u64;
                     self.sample.push(SampledRecord {
                         standing: self.standing(*hash, key),
+                        idle_seconds: 0,
                         queue,
                         weight,
                     });

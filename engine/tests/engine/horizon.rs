@@ -257,3 +257,73 @@ fn idle_times_of_weeks_are_reported() {
         assert!(error <= if hours <= 18 { 0 } else { 1023 }, "{error} s after {hours} h");
     }
 }
+
+const HOUR: u32 = 3600;
+
+/// Lets `seconds` pass without a request.
+fn rest(app: &mut Application, seconds: u32) {
+    for _ in 0..seconds.div_ceil(HOUR) {
+        app.node.now = app.node.now.plus(seconds.min(HOUR));
+        (0..100).for_each(|_| app.node.maintain());
+    }
+}
+
+/// Reads take no room, so all these records have the same tick.
+#[test]
+fn after_a_rest_a_peak_evicts_the_records_that_nobody_has_read_for_longest() {
+    for (shards, size, pause) in [(1, 1000, 5), (2, 200, HOUR), (2, 5000, 240 * HOUR)] {
+        // With a stride of two, the records in use exceed the warm third.
+        for stride in [8, 2] {
+            let mut app = Application::new(shards);
+            let keys = MEMORY * 80 / 100 / (size + 50);
+            (0..keys).for_each(|key| app.set(key, size));
+            (0..2 * keys).for_each(|key| assert!(app.get(key % keys)));
+            rest(&mut app, pause);
+            (0..keys).step_by(stride).for_each(|key| assert!(app.get(key)));
+            rest(&mut app, 2);
+            app.flood(MEMORY * 35 / 100, size);
+            assert!(app.node.evictions() > keys / 8);
+            let lost = (0..keys).step_by(stride).filter(|key| !app.get(*key)).count();
+            assert_eq!(lost, 0, "{size} bytes, stride {stride}");
+        }
+    }
+}
+
+/// The new records replace deleted ones, so they have the tick of those that are in use.
+#[test]
+fn after_a_rest_records_in_use_outlive_old_ones_that_were_never_read() {
+    let mut app = Application::new(2);
+    let used = MEMORY * 55 / 100 / 1050;
+    let count = MEMORY * 80 / 100 / 1050;
+    (0..count).for_each(|key| app.set(key, 1000));
+    for key in used..count {
+        app.node.apply(&key.to_le_bytes(), Op::Delete(Delete::default()));
+        app.set(key + count, 1000);
+    }
+    rest(&mut app, 48 * HOUR);
+    (0..2 * used).for_each(|key| assert!(app.get(key % used)));
+    rest(&mut app, 1);
+    app.flood(MEMORY / 4, 1000);
+    assert!(app.node.evictions() > count / 20);
+    assert_eq!((0..used).filter(|key| !app.get(*key)).count(), 0);
+}
+
+/// The horizon of the first peak, at which all records were equal, is still valid at the second.
+#[test]
+fn a_horizon_from_before_a_rest_spares_the_records_that_were_read_since() {
+    let mut app = Application::new(1);
+    let mut keys = 0;
+    while app.written < MEMORY * 88 / 100 {
+        app.set(keys, 1000);
+        keys += 1;
+    }
+    while app.node.evictions() == 0 {
+        (0..2 * keys).for_each(|key| _ = app.get(key % keys));
+        app.flood(MEMORY / 400, 1000);
+    }
+    rest(&mut app, 24 * HOUR);
+    let in_use = Vec::from_iter((0..keys).step_by(2).filter(|key| app.get(*key)));
+    rest(&mut app, 1);
+    app.flood(MEMORY / 5, 1000);
+    assert_eq!(in_use.into_iter().filter(|key| !app.get(*key)).count(), 0);
+}
