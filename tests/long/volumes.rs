@@ -85,6 +85,19 @@ fn a_disk_keeps_the_records_of_a_crashed_container_until_it_is_mounted_again() {
 
 /// The disk has so little room that the allocator frees blocks while the workers take others.
 #[test]
+fn a_crashed_container_keeps_its_records_with_the_masks_of_podman() {
+    let volume = Directory::create();
+    let Some(_disk) = Disk::mount(&volume, 64) else { return };
+    let Some(container) = in_namespace("--mount", "mount -t tmpfs none /sys/dev") else { return };
+    let mut node = pod(&volume, &[]);
+    restart_in(&mut node, &container);
+    assert!(!node.stderr().contains("a crash loses all records"), "{}", node.stderr());
+    fill(&node, 0..100, 300);
+    node.restart();
+    assert_eq!(count(&node, 0..100), 100);
+}
+
+#[test]
 fn a_small_disk_has_no_old_or_torn_value_after_a_kill() {
     let volume = Directory::create();
     let Some(_disk) = Disk::mount(&volume, 13) else { return };

@@ -3,6 +3,7 @@
 //! They do as long as its file system stays mounted. After a new mount, the file has only what had
 //! reached the disk, under the same device and inode.
 
+use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::os::unix::fs::{DirEntryExt, MetadataExt};
 use std::path::Path;
@@ -59,11 +60,20 @@ fn kernel_folder(kind: &str, file: &File) -> Option<u64> {
     match kind {
         "ext4" | "xfs" | "f2fs" => {
             let device = file.metadata().ok()?.dev();
-            let link = format!("/sys/dev/block/{}:{}", libc::major(device), libc::minor(device));
-            Some(fs::metadata(all.join(fs::read_link(link).ok()?.file_name()?)).ok()?.ino())
+            let mut folders = fs::read_dir(all).ok()?.flatten();
+            let own = folders.find(|folder| has_number(&folder.file_name(), device))?;
+            Some(own.metadata().ok()?.ino())
         }
         // A file does not name its device there. Inodes only rise, so any new mount changes this.
         "btrfs" => fs::read_dir(all).ok()?.flatten().map(|folder| folder.ino()).max(),
         _ => None,
     }
+}
+
+/// Whether the block device of this name has the number `device`. `/sys/dev/block` would tell the
+/// name directly, but Podman hides it.
+fn has_number(name: &OsStr, device: u64) -> bool {
+    let number = format!("{}:{}", libc::major(device), libc::minor(device));
+    let listed = fs::read_to_string(Path::new("/sys/class/block").join(name).join("dev"));
+    listed.is_ok_and(|listed| listed.trim_end() == number)
 }
