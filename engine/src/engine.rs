@@ -200,6 +200,13 @@ impl Engine {
         is_set
     }
 
+    /// Sets the bytes of the values that slow clients are reading. The limit for pinned records
+    /// rises by as much, to at most twice [its share](crate::limits::PINNED_SHARE), so that other
+    /// clients need not wait for them.
+    pub fn set_slow_sends(&self, bytes: u64) {
+        self.shared.slow_sends.store(bytes, std::sync::atomic::Ordering::Relaxed);
+    }
+
     /// The limits that [`Engine::set_memory_limit`] accepts.
     pub fn memory_limits(&self) -> std::ops::RangeInclusive<u64> {
         self.shared.pool.bytes_min..=self.shared.arena.bytes()
@@ -319,6 +326,7 @@ pub(crate) fn build(
         pins: words(2 * ((arena.bytes() >> medium_bytes_max.ilog2()) as usize + 1))?,
         pinned: AtomicU64::new(0),
         pinned_copies: AtomicU64::new(0),
+        slow_sends: AtomicU64::new(0),
         clock: WriteClock::default(),
         slab_ids: words(slabs)?,
         shards,

@@ -136,6 +136,7 @@ pub const OVERDRAFT_BYTES_MIN: u64 = 4 << 20;
 /// Upper bound in bytes for that share of `-m`.
 pub const OVERDRAFT_BYTES: u64 = 24 << 20;
 /// Sends may pin at most `1 / PINNED_SHARE` of the memory limit; further values are copied.
+/// [Slow sends](crate::Engine::set_slow_sends) can double that.
 pub const PINNED_SHARE: u64 = 4;
 /// Most free memory in bytes that a node keeps for its next writes instead of returning it to the
 /// kernel.

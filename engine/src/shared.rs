@@ -111,6 +111,8 @@ pub(crate) struct Shared {
     pub(crate) pinned: AtomicU64,
     /// The part of them that is outside the arena.
     pub(crate) pinned_copies: AtomicU64,
+    /// See [`Engine::set_slow_sends`](crate::Engine::set_slow_sends).
+    pub(crate) slow_sends: AtomicU64,
     /// By slab number: one more than the slab's id in its owner's table; zero in a heap.
     pub(crate) slab_ids: AtomicU32Array,
     pub(crate) shards: Box<[ShardShared]>,
@@ -335,7 +337,16 @@ impl Shared {
     /// Whether `bytes` more would exceed the limit for pinned values. One value alone never does.
     pub(crate) fn lacks_pin_room(&self, bytes: u64) -> bool {
         let pinned = self.pinned.load(Ordering::Relaxed);
-        pinned > 0 && pinned + bytes > self.pool.configured() / PINNED_SHARE
+        let share = self.pool.configured() / PINNED_SHARE;
+        pinned > 0 && pinned + bytes > share && pinned + bytes > share + self.slow_pins().min(share)
+    }
+
+    /// The bytes of the arena that slow sends may have pinned.
+    #[cold]
+    fn slow_pins(&self) -> u64 {
+        let copies = self.pinned_copies.load(Ordering::Relaxed);
+        let in_arena = self.pinned.load(Ordering::Relaxed).saturating_sub(copies);
+        self.slow_sends.load(Ordering::Relaxed).min(in_arena)
     }
 
     /// Like [`Shared::lacks_pin_room`], for a value that is copied out of flash.

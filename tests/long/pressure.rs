@@ -1,5 +1,7 @@
 //! Clients that pause, read slowly or never read: what they receive, and what others notice.
 
+mod slow_transfers;
+
 use std::fs::DirEntry;
 use std::io::{ErrorKind, Read};
 use std::time::Duration;

@@ -127,9 +127,13 @@ counters! {
         held_pins: Bytes, Node as "held_value_bytes";
         /// Long requests and copies of large values that have been admitted to these buffers.
         admitted_values: Bytes, Node as "admitted_value_bytes";
+        /// Buffers of values that pass the queue of slow transfers.
+        express_values: Bytes, Node as "express_value_bytes";
+        /// Large values that slow clients are reading.
+        slow_values: Bytes, Node as "slow_value_bytes";
         /// Buffers of clients that make no progress.
         stalled_buffers: Bytes, Node as "stalled_buffer_bytes";
-        /// Large values that such clients are sending or receiving.
+        /// Large values that stalled clients are sending or receiving.
         stalled_values: Bytes, Node as "stalled_value_bytes";
         /// Clients that wait for memory.
         starving: Number, Node as "starving_connections" => "ringcache_starving_connections";

@@ -51,6 +51,9 @@ pub const CROWD_SESSIONS: usize = 64;
 pub const ACCEPTS_PER_TURN: usize = 16;
 /// A client makes progress when it has sent this many bytes.
 pub const TRANSFERRED_BYTES_MIN: usize = 1024;
+/// A transfer is slow if it takes longer than this. An upload may also wait this long for a trial
+/// in the express lane.
+pub const QUICK_TRANSFER_TIME: Duration = Duration::from_millis(300);
 /// A client that makes no progress between two reviews is stalled. They are at least this far
 /// apart.
 pub const REVIEW_PAUSE: Duration = Duration::from_millis(100);

@@ -86,6 +86,12 @@ impl Session {
         }
     }
 
+    /// Makes the next [`Session::handle_resume`] decide again where the rest of an unfinished
+    /// request is received.
+    pub fn reconsider_request(&mut self) {
+        self.needed = 0;
+    }
+
     /// Frees the unused parts of the input buffer, for a session that may wait for long.
     pub fn compact(&mut self) {
         // Moving the rest of a long line each time would take quadratic time.

@@ -339,11 +339,10 @@ impl Forwarding {
                 self.relays.discard(index);
                 continue;
             }
-            // Other nodes must not wait for this node's stalled clients. The link bounds the
-            // copies.
+            // Other nodes must not wait for this node's slow clients. The link bounds the copies.
             let link = origin.connection_id.and_then(|id| self.links.find(id));
             let is_admitted =
-                host.clients.has_stalled_values() && link.is_some_and(|it| it.has_room());
+                host.clients.has_slow_values() && link.is_some_and(|it| it.has_room());
             self.resume_relay(index, host, |command, context| {
                 context.room.is_admitted = is_admitted;
                 command.resume(context)

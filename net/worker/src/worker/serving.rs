@@ -229,12 +229,17 @@ impl ClientServer {
 
     fn review(&mut self, count: usize, host: &mut Host<'_>) {
         for _ in 0..count {
-            if let Some(stalled) = self.service.memory.stalls.review_next(&mut self.connections) {
-                self.serve(stalled, host, |_, _, _| {});
+            let now_millis = host.local.now.unix_millis;
+            if let Some(slow) =
+                self.service.memory.stalls.review_next(&mut self.connections, now_millis)
+            {
+                self.serve(slow, host, Service::end_failed_trial);
             }
         }
         let memory = &self.service.memory;
         let Some(review) = memory.stalls.finish(host.local.counters()) else { return };
+        let slow_values = host.local.shared.workers.iter().map(|worker| worker.slow_values.value());
+        host.local.shared.engine.set_slow_sends(slow_values.sum());
         let (lacks_buffers, lacks_values) = (memory.budget().is_short(), memory.has_waiting());
         if review.is_thorough && (lacks_buffers || lacks_values) {
             let overdue = memory.stalls.overdue(&mut self.connections, |it| {
@@ -369,9 +374,10 @@ impl ClientServer {
         }
     }
 
-    /// Whether stalled clients hold a part of the memory for large values.
-    pub fn has_stalled_values(&self) -> bool {
-        self.service.memory.budget().stalled_values > 0
+    /// Whether slow or stalled clients hold a part of the memory for large values.
+    pub fn has_slow_values(&self) -> bool {
+        let budget = self.service.memory.budget();
+        budget.stalled_values + budget.slow_values > 0
     }
 
     /// Records how many forwarded reads wait for memory.

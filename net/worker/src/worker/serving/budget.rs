@@ -2,7 +2,8 @@
 //! reasons.
 //!
 //! Clients that make progress share the *limit*, and take turns at it. What stalled clients hold
-//! counts against a separate *reserve*, so that they keep nobody waiting.
+//! counts against a separate *reserve*, so that they keep nobody waiting. Quick uploads pass slow
+//! ones in the *express lane*, whose memory a slow client loses again.
 
 use std::ops::Add;
 
@@ -59,8 +60,11 @@ pub struct ClientBudget {
     pub buffers: usize,
     /// The part of `buffers` that has passed [`ClientBudget::admits`].
     pub admitted: usize,
+    /// The part of `buffers` that has passed [`ClientBudget::admits_express`].
+    pub express: usize,
     pub stalled_buffers: usize,
     pub stalled_values: usize,
+    pub slow_values: usize,
 }
 
 impl ClientBudget {
@@ -89,8 +93,11 @@ impl ClientBudget {
 
     /// If the reserve is used up: the size to which closing clients must bring the buffers.
     pub fn shed_to(&self) -> Option<usize> {
-        let ceiling = self.limit + self.reserve + self.oversize;
-        (self.buffers > ceiling).then(|| ceiling - self.reserve / 16)
+        (self.buffers > self.ceiling()).then(|| self.ceiling() - self.reserve / 16)
+    }
+
+    fn ceiling(&self) -> usize {
+        self.limit + self.reserve + self.oversize
     }
 
     /// The replies that may be built for a socket with `free_bytes`.
@@ -117,17 +124,26 @@ impl ClientBudget {
         free_bytes.min(left / 4)
     }
 
-    /// Whether a long request, or a large value that the engine has refused, gets a buffer. One
-    /// that may stall leaves room for smaller ones, and for those that cannot stall.
+    /// Whether a long request, or a large value that the engine has refused, gets a buffer.
     pub fn admits(&self, bytes: usize, readiness: Readiness) -> bool {
-        let (room, quarter) =
-            (self.limit + self.stalled_values.min(self.reserve / 3), self.limit / 4);
+        let room = self.limit + self.stalled_values.min(self.reserve / 3);
+        self.fits(self.admitted, room, bytes, readiness)
+    }
+
+    /// Like [`ClientBudget::admits`], for the express lane. A trial gets no client closed.
+    pub fn admits_express(&self, bytes: usize, readiness: Readiness) -> bool {
+        let is_harmless = self.buffers + self.express + bytes <= self.ceiling();
+        self.fits(self.express, self.limit, bytes, readiness)
+            && (is_harmless || readiness == Readiness::Certain)
+    }
+
+    /// A value that may stall leaves room for smaller ones, and for those that cannot stall.
+    fn fits(&self, used: usize, room: usize, bytes: usize, readiness: Readiness) -> bool {
+        let quarter = self.limit / 4;
         match readiness {
             Readiness::Behind => false,
-            Readiness::Unknown => {
-                self.admitted <= quarter || self.admitted + bytes + bytes.min(quarter) <= room
-            }
-            Readiness::Certain => self.admitted <= room,
+            Readiness::Unknown => used <= quarter || used + bytes + bytes.min(quarter) <= room,
+            Readiness::Certain => used <= room,
         }
     }
 }
@@ -155,6 +171,18 @@ mod tests {
             assert!(budget.admits(MB, Readiness::Certain));
             assert!(!budget.admits(1, Readiness::Behind));
         }
+    }
+
+    #[test]
+    fn the_express_lane_is_bounded_and_independent_of_slow_uploads() {
+        let mut budget = ClientBudget { admitted: 30 * MB, buffers: 30 * MB, ..budget(usize::MAX) };
+        assert!(!budget.admits(1, Readiness::Certain));
+        while budget.admits_express(MB, Readiness::Unknown) {
+            budget.express += MB;
+        }
+        assert_eq!(budget.express, 3 * MB);
+        assert!(budget.admits_express(MB / 2, Readiness::Unknown));
+        assert!(budget.admits_express(MB, Readiness::Certain));
     }
 
     #[test]

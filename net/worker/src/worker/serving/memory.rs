@@ -68,6 +68,8 @@ impl MemoryAccount {
         for counters in &shared.workers {
             self.budget.buffers += counters.held_buffers.value() as usize;
             self.budget.admitted += counters.admitted_values.value() as usize;
+            self.budget.express += counters.express_values.value() as usize;
+            self.budget.slow_values += counters.slow_values.value() as usize;
             self.budget.stalled_buffers += counters.stalled_buffers.value() as usize;
             self.budget.stalled_values += counters.stalled_values.value() as usize;
             self.has_waiting |= counters.starving.value() > 0;
@@ -119,7 +121,8 @@ impl MemoryAccount {
         let Connection { session, memory, .. } = connection;
         let missing = session.missing_bytes();
         let last_missing = std::mem::replace(&mut memory.missing, missing);
-        let lacked_buffer = matches!(memory.wait.take(), Some(MemoryWait::Buffer(_)));
+        let last_wait = memory.wait.take();
+        let lacked_buffer = matches!(last_wait, Some(MemoryWait::Buffer(_)));
         let had_pass = memory.has_pass;
         // A value from flash is taken in a later call.
         memory.has_pass =
@@ -128,10 +131,21 @@ impl MemoryAccount {
             self.add_starving(connection, refused.map_or(MemoryWait::Turn, MemoryWait::Value));
         } else if missing > MISSING_BYTES_SHORT && (missing > last_missing || lacked_buffer) {
             let bytes = session.unread_bytes() + missing;
-            if !had_pass || bytes > memory.admitted {
+            if !had_pass || bytes > memory.admitted.max(memory.express) {
                 self.begin_long_request(connection, bytes, local);
             }
         }
+        if connection.waits_for_memory() && connection.memory.wait != last_wait {
+            self.begin_wait(connection, local);
+        }
+    }
+
+    /// Of the express lane, a connection that waits keeps only the bytes that have arrived.
+    #[cold]
+    fn begin_wait(&mut self, connection: &mut Connection, local: &Local) {
+        let arrived = connection.memory.express.min(connection.session.unread_bytes());
+        self.set_express(connection, arrived, local.counters());
+        connection.memory.quick_since = Some(local.now.unix_millis);
     }
 
     /// A request counts with its announced length, or any number could begin below the limit.
@@ -154,32 +168,70 @@ impl MemoryAccount {
         let is_admitted = self.budget.admits(bytes, readiness);
         if is_admitted {
             self.set_admitted(connection, bytes, local.counters());
+            self.set_express(connection, 0, local.counters());
+            connection.memory.blocked = Duration::ZERO;
         }
         is_admitted
     }
 
     /// Admits the value that a connection waits for, if it can. Resume the session in any case.
     pub fn retry(&mut self, connection: &mut Connection, local: &Local) {
-        let (bytes, readiness) = match connection.memory.wait {
+        let (bytes, readiness, may_buffer) = match connection.memory.wait {
             None | Some(MemoryWait::Turn) => return,
-            // The engine's memory is about to be free again.
-            Some(MemoryWait::Value(_)) if self.budget.stalled_values == 0 => return,
             Some(MemoryWait::Value(LargeValue::Reply(bytes))) => {
-                (bytes, readiness_for_reply(connection, bytes, local))
+                (bytes, readiness_for_reply(connection, bytes, local), self.may_copy(connection))
             }
-            Some(MemoryWait::Buffer(bytes) | MemoryWait::Value(LargeValue::Request(bytes))) => {
-                let arrived = sys::arrived_bytes(connection.replies.as_fd()).unwrap_or(0);
-                let is_whole = connection.session.unread_bytes() + arrived >= bytes;
-                (bytes, if is_whole { Readiness::Certain } else { Readiness::Unknown })
+            // Without stalled clients, the engine's memory becomes free again.
+            Some(MemoryWait::Value(LargeValue::Request(bytes))) => {
+                (bytes, readiness_of_request(connection, bytes), self.budget.stalled_values > 0)
+            }
+            Some(MemoryWait::Buffer(bytes)) => {
+                (bytes, readiness_of_request(connection, bytes), true)
             }
         };
-        connection.memory.has_pass = self.admit(connection, bytes, readiness, local);
+        let is_certain = readiness == Readiness::Certain;
+        // The copy of a reply could not be taken back.
+        let is_reply =
+            matches!(connection.memory.wait, Some(MemoryWait::Value(LargeValue::Reply(_))));
+        let deserves_trial = !is_reply && connection.memory.deserves_trial(local.now.unix_millis);
+        connection.memory.has_pass = (is_certain || may_buffer)
+            && self.admit(connection, bytes, readiness, local)
+            || (is_certain || deserves_trial)
+                && self.admit_express(connection, bytes, readiness, local);
+    }
+
+    /// Whether a large reply may be copied instead of waiting for those of other clients.
+    fn may_copy(&self, connection: &Connection) -> bool {
+        self.budget.stalled_values > 0
+            || self.budget.slow_values > 0 && !connection.memory.has_read_slowly()
+    }
+
+    fn admit_express(
+        &mut self,
+        connection: &mut Connection,
+        bytes: usize,
+        readiness: Readiness,
+        local: &Local,
+    ) -> bool {
+        self.read_budget(local);
+        let is_admitted = self.budget.admits_express(bytes, readiness);
+        if is_admitted {
+            self.set_express(connection, bytes, local.counters());
+            connection.memory.quick_since = Some(local.now.unix_millis);
+        }
+        is_admitted
     }
 
     fn set_admitted(&mut self, connection: &mut Connection, bytes: usize, counters: &Counters) {
         let before = std::mem::replace(&mut connection.memory.admitted, bytes);
         self.budget.admitted = self.budget.admitted + bytes - before;
         replace_part(&counters.admitted_values, before, bytes);
+    }
+
+    fn set_express(&mut self, connection: &mut Connection, bytes: usize, counters: &Counters) {
+        let before = std::mem::replace(&mut connection.memory.express, bytes);
+        self.budget.express = self.budget.express + bytes - before;
+        replace_part(&counters.express_values, before, bytes);
     }
 
     /// Updates the memory accounting of a connection. Call after anything that may have changed it.
@@ -192,7 +244,8 @@ impl MemoryAccount {
         if self.budget.is_short() || replies.is_blocked() {
             held.buffers += session.pending_state_bytes();
         }
-        if held != memory.held || memory.admitted > 0 || session.upload_bytes() > 0 {
+        if held != memory.held || memory.admitted + memory.express > 0 || session.upload_bytes() > 0
+        {
             self.note_held(connection, held, counters);
         }
     }
@@ -208,6 +261,9 @@ impl MemoryAccount {
         let held = if is_open { held } else { HeldMemory::default() };
         let memory = &mut connection.memory;
         let before = std::mem::replace(&mut memory.held, held);
+        if before.pinned == 0 && held.pinned > 0 {
+            memory.blocked = Duration::ZERO;
+        }
         self.replied_bytes += held.buffers.saturating_sub(before.buffers);
         self.budget.buffers = self.budget.buffers + held.buffers - before.buffers;
         replace_part(&counters.held_buffers, before.buffers, held.buffers);
@@ -219,8 +275,9 @@ impl MemoryAccount {
         self.long_line.take_if(|id| *id == connection.id && !(is_open && connection.is_paused));
         if !is_open || !memory.has_pass {
             let values = held.pinned + connection.session.forwarded_bytes() + memory.missing;
-            let left = if is_open { memory.admitted.min(held.buffers + values) } else { 0 };
-            self.set_admitted(connection, left, counters);
+            let left = if is_open { held.buffers + values } else { 0 };
+            self.set_admitted(connection, connection.memory.admitted.min(left), counters);
+            self.set_express(connection, connection.memory.express.min(left), counters);
         }
     }
 
@@ -306,10 +363,10 @@ impl MemoryAccount {
             return true;
         }
         self.starved_at = if is_awaited { local.now.unix_millis } else { self.starved_at };
-        if budget.stalled_values == 0 {
+        if !self.may_copy(connection) {
             return false;
         }
-        // Stalled clients may hold that memory for long, so the others continue in the reserve.
+        // Slow and stalled clients may hold that memory for long, so the others use buffers.
         let readiness = match is_awaited {
             true if reply.is_guess => return true,
             true => readiness_for_reply(connection, reply.bytes, local),
@@ -349,6 +406,12 @@ impl MemoryAccount {
 /// With one store, so that other workers never see both parts.
 fn replace_part(sum: &Counter, before: usize, after: usize) {
     sum.set(sum.value() + after as u64 - before as u64);
+}
+
+fn readiness_of_request(connection: &Connection, bytes: usize) -> Readiness {
+    let arrived = sys::arrived_bytes(connection.replies.as_fd()).unwrap_or(0);
+    let is_whole = connection.session.unread_bytes() + arrived >= bytes;
+    if is_whole { Readiness::Certain } else { Readiness::Unknown }
 }
 
 fn readiness_for_reply(connection: &mut Connection, bytes: usize, local: &Local) -> Readiness {

@@ -220,6 +220,17 @@ impl Service {
         );
     }
 
+    /// Lets an upload that is too slow for the express lane take its turn among the slow ones.
+    pub fn end_failed_trial(&mut self, connection: &mut Connection, host: &mut Host<'_>) {
+        if connection.memory.fails_trial(host.local.now.unix_millis) {
+            connection.session.reconsider_request();
+            // The request must count as a new one.
+            connection.memory.missing = 0;
+            self.resume(connection, host, Session::handle_resume);
+            connection.memory.quick_since = None;
+        }
+    }
+
     /// Prepares a call into the session. Returns the bytes of its output that must stay free,
     /// because the socket would not take them.
     #[inline]

@@ -1,4 +1,4 @@
-//! Finds the clients that hold memory without making progress, and chooses which ones to close.
+//! Finds the clients that hold memory with little or no progress, and chooses which ones to close.
 
 use std::cmp::Reverse;
 use std::collections::VecDeque;
@@ -32,6 +32,7 @@ pub struct StallReview {
     pub is_thorough: bool,
     buffers: usize,
     values: usize,
+    slow_values: usize,
 }
 
 /// A connection that can be closed, with the bytes that this frees.
@@ -65,8 +66,12 @@ impl StallWatch {
         self.review.left.min(HOLDERS_PER_TURN)
     }
 
-    /// Reviews the next holder, and returns it if it is stalled.
-    pub fn review_next(&mut self, connections: &mut Connections) -> Option<ConnectionId> {
+    /// Reviews the next holder, and returns it if it is stalled or fails its trial.
+    pub fn review_next(
+        &mut self,
+        connections: &mut Connections,
+        now_millis: u64,
+    ) -> Option<ConnectionId> {
         self.review.left -= 1;
         let connection = connections.find(self.holders.pop_front()?)?;
         let (buffers, values) = (connection.memory.held.buffers, connection.value_bytes());
@@ -75,6 +80,10 @@ impl StallWatch {
             return None;
         }
         self.holders.push_back(connection.id);
+        if values > 0 && connection.replies.is_blocked() {
+            connection.memory.blocked += self.review.elapsed;
+            self.review.slow_values += if connection.memory.has_read_slowly() { values } else { 0 };
+        }
         let (awaits_client, silence) = (connection.awaits_client(), connection.memory.silence);
         // A blocked send reports nothing before its end, however much the client reads.
         let must_measure =
@@ -87,7 +96,7 @@ impl StallWatch {
             // The silence that follows a wait for the node counts from the next review.
             memory.transferred = if awaits_client { 0 } else { TRANSFERRED_BYTES_MIN };
             memory.silence = Duration::ZERO;
-            return None;
+            return memory.fails_trial(now_millis).then_some(connection.id);
         }
         memory.silence += self.review.elapsed;
         self.review.buffers += buffers;
@@ -100,6 +109,7 @@ impl StallWatch {
         (!self.has_work()).then_some(self.review).inspect(|review| {
             counters.stalled_buffers.set(review.buffers as u64);
             counters.stalled_values.set(review.values as u64);
+            counters.slow_values.set(review.slow_values as u64);
         })
     }
 
