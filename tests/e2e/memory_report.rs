@@ -1,12 +1,17 @@
 //! `ringctl memory` and `/api/memory`, for one node and in a cluster.
 
+use std::io::{BufRead, BufReader, Write};
+use std::net::Shutdown;
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::process::{Command, Output};
+
 use ringcache_test_support::cluster::Cluster;
 use ringcache_test_support::http::get;
 use ringcache_test_support::random::Random;
 use ringcache_test_support::text;
 use serde_json::{Value, json};
 
-use crate::server::Server;
+use crate::server::{Directory, Server, ringctl_path};
 use crate::wait::await_value;
 
 fn report(node: &Server, flags: &[&str]) -> Value {
@@ -79,6 +84,54 @@ fn the_prefix_of_a_framework_is_split_in_both_reports() {
         text(&node.ringctl(&["--json", "hot"]).stdout)
     };
     await_value(hot, |hot| hot.contains(r#"":1:user:""#));
+    for (depth, prefix) in [("1", ":"), ("2", ":1:")] {
+        let hot = || {
+            fill();
+            let output = node.control(&["--json", "hot", "--depth", depth]);
+            serde_json::from_str::<Value>(&output).expect("JSON")["prefixes"]["by_requests"].take()
+        };
+        let rows = await_value(hot, |rows| !rows[0].is_null());
+        assert_eq!((&rows[0]["name"], &rows[1]), (&json!(prefix), &Value::Null));
+    }
+}
+
+/// Runs `ringctl` against a node that seems to be of this `release`, and not to know `field`.
+fn ringctl_with_older(node: &Server, release: &str, field: &str, arguments: &[&str]) -> Output {
+    fn relay(from: &UnixStream, mut to: &UnixStream, text: &str, replacement: &str) {
+        for line in BufReader::new(from).lines().map_while(Result::ok) {
+            _ = writeln!(to, "{}", line.replace(text, replacement));
+        }
+        _ = to.shutdown(Shutdown::Both);
+    }
+    let directory = Directory::create();
+    let socket = directory.path().join("older");
+    let listener = UnixListener::bind(&socket).unwrap();
+    let mut command = Command::new(ringctl_path());
+    command.arg("--socket").arg(&socket).arg("--json").args(arguments);
+    std::thread::scope(|scope| {
+        let output = scope.spawn(move || command.output().unwrap());
+        let (client, _) = listener.accept().unwrap();
+        let server = UnixStream::connect(node.admin.socket()).unwrap();
+        std::thread::scope(|scope| {
+            scope.spawn(|| relay(&client, &server, field, "unknown"));
+            relay(&server, &client, env!("CARGO_PKG_VERSION"), release);
+        });
+        output.join().unwrap()
+    })
+}
+
+#[test]
+fn a_depth_of_one_works_with_a_node_that_never_splits_prefixes() {
+    let node = Server::ringcached(&["-t", "1"]);
+    for (command, field) in [("memory", "is_unsplit"), ("hot", "depth")] {
+        let output = ringctl_with_older(&node, "0.5.0", field, &[command, "--depth", "1"]);
+        assert!(output.status.success() && text(&output.stdout).contains("prefixes"), "{output:?}");
+    }
+    for (release, depth) in [("0.5.0", "2"), ("0.6.0", "1")] {
+        let output = ringctl_with_older(&node, release, "depth", &["hot", "--depth", depth]);
+        let said = text(&output.stdout) + &text(&output.stderr);
+        assert!(!output.status.success() && said.contains("too old"), "{output:?}");
+    }
 }
 
 #[test]

@@ -135,6 +135,17 @@ fn leave_accepts_the_flag_that_its_refusal_suggests() {
 }
 
 #[test]
+fn the_result_of_leave_counts_evictions_as_a_loss() {
+    for (records, is_lossy) in [(100, false), (600, true)] {
+        let nodes = Cluster::formed(2, &["-m", "8", "-t", "1"]);
+        store(nodes.node(0), records, 20_000);
+        await_reports(&nodes, records as u64 * 20_000);
+        let said = nodes.node(0).control(&["--json", "cluster", "leave"]);
+        assert!(said.contains(&format!("\"loses_records\":{is_lossy}")), "{said}");
+    }
+}
+
+#[test]
 fn a_drain_to_a_node_that_refuses_records_is_cancelled() {
     let nodes = Cluster::formed(2, &["-m", "16", "-t", "1", "-M"]);
     store(nodes.node(0), 1200, 20_000);

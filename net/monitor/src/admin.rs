@@ -114,6 +114,9 @@ pub enum AdminRequest {
     Hot {
         /// Maximum length of each list.
         limit: usize,
+        /// The number of delimiters in a prefix. By default, it depends on the keys.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        depth: Option<u8>,
     },
     /// Returns the node's figures and events for the overview of another node. The result is a
     /// string with JSON, which takes much less memory than a tree of values.
@@ -270,6 +273,18 @@ pub enum AdminRequest {
 }
 
 impl AdminRequest {
+    /// The same request for a release before 0.6.0, if that lacks one of its fields. Those
+    /// releases never split a prefix, and refuse the request not to.
+    pub fn before_split_prefixes(&self) -> Option<Self> {
+        match *self {
+            Self::Hot { limit, depth: Some(1) } => Some(Self::Hot { limit, depth: None }),
+            Self::Memory { query } if query.is_unsplit => {
+                Some(Self::Memory { query: MemoryQuery { is_unsplit: false, ..query } })
+            }
+            _ => None,
+        }
+    }
+
     /// Returns the line to send.
     ///
     /// Errors: a path is not UTF-8.

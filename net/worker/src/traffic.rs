@@ -55,13 +55,14 @@ impl Traffic {
     }
 
     /// The hottest keys, prefixes and slots of the last [`HOT_WINDOW_SECONDS`], at most `limit` in
-    /// each list. Costs the calling thread a few milliseconds, and the workers nothing.
-    pub fn hottest(&self, limit: usize) -> HotReport {
+    /// each list. A prefix has `depth` delimiters, or is fitted to the keys. Costs the calling
+    /// thread a few milliseconds, and the workers nothing.
+    pub fn hottest(&self, limit: usize, depth: Option<u8>) -> HotReport {
         let copy = |window: &Mutex<Window>| {
             window.lock().expect("no thread panics while it holds the lock").clone()
         };
         let windows: Vec<Window> = self.windows.iter().map(copy).collect();
-        report::rank_all(&windows, self.prefix_delimiter, limit)
+        report::rank_all(&windows, self.prefix_delimiter, depth, limit)
     }
 }
 

@@ -349,6 +349,7 @@ pub struct DepartureStatus {
     /// Whether its StatefulSet removes it.
     pub is_for_good: bool,
     /// Whether it is the last node and has no memory file, so that the stop loses its records.
+    /// `ringctl` also sets it if the other nodes have evicted records, or may have.
     pub loses_records: bool,
     /// Which node has too little room for the records, so that it evicts.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -118,7 +118,7 @@ impl AdminQuery for HotQuery {
     type Result = HotReport;
 
     fn request(&self) -> AdminRequest {
-        AdminRequest::Hot { limit: self.0 }
+        AdminRequest::Hot { limit: self.0, depth: None }
     }
 }
 

@@ -158,7 +158,7 @@ fn run(
             encode(backup::restore(&context.tasks, sink, &paths, salvage)?)
         }
         Watch { millis } => encode(watch(context, sink, millis)?),
-        Hot { limit } => encode(context.hot(limit)?),
+        Hot { limit, depth } => encode(context.hot(limit, depth)?),
         Report { seconds, hot } => context.monitor.report(seconds, hot).encode().into(),
         Overview { charts } => context.monitor.overview(&charts).to_json(),
         Keys { prefix, limit } => {
@@ -206,7 +206,7 @@ fn run_in_cluster(
         }
         ClusterUnpin { slots } => encode(cluster::unpin(member, sink, &slots)?),
         ClusterCancel {} => encode(cluster::cancel(member, sink)?),
-        ClusterHot {} => encode(cluster::hot(member, &|limit| context.hot(limit))?),
+        ClusterHot {} => encode(cluster::hot(member, &|limit| context.hot(limit, None))?),
         ClusterRecover {} => encode(cluster::recover(member, sink)?),
         ClusterRepair {} => encode(cluster::repair(member, sink)?),
         ClusterLeave { stateful_set: set, evict } => encode(leave(member, sink, set, evict)?),
@@ -257,8 +257,8 @@ impl AdminContext {
         )
     }
 
-    fn hot(&self, limit: usize) -> Result<HotReport, AdminError> {
-        let report = hot::report(&self.shared.traffic, &self.tasks, limit)?;
+    fn hot(&self, limit: usize, depth: Option<u8>) -> Result<HotReport, AdminError> {
+        let report = hot::report(&self.shared.traffic, &self.tasks, limit, depth)?;
         Ok(HotReport { reads: self.monitor.read_origins(), ..report })
     }
 

@@ -15,8 +15,9 @@ pub(super) fn report(
     traffic: &Traffic,
     tasks: &TaskSender,
     limit: usize,
+    depth: Option<u8>,
 ) -> Result<HotReport, Stopped> {
-    let mut report = traffic.hottest(limit);
+    let mut report = traffic.hottest(limit, depth);
     let HotRanking { by_requests, by_bytes } = &mut report.slots;
     let mut slots: Vec<_> =
         by_requests.iter().chain(&*by_bytes).filter_map(|entry| entry.slot).collect();

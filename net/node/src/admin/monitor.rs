@@ -298,7 +298,7 @@ impl Monitor {
         let (ranked_in, spots) = &mut *self.hot.lock().unwrap_or_else(PoisonError::into_inner);
         let period = self.millis() / HOT_EVERY_MILLIS;
         if std::mem::replace(ranked_in, period) != period {
-            let hottest = self.shared.traffic.hottest(REPORTED_PREFIXES);
+            let hottest = self.shared.traffic.hottest(REPORTED_PREFIXES, None);
             let rates = |ranking: HotRanking, rows| {
                 let entries = ranking.by_requests.into_iter().take(rows);
                 entries.map(|entry| (entry.name, entry.requests_per_second.ceil() as u64)).collect()

@@ -4,7 +4,7 @@ use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
-use ringcache_monitor::admin::{AdminQuery, AdminReply, AdminRequest, ListedKey};
+use ringcache_monitor::admin::{AdminQuery, AdminReply, AdminRequest, FailureCode, ListedKey};
 use ringcache_node::admin::client::AdminClient;
 use ringcache_node::admin::socket_path;
 use serde_json::Value;
@@ -74,13 +74,29 @@ impl NodeConnection {
         self.0.ask(query, |_| Ok(()))
     }
 
-    /// Sends a request, shows its progress and returns the result.
+    /// Whether the node runs a release before 0.6.0.
+    pub fn is_before_0_6(&mut self) -> Result<bool, RequestError> {
+        let status = self.execute(&AdminRequest::Status {}, &Printer::new(true))?;
+        let release = status["version"].as_str().unwrap_or_default();
+        let minor = release.strip_prefix("0.").and_then(|rest| rest.split('.').next());
+        Ok(minor.and_then(|minor| minor.parse::<u32>().ok()).is_some_and(|minor| minor < 6))
+    }
+
+    /// Sends a request, shows its progress and returns the result. An older node gets the request
+    /// in the form that it knows, if there is one.
     pub fn execute(
         &mut self,
         request: &AdminRequest,
         printer: &Printer,
     ) -> Result<Value, RequestError> {
-        self.execute_listing(request, printer, |keys| printer.keys(&keys))
+        let result = self.execute_listing(request, printer, |keys| printer.keys(&keys));
+        if result.as_ref().is_err_and(|error| error.code() == Some(FailureCode::UnknownRequest))
+            && let Some(older) = request.before_split_prefixes()
+            && self.is_before_0_6()?
+        {
+            return self.execute(&older, printer);
+        }
+        result
     }
 
     /// Like [`NodeConnection::execute`], but passes each part of a list of keys to `receive`.

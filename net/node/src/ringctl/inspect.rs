@@ -10,7 +10,7 @@ use ringcache_monitor::admin::{
 use ringcache_monitor::key_text::printable;
 
 use crate::keys;
-use crate::memory::{self, MemoryArgs};
+use crate::memory::{self, MemoryArgs, PrefixDepth};
 use crate::result::TypedResult;
 
 /// The first line of a list of keys. The key comes last, because its width is unknown.
@@ -24,6 +24,8 @@ pub enum InspectCommand {
         /// What to rank by
         #[arg(long, value_enum, default_value_t = Measure::Requests, value_name = "MEASURE")]
         by: Measure,
+        #[command(flatten)]
+        prefixes: PrefixDepth,
         /// Rows of each table
         #[arg(long, default_value = "10", value_name = "N")]
         limit: NonZeroUsize,
@@ -58,7 +60,9 @@ impl InspectCommand {
     /// The request to the node.
     pub fn request(&self) -> AdminRequest {
         match self {
-            Self::Hot { limit, .. } => AdminRequest::Hot { limit: limit.get() },
+            Self::Hot { limit, prefixes, .. } => {
+                AdminRequest::Hot { limit: limit.get(), depth: prefixes.depth }
+            }
             Self::Keys { prefix, limit } => AdminRequest::Keys {
                 prefix: prefix.clone().unwrap_or_default(),
                 limit: if *limit == 0 { u64::MAX } else { *limit },

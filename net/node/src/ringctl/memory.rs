@@ -21,11 +21,8 @@ pub struct MemoryArgs {
     /// In a cluster: only this node, with the records that it has as a replica
     #[arg(long)]
     node: bool,
-    /// Number of delimiters in a prefix: 2 separates app:user: from app:page:. By default 1, and
-    /// more for a prefix that nearly all keys have
-    #[arg(long, value_name = "N")]
-    #[arg(value_parser = clap::value_parser!(u8).range(1..))]
-    depth: Option<u8>,
+    #[command(flatten)]
+    prefixes: PrefixDepth,
     /// The byte that ends a prefix; by default the node's -D, which is a colon
     #[arg(long, value_name = "CHAR", value_parser = one_byte)]
     delimiter: Option<u8>,
@@ -33,6 +30,16 @@ pub struct MemoryArgs {
     #[arg(long, default_value_t = 10, value_name = "N")]
     #[arg(value_parser = clap::value_parser!(u16).range(1..=1000))]
     limit: u16,
+}
+
+/// The flag of the commands that group keys by prefix.
+#[derive(Args, Clone, Copy)]
+pub struct PrefixDepth {
+    /// Number of delimiters in a prefix: 2 separates app:user: from app:page:. By default 1, and
+    /// more for a prefix that nearly all keys have
+    #[arg(long, value_name = "N")]
+    #[arg(value_parser = clap::value_parser!(u8).range(1..))]
+    pub depth: Option<u8>,
 }
 
 fn one_byte(text: &str) -> Result<u8, &'static str> {
@@ -46,7 +53,7 @@ impl MemoryArgs {
     /// The request to the node.
     pub fn request(&self) -> AdminRequest {
         let scope = if self.node { MemoryScope::Node } else { MemoryScope::Cluster };
-        let Self { depth, delimiter, limit, .. } = *self;
+        let Self { prefixes: PrefixDepth { depth }, delimiter, limit, .. } = *self;
         let (is_unsplit, depth) = (depth == Some(1), depth.unwrap_or(1));
         let query = MemoryQuery {
             scope,

@@ -50,10 +50,18 @@ enum Subject<'k> {
 
 type RatesBySubject<'k> = HashMap<Subject<'k>, Rates>;
 
-pub(super) fn rank_all(windows: &[Window], delimiter: u8, limit: usize) -> HotReport {
+pub(super) fn rank_all(
+    windows: &[Window],
+    delimiter: u8,
+    depth: Option<u8>,
+    limit: usize,
+) -> HotReport {
     let [mut keys, mut prefixes, mut slots]: [RatesBySubject<'_>; 3] = Default::default();
     let (mut total, mut longest) = (Rates::default(), 0.0);
-    let rule = prefix_rule(windows, delimiter);
+    let rule = match depth {
+        Some(depth) => PrefixRule::fixed(delimiter, depth),
+        None => fitted_rule(windows, delimiter),
+    };
     for window in windows {
         let seconds: f64 = window.iter().map(|period| period.duration.as_secs_f64()).sum();
         longest = seconds.max(longest);
@@ -77,7 +85,7 @@ pub(super) fn rank_all(windows: &[Window], delimiter: u8, limit: usize) -> HotRe
     }
 }
 
-fn prefix_rule(windows: &[Window], delimiter: u8) -> PrefixRule {
+fn fitted_rule(windows: &[Window], delimiter: u8) -> PrefixRule {
     let samples = || windows.iter().flatten().flat_map(|period| period.samples.iter());
     let mut requests = HashMap::new();
     for (key, sample) in samples().step_by(1 + samples().count() / PREFIX_SAMPLES_MAX) {
@@ -145,7 +153,7 @@ mod tests {
 
     #[test]
     fn hot_keys_of_all_workers_are_ranked_and_chance_samples_are_not() {
-        let report = rank_all(&[window(1), window(2)], b':', 3);
+        let report = rank_all(&[window(1), window(2)], b':', None, 3);
         assert_eq!(names(&report.keys.by_requests)[..2], ["user:famous", "video"]);
         assert_eq!(names(&report.keys.by_bytes)[..2], ["video", "user:famous"]);
         assert_eq!(names(&report.prefixes.by_requests), ["cold:", "user:"]);

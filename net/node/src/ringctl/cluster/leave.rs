@@ -42,17 +42,27 @@ impl LeaveArgs {
         let shortest = if set.is_some() { ENDPOINT_TIME } else { Duration::ZERO };
         let (began, mut calm_since, mut evicts) = (Instant::now(), None, None);
         let mut evictions_before = BTreeMap::new();
+        // An older node does not report evictions. Only its refusal shows that they are needed.
+        let mut is_probing = !self.no_evict && set.is_none() && node.is_before_0_6()?;
         loop {
             let size = set.as_mut().map(StatefulSet::size).transpose()?;
             let status = match size {
                 Some(Err(reason)) => {
                     DepartureStatus { waits_for: Some(reason), ..Default::default() }
                 }
-                size => ask(
-                    node,
-                    self.stateful_set.clone().zip(size.and_then(Result::ok)),
-                    !self.no_evict,
-                )?,
+                size => {
+                    let stateful_set = self.stateful_set.clone().zip(size.and_then(Result::ok));
+                    match ask(node, stateful_set, !self.no_evict && !is_probing) {
+                        Err(RequestError::Node(refusal)) if is_probing => {
+                            is_probing = false;
+                            if refusal.code != FailureCode::UnknownRequest {
+                                evicts = Some("another node has too little room".to_owned());
+                            }
+                            continue;
+                        }
+                        status => status?,
+                    }
+                }
             };
             evicts = evicts.or(status.evicts.clone());
             match &status.waits_for {
@@ -78,8 +88,14 @@ impl LeaveArgs {
                 }
                 None => {
                     let evicted = growth(&evictions_before, &status.evictions);
-                    let status =
-                        DepartureStatus { evicts, evicted, evictions: BTreeMap::new(), ..status };
+                    let has_evicted = evicted.map_or(evicts.is_some(), |count| count > 0);
+                    let status = DepartureStatus {
+                        loses_records: status.loses_records || has_evicted,
+                        evicts,
+                        evicted,
+                        evictions: BTreeMap::new(),
+                        ..status
+                    };
                     let text = loss_of(&status) + "The node may be stopped.\n";
                     printer.text_or_result(Some(text), &serde_json::to_value(&status)?);
                     return Ok(());
