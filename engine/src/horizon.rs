@@ -17,7 +17,7 @@ use quantile::{SortKey, Weights, highest, lowest};
 /// at most for each that it frees.
 pub(crate) const DUE_SHARE: u64 = 8;
 /// The horizon does not divide a tick that has at most one part in this many of the bytes.
-const WHOLE_TICK_SHARE: u64 = 16;
+const WHOLE_TICK_SHARE: u64 = 64;
 /// The records that age slowly, in percent of all bytes. memcached's warm segment has 40.
 const WARM_PERCENT: u64 = 34;
 /// They stay this many times as long as others, but only up to [`AGE_MAX`].
@@ -32,7 +32,7 @@ const RESERVE_DISCOUNT: u8 = 14;
 pub(crate) struct Standing {
     /// In ticks of the node's clock.
     pub age: u8,
-    pub credit: u8,
+    pub credit: u32,
     pub bytes: u32,
     /// A fixed random number. Reads take no room, so very many records can have the same age.
     pub lot: u8,
@@ -44,7 +44,7 @@ impl Standing {
 
     #[inline]
     fn is_popular(&self) -> bool {
-        u32::from(self.credit) > CREDIT_OF_ONE_READ && self.age < AGE_MAX
+        self.credit > CREDIT_OF_ONE_READ && self.age < AGE_MAX
     }
 
     /// Lower for a record that was used later.
@@ -71,7 +71,7 @@ impl Standing {
     /// Bytes times age per credit, on a logarithmic scale with eight steps for a factor of two.
     #[inline]
     fn cost(&self) -> u8 {
-        let cost = self.bytes as f32 * f32::from(self.age + 1) / f32::from(self.credit);
+        let cost = self.bytes as f32 * f32::from(self.age + 1) / self.credit as f32;
         // The exponent, and three bits of the mantissa.
         let steps = cost.to_bits().saturating_sub(1_f32.to_bits()) >> 20;
         steps.min(u8::MAX.into()) as u8

@@ -78,8 +78,10 @@ const ONCE: Phase = Phase {
 const HOT: Phase = Phase { hot: 20, hot_gets: 4, ..ONCE };
 /// Only the hot set takes room.
 const REST: Phase = Phase { length: 100, delay: 1, after_read: AfterRead::Abandon, ..HOT };
-/// A key of the hot set that is evicted during the peak stays missing, like a session.
-const PEAK: Phase = Phase { length: 40, hot_action: TraceAction::Read, ..HOT };
+/// It is shorter than the pause of a user of the hot set.
+const PEAK: Phase = Phase { length: 40, ..ONCE };
+/// The users return, and their reads count the keys that the peak has evicted.
+const RETURN: Phase = Phase { length: 1, hot_gets: 50, hot_action: TraceAction::Read, ..HOT };
 
 /// All patterns.
 pub const PATTERNS: &[Pattern] = &[
@@ -173,18 +175,20 @@ pub const PATTERNS: &[Pattern] = &[
         name: "peak-sessions",
         phases: &[
             Phase { length: 250, delay: 70, touches: 2, hot: 10, ..REST },
-            Phase { hot: 10, ..PEAK },
+            PEAK,
+            Phase { hot: 10, ..RETURN },
         ],
     },
     Pattern {
         name: "peak-read-only",
-        phases: &[Phase { hot: 85, hot_gets: 8, ..REST }, REST, PEAK],
+        phases: &[Phase { hot: 85, hot_gets: 8, ..REST }, REST, PEAK, RETURN],
     },
     Pattern {
         name: "peak-hot45",
         phases: &[
-            Phase { length: 300, delay: 40, touches: 2, hot: 45, hot_gets: 8, ..REST },
-            Phase { length: 30, hot: 45, hot_gets: 8, ..PEAK },
+            Phase { length: 300, delay: 40, touches: 2, hot: 45, hot_gets: 16, ..REST },
+            Phase { length: 25, ..PEAK },
+            Phase { hot: 45, ..RETURN },
         ],
     },
 ];

@@ -245,7 +245,7 @@ impl Evictor {
             _ => return Standing::WORTHLESS,
         };
         let lot = (view.version().0.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 56) as u8;
-        Standing { lot, age, credit: credit_of(access) as u8, bytes: view.total() as u32 }
+        Standing { lot, age, credit: credit_of(access), bytes: view.total() as u32 }
     }
 
     /// The idle time at the end of the second of the sample. A record that was used later has zero,

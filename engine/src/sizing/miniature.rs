@@ -173,7 +173,7 @@ impl Miniature {
             self.horizon.count_walk(queue, bytes, 0);
             self.stalled += 1;
             let used = self.tick.wrapping_sub(standing.age);
-            self.append(hash, key, Queue::Main, (standing.credit.into(), used));
+            self.append(hash, key, Queue::Main, (standing.credit, used));
         }
     }
 
@@ -183,7 +183,7 @@ impl Miniature {
         };
         Standing {
             age: self.tick.wrapping_sub(used).min(AGE_MAX),
-            credit,
+            credit: credit.into(),
             bytes: key.size.bytes,
             lot: hash.0 as u8,
         }
