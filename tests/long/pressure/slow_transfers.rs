@@ -50,17 +50,20 @@ fn assert_passes(
     }
 }
 
-/// Each slow client stores `bytes`. The neighbour stores the `sizes`, each under several keys, so
-/// that a cluster forwards some.
-fn assert_sets_pass(node: &Server, count: usize, bytes: usize, sizes: &[usize]) {
-    let upload = |key, client: &mut Connection, pause: &dyn Fn()| {
+fn slow_upload(bytes: usize) -> impl Fn(usize, &mut Connection, &dyn Fn()) + Sync {
+    move |key, client, pause| {
         for piece in set(key, bytes).chunks(bytes / PIECES) {
             client.send(piece);
             pause();
         }
         assert_reply(client, b"STORED\r\n");
-    };
-    assert_passes(node, count, upload, |client| {
+    }
+}
+
+/// Each slow client stores `bytes`. The neighbour stores the `sizes`, each under several keys, so
+/// that a cluster forwards some.
+fn assert_sets_pass(node: &Server, count: usize, bytes: usize, sizes: &[usize]) {
+    assert_passes(node, count, slow_upload(bytes), |client| {
         (1_000..).zip(sizes.repeat(4)).all(|(key, bytes)| {
             client.try_send(set(key, bytes)).is_ok() && client.receive_line() == "STORED"
         })
@@ -87,6 +90,19 @@ fn sets_pass_slow_uploads_that_exceed_the_buffers() {
 fn sets_pass_slow_uploads_to_another_node() {
     let nodes = cluster_on_unix_sockets(2, &["-m", "64", "-t", "2"]);
     assert_sets_pass(nodes.node(0), 24, MEGABYTE, &[100_000, MEGABYTE]);
+}
+
+#[test]
+fn a_client_that_abandons_a_waiting_upload_is_closed() {
+    let node = Server::ringcached_on(Transport::Unix, &["-m", "64", "-t", "2"]);
+    assert_passes(&node, 24, slow_upload(MEGABYTE), |client| {
+        client.send(&set(1_000, MEGABYTE)[..40_000]);
+        // It has failed its trial by then.
+        thread::sleep(Duration::from_secs(1));
+        client.shutdown_write();
+        client.set_timeouts(Duration::from_secs(10));
+        client.receive_to_end().is_empty()
+    });
 }
 
 #[test]

@@ -46,7 +46,7 @@ pub enum Readiness {
     /// It has not received its earlier replies.
     Behind,
     Unknown,
-    /// Its socket has the whole request, or room for the whole reply.
+    /// Its socket has the whole request or the end of the input, or room for the whole reply.
     Certain,
 }
 

@@ -409,9 +409,11 @@ fn replace_part(sum: &Counter, before: usize, after: usize) {
 }
 
 fn readiness_of_request(connection: &Connection, bytes: usize) -> Readiness {
-    let arrived = sys::arrived_bytes(connection.replies.as_fd()).unwrap_or(0);
+    let socket = connection.replies.as_fd();
+    let arrived = sys::arrived_bytes(socket).unwrap_or(0);
     let is_whole = connection.session.unread_bytes() + arrived >= bytes;
-    if is_whole { Readiness::Certain } else { Readiness::Unknown }
+    // The connection of a client that has given up ends only when its input has been read.
+    if is_whole || sys::has_hung_up(socket) { Readiness::Certain } else { Readiness::Unknown }
 }
 
 fn readiness_for_reply(connection: &mut Connection, bytes: usize, local: &Local) -> Readiness {
