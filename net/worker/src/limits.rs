@@ -54,6 +54,9 @@ pub const TRANSFERRED_BYTES_MIN: usize = 1024;
 /// A transfer is slow if it takes longer than this. An upload may also wait this long for a trial
 /// in the express lane.
 pub const QUICK_TRANSFER_TIME: Duration = Duration::from_millis(300);
+/// An upload gets a trial only when this much of it has arrived. A quick client sends that at once,
+/// and it is half of the window that Linux offers to a new connection.
+pub const TRIAL_BYTES_MIN: usize = 32 * 1024;
 /// A client that makes no progress between two reviews is stalled. They are at least this far
 /// apart.
 pub const REVIEW_PAUSE: Duration = Duration::from_millis(100);

@@ -137,6 +137,8 @@ fn a_thousand_slow_uploads_stay_within_the_budget() {
     for (key, client) in (0..).zip(&mut clients) {
         client.send(format!("set k{key} 0 0 {MEGABYTE}\r\n"));
     }
+    await_that("most uploads wait", || node.stat_number("ringcache_starving_connections") > 900);
+    assert_eq!(node.stat_number("ringcache_express_value_bytes"), 0, "trials for idle uploads");
     for _ in 0..40 {
         clients.iter_mut().for_each(|client| client.send([b'x'; 2_000]));
         thread::sleep(PAUSE);

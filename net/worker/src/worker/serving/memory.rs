@@ -20,7 +20,7 @@ use crate::counters::Counters;
 use crate::forwarding::room::AwaitedReply;
 use crate::limits::{
     FORWARD_CLIENT_BYTES_MAX, MISSING_BYTES_SHORT, REVIEW_PAUSE, STARVING_PAUSE,
-    TRANSFERRED_BYTES_MIN,
+    TRANSFERRED_BYTES_MIN, TRIAL_BYTES_MIN,
 };
 use crate::worker::Local;
 
@@ -193,7 +193,9 @@ impl MemoryAccount {
         // The copy of a reply could not be taken back.
         let is_reply =
             matches!(connection.memory.wait, Some(MemoryWait::Value(LargeValue::Reply(_))));
-        let deserves_trial = !is_reply && connection.memory.deserves_trial(local.now.unix_millis);
+        let deserves_trial = !is_reply
+            && connection.memory.deserves_trial(local.now.unix_millis)
+            && arrived_bytes(connection) >= TRIAL_BYTES_MIN;
         connection.memory.has_pass = (is_certain || may_buffer)
             && self.admit(connection, bytes, readiness, local)
             || (is_certain || deserves_trial)
@@ -409,11 +411,15 @@ fn replace_part(sum: &Counter, before: usize, after: usize) {
 }
 
 fn readiness_of_request(connection: &Connection, bytes: usize) -> Readiness {
-    let socket = connection.replies.as_fd();
-    let arrived = sys::arrived_bytes(socket).unwrap_or(0);
-    let is_whole = connection.session.unread_bytes() + arrived >= bytes;
     // The connection of a client that has given up ends only when its input has been read.
-    if is_whole || sys::has_hung_up(socket) { Readiness::Certain } else { Readiness::Unknown }
+    let has_ended =
+        arrived_bytes(connection) >= bytes || sys::has_hung_up(connection.replies.as_fd());
+    if has_ended { Readiness::Certain } else { Readiness::Unknown }
+}
+
+/// The bytes of an unfinished request, in the session and in the socket.
+fn arrived_bytes(connection: &Connection) -> usize {
+    connection.session.unread_bytes() + sys::arrived_bytes(connection.replies.as_fd()).unwrap_or(0)
 }
 
 fn readiness_for_reply(connection: &mut Connection, bytes: usize, local: &Local) -> Readiness {
