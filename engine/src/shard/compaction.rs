@@ -191,11 +191,10 @@ impl WindowSearch<'_> {
             return None;
         }
         let view = RecordView::at(&self.shared.arena, extent.location());
-        if self
-            .evictor
-            .is_some_and(|it| it.evicts(self.shared, self.replacements, view, self.now.seconds))
-            && !view.is_lock()
-        {
+        let is_due = self.evictor.is_some_and(|evictor| {
+            evictor.evicts(self.shared, self.replacements, view, self.now.seconds)
+        });
+        if is_due && !view.is_lock() {
             return Some((Piece::Evicted(id), extent.span()));
         }
         (extent.bytes() <= MOVED_BYTES_MAX).then(|| (Piece::Moved(id), extent.span()))

@@ -31,7 +31,8 @@ fn assert_passes(
         }
     };
     thread::scope(|scope| {
-        let (transfer, pause) = (&transfer, &pause);
+        let transfer = &transfer;
+        let pause = &pause;
         let spawn = |key| scope.spawn(move || transfer(key, &mut node.connect(), pause));
         let slow = Vec::from_iter((0..count).map(spawn));
         thread::sleep(Duration::from_secs(1));

@@ -342,7 +342,7 @@ impl Forwarding {
             // Other nodes must not wait for this node's slow clients. The link bounds the copies.
             let link = origin.connection_id.and_then(|id| self.links.find(id));
             let is_admitted =
-                host.clients.has_slow_values() && link.is_some_and(|it| it.has_room());
+                host.clients.has_slow_values() && link.is_some_and(|link| link.has_room());
             self.resume_relay(index, host, |command, context| {
                 context.room.is_admitted = is_admitted;
                 command.resume(context)

@@ -196,10 +196,11 @@ impl MemoryAccount {
         let deserves_trial = !is_reply
             && connection.memory.deserves_trial(local.now.unix_millis)
             && arrived_bytes(connection) >= TRIAL_BYTES_MIN;
-        connection.memory.has_pass = (is_certain || may_buffer)
-            && self.admit(connection, bytes, readiness, local)
-            || (is_certain || deserves_trial)
-                && self.admit_express(connection, bytes, readiness, local);
+        let is_admitted =
+            (is_certain || may_buffer) && self.admit(connection, bytes, readiness, local);
+        let may_pass = is_certain || deserves_trial;
+        connection.memory.has_pass =
+            is_admitted || may_pass && self.admit_express(connection, bytes, readiness, local);
     }
 
     /// Whether a large reply may be copied instead of waiting for those of other clients.
