@@ -131,6 +131,8 @@ counters! {
         express_values: Bytes, Node as "express_value_bytes";
         /// Large values that slow clients are reading.
         slow_values: Bytes, Node as "slow_value_bytes";
+        /// Large values that slow clients are sending.
+        slow_uploads: Bytes, Node as "slow_upload_bytes";
         /// Buffers of clients that make no progress.
         stalled_buffers: Bytes, Node as "stalled_buffer_bytes";
         /// Large values that stalled clients are sending or receiving.

@@ -46,7 +46,7 @@ fn assert_passes(
         }
     });
     assert_eq!(node.stat_number("ringcache_silent_kicks"), 0);
-    for name in ["held_buffer", "admitted_value", "express_value", "slow_value"] {
+    for name in ["held_buffer", "admitted_value", "express_value", "slow_value", "slow_upload"] {
         await_that(name, || node.stat_number(&format!("ringcache_{name}_bytes")) == 0);
     }
 }

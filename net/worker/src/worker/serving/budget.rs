@@ -65,6 +65,7 @@ pub struct ClientBudget {
     pub stalled_buffers: usize,
     pub stalled_values: usize,
     pub slow_values: usize,
+    pub slow_uploads: usize,
 }
 
 impl ClientBudget {
@@ -84,6 +85,12 @@ impl ClientBudget {
     #[inline]
     pub fn is_short(&self) -> bool {
         self.buffers > self.limit
+    }
+
+    /// Whether slow or stalled clients hold large values. Only then is the express lane open: among
+    /// quick clients, it would take memory and save no time.
+    pub fn has_slow_clients(&self) -> bool {
+        self.stalled_values + self.slow_values + self.slow_uploads > 0
     }
 
     /// Whether most of the reserve is free.

@@ -201,6 +201,12 @@ impl Connection {
         memory.admitted.max(memory.held.pinned + session.forwarded_bytes()) + session.upload_bytes()
     }
 
+    /// The length of the large value for whose rest the node waits; 0 if there is none.
+    pub fn awaited_value_bytes(&self) -> usize {
+        let buffered = if self.memory.missing > 0 { self.memory.admitted } else { 0 };
+        if self.awaits_client() { buffered + self.session.upload_bytes() } else { 0 }
+    }
+
     /// Whether all replies have been created and sent.
     pub fn is_drained(&self) -> bool {
         !self.replies.is_sending() && !self.has_unsent() && self.session.writes_waiting() == 0

@@ -25,6 +25,8 @@ pub struct ConnectionMemory {
     pub quick_since: Option<u64>,
     /// For how long the reviews have found its last large reply blocked.
     pub blocked: Duration,
+    /// How many reviews in a row have found its upload behind the pace of a quick one.
+    pub slow_reviews: u8,
     /// The session has yet to take the admitted value.
     pub has_pass: bool,
     /// The bytes that its request lacked after the last call into the session.
@@ -38,6 +40,15 @@ impl ConnectionMemory {
     /// Whether its last large reply was slow.
     pub fn has_read_slowly(&self) -> bool {
         self.blocked >= QUICK_TRANSFER_TIME
+    }
+
+    /// Reviews an unfinished upload of `bytes`, or none, and returns whether it is slow. The first
+    /// review may see only its beginning.
+    pub fn review_upload(&mut self, bytes: usize, elapsed: Duration) -> bool {
+        let quick_bytes = bytes as f64 * elapsed.div_duration_f64(QUICK_TRANSFER_TIME).min(1.0);
+        let is_behind = (self.transferred as f64) < quick_bytes;
+        self.slow_reviews = if is_behind { self.slow_reviews.saturating_add(1) } else { 0 };
+        self.slow_reviews > 1
     }
 
     /// Whether its upload has only just begun to wait, so that it may be a quick one.
@@ -72,6 +83,16 @@ pub enum MemoryWait {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_upload_is_slow_when_two_reviews_in_a_row_find_it_behind() {
+        let mut memory = ConnectionMemory::default();
+        let verdicts = [1_000, 400_000, 1_000, 200_000, 400_000].map(|transferred| {
+            memory.transferred = transferred;
+            memory.review_upload(900_000, REVIEW_PAUSE)
+        });
+        assert_eq!(verdicts, [false, false, false, true, false]);
+    }
 
     #[test]
     fn a_trial_fails_if_the_upload_is_behind_the_pace_of_a_quick_one() {

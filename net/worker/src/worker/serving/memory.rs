@@ -70,6 +70,7 @@ impl MemoryAccount {
             self.budget.admitted += counters.admitted_values.value() as usize;
             self.budget.express += counters.express_values.value() as usize;
             self.budget.slow_values += counters.slow_values.value() as usize;
+            self.budget.slow_uploads += counters.slow_uploads.value() as usize;
             self.budget.stalled_buffers += counters.stalled_buffers.value() as usize;
             self.budget.stalled_values += counters.stalled_values.value() as usize;
             self.has_waiting |= counters.starving.value() > 0;
@@ -176,12 +177,19 @@ impl MemoryAccount {
 
     /// Admits the value that a connection waits for, if it can. Resume the session in any case.
     pub fn retry(&mut self, connection: &mut Connection, local: &Local) {
+        let now_millis = local.now.unix_millis;
+        let has_slow_clients = self.budget.has_slow_clients();
+        if !has_slow_clients {
+            // The time for a trial begins when the express lane opens.
+            connection.memory.quick_since = connection.memory.quick_since.and(Some(now_millis));
+        }
         let (bytes, readiness, may_buffer) = match connection.memory.wait {
             None | Some(MemoryWait::Turn) => return,
+            // The engine's memory is about to be free again.
+            Some(MemoryWait::Value(_)) if !has_slow_clients => return,
             Some(MemoryWait::Value(LargeValue::Reply(bytes))) => {
                 (bytes, readiness_for_reply(connection, bytes, local), self.may_copy(connection))
             }
-            // Without stalled clients, the engine's memory becomes free again.
             Some(MemoryWait::Value(LargeValue::Request(bytes))) => {
                 (bytes, readiness_of_request(connection, bytes), self.budget.stalled_values > 0)
             }
@@ -194,11 +202,11 @@ impl MemoryAccount {
         let is_reply =
             matches!(connection.memory.wait, Some(MemoryWait::Value(LargeValue::Reply(_))));
         let deserves_trial = !is_reply
-            && connection.memory.deserves_trial(local.now.unix_millis)
+            && connection.memory.deserves_trial(now_millis)
             && arrived_bytes(connection) >= TRIAL_BYTES_MIN;
         let is_admitted =
             (is_certain || may_buffer) && self.admit(connection, bytes, readiness, local);
-        let may_pass = is_certain || deserves_trial;
+        let may_pass = has_slow_clients && (is_certain || deserves_trial);
         connection.memory.has_pass =
             is_admitted || may_pass && self.admit_express(connection, bytes, readiness, local);
     }

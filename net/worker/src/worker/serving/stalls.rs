@@ -33,6 +33,7 @@ pub struct StallReview {
     buffers: usize,
     values: usize,
     slow_values: usize,
+    slow_uploads: usize,
 }
 
 /// A connection that can be closed, with the bytes that this frees.
@@ -75,6 +76,10 @@ impl StallWatch {
         self.review.left -= 1;
         let connection = connections.find(self.holders.pop_front()?)?;
         let (buffers, values) = (connection.memory.held.buffers, connection.value_bytes());
+        let upload = connection.awaited_value_bytes();
+        if connection.memory.review_upload(upload, self.review.elapsed) {
+            self.review.slow_uploads += upload;
+        }
         if buffers + values == 0 || connection.phase == Phase::Closing {
             connection.memory.is_listed = false;
             return None;
@@ -110,6 +115,7 @@ impl StallWatch {
             counters.stalled_buffers.set(review.buffers as u64);
             counters.stalled_values.set(review.values as u64);
             counters.slow_values.set(review.slow_values as u64);
+            counters.slow_uploads.set(review.slow_uploads as u64);
         })
     }
 
