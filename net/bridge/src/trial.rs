@@ -12,6 +12,7 @@ mod nodes;
 mod replay;
 mod report;
 mod server;
+mod values;
 
 use std::io::Write;
 use std::num::NonZeroU32;

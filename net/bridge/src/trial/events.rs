@@ -16,8 +16,6 @@ use crate::fleet::{KeyFilter, field, number_field};
 const SETTLING_TIME: Duration = Duration::from_millis(30);
 /// The events before a write among which its lookup is searched.
 const LOOKBEHIND: usize = 32;
-/// Assumed if the server does not report sizes.
-const VALUE_BYTES: usize = 16 << 10;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum EventKind {
@@ -32,7 +30,8 @@ pub(super) enum EventKind {
 pub(super) struct KeyEvent {
     pub key: Bytes,
     pub kind: EventKind,
-    pub value_bytes: usize,
+    /// `None` if the server does not report sizes.
+    pub value_bytes: Option<usize>,
     pub received: Instant,
     number: u64,
     connection: Option<u32>,
@@ -99,8 +98,7 @@ impl EventLog {
         if self.events.len() >= self.events_max {
             return self.counts.overflows += 1;
         }
-        let (key, value_bytes) =
-            (Bytes::copy_from_slice(&key), number_field(rest, "size=").unwrap_or(VALUE_BYTES));
+        let (key, value_bytes) = (Bytes::copy_from_slice(&key), number_field(rest, "size="));
         let event =
             KeyEvent { key, kind, value_bytes, received: now, number, connection, is_lookup };
         self.events.insert(self.events.partition_point(|it| it.number <= number), event);

@@ -4,12 +4,12 @@ use std::collections::{HashMap, HashSet};
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
-use ringcache_engine::CompressionTrial;
 use ringcache_protocol::client::MetaRequest;
 
 use super::application::{EvictedKeys, NodeCommand};
 use super::nodes::LocalNodes;
 use super::server::WatchedServer;
+use super::values::ValueModel;
 use crate::cache::{push_command, push_number, push_store};
 use crate::change::{Action, expires_after};
 use crate::error::Result;
@@ -17,14 +17,16 @@ use crate::fleet::{ListedKey, PAGE_KEYS, PlacementSample};
 
 /// The values of a batch. A node gets its missing records only at the end of one.
 const BATCH_BYTES: usize = 256 << 10;
-/// A value that was gone before it could be read is replaced by an empty one for this long.
-const PLACEHOLDER_SECONDS: u32 = 5;
+/// What a value of unknown size counts in a batch.
+const UNKNOWN_BYTES: usize = 16 << 10;
+/// A value that was gone before it could be read has a substitute for this long.
+const SUBSTITUTE_SECONDS: u32 = 5;
 
 pub(super) struct Replay {
     pub nodes: LocalNodes,
     pub placement: PlacementSample,
     evicted: EvictedKeys,
-    values: CompressionTrial,
+    values: ValueModel,
 }
 
 #[derive(Clone)]
@@ -32,7 +34,7 @@ struct ReplayStep {
     command: NodeCommand,
     key: Bytes,
     server: u16,
-    value_bytes: usize,
+    value_bytes: Option<usize>,
 }
 
 type Records = HashMap<Bytes, Action>;
@@ -45,7 +47,7 @@ impl Replay {
 
     /// The part of the bytes that does not shrink, as if the clients had compressed it.
     pub fn incompressible_share(&self) -> f64 {
-        CompressionTrial::evaluate(&[(&self.values, 1)]).incompressible
+        self.values.evaluate().incompressible
     }
 
     pub async fn fill(
@@ -57,7 +59,7 @@ impl Replay {
             command: NodeCommand::Refill,
             key,
             server,
-            value_bytes: bytes as usize,
+            value_bytes: Some(bytes as usize),
         };
         self.run(servers, keys.into_iter().map(step).collect()).await
     }
@@ -91,7 +93,7 @@ impl Replay {
         steps.retain(|step| MetaRequest::is_valid_key(&step.key));
         let (mut start, mut bytes) = (0, 0);
         for end in 1..=steps.len() {
-            bytes += steps[end - 1].value_bytes;
+            bytes += steps[end - 1].value_bytes.unwrap_or(UNKNOWN_BYTES);
             if end == steps.len() || end - start == PAGE_KEYS || bytes >= BATCH_BYTES {
                 self.run_batch(servers, &steps[start..end]).await?;
                 (start, bytes) = (end, 0);
@@ -108,20 +110,20 @@ impl Replay {
         let records = fetch(servers, steps).await?;
         for (key, record) in &records {
             if let Action::Set { value, .. } = record {
-                self.values.add(key, value, 1);
+                self.values.add(key, value);
             }
         }
-        let commands = encode(steps, &records);
+        let commands = encode(steps, &records, &mut self.values);
         let executing = self.nodes.0.iter_mut().map(async |node| {
             let results = node.execute(&commands, steps.len()).await?;
             Result::<_>::Ok(score(steps, results, &mut node.extra_hits))
         });
         let repairs = try_join_all(executing).await?;
         let records = fetch(servers, &repairs.concat()).await?;
-        let repairing =
-            self.nodes.0.iter_mut().zip(&repairs).map(async |(node, steps)| {
-                node.execute(&encode(steps, &records), steps.len()).await
-            });
+        let repairing = self.nodes.0.iter_mut().zip(&repairs).map(|(node, steps)| {
+            let commands = encode(steps, &records, &mut self.values);
+            async move { node.execute(&commands, steps.len()).await }
+        });
         try_join_all(repairing).await.map(drop)
     }
 }
@@ -161,9 +163,9 @@ async fn fetch(servers: &mut [WatchedServer], steps: &[ReplayStep]) -> Result<Re
     Ok(records.map(|record| (record.key, record.action)).collect())
 }
 
-fn encode(steps: &[ReplayStep], records: &Records) -> Vec<u8> {
+fn encode(steps: &[ReplayStep], records: &Records, values: &mut ValueModel) -> Vec<u8> {
     let mut out = Vec::new();
-    for ReplayStep { command, key, .. } in steps {
+    for ReplayStep { command, key, value_bytes, .. } in steps {
         match command {
             NodeCommand::Read(was_hit) => {
                 push_command(&mut out, b"mg ", key, None);
@@ -178,11 +180,15 @@ fn encode(steps: &[ReplayStep], records: &Records) -> Vec<u8> {
             }
             NodeCommand::Delete => push_command(&mut out, b"md ", key, None),
             NodeCommand::Set | NodeCommand::Refill => {
+                let substitute;
                 let (value, flags, expires) = match records.get(key) {
                     Some(Action::Set { value, flags, expires }) => {
                         (&value[..], *flags, local_expiry(*expires))
                     }
-                    _ => (&[][..], 0, expires_after(PLACEHOLDER_SECONDS)),
+                    _ => {
+                        substitute = values.substitute(key, *value_bytes);
+                        (&substitute[..], 0, expires_after(SUBSTITUTE_SECONDS))
+                    }
                 };
                 push_store(&mut out, key, value.len(), flags, expires);
                 out.extend_from_slice(if *command == NodeCommand::Set {
