@@ -1273,7 +1273,10 @@ impl ClusterNode {
         if self.backend.is_store() {
             return self.write_to_store(topology, is_leading, now);
         }
-        let next = || is_leading.then(|| plan(topology, observations, voter, now)).flatten();
+        let next = || {
+            let planned = is_leading.then(|| plan(topology, observations, voter, now)).flatten();
+            self.leadership.checked(planned?, &mut self.outbox)
+        };
         let event = self.backend.propose(topology, next, now);
         self.handle_proposer_event(event, now);
     }
@@ -1299,7 +1302,7 @@ impl ClusterNode {
             }
             _ => None,
         };
-        if let Some(next) = next {
+        if let Some(next) = next.and_then(|next| self.leadership.checked(next, &mut self.outbox)) {
             let request = store.request(Some((revision, Arc::new(next))), Some(topology), now);
             self.outbox.push(Effect::SendToStore(request));
         }

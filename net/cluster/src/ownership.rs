@@ -95,6 +95,10 @@ impl Ownership {
     /// hand-over, and a request only if its group has a new term: a source never resumes on its
     /// own.
     pub(crate) fn apply(&mut self, topology: Arc<Topology>) {
+        debug_assert!(
+            self.topology.as_ref().is_none_or(|known| known.epoch < topology.epoch),
+            "the epoch falls"
+        );
         self.fence = self.fence.filter(|(token, _)| topology.handover(*token).is_some());
         self.request = self.request.take().filter(|request| {
             topology.group(request.group).is_some_and(|group| group.term == request.term)
@@ -144,7 +148,16 @@ impl Ownership {
         for stopped in [self.fenced(), self.paused].into_iter().flatten() {
             served = served.into_iter().flat_map(|range| range.without(stopped)).collect();
         }
+        debug_assert!(served.iter().all(|range| self.leads(*range)), "it serves foreign slots");
         ServedSlots(served)
+    }
+
+    /// Whether the topology names this node as the primary of all these slots.
+    fn leads(&self, slots: SlotRange) -> bool {
+        self.topology.as_ref().is_some_and(|topology| {
+            let primary = |group| Some(topology.group(group?)?.primary);
+            topology.slots.within(slots).all(|(_, group)| primary(group) == Some(self.node))
+        })
     }
 
     /// Stops serving for good. Returns `false` if the node had stopped before.

@@ -88,7 +88,7 @@ impl Backend {
     pub fn propose(
         &mut self,
         topology: &Topology,
-        plan: impl Fn() -> Option<Topology>,
+        mut plan: impl FnMut() -> Option<Topology>,
         now: Time,
     ) -> Option<ProposerEvent> {
         let Self::Register { proposer: Some(proposer), .. } = self else { return None };

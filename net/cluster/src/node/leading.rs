@@ -1,10 +1,10 @@
 //! The leader plans changes and proposes them. If it is silent, another voter takes its place
 //! (section 6 of docs/internals/cluster.md).
 
-use super::messages::{ClusterMessage, Outbox};
+use super::messages::{ClusterMessage, Effect, Outbox};
 use crate::format;
 use crate::heartbeat::Heartbeat;
-use crate::ids::{Time, VoterId};
+use crate::ids::{Epoch, Time, VoterId};
 use crate::observations::Observations;
 use crate::timing;
 use crate::topology::Topology;
@@ -20,11 +20,13 @@ pub(super) struct Leadership {
     /// Whether something has happened that may need a new plan.
     needs_plan: bool,
     next_plan: Time,
+    /// The epoch of the last plan that was reported as invalid.
+    invalid_epoch: Option<Epoch>,
 }
 
 impl Leadership {
     pub fn new(now: Time) -> Self {
-        Self { leader_silent_since: None, needs_plan: false, next_plan: now }
+        Self { leader_silent_since: None, needs_plan: false, next_plan: now, invalid_epoch: None }
     }
 
     pub fn request_plan(&mut self, is_needed: bool) {
@@ -38,6 +40,16 @@ impl Leadership {
             self.next_plan = now + timing::spreading_time(topology.nodes.len());
         }
         is_due
+    }
+
+    /// Withholds an invalid plan, and reports it once per epoch. No node could decode it, not even
+    /// from its own voter file. A panic would end one leader after the other.
+    pub fn checked(&mut self, plan: Topology, outbox: &mut Outbox) -> Option<Topology> {
+        let Err(flaw) = plan.check() else { return Some(plan) };
+        if self.invalid_epoch.replace(plan.epoch) != Some(plan.epoch) {
+            outbox.push(Effect::InvalidPlan(flaw));
+        }
+        None
     }
 
     pub fn awaits_succession(&self) -> bool {
@@ -86,5 +98,30 @@ pub(super) fn share_activities(
         if topology.voters.iter().all(|voter| voter.address != node.address) {
             outbox.send(&node.address, ClusterMessage::Activities(all.clone()));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{ClusterId, Founder, NodeId, Settings, first_topology};
+
+    #[test]
+    fn an_invalid_plan_is_withheld_and_reported_once() {
+        let founder = Founder {
+            node: NodeId(1),
+            voter: VoterId(1),
+            address: "a:1".into(),
+            client_port: 0,
+            is_witness: false,
+        };
+        let mut outbox = Outbox::new(founder.address.clone());
+        let valid = first_topology(ClusterId(1), &[founder], Settings::default());
+        let invalid = Topology { leader: VoterId(2), ..valid.clone() };
+        let mut leadership = Leadership::new(Time::ZERO);
+        assert_eq!(leadership.checked(invalid.clone(), &mut outbox), None);
+        assert_eq!(leadership.checked(invalid, &mut outbox), None);
+        assert_eq!(leadership.checked(valid.clone(), &mut outbox), Some(valid));
+        assert!(matches!(outbox.effects[..], [Effect::InvalidPlan("the leader is not a voter")]));
     }
 }

@@ -108,6 +108,8 @@ pub enum Effect {
         /// The other one.
         theirs: ClusterId,
     },
+    /// The leader has not proposed its plan, because of this flaw. That is a bug: log it.
+    InvalidPlan(&'static str),
     /// This node has not joined its cluster, and should exit.
     OtherHashing(HashingConflict),
     /// The node at this address has the same voter file. A node that was just started should exit.

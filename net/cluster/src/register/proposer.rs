@@ -176,6 +176,12 @@ impl Proposer {
     /// One ballot has one proposal per epoch: this function is called once after each prepare phase
     /// or commit.
     fn accept(&mut self, proposal: Arc<Topology>, now: Time) -> ProposerEvent {
+        debug_assert!(!matches!(self.phase, Phase::Accepting { .. }), "a ballot has two proposals");
+        debug_assert_eq!(
+            proposal.epoch,
+            self.base.epoch + 1,
+            "a proposal skips or repeats an epoch"
+        );
         self.phase = Phase::Accepting { proposal, accepted_by: BTreeSet::new(), sent_at: now };
         ProposerEvent::Send(self.request())
     }

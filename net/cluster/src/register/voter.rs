@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::{AcceptedProposal, Ballot, RegisterReply, RegisterRequest, VoteOutcome};
-use crate::ids::{Address, Time, VoterId};
+use crate::ids::{Address, Epoch, Time, VoterId};
 use crate::topology::Topology;
 
 /// Everything that a voter must remember when it restarts.
@@ -17,6 +17,22 @@ pub struct VoterState {
     pub promised: Ballot,
     /// Proposal for the epoch after `committed`.
     pub accepted: Option<AcceptedProposal>,
+}
+
+/// The numbers of a [`VoterState`], for the assertions on its changes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Progress {
+    promised: Ballot,
+    /// The committed epoch, and the ballot that was accepted for the next one.
+    decided: (Option<Epoch>, Option<Ballot>),
+}
+
+impl Progress {
+    fn of(state: &VoterState) -> Self {
+        let epoch = state.committed.as_ref().map(|topology| topology.epoch);
+        let accepted = state.accepted.as_ref().map(|proposal| proposal.ballot);
+        Self { promised: state.promised, decided: (epoch, accepted) }
+    }
 }
 
 /// A state to write to the disk. Call [`Voter::persisted`] after `fdatasync`. Only the newest write
@@ -38,6 +54,8 @@ pub struct Voter {
     state: VoterState,
     /// Number of the newest write that was requested.
     requested: u64,
+    /// What that write contains.
+    written: Progress,
     /// Number of the newest write that is on disk.
     durable: u64,
     /// The time since which writes have been pending without any of them completing.
@@ -50,7 +68,8 @@ pub struct Voter {
 impl Voter {
     /// A voter with the state of its file.
     pub fn new(state: VoterState) -> Self {
-        Self { state, requested: 0, durable: 0, behind_since: None, replies: vec![] }
+        let written = Progress::of(&state);
+        Self { state, requested: 0, written, durable: 0, behind_since: None, replies: vec![] }
     }
 
     /// A voter without a file: creates one with a new random id.
@@ -123,6 +142,11 @@ impl Voter {
             epoch: request.base.epoch,
             outcome,
         };
+        debug_assert_eq!(
+            self.written,
+            Progress::of(&self.state),
+            "a reply reports an unsaved vote"
+        );
         // Even a reply that changes nothing waits, because it may repeat one whose state is not on
         // disk yet.
         self.replies.retain(|(.., older)| older.ballot.node != reply.ballot.node);
@@ -138,6 +162,7 @@ impl Voter {
 
     /// Confirms that a write, and so every earlier one, is on disk.
     pub fn persisted(&mut self, number: u64, now: Time) {
+        debug_assert!(number <= self.requested, "a write is durable before it was requested");
         self.durable = self.durable.max(number);
         self.behind_since = (self.durable < self.requested).then_some(now);
     }
@@ -179,6 +204,10 @@ impl Voter {
     }
 
     fn write(&mut self, now: Time) -> VoterWrite {
+        let progress = Progress::of(&self.state);
+        debug_assert!(progress.promised >= self.written.promised, "the promise falls");
+        debug_assert!(progress.decided >= self.written.decided, "an epoch or a vote is taken back");
+        self.written = progress;
         self.requested += 1;
         self.behind_since.get_or_insert(now);
         VoterWrite { number: self.requested, state: self.state.clone() }

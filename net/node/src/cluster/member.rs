@@ -271,6 +271,12 @@ impl Member {
                 Effect::Applied(topology) => self.apply(&topology),
                 Effect::SameDirectory(other) => self.handle_same_directory(other),
                 Effect::OtherHashing(conflict) => self.cluster.fail(conflict.into()),
+                Effect::InvalidPlan(flaw) => {
+                    tracing::error!(
+                        flaw,
+                        "a change of the cluster is withheld because of a bug: please report it"
+                    );
+                }
                 Effect::Publish => self.publish(),
                 Effect::DoubtWaitingWrites => self.doubt_waiting_writes(),
                 Effect::SetRole(number, role) => {
