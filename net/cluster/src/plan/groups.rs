@@ -219,7 +219,7 @@ fn needed_spares(view: &View<'_>) -> usize {
 
 /// Removes groups without slots whose nodes are leaving, are needed as replicas, or are not listed.
 pub(super) fn dissolve(view: &View<'_>, next: &mut Topology) -> bool {
-    let are_replicas_scarce = LazyCell::new(|| are_replicas_scarce(view));
+    let are_replicas_scarce = LazyCell::new(|| are_replicas_scarce(view, 0));
     let is_useless = |group: &Group| match view.listed() {
         [] => *are_replicas_scarce,
         _ => !view.is_listed(group.primary) && next.slots.count(None) == 0,
@@ -237,15 +237,16 @@ pub(super) fn dissolve(view: &View<'_>, next: &mut Topology) -> bool {
     !done.is_empty()
 }
 
-/// Whether the groups lack more replicas than there are spares, and one of them has slots.
-fn are_replicas_scarce(view: &View<'_>) -> bool {
+/// Whether the groups, with this number of new ones, lack more replicas than there are spares, and
+/// one of them has slots.
+pub(super) fn are_replicas_scarce(view: &View<'_>, new_groups: usize) -> bool {
     let topology = view.topology;
     let active = || {
         let groups = topology.groups.iter();
         groups.filter(|group| topology.is_up(group.primary) && !topology.is_leaving(group))
     };
     let replicas = active().flat_map(|group| &group.replicas).filter(|id| topology.is_up(**id));
-    let wanted = active().count() * usize::from(topology.settings.replicas);
+    let wanted = (active().count() + new_groups) * usize::from(topology.settings.replicas);
     replicas.count() + view.spares().count() < wanted
         && active().any(|group| topology.slots.count(Some(group.id)) > 0)
 }

@@ -40,16 +40,51 @@ pub(super) fn seat(view: &View<'_>, next: &mut Topology) -> bool {
     false
 }
 
-/// The group without a listed node that has most slots of an entry.
+/// The group without a listed node that the node of an entry joins: the one that has most of its
+/// slots. While the list changes, there may be none. If a new group would then lack replicas, any
+/// group that no other entry needs will do, because it cannot free its nodes before its slots move.
 fn stand_in<'a>(view: &View<'a>, entry: usize) -> Option<&'a Group> {
-    let (topology, mut counts) = (view.topology, BTreeMap::<_, u16>::new());
-    let own = view.observations.listing.as_ref()?.ranges.iter().filter(|it| it.1 == entry);
-    for (part, owner) in own.flat_map(|(range, _)| topology.slots.within(*range)) {
-        *counts.entry(owner).or_default() += part.count;
+    let topology = view.topology;
+    let is_vacant = |group: &&Group| {
+        !group.members().any(|node| view.is_listed(node)) && !topology.is_leaving(group)
+    };
+    let counts = SlotsByOwner::of_entry(view, entry);
+    if let Some(group) = counts.majority().and_then(|id| topology.group(id)).filter(is_vacant) {
+        return Some(group);
     }
-    let half = counts.values().sum::<u16>() / 2;
-    let group = topology.group(counts.into_iter().find(|(_, count)| *count > half)?.0?)?;
-    (!group.members().any(|it| view.is_listed(it)) && !topology.is_leaving(group)).then_some(group)
+    // Clients get errors for slots without a group, so those cannot wait for a copy.
+    if counts.0.contains_key(&None) || !groups::are_replicas_scarce(view, 1) {
+        return None;
+    }
+    let is_seated =
+        |entry: &usize| view.listed()[*entry].is_some_and(|node| topology.group_of(node).is_some());
+    let unseated = (0..view.listed().len()).filter(|entry| !is_seated(entry));
+    let needed =
+        Vec::from_iter(unseated.filter_map(|entry| SlotsByOwner::of_entry(view, entry).majority()));
+    let vacant = topology.groups.iter().filter(is_vacant);
+    let unneeded = vacant.filter(|group| !needed.contains(&group.id));
+    unneeded.max_by_key(|group| counts.0.get(&Some(group.id)))
+}
+
+/// The number of an entry's slots that each group has.
+struct SlotsByOwner(BTreeMap<Option<GroupId>, u16>);
+
+impl SlotsByOwner {
+    fn of_entry(view: &View<'_>, entry: usize) -> Self {
+        let mut counts = BTreeMap::new();
+        let ranges = view.observations.listing.iter().flat_map(|listing| &listing.ranges);
+        let own = ranges.filter(|(_, position)| *position == entry);
+        for (part, owner) in own.flat_map(|(range, _)| view.topology.slots.within(*range)) {
+            *counts.entry(owner).or_default() += part.count;
+        }
+        Self(counts)
+    }
+
+    /// The group that has more than half of them.
+    fn majority(&self) -> Option<GroupId> {
+        let half = self.0.values().sum::<u16>() / 2;
+        *self.0.iter().find(|(_, count)| **count > half)?.0
+    }
 }
 
 fn group_of(view: &View<'_>, next: &Topology, entry: usize) -> Option<GroupId> {

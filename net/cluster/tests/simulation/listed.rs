@@ -79,11 +79,15 @@ fn keys_return_to_the_listed_nodes_after_random_faults() {
 
 /// Hosts with a listed node and another one, of which clients know the first `listed`.
 fn pairs(hosts: usize, listed: usize) -> World {
+    started(2, options_of_pairs(hosts, listed))
+}
+
+fn options_of_pairs(hosts: usize, listed: usize) -> WorldOptions {
     let plain = options(2 * hosts, 1, WithoutMajority::Serve);
     let mut options = WorldOptions { nodes_per_host: 2, listed: 2 * hosts, ..plain };
     let list = list((0..listed).map(|host| 2 * host));
     settings::set_client_hashing(&mut options.settings, "gomemcache", &list).unwrap();
-    started(2, options)
+    options
 }
 
 #[test]
@@ -113,4 +117,29 @@ fn no_group_grows_beyond_its_former_share_while_a_server_is_added() {
     }
     world.await_healing();
     assert_eq!(newest(&world).groups.len(), 5);
+}
+
+#[test]
+fn a_host_that_reboots_while_the_list_changes_returns_to_its_group() {
+    let lists = [vec![0, 2, 4, 6], vec![2, 4, 0]];
+    for (next, host) in lists.iter().flat_map(|next| (0..next.len()).map(move |at| (next, at))) {
+        for order in [[0, 1], [1, 0]] {
+            let mut options = options_of_pairs(next.len(), 3);
+            options.settings.is_semi_sync = true;
+            options.settings.min_replicas = 1;
+            let mut world = started(2, options);
+            let before = newest(&world).slots.clone();
+            world.change_list(&list(next.iter().copied()));
+            world.run_until(30_000 * MS, |world| newest(world).slots != before);
+            let nodes = order.map(|offset| 2 * host + offset);
+            nodes.into_iter().for_each(|at| world.crash(at));
+            world.run_for(2_000 * MS);
+            for at in nodes {
+                world.start(at);
+                world.run_for(1_000 * MS);
+            }
+            assert_eq!(newest(&world).groups.len(), next.len(), "host {host} of {next:?}");
+            world.await_healing();
+        }
+    }
 }
