@@ -54,7 +54,7 @@ impl Deployment {
         let count = match shape {
             Shape::Single => 1,
             Shape::Replica | Shape::Peers => 2,
-            Shape::Voters | Shape::Etcd | Shape::Proxied => 4,
+            Shape::Voters | Shape::Etcd | Shape::Proxied | Shape::Hashing => 4,
             Shape::Recommended => 5,
         };
         let mut launch = Launch { listen: Listen::Port(0), ..Launch::ringcached(&[]) };
@@ -115,6 +115,10 @@ impl Deployment {
         let other = || self.nodes.address(1 - at);
         let role = match shape {
             Shape::Voters | Shape::Etcd | Shape::Proxied => "--replicas 1".to_owned(),
+            Shape::Hashing => format!(
+                "--replicas 1 --client-hashing gomemcache --client-servers {}",
+                self.nodes.client_list(2)
+            ),
             Shape::Recommended => "--replicas 1 --keep always -e {node}.memory".to_owned(),
             Shape::Peers => format!("{own} --node-number {} --peer {}", at + 1, other()),
             Shape::Replica if at != self.serving => format!("{own} --replica-of {}", other()),
@@ -264,7 +268,7 @@ impl Deployment {
             }
             Shape::Replica => drop(self.serving().control(&["promote"])),
             Shape::Peers => {}
-            Shape::Voters | Shape::Etcd | Shape::Proxied | Shape::Recommended => {
+            Shape::Voters | Shape::Etcd | Shape::Proxied | Shape::Hashing | Shape::Recommended => {
                 self.nodes.await_groups("the keys have another primary", Some(victim), false);
                 self.nodes.await_that("it serves", |it| it["verdict"]["failing_slots"] == 0);
             }

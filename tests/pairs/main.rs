@@ -283,6 +283,7 @@ short_round! {
     a_full_cluster_without_evictions_fails_over: Voters Refusing Expiring Uring Kill;
     a_paused_disk_loses_no_record: Voters Flash Medium Uring Pause;
     a_primary_stops_while_no_log_is_read: Voters Roomy Small Epoll StalledLog;
+    a_listed_primary_gets_its_records_back: Hashing Compressing Medium Uring Kill;
     a_proxy_follows_a_failover: Proxied Roomy Medium Tls Kill;
 }
 

@@ -20,8 +20,8 @@ macro_rules! axis {
 axis! {
     /// The nodes. A cluster has two groups of a primary and a replica. `Proxied` is `Voters`
     /// with a `read-lag`, whose clients use a `--proxy`. `Recommended` is `Voters` with a spare and
-    /// `--keep always`.
-    Shape: Single, Replica, Peers, Voters, Etcd, Proxied, Recommended
+    /// `--keep always`. `Hashing` is `Voters` with `--client-hashing` for its first two nodes.
+    Shape: Single, Replica, Peers, Voters, Etcd, Proxied, Hashing, Recommended
 }
 axis! {
     /// All but `Roomy` have less `-m` than the keys need. `Refusing` is `-M`. `Compressing` evicts
@@ -57,7 +57,7 @@ pub struct Setup(pub Shape, pub Memory, pub Values, pub Transport, pub Event);
 
 impl Setup {
     pub fn is_cluster(self) -> bool {
-        matches!(self.0, Shape::Voters | Shape::Etcd | Shape::Proxied | Shape::Recommended)
+        !matches!(self.0, Shape::Single | Shape::Replica | Shape::Peers)
     }
 
     fn is_possible(self) -> bool {
@@ -67,6 +67,8 @@ impl Setup {
         // The campaign has this shape and these events.
         (shape != Shape::Recommended && !matches!(event, Event::Crash | Event::Incident))
             && (shape != Shape::Single || !needs_links)
+            // The clients' list decides where slots are.
+            && (shape != Shape::Hashing || event != Event::Move)
             && (event != Event::Renew || transport == Transport::Tls)
             && (self.is_cluster() || !matches!(event, Event::Move | Event::Drain))
     }
