@@ -15,6 +15,7 @@
 
 use crate::hash::SlotSpan;
 use crate::marks::SourceShard;
+use crate::record::RecordView;
 use crate::shard::{RemovalReason, Shard, SlotClear};
 use crate::slot_cursor::SlotCursor;
 use crate::version::Version;
@@ -26,19 +27,26 @@ pub struct ClearCursor {
     part: SourceShard,
     version: Option<Version>,
     keys: SlotCursor,
+    keeps_locks: bool,
 }
 
 impl ClearCursor {
     /// Starts clearing slots on this node's own initiative.
     pub fn new(slots: SlotSpan) -> Self {
         let keys = SlotCursor::new(slots.first, slots.last);
-        Self { slots, part: SourceShard::WHOLE, version: None, keys }
+        Self { slots, part: SourceShard::WHOLE, version: None, keys, keeps_locks: false }
     }
 
     /// Clears slots because the node that this one follows has done so. Only keys in `part`, the
     /// shard that the link replicates, are removed.
     pub fn following(clear: SlotClear, part: SourceShard) -> Self {
         Self { part, version: Some(clear.version), ..Self::new(clear.slots) }
+    }
+
+    /// Leaves the locks in place, for slots that stay with their group.
+    #[must_use]
+    pub fn keeping_locks(self) -> Self {
+        Self { keeps_locks: true, ..self }
     }
 }
 
@@ -50,7 +58,10 @@ impl Shard {
         let belongs = cursor.part.filter();
         let is_covered = cursor.part.covers(self.id(), self.shards());
         let (keys, reason) = (&mut cursor.keys, RemovalReason::SlotCleared);
-        self.remove_matching(keys, reason, |view| belongs(view.key()), |_| is_covered);
+        let keeps_locks = cursor.keeps_locks;
+        let is_unwanted =
+            |view: RecordView<'_>| belongs(view.key()) && !(keeps_locks && view.is_lock());
+        self.remove_matching(keys, reason, is_unwanted, |_| is_covered);
         let is_done = cursor.keys.is_done();
         if is_done {
             self.owner.storage.log.note_cleared(

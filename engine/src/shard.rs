@@ -43,6 +43,7 @@ mod records;
 mod removals;
 mod retention;
 mod retired;
+mod rewind;
 mod room;
 mod save;
 mod scrub;

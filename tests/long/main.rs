@@ -47,6 +47,8 @@ mod placement;
 mod pressure;
 /// Reads that copies, replicas and proxies answer.
 mod reads;
+/// Writes that a primary may have missed evict their keys.
+mod staleness;
 /// Restarts under the file systems and folders of supervisors.
 mod supervisors;
 /// Long values that a primary sends without a copy.

@@ -17,9 +17,9 @@ const SHORT_ROUND: [(Event, Pressure); 4] = [
     (Event::Move, Pressure::BusyCore),
     (Event::Kill, Pressure::PausedReaders),
 ];
-const EVENTS: [Event; 9] = {
-    use Event::{Crash, Drain, Flush, Incident, Kill, Move, Restart, Terminate};
-    [Kill, Crash, Terminate, Restart, Move, Drain, Flush, Incident, Incident]
+const EVENTS: [Event; 10] = {
+    use Event::{Crash, Drain, Flush, Incident, Kill, Move, Restart, Stall, Terminate};
+    [Kill, Crash, Terminate, Restart, Move, Drain, Flush, Stall, Incident, Incident]
 };
 /// Each half of a shorter campaign does not reach the usual peaks.
 const ROUNDS_FOR_GROWTH: usize = 40;
@@ -56,8 +56,17 @@ impl Footprint {
 /// grow. `RINGCACHE_PAIRS_ROUNDS` sets the number of rounds.
 #[test]
 fn the_recommended_setup_survives_events_under_pressure() {
+    survive(SETUP);
+}
+
+#[test]
+fn it_survives_them_with_client_hashing() {
+    survive(Setup(Shape::Listed, SETUP.1, SETUP.2, SETUP.3, SETUP.4));
+}
+
+fn survive(setup: Setup) {
     let (seed, rounds) = (variable("SEED", 1), variable("ROUNDS", SHORT_ROUND.len() as u64));
-    let mut run = Run::start(SETUP, seed).expect("it needs no other program");
+    let mut run = Run::start(setup, seed).expect("it needs no other program");
     let (mut random, mut footprints) = (Random(seed), Vec::new());
     for round in 0..rounds {
         if round == 0 || run.event() == Event::Flush {
@@ -65,6 +74,9 @@ fn the_recommended_setup_survives_events_under_pressure() {
         }
         let drawn = (*random.pick(&EVENTS), *random.pick(Pressure::ALL));
         let (event, pressure) = SHORT_ROUND.get(round as usize).copied().unwrap_or(drawn);
+        // The clients' list decides where slots are.
+        let event =
+            if (setup.0, event) == (Shape::Listed, Event::Move) { Event::Stall } else { event };
         let held = Footprint::of(run.deployment.nodes.node(0));
         println!("round {round} of seed {seed}: {event:?} under {pressure:?}; {held:?}");
         footprints.push(held);

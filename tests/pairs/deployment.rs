@@ -55,10 +55,10 @@ impl Deployment {
             Shape::Single => 1,
             Shape::Replica | Shape::Peers => 2,
             Shape::Voters | Shape::Etcd | Shape::Proxied | Shape::Hashing => 4,
-            Shape::Recommended => 5,
+            Shape::Recommended | Shape::Listed => 5,
         };
         let mut launch = Launch { listen: Listen::Port(0), ..Launch::ringcached(&[]) };
-        if shape == Shape::Recommended {
+        if setup.is_recommended() {
             launch.directory = or_panic(Directory::inside("/dev/shm".as_ref()));
         }
         let folder = &launch.directory;
@@ -113,20 +113,22 @@ impl Deployment {
         };
         let own = format!("--replication-port {} --node-file {{node}}.name", self.nodes.ports[at]);
         let other = || self.nodes.address(1 - at);
+        let hashing = || {
+            format!("--client-hashing gomemcache --client-servers {}", self.nodes.client_list(2))
+        };
+        let keeping = "--keep always -e {node}.memory";
         let role = match shape {
             Shape::Voters | Shape::Etcd | Shape::Proxied => "--replicas 1".to_owned(),
-            Shape::Hashing => format!(
-                "--replicas 1 --client-hashing gomemcache --client-servers {}",
-                self.nodes.client_list(2)
-            ),
-            Shape::Recommended => "--replicas 1 --keep always -e {node}.memory".to_owned(),
+            Shape::Hashing => format!("--replicas 1 {}", hashing()),
+            Shape::Recommended => format!("--replicas 1 {keeping}"),
+            Shape::Listed => format!("--replicas 1 {keeping} {}", hashing()),
             Shape::Peers => format!("{own} --node-number {} --peer {}", at + 1, other()),
             Shape::Replica if at != self.serving => format!("{own} --replica-of {}", other()),
             Shape::Replica | Shape::Single => own,
         };
         let mode = if self.is_semi_sync() { "--replication-mode semi-sync" } else { "" };
         let is_saved = matches!(event, Event::Restart | Event::Reboot | Event::Renew);
-        let file = if is_saved && shape != Shape::Recommended { "-e {node}.memory" } else { "" };
+        let file = if is_saved && !self.setup.is_recommended() { "-e {node}.memory" } else { "" };
         format!("-v -t {WORKERS} {memory} {transport} {role} {mode} {file}")
     }
 
@@ -177,9 +179,7 @@ impl Deployment {
     /// Waits until the nodes call themselves healthy, and the replicas have every write.
     pub fn settle(&self) {
         if self.setup.is_cluster() {
-            or_panic(self.nodes.await_healthy());
-            self.nodes
-                .await_that("a node may stop", |it| it["verdict"]["restart_waits_for"].is_null());
+            self.nodes.await_calm();
         }
         let count = match self.setup.0 {
             Shape::Single => 0,
@@ -202,7 +202,7 @@ impl Deployment {
         }
         let primaries = or_panic(self.nodes.groups()).into_iter().map(|group| group[0]);
         // The neighbours of the campaign use the first node, and its growth is measured.
-        let primaries = primaries.filter(|at| *at > 0 || self.setup.0 != Shape::Recommended);
+        let primaries = primaries.filter(|at| *at > 0 || !self.setup.is_recommended());
         primaries.min_by_key(|at| at % 2).expect("there are groups")
     }
 
@@ -228,6 +228,13 @@ impl Deployment {
             Signal::KILL => self.nodes.kill(victim),
             _ => or_panic(self.nodes.nodes[victim].stop_with(signal)),
         }
+    }
+
+    /// Suspends a primary until a replica has replaced it.
+    pub fn stall(&mut self, victim: usize) {
+        self.nodes.nodes[victim].set_suspended(true);
+        self.nodes.await_groups("the keys have another primary", Some(victim), false);
+        self.nodes.nodes[victim].set_suspended(false);
     }
 
     /// Stops the disk for some seconds, and waits until the nodes have noticed its return.
@@ -268,7 +275,7 @@ impl Deployment {
             }
             Shape::Replica => drop(self.serving().control(&["promote"])),
             Shape::Peers => {}
-            Shape::Voters | Shape::Etcd | Shape::Proxied | Shape::Hashing | Shape::Recommended => {
+            _ => {
                 self.nodes.await_groups("the keys have another primary", Some(victim), false);
                 self.nodes.await_that("it serves", |it| it["verdict"]["failing_slots"] == 0);
             }

@@ -9,6 +9,7 @@
 mod campaign;
 mod deployment;
 mod pressure;
+mod staleness;
 mod table;
 
 use std::panic::catch_unwind;
@@ -175,7 +176,7 @@ impl Run {
                 self.deployment.stop(victim, Signal::USR1);
                 self.writers.redirect(Vec::new());
                 self.deployment.heal(victim);
-                if self.deployment.setup.0 == Shape::Recommended {
+                if self.deployment.setup.is_recommended() {
                     let members = or_panic(self.deployment.nodes.groups()).concat();
                     assert!(members.contains(&victim), "the spare has displaced node {victim}");
                 }
@@ -186,6 +187,7 @@ impl Run {
                 self.deployment.heal(victim);
             }
             Event::Incident => self.cause_incident(),
+            Event::Stall => self.stall(victim),
             Event::Pause => self.deployment.pause_disk(),
             Event::Move | Event::Drain => {
                 let deployment = &self.deployment;
@@ -223,18 +225,18 @@ impl Run {
         true
     }
 
+    fn stall(&mut self, victim: usize) {
+        self.deployment.stall(victim);
+        self.hold();
+    }
+
     /// Spares the first node, whose growth the campaign measures.
     fn cause_incident(&mut self) {
         use Fault::{Kill, KillReplica, Restart, Suspend};
         let fault = *self.random.pick(&[Kill, KillReplica, Restart, Suspend]);
         let (nodes, seed) = (&mut self.deployment.nodes, self.random.next());
-        let mut targets = nodes.targets();
         let incident = or_panic(Incident::new(nodes, fault, seed, |group| !group.contains(&0)));
         println!("{}, in the group of node {}", fault.name(), incident.primary());
-        if fault.leaves_old_primary() {
-            targets.remove(incident.primary());
-            self.writers.redirect(targets);
-        }
         or_panic(incident.cause());
         self.hold();
     }
@@ -284,6 +286,7 @@ short_round! {
     a_paused_disk_loses_no_record: Voters Flash Medium Uring Pause;
     a_primary_stops_while_no_log_is_read: Voters Roomy Small Epoll StalledLog;
     a_listed_primary_gets_its_records_back: Hashing Compressing Medium Uring Kill;
+    a_stalled_primary_answers_nothing_old: Hashing Roomy Small Uring Stall;
     a_proxy_follows_a_failover: Proxied Roomy Medium Tls Kill;
 }
 

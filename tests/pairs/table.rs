@@ -20,8 +20,9 @@ macro_rules! axis {
 axis! {
     /// The nodes. A cluster has two groups of a primary and a replica. `Proxied` is `Voters`
     /// with a `read-lag`, whose clients use a `--proxy`. `Recommended` is `Voters` with a spare and
-    /// `--keep always`. `Hashing` is `Voters` with `--client-hashing` for its first two nodes.
-    Shape: Single, Replica, Peers, Voters, Etcd, Proxied, Hashing, Recommended
+    /// `--keep always`. `Hashing` is `Voters` with `--client-hashing` for its first two nodes, and
+    /// `Listed` is `Recommended` with that flag.
+    Shape: Single, Replica, Peers, Voters, Etcd, Proxied, Hashing, Recommended, Listed
 }
 axis! {
     /// All but `Roomy` have less `-m` than the keys need. `Refusing` is `-M`. `Compressing` evicts
@@ -41,9 +42,9 @@ axis! {
     /// file. `Renew` replaces the authority and all certificates before a restart. `Pause` stops
     /// the disk with the files of all nodes. `StalledLog` is `Terminate` while no log is read.
     /// After a `Crash`, the node starts at once with its memory file. An `Incident` is a random
-    /// `Fault` of the kit.
+    /// `Fault` of the kit. `Stall` suspends it for longer than a failover takes.
     Event: Kill, Terminate, Restart, Move, Drain, Restore, Flush, Reboot, Renew, Pause, StalledLog,
-    Crash, Incident
+    Crash, Incident, Stall
 }
 axis! {
     /// What other users of the machine do during an event of the campaign. A `Job` loads new keys
@@ -60,17 +61,22 @@ impl Setup {
         !matches!(self.0, Shape::Single | Shape::Replica | Shape::Peers)
     }
 
+    /// Whether the nodes keep their records in a crash, and have a spare.
+    pub fn is_recommended(self) -> bool {
+        matches!(self.0, Shape::Recommended | Shape::Listed)
+    }
+
     fn is_possible(self) -> bool {
         let Setup(shape, memory, _, transport, event) = self;
         let needs_links =
             memory == Memory::Unequal || matches!(transport, Transport::Tls | Transport::SlowLink);
-        // The campaign has this shape and these events.
-        (shape != Shape::Recommended && !matches!(event, Event::Crash | Event::Incident))
+        // The campaign has these shapes and events.
+        (!self.is_recommended() && !matches!(event, Event::Crash | Event::Incident))
             && (shape != Shape::Single || !needs_links)
             // The clients' list decides where slots are.
             && (shape != Shape::Hashing || event != Event::Move)
             && (event != Event::Renew || transport == Transport::Tls)
-            && (self.is_cluster() || !matches!(event, Event::Move | Event::Drain))
+            && (self.is_cluster() || !matches!(event, Event::Move | Event::Drain | Event::Stall))
     }
 
     /// Its pairs of values. An event counts as two features, because a cluster handles it by

@@ -72,7 +72,8 @@ impl Primary {
     }
 
     fn set_rule(&self, replicas: Option<&[u128]>, refuses: bool) {
-        let rule = ClusterRule { replicas: replicas.map(Arc::from), waits: true, refuses };
+        let rule =
+            ClusterRule { replicas: replicas.map(Arc::from), waits: true, refuses, wait_max: None };
         self.replication.control.cluster().expect("the options say so").set_rule(rule);
     }
 

@@ -47,7 +47,7 @@ const UNSAFE_FILES: [&str; 27] = [
 ];
 
 /// The files that have ignored tests, and how many. CONTRIBUTING.md says which of them CI runs.
-const IGNORED_TESTS: [(&str, usize); 10] = [
+const IGNORED_TESTS: [(&str, usize); 11] = [
     ("net/bridge/tests/bridge/file_memory.rs", 1),
     ("net/bridge/tests/bridge/kafka/speed.rs", 1),
     ("net/bridge/tests/bridge/postgres_input.rs", 1),
@@ -58,6 +58,7 @@ const IGNORED_TESTS: [(&str, usize); 10] = [
     ("tests/e2e/malformed.rs", 1),
     ("tests/long/guides.rs", 2),
     ("tests/pairs/main.rs", 1),
+    ("tests/pairs/staleness.rs", 1),
 ];
 
 const COLUMNS_MAX: usize = 100;

@@ -45,6 +45,12 @@ impl Shard {
         self.owner.storage.log.changes
     }
 
+    /// Number of stores that have ever replaced a live value.
+    #[inline]
+    pub fn overwrites(&self) -> u64 {
+        self.owner.storage.log.overwrites
+    }
+
     /// Bytes of all records above about 1.5 KiB that were ever written to the log.
     #[inline]
     pub fn extent_bytes_written(&self) -> u64 {
@@ -128,6 +134,11 @@ impl Shard {
     /// which followers have read them, so it treats each of their evictions as an unread change.
     pub fn set_foreign_positions_max(&mut self, max: Option<Version>) {
         self.owner.storage.log.foreign_positions_max = max;
+    }
+
+    /// The argument of [`Shard::set_foreign_positions_max`].
+    pub fn foreign_positions_max(&self) -> Option<Version> {
+        self.owner.storage.log.foreign_positions_max
     }
 
     /// The highest version of a change that the log no longer contains, although it has no newer

@@ -40,6 +40,8 @@ pub(crate) struct ShardLog {
     pub(crate) clears: Clears,
     /// Number of changes that were ever logged.
     pub(crate) changes: u64,
+    /// See `Shard::overwrites`.
+    pub(super) overwrites: u64,
     /// Version of the last logged change that no record's version shows.
     pub(super) touched: Version,
     /// See `Shard::set_foreign_positions_max`.
@@ -81,6 +83,7 @@ impl ShardLog {
             flushes: FlushRules::default(),
             clears: Clears::default(),
             changes: 0,
+            overwrites: 0,
             touched: Version::ZERO,
             foreign_positions_max: None,
             issued: Version::ZERO,

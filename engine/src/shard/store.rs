@@ -86,6 +86,7 @@ impl Owner {
             }
             _ => {}
         }
+        self.storage.log.overwrites += u64::from(present.is_some());
         let known = found.map_or(Known::Absent, |_| present.map_or(Known::Nothing, Known::At));
         let outcome = self.commit(shared, write, &mut draft, known, now);
         let is_unconditional = store.mode == StoreMode::Set && store.compare.is_none();

@@ -21,6 +21,7 @@
 //! ```text
 //! ids timing random format        identifiers, timeouts, seeded random numbers, formats
 //! troubles                        failures between nodes whose heartbeats arrive
+//! staleness                       writes that a group may have missed
 //! fields location                 the fields of format 3; which nodes fail together
 //! topology                        the record: nodes, groups, slots, hand-overs, settings
 //! hashing listing                 slots from the clients' hash, and the clients' list of servers
@@ -29,8 +30,10 @@
 //! settings declarations           the settings as text, and the flags that declare them
 //! reads                           reads from copies and replicas, and the topology of a proxy
 //! heartbeat difference            the reports that nodes send to the voters
+//! absence                         clients whose commands stay away from a group
 //! register store                  where the topology is stored: Paxos, or an external store
 //! lease ownership observations    one node's lease, its slots, and its view of the other nodes
+//! pauses                          whether it has run without a pause
 //! contacts standing               the addresses that answer it, and whether it may vote
 //! room                            what a group can hold, and which moves may evict
 //! probes survey                   whom it hears in a large cluster, and what voters pass on
@@ -48,6 +51,7 @@
 //! `docs/internals/cluster.md` explains the protocol. "Section N" in a comment refers to that page.
 #![forbid(unsafe_code)]
 
+mod absence;
 mod change;
 mod command;
 mod contacts;
@@ -70,6 +74,7 @@ pub mod move_plan;
 mod node;
 mod observations;
 mod ownership;
+mod pauses;
 mod plan;
 mod probes;
 mod random;
@@ -79,6 +84,7 @@ mod restart;
 mod retries;
 mod room;
 pub mod settings;
+mod staleness;
 mod standing;
 pub mod status;
 mod store;
@@ -115,7 +121,7 @@ pub use node::{
     RecoveryError, SharedName, StopError, WaitReason,
 };
 pub use observations::Observations;
-pub use ownership::{Assignment, ServedSlots, WriteRule};
+pub use ownership::{Assignment, Deposition, ServedSlots, WriteRule};
 pub use plan::{FormatTooOld, Founder, NodeFormats, first_topology, forecast, plan};
 pub use probes::PROBES_PER_ROUND;
 pub use register::{
@@ -123,6 +129,7 @@ pub use register::{
     Voter, VoterState, VoterWrite,
 };
 pub use restart::{Claim, DropReason, NoClaim};
+pub use staleness::{CommandCounts, StaleCause, StaleGroup};
 pub use store::{Revision, StoreContent, StoreReply, StoreRequest};
 pub use survey::{SurveyScope, VoterSurvey};
 pub use topology::{

@@ -2,7 +2,7 @@
 
 use crate::format::{DescribesNode, OptionalFields, SettingFields};
 use crate::hashing::SlotRule;
-use crate::ids::{NodeId, host};
+use crate::ids::{GroupId, NodeId, host};
 use crate::topology::{Member, SlotRange, Topology};
 
 /// The setting `client-servers`, applied to the cluster's [`SlotRule`].
@@ -55,6 +55,16 @@ impl ServerListing {
         let named =
             |entry: &str| members_named(entry, topology).filter(is_usable).max_by_key(|it| it.term);
         self.servers.iter().map(|entry| Some(named(entry)?.id)).collect()
+    }
+
+    /// The entry that has the most slots of a group, if the group has any.
+    pub fn main_entry(&self, topology: &Topology, group: GroupId) -> Option<usize> {
+        let mut counts = vec![0; self.servers.len()];
+        for &(range, entry) in &self.ranges {
+            let own = topology.slots.within(range).filter(|(_, owner)| *owner == Some(group));
+            counts[entry] += own.map(|(part, _)| part.count).sum::<u16>();
+        }
+        (0..counts.len()).filter(|entry| counts[*entry] > 0).max_by_key(|entry| counts[*entry])
     }
 
     /// Whether each listed node is the primary of the slots of its entry.

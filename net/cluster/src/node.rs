@@ -37,6 +37,7 @@ pub use report::OwnReport;
 use stopping::Exit;
 pub use stopping::StopError;
 
+use crate::absence::{Absence, Arrival};
 use crate::change::TopologyChange;
 use crate::contacts::Contacts;
 use crate::declarations::Declarations;
@@ -48,11 +49,13 @@ use crate::ids::{Address, ClusterId, Epoch, NodeId, Time, VoterId};
 use crate::lease::Lease;
 use crate::locks::{self, LockView, quiet};
 use crate::observations::Observations;
-use crate::ownership::{Ownership, ServedSlots, WriteRule};
+use crate::ownership::{Deposition, Ownership, ServedSlots, WriteRule};
+use crate::pauses::Pauses;
 use crate::plan::{self, FormatTooOld, NodeFormats, plan};
 use crate::random::Random;
 use crate::register::{ProposerEvent, RegisterRequest, VoterState};
 use crate::restart::{Claim, NoClaim, Restart, SavedRecords};
+use crate::staleness::{StaleCause, StaleGroup};
 use crate::standing::Standing;
 use crate::store::{StoreReply, is_invitation};
 use crate::survey::{SurveyScope, Surveyed, Surveyor, VoterSurvey};
@@ -82,6 +85,11 @@ pub struct ClusterNode {
     warmable: WarmableSlots,
     restart: Restart,
     lease: Lease,
+    pauses: Pauses,
+    absence: Absence,
+    arrival: Arrival,
+    /// The last doubt about all records of this node's group.
+    stale_group: Option<StaleGroup>,
     backend: Backend,
     standing: Standing,
     leadership: Leadership,
@@ -142,6 +150,10 @@ impl ClusterNode {
             warmable: WarmableSlots::default(),
             restart,
             lease: Lease::default(),
+            pauses: Pauses::default(),
+            absence: Absence::default(),
+            arrival: Arrival::default(),
+            stale_group: None,
             standing: Standing::default(),
             leadership: Leadership::new(now),
             news: News::default(),
@@ -249,10 +261,13 @@ impl ClusterNode {
             self.silence = silence;
             let soon = now + 2 * timing::HEARTBEAT_INTERVAL;
             self.is_calm = self.mesh.is_full(&topology)
+                && !self.arrival.is_pending()
                 && !self.lacks_majority(soon)
                 && self.observations.silence(&topology, soon) == Silence::default();
+            self.watch_clients(&topology, now);
             if let Backend::Store(store) = &mut self.backend {
-                external_store::watch(store, &topology, &mut self.outbox, now);
+                let has_woken = self.pauses.awaits_renewal(self.lease.renewed_at());
+                external_store::watch(store, &topology, has_woken, &mut self.outbox, now);
             } else if now >= self.heard_at() + timing::VOTERS_LOST_AFTER
                 && self.unannounced.is_none()
                 && has_lost_only_voter(
@@ -270,6 +285,85 @@ impl ClusterNode {
             self.look_for_cluster(now);
         }
         self.run_pending(now);
+    }
+
+    /// Evicts the group if its clients have lost invalidations while its listed node was away.
+    fn watch_clients(&mut self, topology: &Topology, now: Time) {
+        let me = self.id();
+        let observations = &self.observations;
+        if self.arrival.review(me, topology, |node| observations.heartbeat(node), now) {
+            self.outbox.push(Effect::Publish);
+        }
+        if observations.listing.is_none() {
+            return;
+        }
+        let others = observations.all_heartbeats().filter(|heard| heard.node != me);
+        let fields = others.map(|heard| (heard.node, &heard.fields));
+        let fields = fields.chain([(me, &self.report.fields)]);
+        // After a partition, heartbeats from its start can arrive before newer ones.
+        let is_current = |node| {
+            let known = observations.heartbeat(node).zip(topology.node(node));
+            known.is_some_and(|(heard, member)| heard.epoch >= member.term)
+                && observations.age(node, now) < timing::FAILURE_TIMEOUT
+        };
+        let is_heard = |node| node == me || is_current(node);
+        self.absence.sample(me, topology, fields, is_heard, now);
+        let unattended = self.absence.unattended();
+        if unattended != self.report.fields.unattended_group() {
+            self.report.fields.set_unattended_group(unattended);
+            self.heartbeats.restart(now);
+        }
+        if self.absence.has_stale_records(now) && self.evict_group(StaleCause::AbsentClients, now) {
+            self.absence.settle(now);
+        }
+    }
+
+    /// Call this when the process begins to serve clients.
+    pub fn open_for_clients(&mut self, now: Time) {
+        if self.has_hashing_flags() {
+            self.arrival.begin(now);
+            self.is_calm = false;
+        }
+    }
+
+    /// The slots whose commands must wait at this node, because their primaries may have stale
+    /// values that are about to be evicted.
+    pub fn withheld_slots(&self) -> &[SlotRange] {
+        if self.arrival.is_pending() {
+            return &[SlotRange::ALL];
+        }
+        self.deposition().map_or(&[], |deposition| &deposition.slots)
+    }
+
+    /// Stops serving until the [`SlotImporter`](crate::duties::SlotImporter) has evicted all
+    /// records of this node's group, unless the settings keep them. Returns `false` if the node is
+    /// not its primary, or is handing slots over.
+    pub fn evict_group(&mut self, cause: StaleCause, now: Time) -> bool {
+        if !self.ownership.begin_eviction(cause) {
+            return false;
+        }
+        if self.topology().is_some_and(|known| !known.settings.fields.evicts_stale_groups()) {
+            self.end_eviction(false, now);
+        }
+        self.outbox.push(Effect::Publish);
+        true
+    }
+
+    /// Whether such an eviction is in progress.
+    pub fn is_evicting(&self) -> bool {
+        self.ownership.is_evicting()
+    }
+
+    pub(crate) fn end_eviction(&mut self, is_evicted: bool, now: Time) {
+        let Some(cause) = self.ownership.end_eviction() else { return };
+        let stale = *self.stale_group.insert(StaleGroup { cause, is_evicted, at: now });
+        self.outbox.effects.extend([Effect::StaleGroup(stale), Effect::Publish]);
+    }
+
+    /// Set if this node must pass its last writes on before it carries out its newest
+    /// [`Effect::SetRole`].
+    pub fn deposition(&self) -> Option<&Deposition> {
+        self.ownership.deposition()
     }
 
     /// When the timers must run again. While nothing is late or changing, there is only one: the
@@ -341,8 +435,8 @@ impl ClusterNode {
         std::mem::take(&mut self.outbox.effects)
     }
 
-    /// The slots whose commands this node executes. In `stop` mode, check
-    /// [`serves_until`](Self::serves_until) before the command, and again before its reply.
+    /// The slots whose commands this node executes. Check [`serves_until`](Self::serves_until)
+    /// before the command, and in `stop` mode again before its reply.
     pub fn served_slots(&self) -> ServedSlots {
         self.ownership.served()
     }
@@ -381,13 +475,28 @@ impl ClusterNode {
         self.outbox.push(Effect::Publish);
     }
 
-    /// When the node must stop serving unless its lease is renewed. `None`: never, in `serve`
-    /// mode.
-    pub fn serves_until(&self) -> Option<Time> {
-        let needs_lease = self
-            .topology()
-            .is_none_or(|topology| topology.settings.without_majority == WithoutMajority::Stop);
-        needs_lease.then(|| self.lease_ends_at())
+    /// When the node must stop serving: in `stop` mode unless its lease is renewed, and in `serve`
+    /// mode unless it runs again before.
+    pub fn serves_until(&self) -> Time {
+        if self.needs_lease() {
+            self.lease_ends_at()
+        } else {
+            self.pauses.serves_until(self.lease.renewed_at())
+        }
+    }
+
+    fn needs_lease(&self) -> bool {
+        self.topology().is_none_or(|known| known.settings.without_majority == WithoutMajority::Stop)
+    }
+
+    /// A number that changes, with an [`Effect::Publish`], whenever the node continues after a
+    /// pause, or loses or regains touch with its cluster. Its clients may have given up on it then.
+    pub fn lapses(&self) -> u64 {
+        self.pauses.lapses
+    }
+
+    pub(crate) fn has_hashing_flags(&self) -> bool {
+        self.options.settings.fields.slot_rule().is_some()
     }
 
     /// When the lease ends or has ended. Locks need it in every mode.
@@ -494,9 +603,10 @@ impl ClusterNode {
     /// Whether this node must count as silent, although others may hear it: no majority of voters
     /// has answered it for the failure timeout and it learns of no change, or it can have no lease.
     pub fn is_deaf(&self, now: Time) -> bool {
-        match self.serves_until() {
-            Some(_) => self.lacks_majority(now) || self.lacks_store(now),
-            None => self.lacks_majority(now) && !self.has_informed_voter(now),
+        if self.needs_lease() {
+            self.lacks_majority(now) || self.lacks_store(now)
+        } else {
+            self.lacks_majority(now) && !self.has_informed_voter(now)
         }
     }
 
@@ -556,7 +666,7 @@ impl ClusterNode {
         Condition {
             is_blocked: self.report.is_blocked,
             lacks_majority: self.lacks_majority(now),
-            lacks_lease: self.serves_until().is_some_and(|end| now >= end),
+            lacks_lease: self.needs_lease() && now >= self.lease_ends_at(),
             is_refused_by_store: matches!(&self.backend, Backend::Store(it) if it.is_refused(now)),
         }
     }
@@ -933,7 +1043,16 @@ impl ClusterNode {
         }
     }
 
+    fn note_running(&mut self, topology: &Topology, now: Time) {
+        // A node that joins is not up yet, but has had no clients before.
+        let is_down = topology.node(self.id()).is_some_and(|own| !own.is_up);
+        if self.pauses.note_heartbeat(is_down || self.lacks_majority(now), now) {
+            self.outbox.push(Effect::Publish);
+        }
+    }
+
     fn send_heartbeat(&mut self, topology: &Arc<Topology>, now: Time) {
+        self.note_running(topology, now);
         self.report.fields.set_restart_report(self.restart.report());
         // A claim proves that the cluster has risen, even if the voter file has an older topology.
         let has_fields = topology.format >= format::WIDE
@@ -1008,6 +1127,7 @@ impl ClusterNode {
             fields.set_declared(Some(&self.options.declared.shared()));
         }
         self.warmable.describe(&mut fields);
+        fields.set_stale_group(self.stale_group, now);
         fields.set_condition(self.condition(now));
         // Others rely on the list of a voter to be complete.
         let most = if self.mesh.is_voter() { usize::MAX } else { NAMED_NODES_MAX };
@@ -1368,11 +1488,13 @@ impl ClusterNode {
             Some(_) => {}
             None => {
                 self.joined_at = now;
+                self.pauses.join(now);
                 self.observations.rises_at = now + self.options.rise_delay;
             }
         }
         self.applied_at = now;
         self.observations.learn(old.as_deref(), topology, now);
+        self.absence.learn(me, topology, self.observations.listing.as_deref(), now);
         if self.warmable.learn(me, old.as_deref(), topology, self.ownership.fence_token(), now) {
             // The target may not vote, and this node may be about to exit.
             self.heartbeats.probe_soon(now);
@@ -1390,7 +1512,7 @@ impl ClusterNode {
         }
         self.mesh.set_voter(is_voter, now);
         self.report.learn(topology);
-        self.ownership.apply(topology.clone());
+        self.ownership.apply(topology.clone(), self.confirmed_at().unwrap_or(self.joined_at));
         // Before the role changes, so that the first write already waits for the right replicas.
         self.outbox.effects.extend([Effect::Applied(topology.clone()), Effect::Publish]);
         if let Some(fate) = self.restart.learn(topology, me) {
@@ -1400,6 +1522,12 @@ impl ClusterNode {
             self.outbox.push(Effect::Stop);
         }
         self.reassign();
+        let is_new = |node: &Member| old.as_ref().is_some_and(|old| old.node(node.id).is_none());
+        if self.observations.listing.is_some() && topology.nodes.iter().any(is_new) {
+            // The clients of that node wait for this heartbeat.
+            self.watch_clients(topology, now);
+            self.heartbeats.restart(now);
+        }
         self.leadership.request_plan(true);
         let has_new_neighbour = self.heartbeats.learn(topology, self.mesh, now);
         let is_concerned = has_new_neighbour || old.is_none_or(|old| concerns(me, &old, topology));

@@ -329,7 +329,7 @@ impl Observations {
 
     /// The newest heartbeat of each member, and of each other node that was heard in the last
     /// [`timing::GIVE_UP_AFTER`].
-    pub(crate) fn all_heartbeats(&self) -> impl Iterator<Item = &Heartbeat> {
+    pub(crate) fn all_heartbeats(&self) -> impl Iterator<Item = &Heartbeat> + Clone {
         self.nodes.values().filter_map(|heard| heard.heartbeat.as_ref())
     }
 

@@ -6,8 +6,19 @@ use std::sync::Arc;
 
 use crate::heartbeat::InSyncRequest;
 use crate::ids::{Address, NodeId, Time};
+use crate::staleness::StaleCause;
 use crate::timing;
 use crate::topology::{Group, HandoverToken, SlotRange, Topology, Transfer};
+
+/// A primary has lost slots without handing them over, so it may have writes that their present
+/// primaries lack.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Deposition {
+    /// These slots.
+    pub slots: Vec<SlotRange>,
+    /// The last time at which the cluster had counted the node as up.
+    pub confirmed_at: Time,
+}
 
 /// The role that the topology gives to a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -69,6 +80,10 @@ pub(crate) struct Ownership {
     assumed: u64,
     /// The node is about to save its records, and never serves again.
     is_stopped: bool,
+    /// Set while the records of the group wait for their eviction, and no slot is served.
+    eviction: Option<StaleCause>,
+    /// Set until the node has carried out its next assignment.
+    deposition: Option<Deposition>,
 }
 
 impl Ownership {
@@ -84,6 +99,8 @@ impl Ownership {
             assignment_number: 0,
             assumed: 0,
             is_stopped: false,
+            eviction: None,
+            deposition: None,
         }
     }
 
@@ -93,17 +110,60 @@ impl Ownership {
 
     /// Applies a newer topology. A fence ends only if the topology no longer contains its
     /// hand-over, and a request only if its group has a new term: a source never resumes on its
-    /// own.
-    pub(crate) fn apply(&mut self, topology: Arc<Topology>) {
+    /// own. `confirmed_at` is the last renewal of the node's lease.
+    pub(crate) fn apply(&mut self, topology: Arc<Topology>, confirmed_at: Time) {
         debug_assert!(
             self.topology.as_ref().is_none_or(|known| known.epoch < topology.epoch),
             "the epoch falls"
         );
+        self.note_deposition(&topology, confirmed_at);
         self.fence = self.fence.filter(|(token, _)| topology.handover(*token).is_some());
         self.request = self.request.take().filter(|request| {
             topology.group(request.group).is_some_and(|group| group.term == request.term)
         });
         self.topology = Some(topology);
+    }
+
+    /// Notes if the node loses its group. Slots that it has fenced have been handed over.
+    fn note_deposition(&mut self, next: &Topology, confirmed_at: Time) {
+        let (before, after) =
+            (self.group().map(|it| it.id), next.led_by(self.node).map(|it| it.id));
+        if before.is_none() || before == after {
+            return;
+        }
+        let fenced = self.fenced();
+        let mut slots = self.owned();
+        if let Some(fenced) = fenced {
+            slots = slots.into_iter().flat_map(|range| range.without(fenced)).collect();
+        }
+        self.eviction = None;
+        if !slots.is_empty() {
+            self.deposition = Some(Deposition { slots, confirmed_at });
+            // A spare has the role of a primary too, and must not clear the records before.
+            self.assignment = None;
+        }
+    }
+
+    pub(crate) fn deposition(&self) -> Option<&Deposition> {
+        self.deposition.as_ref()
+    }
+
+    /// Stops serving until [`Ownership::end_eviction`]. Returns `false` unless the node has all
+    /// records of its group in hand.
+    pub(crate) fn begin_eviction(&mut self, cause: StaleCause) -> bool {
+        let may_begin = !self.owned().is_empty() && self.fence.is_none();
+        if may_begin {
+            self.eviction.get_or_insert(cause);
+        }
+        may_begin
+    }
+
+    pub(crate) fn is_evicting(&self) -> bool {
+        self.eviction.is_some()
+    }
+
+    pub(crate) fn end_eviction(&mut self) -> Option<StaleCause> {
+        self.eviction.take()
     }
 
     /// Returns the role that the topology gives to this node, with its number, if it is a new one.
@@ -123,6 +183,9 @@ impl Ownership {
 
     pub(crate) fn assume(&mut self, number: u64) {
         self.assumed = number;
+        if number == self.assignment_number {
+            self.deposition = None;
+        }
     }
 
     pub(crate) fn is_acting_primary(&self) -> bool {
@@ -142,10 +205,11 @@ impl Ownership {
         led.flat_map(|(topology, group)| topology.slots.of_group(group.id)).collect()
     }
 
-    /// The owned slots, without those that a hand-over has fenced or paused.
+    /// The owned slots, without those that are fenced, paused, or being evicted.
     pub(crate) fn served(&self) -> ServedSlots {
         let mut served = self.owned();
-        for stopped in [self.fenced(), self.paused].into_iter().flatten() {
+        let evicted = self.eviction.map(|_| SlotRange::ALL);
+        for stopped in [self.fenced(), self.paused, evicted].into_iter().flatten() {
             served = served.into_iter().flat_map(|range| range.without(stopped)).collect();
         }
         debug_assert!(served.iter().all(|range| self.leads(*range)), "it serves foreign slots");
@@ -179,14 +243,14 @@ impl Ownership {
     }
 
     /// Stops serving the slots that the hand-over affects. Returns `false` if the token is not the
-    /// current attempt, or if this node is not the source.
+    /// current attempt, if this node is not the source, or if it is evicting its records.
     pub(crate) fn fence(&mut self, token: HandoverToken, now: Time) -> bool {
         let handover = self.topology.as_ref().and_then(|topology| topology.handover(token));
         let source = handover.and_then(|handover| match handover.transfer {
             Transfer::Slots { source, .. } => source,
             Transfer::Role { group, .. } => Some(group),
         });
-        if source.is_none() || source != self.group().map(|group| group.id) {
+        if source.is_none() || source != self.group().map(|group| group.id) || self.is_evicting() {
             return false;
         }
         if self.fence.is_none_or(|(current, _)| current != token) {

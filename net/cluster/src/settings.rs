@@ -18,6 +18,7 @@ use self::values::{
 use crate::hashing::SlotRule;
 use crate::ids::Address;
 use crate::locks::floor_at;
+use crate::timing::READ_WAIT_MAX;
 use crate::topology::Settings;
 
 /// A setting that operators can change. Its default is that of [`Settings`].
@@ -44,7 +45,7 @@ fn text_of(value: &Value) -> String {
 }
 
 /// All settings. Topologies name them by their positions, so a new one goes last.
-pub static ALL: [Setting; 17] = [
+pub static ALL: [Setting; 19] = [
     Setting {
         name: "replicas",
         value: "num",
@@ -179,6 +180,22 @@ pub static ALL: [Setting; 17] = [
         },
         read: |it| it.fields.client_servers().unwrap_or("off").into(),
     },
+    Setting {
+        name: "command-wait",
+        value: "time",
+        help: "how long any command waits for another node; a read then misses",
+        write: |it, text| parse_time(text, READ_WAITS).map(|new| it.fields.set_command_wait(new)),
+        read: |it| millis(it.fields.command_wait().unwrap_or(READ_WAIT_MAX)),
+    },
+    Setting {
+        name: "evict-stale-groups",
+        value: "mode",
+        help: "evict all records of a group that has missed writes to unknown keys: on or off",
+        write: |it, text| {
+            choose(text, SWITCH, "on or off").map(|new| it.fields.set_evicts_stale_groups(new))
+        },
+        read: |it| word(it.fields.evicts_stale_groups(), SWITCH),
+    },
 ];
 
 /// The names of all settings, with commas between them.
@@ -280,6 +297,9 @@ mod tests {
             "2s",
             "100ms",
             "63",
+            "off",
+            "50ms",
+            "off",
         ]) {
             set(&mut settings, name, value).expect("a valid value");
         }
@@ -317,6 +337,8 @@ mod tests {
             ("read-lag", "61s"),
             ("read-wait", "0"),
             ("read-wait", "2s"),
+            ("command-wait", "0"),
+            ("command-wait", "2s"),
             ("verify-moves", "no"),
         ] {
             assert!(set(&mut settings, name, value).is_err(), "{name} {value}");

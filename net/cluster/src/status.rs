@@ -235,7 +235,7 @@ pub fn explain(node: &ClusterNode, key: String, slot: u16, now: Time) -> KeyOwne
     let Some((topology, group)) = owner else {
         return KeyOwner { key, slot, ..KeyOwner::default() };
     };
-    let has_lease = node.serves_until().is_none_or(|end| now < end);
+    let has_lease = now < node.serves_until();
     KeyOwner {
         key,
         slot,

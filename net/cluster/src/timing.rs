@@ -26,6 +26,10 @@ pub const LEASE: Duration = Duration::from_millis(500);
 /// A leader waits for this time before it replaces a node that may hold a lease. It is 1 % longer
 /// than the lease, to allow for clock drift.
 pub const LEASE_WAIT: Duration = Duration::from_millis(505);
+/// In `serve` mode, a node that was paused waits for this time for a renewal of its lease.
+pub const WAKE_WAIT: Duration = Duration::from_secs(1);
+/// The status names a group that has evicted its records for this time.
+pub const STALE_NOTE_TIME: Duration = Duration::from_secs(3600);
 /// The default of `crash-wait`: a group without a live replica is given up after this time.
 pub const GIVE_UP_AFTER: Duration = Duration::from_secs(5);
 /// The default of `restart-wait`: the same time for a node that has saved its records.
@@ -80,7 +84,7 @@ pub const HOT_SLOT_STAY: Duration = Duration::from_secs(300);
 pub const RISE_DELAY: Duration = Duration::from_secs(24 * 3600);
 /// The default of `lock-ttl-max`.
 pub const LOCK_TTL_MAX_SECONDS: u32 = 30;
-/// The default and the limit of `read-wait`: every forwarded command waits this long.
+/// The default and the limit of `read-wait` and `command-wait`.
 pub const READ_WAIT_MAX: Duration = Duration::from_millis(1500);
 /// A proxy asks one of the nodes for the topology this often.
 pub const PROXY_POLL_INTERVAL: Duration = Duration::from_millis(100);

@@ -16,6 +16,7 @@ mod restarts;
 mod result;
 mod risk;
 mod sight;
+mod staleness;
 mod traffic;
 
 use serde::{Deserialize, Serialize};
@@ -192,6 +193,7 @@ impl ClusterVerdict {
         problems.extend(locks::problems(&sight));
         problems.extend(placement::problems(&sight, &next_failures));
         problems.extend(hops::problems(&sight));
+        problems.extend(staleness::problems(&sight));
         problems.extend(pending::problems(&sight));
         // A partial view is the effect of another problem, if there is one.
         problems.sort_by_key(|it| {

@@ -72,9 +72,15 @@ const SLOTS_MOVED: EventKind = EventKind("slots_moved", Severity::Normal);
 const SETTING_CHANGED: EventKind = EventKind("setting_changed", Severity::Normal);
 const VOTERS_CHANGED: EventKind = EventKind("voters_changed", Severity::Normal);
 const FORMAT_RAISED: EventKind = EventKind("format_raised", Severity::Normal);
+/// A replaced primary has had the keys of its last writes evicted.
+pub const KEYS_EVICTED: EventKind = EventKind("keys_evicted", Severity::Warning);
+/// A group has evicted all of its records, because it has missed writes to unknown keys.
+pub const GROUP_EVICTED: EventKind = EventKind("group_evicted", Severity::Warning);
+/// Writes were missed, and their keys are not evicted.
+pub const MAYBE_STALE: EventKind = EventKind("maybe_stale", Severity::Critical);
 
 /// All kinds of changes.
-pub const EVENT_KINDS: [EventKind; 16] = [
+pub const EVENT_KINDS: [EventKind; 19] = [
     NODE_JOINED,
     NODE_STOPPED,
     NODE_DOWN,
@@ -91,6 +97,9 @@ pub const EVENT_KINDS: [EventKind; 16] = [
     SETTING_CHANGED,
     VOTERS_CHANGED,
     FORMAT_RAISED,
+    KEYS_EVICTED,
+    GROUP_EVICTED,
+    MAYBE_STALE,
 ];
 
 /// A change of a cluster.
@@ -107,11 +116,13 @@ pub struct ClusterEvent {
 }
 
 impl EventKind {
-    fn of_cluster(self, text: String) -> ClusterEvent {
+    /// An event that concerns no particular node or group.
+    pub fn of_cluster(self, text: String) -> ClusterEvent {
         ClusterEvent { kind: self, text, node: None, group: None }
     }
 
-    fn of_group(self, group: u16, text: String) -> ClusterEvent {
+    /// An event of a group.
+    pub fn of_group(self, group: u16, text: String) -> ClusterEvent {
         ClusterEvent { group: Some(group), ..self.of_cluster(text) }
     }
 

@@ -348,6 +348,15 @@ impl NodeRecorder {
         })
     }
 
+    /// Whether the process `own` has skipped topologies before this one, because it was away.
+    pub fn has_missed_changes(&self, own: u64, layout: &ClusterLayout) -> bool {
+        let is_up = |layout: &ClusterLayout| {
+            layout.members.iter().any(|member| member.id == own && member.is_up)
+        };
+        let before = self.layout.as_ref().filter(|before| layout.epoch > before.epoch + 1);
+        before.is_some_and(|before| !is_up(before) || !is_up(layout))
+    }
+
     /// Records what has changed since the last topology.
     pub fn record_layout(&mut self, layout: ClusterLayout, millis: u64) -> Vec<ClusterEvent> {
         let changes =

@@ -106,6 +106,9 @@ pub trait WriteGate {
     /// The reason why writes are currently refused; `None` if they are accepted.
     fn refusal(&self) -> Option<WriteRefusal>;
 
+    /// Learns of a write that is refused.
+    fn refuse(&mut self, _: &mut Shard, _: &Write<'_>) {}
+
     /// Executes a write that is not refused. Returns `None` if its outcome must wait for replicas:
     /// `Session::handle_outcome` gets it later.
     fn apply(
@@ -231,6 +234,9 @@ impl<'a> SessionContext<'a> {
     /// Executes a write on a node that has replicas or an upstream, or is a replica.
     fn write_guarded(&mut self, write: &Write<'_>) -> WriteDispatch {
         if let Some(refusal) = self.check_refusal() {
+            if let Some(gate) = &mut self.gate {
+                gate.refuse(self.shard, write);
+            }
             return WriteDispatch::Done(Outcome::bare(Status::Refused(refusal)));
         }
         if let Some(upstream) = &mut self.upstream {

@@ -3,7 +3,8 @@
 //! A session forwards a command as the client sent it, and queues a pending reply. The other node
 //! executes it with a [`RelayedCommand`](crate::session::relayed::RelayedCommand).
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
 
 use ringcache_engine::{KeyHash, Seconds, Slot, SlotSet};
 
@@ -25,6 +26,17 @@ pub struct ClusterContext<'a> {
     pub node_list: &'a [u8],
 }
 
+impl ClusterContext<'_> {
+    /// Lets no write of this call take effect, because the client gave it up after it had arrived
+    /// `age` ago. The client may have repeated it elsewhere, and written the key again.
+    #[cold]
+    pub fn abandon(&mut self, session_id: SessionId, age: Duration) {
+        static NO_SLOTS: LazyLock<SlotSet> = LazyLock::new(SlotSet::default);
+        self.served = &NO_SLOTS;
+        self.forwarder.abandon(session_id, age);
+    }
+}
+
 /// Passes commands to other nodes.
 pub trait Forwarder {
     /// Whether another command may be forwarded there in this turn.
@@ -42,6 +54,9 @@ pub trait Forwarder {
     /// Whether a command may be forwarded while an earlier one of its session for the same key is
     /// pending. The forwarder keeps the two in order.
     fn may_follow(&self) -> bool;
+
+    /// Fails the writes of a session until the turn ends, or until this is called for another one.
+    fn abandon(&mut self, _: SessionId, _age: Duration) {}
 
     /// Whether a key is a lock. A proxy knows that too, although it executes no lock commands.
     fn is_lock(&self, _key: &[u8]) -> bool {

@@ -12,6 +12,7 @@
 //! limits counters options tuning node_control wire    settings, counters, and parsing
 //! client                                               requests to other servers
 //! dump observe fetch forward lock sampler shared       state outside the shards
+//! missed                                               evictions after writes that may be lost
 //! reply                                                encoding of replies
 //! context                                              the state that commands use
 //! command                                              one file per group of commands
@@ -29,6 +30,7 @@ pub mod fetch;
 pub mod forward;
 pub mod limits;
 pub mod lock;
+pub mod missed;
 pub mod node_control;
 pub mod observe;
 pub mod options;

@@ -66,6 +66,33 @@ impl ReplicationState {
         Self { history, offsets, seed: HashSeed::own() }
     }
 
+    /// The state of a primary of `history` that has crashed: it has all of its writes, but their
+    /// versions are unknown. Only a rewind can make a position of it.
+    pub fn of_crashed(history: HistoryId) -> Self {
+        let offset = ShardOffset { position: Version::ZERO, reached: Version(u64::MAX) };
+        Self { history, offsets: vec![offset], seed: HashSeed::own() }
+    }
+
+    /// Whether this is a state of [`ReplicationState::of_crashed`].
+    pub fn has_crashed(&self) -> bool {
+        self.reached() == Version(u64::MAX)
+    }
+
+    /// The state of this node after a rewind to `successor`, which has followed the same history.
+    /// `None` if this node lacks a part of that history, or follows another.
+    pub fn rewound_to(&self, successor: &ReplicationState) -> Option<Self> {
+        let is_whole = self.has_crashed()
+            || self.is_complete() && self.offsets.len() == successor.offsets.len();
+        if !is_whole || self.history != successor.history || !successor.is_complete() {
+            return None;
+        }
+        let offsets = successor.offsets.iter().enumerate().map(|(shard, theirs)| {
+            let own = if self.has_crashed() { theirs } else { &self.offsets[shard] };
+            ShardOffset::up_to(theirs.position.min(own.position))
+        });
+        Some(Self { offsets: offsets.collect(), ..successor.clone() })
+    }
+
     /// Whether the node has a full copy of every shard.
     pub fn is_complete(&self) -> bool {
         self.history != HistoryId::NONE && self.common_offset().position != Version::ZERO
@@ -73,7 +100,7 @@ impl ReplicationState {
 
     /// Whether a node in state `other` has nothing that this one lacks. This must be true for all
     /// shards, because a flush that arrived with one of them affects every key.
-    fn covers(&self, other: &ReplicationState) -> bool {
+    pub fn covers(&self, other: &ReplicationState) -> bool {
         self.history == other.history
             && self.offsets.len() == other.offsets.len()
             && self

@@ -13,6 +13,7 @@
 //! site                              the changes that such a program sends to another site
 //! state                             shared by a node's threads: role, open links, control
 //! links                             all links of a worker, and the replies that wait for replicas
+//! rewind                            the changes of a replaced primary that its successor lacks
 //! verify                            comparing two nodes
 //! ```
 //!
@@ -41,6 +42,7 @@ pub mod limits;
 pub mod links;
 pub mod log_receiver;
 pub mod log_sender;
+pub mod rewind;
 pub mod role;
 pub mod roles;
 pub mod secrets;

@@ -111,3 +111,5 @@ const _: () = assert!(VERIFY_KEYS_PER_FRAME * 32 < LINK_PAYLOAD_BYTES_MAX as usi
 /// How long a replica's report counts that its compression is behind. One that hangs slows no
 /// writer for longer.
 pub const LINK_BEHIND_TIME: Duration = Duration::from_millis(400);
+/// Bytes of changes that a rewind reads in one turn.
+pub const REWIND_STEP_BYTES: usize = 128 * 1024;

@@ -298,7 +298,7 @@ impl WorkerLinks {
         let host = &mut *context.host;
         let wake = |worker| host.send(worker, LinkMessage::Wake);
         Replicas::update_watermarks(senders(&self.table), number, &self.replication, wake);
-        self.replicas.remove_expired(moment);
+        self.replicas.remove_expired(&self.view.rule, moment);
         // No node receives this position, so `latest` suffices: records with a lower version that
         // arrive afterwards need not count as late.
         self.replicas.note_position(context.shard.latest(), moment);

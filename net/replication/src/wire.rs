@@ -6,4 +6,5 @@ pub mod greeting;
 pub mod link_error;
 pub mod liveness;
 pub mod message;
+pub(crate) mod stream;
 pub mod usage;

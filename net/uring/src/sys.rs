@@ -42,8 +42,9 @@ pub use resources::{
 };
 pub use sockets::{
     SocketEnd, acknowledge_now, arrived_bytes, bind_tcp, bind_udp, limit_unsent, listen,
-    listen_tcp, peer_user, receive_now, send_buffer_bytes, send_now, set_low_water, socket_address,
-    socket_path, unacknowledged_bytes,
+    listen_again, listen_tcp, peer_user, receive_now, send_buffer_bytes, send_now, set_low_water,
+    socket_address, socket_path, stop_listening, stop_sending, time_since_data,
+    unacknowledged_bytes,
 };
 
 fn checked(result: libc::c_int) -> io::Result<libc::c_int> {

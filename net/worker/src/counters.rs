@@ -103,6 +103,8 @@ counters! {
         packing_micros: Total,
         /// Times that a client has waited for it.
         packing_waits: Total,
+        /// Stores that have replaced a live value. Only a cluster counts them.
+        overwrites: Total,
     }
     statistics {
         /// Turns of the workers' event loops.
@@ -157,6 +159,10 @@ counters! {
         forward_retries: Total, Cluster => "ringcache_forward_retries_total";
         /// Commands that no node executed in time.
         forward_errors: Total, Cluster => "ringcache_forward_errors_total";
+        /// Writes that their primary may have missed, so that this node evicts their keys.
+        missed_writes: Total, Cluster => "ringcache_missed_writes_total";
+        /// Such keys that are not evicted yet. They may be stale if this process ends.
+        missed_keys: Number, Cluster => "ringcache_missed_keys";
         /// Commands executed for other nodes.
         relayed: Total, Cluster => "ringcache_relayed_total";
         /// Checks of copies that this node has answered as their primary.

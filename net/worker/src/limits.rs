@@ -232,6 +232,32 @@ pub const FORWARD_INPUT_BYTES_MAX: usize = 1 << 20;
 /// Buffers for relayed commands that a worker keeps.
 pub const FORWARD_SPARE_RELAYS_MAX: usize = 64;
 
+// Writes that a primary may have missed.
+
+/// The keys that a worker holds for them take as much memory as its forwarded commands may, but at
+/// least this much. Beyond that, whole groups are evicted.
+pub const MISSED_BYTES_MIN: usize = 4 << 20;
+/// The memory of such a key in addition to its bytes.
+pub const MISSED_ENTRY_BYTES: usize = 128;
+/// Evictions of such keys that a worker has in flight.
+pub const EVICTIONS_MAX: usize = 256;
+/// Pause after one has failed, or while no primary can be reached.
+pub const EVICTION_PAUSE: Duration = Duration::from_millis(20);
+/// How long a proxy remembers an acknowledged write: longer than it takes to learn of a failover.
+pub const RECENT_WRITE_TIME: Duration = Duration::from_secs(3);
+/// The memory of a worker for these writes: about 10,000 of them.
+pub const RECENT_WRITE_BYTES_MAX: usize = 1 << 20;
+/// The record of such a write may seem this much older, because another clock has dated it.
+pub const RECENT_CLOCK_SLACK: Duration = Duration::from_millis(100);
+/// A worker has a turn in every second, so after this time without one it has been paused.
+pub const TURN_GAP_MAX: Duration = Duration::from_millis(1500);
+/// A connection that is accepted within this time after a pause may be from before it.
+pub const BACKLOG_TIME: Duration = Duration::from_secs(1);
+/// A listed node that stops waits for this time for the last commands of its clients.
+pub const PARTING_TIME: Duration = Duration::from_secs(1);
+/// It does not wait for a client that has been silent for longer than this.
+pub const PARTING_IDLE_SECONDS: u32 = 1;
+
 // Reads from copies and replicas.
 
 /// The default of `--copy-memory` is `-m` divided by this.

@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use ringcache_cluster::limits::FOUNDERS_MAX;
 use ringcache_cluster::locks::LockView;
 use ringcache_cluster::reads::{ReadRules, holders_in};
 use ringcache_cluster::{
-    Address, ClusterId, Group, Member, NodeId, Topology, Transfer, WithoutMajority,
+    Address, ClusterId, Group, Member, NodeId, SlotRange, Topology, Transfer, WithoutMajority,
 };
 use ringcache_engine::limits::SLOTS;
 use ringcache_engine::{Slot, SlotSet};
@@ -45,6 +46,18 @@ pub struct Routes {
     pub reads: Option<ReadRules>,
     /// Whether this node is a `--proxy`.
     pub is_proxy: bool,
+    /// The setting `command-wait`, unless it has its default.
+    pub command_wait: Option<Duration>,
+    /// Whether no reply may leave after the lease has ended: in `stop` mode.
+    pub is_strict: bool,
+    /// Whether a failover can lose acknowledged writes.
+    pub is_lossy: bool,
+    /// The last epoch in which such a failover has happened.
+    pub last_takeover: u64,
+    /// Changes whenever the node begins or ceases to be out of touch with its cluster.
+    pub lapses: u64,
+    /// Whether the node refuses clients, because it can serve no key.
+    pub refuses_clients: bool,
     /// The slots of which this node may answer reads as a replica.
     pub readable: SlotSet,
     /// The primary of these slots.
@@ -123,6 +136,12 @@ impl Default for Routes {
             hides_losses: false,
             reads: None,
             is_proxy: false,
+            command_wait: None,
+            is_strict: false,
+            is_lossy: false,
+            last_takeover: 0,
+            lapses: 0,
+            refuses_clients: false,
             readable: SlotSet::default(),
             followed: None,
             topology: None,
@@ -188,6 +207,10 @@ impl Routes {
         }
         routes.lock_prefixes = topology.settings.fields.lock_prefixes();
         routes.reads = ReadRules::of(topology);
+        routes.command_wait = topology.settings.fields.command_wait();
+        routes.is_strict = topology.settings.without_majority == WithoutMajority::Stop;
+        routes.is_lossy = !topology.settings.is_semi_sync && topology.settings.replicas > 0;
+        routes.last_takeover = topology.fields.last_takeover();
         if let Some(rules) = routes.reads.filter(|rules| !rules.lag.is_zero() || zone.is_some()) {
             routes.choose_replicas(topology, &rules, (me, zone));
         }
@@ -195,6 +218,24 @@ impl Routes {
             routes.find_successors(topology, (me, zone));
         }
         routes
+    }
+
+    /// Lets the commands for these slots wait.
+    pub fn withhold(&mut self, ranges: &[SlotRange]) {
+        if ranges.is_empty() {
+            return;
+        }
+        self.served = SlotSet::default();
+        for (slot, destination) in (0..).zip(&mut self.destinations) {
+            if *destination != LOST && ranges.iter().any(|range| range.contains(slot)) {
+                *destination = UNKNOWN;
+            } else if *destination == HERE {
+                self.served.insert(Slot(slot));
+            }
+        }
+        self.is_whole = false;
+        self.near = Box::default();
+        self.readable = SlotSet::default();
     }
 
     /// Successors are the replicas that are in sync, and the targets of moves.
@@ -263,6 +304,12 @@ impl Routes {
     pub fn has_nearer_holder(&self, slot: Slot) -> bool {
         let (near, primary) = (self.near.get(usize::from(slot.0)), self.owner_index(slot));
         near.is_some_and(|near| usize::from(*near) != primary) && self.owners[primary].is_far
+    }
+
+    /// Whether a key is a lock.
+    #[inline]
+    pub fn is_lock(&self, key: &[u8]) -> bool {
+        self.lock_prefixes.iter().any(|prefix| key.starts_with(prefix.as_bytes()))
     }
 
     /// The number of slots whose commands fail at once.

@@ -46,6 +46,12 @@ pub struct Routing {
     pub site_clock: SiteClock,
     /// Number of open connections on which other nodes forward commands to this one.
     pub proxy_links: AtomicUsize,
+    /// Number of workers that hold the keys of missed writes.
+    pub holding_workers: AtomicUsize,
+    /// When this node has last evicted all records of its group, in the unit of `serves_until`.
+    evicted_at: AtomicU64,
+    /// The latest time of a missed write for which it is asked to do that.
+    eviction_wanted: AtomicU64,
 }
 
 /// A set of primaries, each at its index in [`Routes::owners`]; zero for none. A report can be
@@ -122,11 +128,42 @@ impl Routing {
         self.routes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether this node may serve its slots now. Cost: one load, and in `stop` mode a reading of
-    /// the clock.
+    /// Whether this node may serve its slots now. Cost: one load, and a reading of the clock.
     pub fn has_lease(&self) -> bool {
-        let until = self.serves_until.load(Ordering::Acquire);
-        until == u64::MAX || sys::boot_time().as_micros() < u128::from(until)
+        self.has_lease_at(sys::boot_time())
+    }
+
+    /// Like [`Routing::has_lease`], with a reading of [`sys::boot_time`].
+    #[inline]
+    pub fn has_lease_at(&self, now: Time) -> bool {
+        now.as_secs() * 1_000_000 + u64::from(now.subsec_micros())
+            < self.serves_until.load(Ordering::Acquire)
+    }
+
+    /// Returns whether all records were evicted after `since`. If not, asks for that.
+    pub fn evict_group(&self, since: Time) -> bool {
+        let since = since.as_micros() as u64;
+        let is_done = self.evicted_at.load(Ordering::Acquire) > since;
+        if !is_done {
+            self.eviction_wanted.fetch_max(since.max(1), Ordering::Relaxed);
+        }
+        is_done
+    }
+
+    /// Whether an eviction was asked for since the last call, and has not happened.
+    pub fn take_eviction_request(&self) -> bool {
+        let wanted = self.eviction_wanted.swap(0, Ordering::Relaxed);
+        wanted != 0 && wanted >= self.evicted_at.load(Ordering::Acquire)
+    }
+
+    /// When all records were last evicted, or zero.
+    pub fn evicted_at(&self) -> Time {
+        Time::from_micros(self.evicted_at.load(Ordering::Acquire))
+    }
+
+    /// Reports the end of such an eviction.
+    pub fn set_evicted_at(&self, at: Time) {
+        self.evicted_at.store(at.as_micros() as u64, Ordering::Release);
     }
 
     /// Sets the end of the lease. `None`: this node needs no lease. Set the routes first, and read

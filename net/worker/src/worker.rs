@@ -96,6 +96,8 @@ pub struct Worker {
     flash: Option<Box<WorkerFlash>>,
     /// The second in which `run_periodic` last ran.
     periodic_second: u32,
+    /// Whether it has closed its clients, because the node can serve no key.
+    refuses_clients: bool,
     shutdown: Option<Shutdown>,
 }
 
@@ -132,6 +134,7 @@ impl Worker {
                 .clone()
                 .map(|routing| Box::new(Forwarding::new(routing, &local.shared.options))),
             periodic_second: local.now.seconds.0,
+            refuses_clients: false,
             shutdown: None,
             local,
         }
@@ -143,6 +146,13 @@ impl Worker {
         while !self.has_stopped() {
             self.turn();
             self.clients.note_turn_start(Instant::now());
+        }
+        if let Some(keys) = self.held_keys() {
+            tracing::error!(
+                event = "maybe_stale",
+                keys,
+                "stopping before the keys of failed writes are evicted: they may be stale"
+            );
         }
         if let Some(flash) = &mut self.flash {
             flash.stop(&mut self.local, &mut self.driver, &self.sleeper.wakers);
@@ -216,6 +226,11 @@ impl Worker {
 
     /// Continues to accept connections, and opens those whose TLS handshakes are complete.
     fn accept_clients(&mut self) {
+        if let Some(forwarding) = &self.forwarding
+            && forwarding.cluster.refuses_clients() != self.refuses_clients
+        {
+            self.set_refusing(!self.refuses_clients);
+        }
         if let Some(acceptor) = self.acceptor.as_mut().filter(|_| !self.local.is_stopping) {
             let (clients, counters) = (&self.local.shared.clients, self.local.counters());
             let admitted = acceptor.poll(&mut self.driver, clients, counters);
@@ -226,6 +241,22 @@ impl Worker {
         {
             self.clients.open_encrypted(connection, host!(self));
         }
+    }
+
+    /// Clients turn to another server only if they cannot connect.
+    #[cold]
+    fn set_refusing(&mut self, refuses: bool) {
+        let Self { acceptor, driver, .. } = self;
+        if acceptor.as_mut().is_none_or(|acceptor| acceptor.set_refusing(refuses, driver)) {
+            self.refuses_clients = refuses;
+        }
+        if refuses {
+            self.clients.end_all(host!(self));
+        }
+    }
+
+    fn held_keys(&self) -> Option<usize> {
+        self.forwarding.as_ref()?.held_keys()
     }
 
     /// Passes a new connection on, or opens it if it is for this worker.
@@ -348,12 +379,18 @@ impl Worker {
         acceptor.iter_mut().for_each(|acceptor| acceptor.close(driver, &local.shared.clients));
         datagrams.iter().for_each(|datagrams| datagrams.stop(driver));
         links.iter_mut().for_each(|links| links.start_shutdown(local, driver));
-        self.clients.end_all(host!(self));
+        if self.forwarding.as_ref().is_some_and(|part| part.cluster.may_await_clients()) {
+            self.clients.begin_parting(host!(self));
+        } else {
+            self.clients.end_all(host!(self));
+        }
     }
 
     fn has_stopped(&mut self) -> bool {
         let Some(shutdown) = &mut self.shutdown else { return false };
+        self.clients.continue_parting(host!(self));
         let is_drained = self.clients.is_empty()
+            && self.forwarding.as_ref().is_none_or(|part| part.held_keys().is_none())
             && self.datagrams.as_ref().is_none_or(|datagrams| datagrams.is_drained())
             && self.local.outbox.is_idle();
         let link_progress = self.links.as_ref().and_then(|links| links.delays_stop());

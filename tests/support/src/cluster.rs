@@ -14,7 +14,7 @@ use crate::error::{KitError, or_panic};
 use crate::network::VirtualNetwork;
 use crate::ports::free_port;
 use crate::proxy::Proxy;
-use crate::server::{Directory, Launch, Listen, Server, ServerAddress};
+use crate::server::{Directory, Launch, Listen, Server, ServerAddress, skip};
 use crate::text;
 use crate::wait::{await_condition, poll};
 use crate::writers::client::OperationClient;
@@ -70,6 +70,21 @@ impl Cluster {
             Self::of(count, Launch { listen: Listen::Port(0), ..Launch::ringcached(flags) });
         cluster.place_for(client, listed);
         cluster
+    }
+
+    /// Like [`Cluster::new`], on a [`Cluster::network`] with room for a proxy, and with the files
+    /// in memory. Returns `None` if this process may not create networks.
+    pub fn on_network(count: usize, flags: &str) -> Option<Self> {
+        VirtualNetwork::check().inspect_err(|error| skip(&error.to_string())).ok()?;
+        permit::await_permit();
+        let mut launch = Launch::ringcached(&Vec::from_iter(flags.split_whitespace()));
+        launch.listen = Listen::Socket;
+        launch.directory = or_panic(Directory::inside("/dev/shm".as_ref()));
+        let secret = launch.directory.write_secret("secret", "a secret for the nodes of a test");
+        launch.flags.push(format!("--replication-secret={}", secret.display()));
+        let mut cluster = Self::of(count, launch);
+        cluster.network = Some(or_panic(VirtualNetwork::new(count + 1)));
+        Some(cluster)
     }
 
     /// Adds the flags for such a client. The nodes must have fixed ports.
@@ -181,10 +196,19 @@ impl Cluster {
         self.try_start(count, &self.list(count))
     }
 
-    /// Starts a `ringcached --proxy` for all nodes, and waits until it has their routes.
+    /// Starts a `ringcached --proxy` for all nodes, and waits until it has their routes. A
+    /// [`Cluster::network`] needs a further namespace for it.
     pub fn start_proxy(&self, flags: &[&str]) -> Server {
         let list = Vec::from_iter((0..self.nodes.len()).map(|at| self.address(at))).join(",");
-        let proxy = Server::ringcached(&[&["-v", "--proxy", "--cluster", &list], flags].concat());
+        let mut launch =
+            Launch::ringcached(&[&["-v", "--proxy", "--cluster", &list], flags].concat());
+        if let Some(network) = &self.network {
+            let secret = self.flags.iter().find(|flag| flag.starts_with("--replication-secret="));
+            launch.flags.extend(secret.cloned());
+            launch.listen = Listen::Socket;
+            launch.wrapper = network.wrapper(self.nodes.len());
+        }
+        let proxy = Server::start(launch);
         crate::wait::await_value(|| proxy.status(), |it| it["proxy"]["cluster"].is_string());
         proxy
     }
@@ -325,6 +349,12 @@ impl Cluster {
                 Some(format!("the cluster is not healthy: {}: {reason}", node.launch.name))
             })
         })
+    }
+
+    /// Waits until the cluster is healthy and no role is about to change.
+    pub fn await_calm(&self) {
+        or_panic(self.await_healthy());
+        self.await_that("a node may stop", |it| it["verdict"]["restart_waits_for"].is_null());
     }
 
     /// Waits until the slots are evenly divided among the nodes. The cluster must have no replicas.

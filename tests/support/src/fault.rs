@@ -100,6 +100,6 @@ impl Fault {
     /// Whether a replaced primary may still reply to clients. With `--without-majority serve`,
     /// these clients can read stale values.
     pub fn leaves_old_primary(self) -> bool {
-        self.needs_network() || self == Self::Suspend
+        self.needs_network()
     }
 }

@@ -11,6 +11,7 @@
 //! http terminal                      its HTTP port, and `ringctl` on a terminal
 //! writers                            clients that check each reply against a model
 //! application                        a client that keeps a cache full, and counts its hits
+//! careless                           clients that ignore errors, and count stale values
 //! cluster                            several nodes, and when they are ready
 //! fault                              the faults of a cluster, and their repair
 //! records                            fixed records, and waits until nodes have them
@@ -20,6 +21,7 @@
 
 pub mod admin;
 pub mod application;
+pub mod careless;
 #[cfg(feature = "tls")]
 pub mod certificates;
 pub mod cluster;

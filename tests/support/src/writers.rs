@@ -48,7 +48,8 @@ pub struct WriterPlan {
     pub fills: bool,
     /// Whether some records expire after a few seconds.
     pub has_short_expiries: bool,
-    /// Whether nodes may replace each other at any time, which can undo writes that were in doubt.
+    /// Whether nodes may replace each other at any time. That can undo writes that were in doubt,
+    /// and evict the keys of writes that have failed.
     pub may_fail_over: bool,
     /// Whether nodes may evict records.
     pub may_evict: bool,

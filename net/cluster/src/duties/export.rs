@@ -100,7 +100,8 @@ pub fn pause_length(behind: Duration) -> Duration {
 
 /// The slots that this node must hand over in this attempt, and how many it has in total.
 fn outgoing(node: &ClusterNode, token: HandoverToken) -> Option<(SlotRange, u16)> {
-    let topology = node.topology().filter(|_| node.ownership().is_acting_primary())?;
+    let is_ready = node.ownership().is_acting_primary() && !node.is_evicting();
+    let topology = node.topology().filter(|_| is_ready)?;
     let group = topology.led_by(node.id())?.id;
     match topology.handover(token)?.transfer {
         Transfer::Slots { range, source, .. } if source == Some(group) => {

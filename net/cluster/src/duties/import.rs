@@ -19,7 +19,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const RETRY_PAUSE_MIN: Duration = Duration::from_millis(20);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// Receives slots for the group of this node, and removes the records of those that it has lost.
+/// Receives slots for the group of this node, and removes the records of those that it has lost or
+/// that may be stale.
 #[derive(Debug, Default)]
 pub struct SlotImporter {
     leftovers: Leftovers,
@@ -29,6 +30,8 @@ pub struct SlotImporter {
     end: Option<ImportEnd>,
     /// For each source whose latest copy has differed.
     differences: Vec<MoveDifference>,
+    /// Whether the last step was [`ImportStep::Evict`].
+    has_evicted: bool,
 }
 
 /// How an attempt to receive slots has ended.
@@ -53,12 +56,16 @@ impl SlotImporter {
     /// Decides the next step.
     pub fn step(&mut self, node: &mut ClusterNode, input: &ImportInput, now: Time) -> ImportStep {
         let epoch = node.topology().map_or(0, |topology| topology.epoch);
+        if std::mem::take(&mut self.has_evicted) {
+            node.end_eviction(true, now);
+        }
         if let Some(attempt) = &mut self.attempt {
             let evicted = input.links.evicted_records;
             let advanced = match evicted > 0
                 && !may_evict(node, attempt.incoming.number)
                 && attempt.is_copying()
             {
+                _ if node.is_evicting() => Err(MoveError::Flushed),
                 true => Err(MoveError::NoMemory(evicted)),
                 false => attempt.advance(node, input, now),
             };
@@ -85,6 +92,10 @@ impl SlotImporter {
             };
             (self.attempt, self.end) = (None, Some(end));
             return ImportStep::CloseLinks;
+        }
+        if node.is_evicting() {
+            self.has_evicted = true;
+            return ImportStep::Evict;
         }
         let is_refused = self.report_differences(node, now);
         if let Some(slots) = self.leftovers.take(node, &input.followers, now) {

@@ -34,7 +34,7 @@ pub enum MoveReply {
     Unknown,
     /// The source serves the slots.
     Serving {
-        /// All its records up to this position are flushed.
+        /// A number that changes whenever it is flushed, or evicts all of its records.
         flushed: LogPosition,
         /// Approximate size of the records in the slots.
         bytes: u64,
@@ -43,7 +43,7 @@ pub enum MoveReply {
     },
     /// The source has stopped serving the slots.
     Fenced {
-        /// All its records up to this position are flushed.
+        /// As for [`MoveReply::Serving`].
         flushed: LogPosition,
         /// The final log position of each shard. A copy that has reached it is complete.
         positions: Vec<LogPosition>,
@@ -61,6 +61,8 @@ pub enum ImportStep {
     /// The same for slots of other groups, but only if this node has a record in them. A replica
     /// that stops just before a clear needs a full copy.
     Free(SlotRange),
+    /// Remove all records of this node and its replicas, except for locks.
+    Evict,
     /// Send the request to the source at this address, and return its reply.
     Ask(Address, MoveRequest),
     /// Follow these slots on all shards of the source that has just replied.
@@ -143,7 +145,7 @@ pub enum MoveError {
     Connection(String),
     #[error("a link was closed, and the other node cannot resume the copy")]
     Gap,
-    #[error("the other node was flushed")]
+    #[error("one of the two nodes was flushed, or has evicted its records")]
     Flushed,
     #[error("timed out waiting for the last records or for a replica")]
     TimedOut,

@@ -31,6 +31,6 @@ impl SettingFields {
     }
 
     pub(crate) fn has_read_settings(&self) -> bool {
-        self.get(READ_LAG).or(self.get(READ_WAIT)).is_some()
+        self.get(READ_LAG).or(self.get(READ_WAIT)).is_some() || self.command_wait().is_some()
     }
 }

@@ -15,16 +15,18 @@ use crate::topology::{
     ControlPlane, Placement, Settings, SlotMap, Topology, VoterEntry, WithoutMajority, limits,
 };
 
-/// Reads the topology when it is due. This renews the lease, which `stop` mode and locks need.
+/// Reads the topology when it is due. This renews the lease, which `stop` mode and locks need, and
+/// a node that `has_woken` from a pause.
 pub(super) fn watch(
     store: &mut StoreClient,
     topology: &Arc<Topology>,
+    has_woken: bool,
     outbox: &mut Outbox,
     now: Time,
 ) {
     let interval = match topology.settings.without_majority {
         WithoutMajority::Stop => timing::HEARTBEAT_INTERVAL,
-        _ if topology.settings.fields.has_locks() => timing::HEARTBEAT_INTERVAL,
+        _ if has_woken || topology.settings.fields.has_locks() => timing::HEARTBEAT_INTERVAL,
         WithoutMajority::Serve => timing::STORE_READ_INTERVAL,
     };
     if store.is_due(topology, interval, now) {

@@ -11,6 +11,7 @@ use crate::ids::{Address, ClusterId, Epoch, NodeId};
 use crate::ownership::Assignment;
 use crate::register::{RegisterReply, RegisterRequest, VoteOutcome, VoterWrite};
 use crate::restart::DropReason;
+use crate::staleness::StaleGroup;
 use crate::store::StoreRequest;
 use crate::survey::{SurveyScope, VoterSurvey};
 use crate::topology::Topology;
@@ -110,6 +111,8 @@ pub enum Effect {
     },
     /// The leader has not proposed its plan, because of this flaw. That is a bug: log it.
     InvalidPlan(&'static str),
+    /// The records of this node's group were in doubt. Log what has become of them.
+    StaleGroup(StaleGroup),
     /// This node has not joined its cluster, and should exit.
     OtherHashing(HashingConflict),
     /// The node at this address has the same voter file. A node that was just started should exit.

@@ -5,6 +5,7 @@ use crate::fields::{FollowerReport, TierReport};
 use crate::format::HeartbeatFields;
 use crate::heartbeat::{CopyProgress, NodeLoad, NodeReport, RequestRate};
 use crate::ids::NodeId;
+use crate::staleness::CommandCounts;
 use crate::topology::{Topology, limits};
 
 /// The state that the rest of the process reports. A change through these methods leaves with the
@@ -43,6 +44,11 @@ impl OwnReport {
     /// Reports how many commands per second this node forwards, and how many it executes.
     pub fn set_forwarding(&mut self, rates: [u64; 2]) {
         self.fields.set_forwarding(rates);
+    }
+
+    /// Reports the commands that this process has executed, in a cluster with `--client-hashing`.
+    pub fn set_command_counts(&mut self, counts: CommandCounts) {
+        self.fields.set_command_counts(counts);
     }
 
     /// Reports the progress of the slots that this node receives, or of the hand-over of its role.

@@ -107,7 +107,12 @@ pub(super) fn begin(view: &View<'_>, next: &mut Topology) -> bool {
 
 /// Begins only the hand-overs of slots without a group.
 pub(super) fn begin_for_free_slots(view: &View<'_>, next: &mut Topology) -> bool {
-    begin_each(view, next, |view, shares, begun| shares.assign_free_slots(view, begun))
+    begin_each(view, next, |view, shares, begun| {
+        let listed = listed::move_slots(view, shares, |slots| is_taken(slots, begun));
+        let free =
+            listed.filter(|transfer| matches!(transfer, Transfer::Slots { source: None, .. }));
+        free.or_else(|| shares.assign_free_slots(view, begun))
+    })
 }
 
 fn begin_each(
@@ -126,14 +131,15 @@ fn begin_each(
     std::mem::replace(&mut next.handovers, begun).len() < next.handovers.len()
 }
 
+fn is_taken(slots: SlotRange, begun: &[Handover]) -> bool {
+    begun.iter().any(|handover| match handover.transfer {
+        Transfer::Slots { range, .. } => range.overlap(slots).is_some(),
+        Transfer::Role { .. } => false,
+    })
+}
+
 fn choose(view: &View<'_>, shares: &Shares<'_>, begun: &[Handover]) -> Option<Transfer> {
-    let is_taken = |slots: SlotRange| {
-        begun.iter().any(|it| match it.transfer {
-            Transfer::Slots { range, .. } => range.overlap(slots).is_some(),
-            Transfer::Role { .. } => false,
-        })
-    };
-    listed::move_slots(view, shares, is_taken)
+    listed::move_slots(view, shares, |slots| is_taken(slots, begun))
         .or_else(|| shares.assign_free_slots(view, begun))
         .or_else(|| replace_leaving_primary(view, shares))
         .or_else(|| reinstate_listed_primary(view, shares))

@@ -104,6 +104,14 @@ fn pieces(view: &View<'_>, next: &Topology) -> Vec<Piece> {
     parts.collect()
 }
 
+/// The slots without a group whose listed node leads one and stays.
+pub(super) fn awaited_ranges(view: &View<'_>, next: &Topology) -> Vec<(SlotRange, GroupId)> {
+    let free = pieces(view, next).into_iter().filter(|(_, source, _)| source.is_none());
+    let led = free.filter_map(|(range, _, target)| Some((range, next.group(target?)?)));
+    let staying = led.filter(|(_, group)| view.is_staying(group.primary));
+    staying.map(|(range, group)| (range, group.id)).collect()
+}
+
 fn transfer((range, source, target): Piece) -> Option<Transfer> {
     let target = target.filter(|_| target != source)?;
     Some(Transfer::Slots { range, source, target, reason: MoveReason::Share })

@@ -134,6 +134,10 @@ impl<'a> Shares<'a> {
                 slots.assign(range, Some(target));
             }
         }
+        // These go to the group of their listed node, as soon as that is idle.
+        for (range, group) in super::listed::awaited_ranges(view, self.next) {
+            slots.assign(range, Some(group));
+        }
         let (free, _) = slots.ranges().find(|(_, owner)| owner.is_none())?;
         let staying = self.idle.iter().filter(|share| view.is_staying(share.group.primary));
         let target = staying.max_by_key(|share| share.room())?;

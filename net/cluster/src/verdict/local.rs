@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use super::{FailureUnit, Sight, keys};
 use crate::ids::Time;
 use crate::node::ClusterNode;
+use crate::topology::Group;
 use crate::topology::limits::SLOTS;
 
 /// What a readiness probe needs. It costs much less than the whole verdict.
@@ -34,5 +35,23 @@ impl LocalVerdict {
         };
         let is_cut_off = is_alone(FailureUnit::Node) || is_alone(FailureUnit::Machine);
         Some(Self { failing_slots, is_blocked: sight.is_blocked(node.id()), is_cut_off })
+    }
+
+    /// Whether a node is cut off and can read no key, so that its clients are better off with any
+    /// other server. Without `--client-hashing`, a node that has no cluster yet keeps them: start
+    /// scripts wait for the port of each node before they start the next one.
+    pub fn is_stranded(node: &ClusterNode, now: Time) -> bool {
+        let Some(topology) = node.topology() else { return node.has_hashing_flags() };
+        if !node.lacks_majority(now) {
+            return false;
+        }
+        let sight = Sight::new(node, topology, now);
+        let answers_reads = |group: &Group| {
+            topology.slots.count(Some(group.id)) > 0
+                && sight.is_working(group.primary)
+                && !keys::lacks_lease(&sight, group.primary)
+        };
+        !topology.groups.iter().any(answers_reads)
+            && Self::of(node, now).is_some_and(|verdict| verdict.is_cut_off)
     }
 }

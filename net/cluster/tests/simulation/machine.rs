@@ -92,7 +92,7 @@ impl Process {
     }
 
     pub fn has_lease(&self, now: Time) -> bool {
-        self.node.serves_until().is_none_or(|end| now < end)
+        now < self.node.serves_until()
     }
 }
 

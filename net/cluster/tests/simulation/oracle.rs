@@ -36,6 +36,8 @@ pub struct Oracle {
     /// Claims that were accepted.
     pub resumed: usize,
     pub writes: usize,
+    /// Reads at a replaced primary that have missed a replicated write, which `serve` mode allows.
+    pub stale_reads: usize,
     pub failovers: usize,
     pub moves: usize,
     pub cancelled_moves: usize,
@@ -53,6 +55,7 @@ impl Oracle {
             written: Default::default(),
             resumed: 0,
             writes: 0,
+            stale_reads: 0,
             failovers: 0,
             moves: 0,
             cancelled_moves: 0,
@@ -188,6 +191,7 @@ impl World {
             assert!(version >= replicated, "machine {at} lost version {replicated} of key {key}");
             assert!(version == 0 || version > given_up, "version {version} of key {key} is back");
         }
+        self.oracle.stale_reads += usize::from(version < replicated);
         if records.rule.refuses {
             return;
         }

@@ -404,6 +404,52 @@ fn a_request_does_not_outlive_the_lease() {
     world.run_for(2_000 * MS);
 }
 
+/// The stale reads in `serve` mode after a fault has hit the primary of a key for this time.
+fn stale_reads(
+    seed: u64,
+    options: WorldOptions,
+    fault: impl Fn(&mut World, usize, Micros),
+) -> usize {
+    let mut world = started(seed, options);
+    let (old, time) = (world.owners(0)[0], (600 + seed * 100) * MS);
+    fault(&mut world, old, time);
+    for _ in 0..(time + 2_000 * MS) / MS {
+        world.use_key(0);
+        world.run_for(MS);
+    }
+    world.oracle.stale_reads
+}
+
+/// Goal: only a partition lets a replaced primary answer, and a pause does not.
+#[test]
+fn a_woken_primary_serves_no_stale_read() {
+    let mut when_cut_off = 0;
+    for seed in 0..12 {
+        for options in both(options(5, 1, WithoutMajority::Serve)) {
+            let suspend = |world: &mut World, at: usize, time| {
+                world.machines[at].suspended_until = world.now + time;
+            };
+            assert_eq!(stale_reads(seed, options.clone(), suspend), 0, "seed {seed}");
+            let cut_off = |world: &mut World, at, time| world.isolate(at, time, true, true);
+            when_cut_off += stale_reads(seed, options, cut_off);
+        }
+    }
+    assert!(when_cut_off > 0, "the oracle must see stale reads");
+}
+
+/// Goal: a pause does not turn the loss of a majority into an outage.
+#[test]
+fn a_woken_primary_continues_if_the_voters_stay_silent() {
+    let mut world = started(3, options(5, 1, WithoutMajority::Serve));
+    let owner = world.owners(0)[0];
+    world.machines[owner].suspended_until = world.now + 2_000 * MS;
+    (0..5).filter(|at| *at != owner).for_each(|at| world.crash(at));
+    world.run_for(2_500 * MS);
+    assert!(world.owners(0).is_empty());
+    world.run_for(1_000 * MS);
+    assert_eq!(world.owners(0), [owner]);
+}
+
 /// Goal: while the survivors notice the silence one after the other, none blames the network.
 #[test]
 fn a_dead_majority_never_looks_like_broken_links() {

@@ -102,7 +102,7 @@ impl Threads {
     pub fn needs_finished_writes(&self) -> bool {
         self.role.is_some()
             || self.group_step == Some(GroupStep::FinishWrites)
-            || matches!(self.import_step, Some(ImportStep::Clear(_) | ImportStep::Free(_)))
+            || self.import_step.as_ref().is_some_and(|it| !matches!(it, ImportStep::Settle(_)))
             || !self.fenced_for.is_empty()
     }
 
@@ -118,6 +118,7 @@ impl Threads {
         match self.import_step.take() {
             Some(ImportStep::Clear(slots)) => records.clear(slots, now),
             Some(ImportStep::Free(slots)) => records.free(slots, now),
+            Some(ImportStep::Evict) => records.clear(SlotRange::ALL, now),
             Some(_) => {
                 self.copy.iter_mut().for_each(|copy| copy.is_finished = true);
                 self.import_outcome = StepOutcome::Positions(vec![records.new_position(now)]);
@@ -168,9 +169,10 @@ impl Threads {
         }
         match step {
             ImportStep::Wait(time) | ImportStep::Follow(time) => self.import_wakes_at = now + time,
-            step @ (ImportStep::Clear(_) | ImportStep::Free(_) | ImportStep::Settle(_)) => {
-                self.import_step = Some(step)
-            }
+            step @ (ImportStep::Clear(_)
+            | ImportStep::Free(_)
+            | ImportStep::Evict
+            | ImportStep::Settle(_)) => self.import_step = Some(step),
             ImportStep::Ask(address, request) => {
                 self.last_request += 1;
                 (self.awaited, self.import_wakes_at) =

@@ -224,6 +224,12 @@ impl Monitor {
         }
         state.is_large = layout.is_large();
         let epoch = layout.epoch;
+        let own = self.shared.replication.as_ref().map(|replication| replication.node as u64);
+        if own.is_some_and(|own| state.recorder.has_missed_changes(own, &layout)) {
+            tracing::info!(epoch, "other nodes have logged the changes that this one has missed");
+            state.recorder.record_layout(layout, self.millis());
+            return;
+        }
         for event in state.recorder.record_layout(layout, self.millis()) {
             self.cluster.iter().for_each(|cluster| cluster.event_log.add(epoch, &event));
         }

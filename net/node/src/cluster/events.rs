@@ -1,11 +1,14 @@
 //! The queue of the cluster thread.
 
+use std::sync::Arc;
+
 use ringcache_cluster::{ClusterNode, Envelope, StoreReply, Time};
 use ringcache_worker::tasks::TaskSender;
 use tokio::sync::mpsc::{self, Receiver, Sender};
 use tokio::task::unconstrained;
 
 use super::ClusterStopped;
+use super::moves::MoveHost;
 use super::node_list::IpAddresses;
 
 /// Capacity of the queue. If it is full, the connections take turns, and no message is lost.
@@ -22,7 +25,7 @@ pub(super) enum Event {
     /// A function that another thread runs on this one.
     Call(Call),
     /// The workers run, and can forward commands.
-    WorkersStarted(TaskSender),
+    WorkersStarted(TaskSender, Arc<dyn MoveHost>),
     /// The node has the role of the assignment with this number.
     RoleAssigned(u64),
     /// The IP addresses of the cluster's hosts.

@@ -8,9 +8,10 @@ use std::time::Duration;
 
 use ringcache_cluster::limits::FOUNDERS_MAX;
 use ringcache_cluster::{
-    Address, Claim, ClusterId, ClusterNode, Effect, Envelope, Intent, LinkTrouble, StoreRequest,
-    Time, Topology, VoterWrite, WriteRule, status,
+    Address, Claim, ClusterId, ClusterNode, Effect, Envelope, Intent, LinkTrouble, StaleCause,
+    StaleGroup, StoreRequest, Time, Topology, VoterWrite, WriteRule, status,
 };
+use ringcache_monitor::events::{GROUP_EVICTED, MAYBE_STALE};
 use ringcache_replication::state::Replication;
 use ringcache_replication::state::cluster_rule::ClusterRule;
 use ringcache_uring::sys::{self, Signal};
@@ -22,8 +23,10 @@ use tokio::time::timeout;
 
 use super::health_log::HealthLog;
 use super::latest::Latest;
+use super::moves::MoveHost;
 use super::node_list::{self, ClientHosts, IpAddresses};
 use super::peers::Peers;
+use super::refusal::ClientRefusal;
 use super::roles::RoleTask;
 use super::{Cluster, ClusterError, Event, claim};
 
@@ -49,6 +52,8 @@ pub(super) struct Member {
     replication: Arc<Replication>,
     /// `None` while the records are loaded.
     tasks: Option<TaskSender>,
+    host: Option<Arc<dyn MoveHost>>,
+    refusal: ClientRefusal,
     outboxes: Outboxes,
     ip_addresses: IpAddresses,
     /// The node whose message has caused the pending effects.
@@ -79,6 +84,8 @@ impl Member {
             cluster,
             replication,
             tasks: None,
+            host: None,
+            refusal: ClientRefusal::default(),
             outboxes,
             ip_addresses: IpAddresses::default(),
             sender: None,
@@ -123,10 +130,32 @@ impl Member {
                     self.cluster.routing.site_clock.set(it * 1000, SystemTime::read())
                 });
                 self.announce_expected_stop(now);
+                self.report_clients(now);
                 self.node.tick(now);
                 self.report_problems(now);
             }
         }
+    }
+
+    /// Tells the node what the workers know about missed writes.
+    fn report_clients(&mut self, now: Time) {
+        if self.cluster.routing.take_eviction_request() {
+            self.node.evict_group(StaleCause::FailedWrites, now);
+        }
+        let hashes =
+            self.node.topology().is_some_and(|it| it.settings.fields.slot_rule().is_some());
+        if let Some(host) = self.host.as_ref().filter(|_| hashes) {
+            self.node.report().set_command_counts(host.command_counts());
+        }
+    }
+
+    fn log_stale_group(&self, stale: StaleGroup) {
+        self.cluster.routing.set_evicted_at(stale.at);
+        let Some(topology) = self.node.topology() else { return };
+        let group = topology.group_of(self.node.id()).map_or(0, |group| group.id.0);
+        let kind = if stale.is_evicted { GROUP_EVICTED } else { MAYBE_STALE };
+        let text = format!("The {}. Advice: {}.", stale.describe(group), stale.cause.advice());
+        self.cluster.event_log.add(topology.epoch, &kind.of_group(group, text));
     }
 
     fn announce_expected_stop(&mut self, now: Time) {
@@ -168,8 +197,10 @@ impl Member {
             Event::Persisted(number) => self.node.persisted(number, now),
             Event::StoreReplied(reply) => self.node.receive_from_store(reply, now),
             Event::Call(run) => run(&mut self.node, now),
-            Event::WorkersStarted(tasks) => {
+            Event::WorkersStarted(tasks, host) => {
                 self.tasks = Some(tasks);
+                self.host = Some(host);
+                self.node.open_for_clients(now);
                 self.publish();
             }
             Event::RoleAssigned(number) => self.node.role_assumed(number),
@@ -182,19 +213,29 @@ impl Member {
 
     /// Publishes to the workers the rule for writes, and which slots this node serves.
     fn publish(&mut self) {
-        let (Some(topology), Some(tasks)) = (self.node.topology(), &self.tasks) else { return };
+        let Some(tasks) = &self.tasks else { return };
+        let Some(topology) = self.node.topology() else {
+            let mut routes = Routes::default();
+            routes.refuses_clients = self.refusal.is_on;
+            self.cluster.routing.set_routes(routes);
+            return tasks.wake_all();
+        };
         let (node, settings) = (&self.node, &topology.settings);
         let control = self.replication.control.cluster().expect("the node is in a cluster");
         settings.fields.site().into_iter().for_each(|site| self.replication.set_site(site));
         let WriteRule { replicas, waits, refuses } = node.write_rule();
         let replicas = replicas.map(|all| all.iter().map(|it| u128::from(it.0)).collect());
-        let has_other_rule = control.set_rule(ClusterRule { replicas, waits, refuses });
+        let wait_max = settings.fields.command_wait();
+        let has_other_rule = control.set_rule(ClusterRule { replicas, waits, refuses, wait_max });
         let served = node.served_slots();
         let mut routes = Routes::of(topology, node.id(), |slot| served.contains(slot));
         if let Some(warmable) = node.warmable_slots() {
             routes.warm(settings.fields.warm_from(), |slot| warmable.contains(slot));
         }
+        routes.withhold(node.withheld_slots());
         routes.locks = node.lock_view();
+        routes.lapses = node.lapses();
+        routes.refuses_clients = self.refusal.is_on;
         let zone = topology.node(node.id()).and_then(|member| member.fields.zone());
         routes.node_list = node_list::encode(topology, zone, &self.ip_addresses);
         routes.topology = Some(Arc::clone(topology));
@@ -278,6 +319,7 @@ impl Member {
                     );
                 }
                 Effect::Publish => self.publish(),
+                Effect::StaleGroup(stale) => self.log_stale_group(stale),
                 Effect::DoubtWaitingWrites => self.doubt_waiting_writes(),
                 Effect::SetRole(number, role) => {
                     self.outboxes.roles.put(RoleTask::Assume(number, role))
@@ -296,7 +338,10 @@ impl Member {
                 }
             }
         }
-        self.cluster.routing.set_serves_until(self.node.serves_until());
+        if self.refusal.update(&self.node, sys::boot_time()) {
+            self.publish();
+        }
+        self.cluster.routing.set_serves_until(Some(self.node.serves_until()));
         self.cluster.routing.set_lease_ends_at(self.node.lease_ends_at());
     }
 

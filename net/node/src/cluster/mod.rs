@@ -21,6 +21,8 @@
 //! - `events`, `member`: its queue, and the task that runs the state machine.
 //! - `health_log`: logs lasting changes of the verdict.
 //! - `roles`: makes the node a primary or a replica.
+//! - `rewind`: passes the last writes of a replaced primary to its successor.
+//! - `refusal`: decides when the node refuses clients.
 //! - `group`: executes the steps that keep replicas in sync and hand the role over.
 //! - `moves`: executes the steps that receive slots from other nodes, and hand them over.
 //! - `holding`: tells backups whether the node has kept their slots.
@@ -51,6 +53,8 @@ pub mod network;
 mod node_list;
 mod own_address;
 pub mod peers;
+mod refusal;
+mod rewind;
 mod roles;
 mod save_report;
 mod startup;
@@ -66,8 +70,8 @@ use std::time::{Duration, Instant};
 
 use ringcache_cluster::limits::FOUNDERS_MAX;
 use ringcache_cluster::{
-    Address, Claim, ClusterNode, FormatRange, Intent, Settings, SharedName, SurveyScope, Time,
-    timing,
+    Address, Claim, ClusterNode, FormatRange, Intent, Settings, SharedName, StaleCause,
+    SurveyScope, Time, timing,
 };
 use ringcache_monitor::admin::SaveOutcome;
 use ringcache_worker::routing::Routing;
@@ -84,6 +88,7 @@ pub use former_lag::FormerLag;
 pub use holding::{Holding, Holdings, NotHeld};
 pub use location::NodeLocation;
 pub use node_list::PORT_OFFSET;
+pub use rewind::serve_rewind;
 pub use save_report::{SaveReport, SaveWatch};
 pub use startup::{JoinedCluster, OpenedCluster};
 pub use voter_disk::VoterDiskError;
@@ -226,6 +231,8 @@ pub struct Cluster {
     pub saves: Arc<SaveReport>,
     /// Stores each new [`ClusterNode::crash_claim`], on the cluster thread.
     pub on_claim: OnceLock<Box<dyn Fn(Option<Claim>) + Send + Sync>>,
+    /// Called when the node has begun or ceased to write its own history.
+    pub on_role: OnceLock<Box<dyn Fn() + Send + Sync>>,
     /// Counts the iterations of the cluster thread, which has at least one per tick.
     turns: AtomicU64,
     /// The number of entries in the topology.
@@ -255,6 +262,7 @@ impl Cluster {
             former_lag: FormerLag::default(),
             saves: Arc::default(),
             on_claim: OnceLock::new(),
+            on_role: OnceLock::new(),
             turns: AtomicU64::new(0),
             size: AtomicUsize::new(0),
             stuck_since: Mutex::default(),
@@ -333,13 +341,8 @@ impl Cluster {
         self.turns.load(Ordering::Relaxed)
     }
 
-    /// Records whether the cluster thread is stuck, and returns whether that is news. A stuck
-    /// thread would not learn that this node was replaced, so the workers stop serving until its
-    /// next turn.
+    /// Records whether the cluster thread is stuck, and returns whether that is news.
     pub fn set_stuck(&self, is_stuck: bool) -> bool {
-        if is_stuck {
-            self.routing.set_serves_until(Some(Time::ZERO));
-        }
         let mut since = self.stuck_since.lock().unwrap_or_else(PoisonError::into_inner);
         let is_news = since.is_some() != is_stuck;
         *since = is_stuck.then(|| since.unwrap_or_else(Instant::now));

@@ -19,12 +19,15 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use ringcache_cluster::duties::{FollowerLink, Followers, LogPosition};
-use ringcache_cluster::{DecodeError, FRAME_HEADER_BYTES, NodeId, SlotRange, move_message_bytes};
+use ringcache_cluster::{
+    CommandCounts, DecodeError, FRAME_HEADER_BYTES, NodeId, SlotRange, move_message_bytes,
+};
 use ringcache_engine::{Slot, SlotSpan, Version};
 use ringcache_protocol::sampler::Volume;
 use ringcache_replication::state::import::Import;
 use ringcache_replication::state::{LinkInfo, Replication};
 use ringcache_replication::verify::ComparedNode;
+use ringcache_worker::routes::SlotOwner;
 use ringcache_worker::tasks::TaskSender;
 
 use super::Cluster;
@@ -37,6 +40,12 @@ pub(super) use import::{clear, import};
 pub trait MoveHost: Send + Sync {
     /// Connects to another primary. Also returns the number of its shards.
     fn dial(&self, address: &str) -> io::Result<(PeerStream, u16)>;
+
+    /// Connects to a primary for a rewind. Returns `None` if it is of an earlier release.
+    fn dial_rewind(&self, owner: &SlotOwner) -> io::Result<Option<PeerStream>>;
+
+    /// The commands that this node has executed since its start.
+    fn command_counts(&self) -> CommandCounts;
 
     /// Opens the link for one shard of that primary.
     fn open_link(&self, address: &str, shard: u16, import: &Arc<Import>) -> io::Result<()>;

@@ -3,7 +3,7 @@
 //! This runs on its own thread, because a role change waits until links are closed and until every
 //! worker has seen it.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use ringcache_cluster::{Assignment, SlotRange};
 use ringcache_replication::history::{Histories, ReplicationState};
@@ -13,10 +13,13 @@ use ringcache_worker::tasks::Stopped;
 
 use super::latest::Latest;
 use super::moves::{self, MoveContext};
+use super::rewind::{self, FormerRecords, Rewind};
 use super::{ClusterStopped, Event};
 
 /// Pause before a failed change is tried again.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
+/// A rewind is given up after it has failed for this time. The log keeps its changes for longer.
+const REWIND_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// Work for a [`RoleManager`]. A newer task replaces one that has not been completed.
 pub enum RoleTask {
@@ -30,14 +33,17 @@ pub enum RoleTask {
 pub struct RoleManager {
     context: MoveContext,
     current: Option<Assignment>,
-    /// The replication state of an earlier process, while its records are unchanged.
-    loaded: Option<ReplicationState>,
+    /// The replication state of an earlier process, while its records are unchanged, and whether
+    /// all of them were loaded.
+    loaded: Option<(ReplicationState, bool)>,
+    /// Since when the rewind fails.
+    failing_since: Option<Instant>,
 }
 
 impl RoleManager {
     /// Creates the state of a node that has no assignment yet.
-    pub fn new(context: MoveContext, loaded: Option<ReplicationState>) -> Self {
-        Self { context, current: None, loaded }
+    pub fn new(context: MoveContext, loaded: Option<(ReplicationState, bool)>) -> Self {
+        Self { context, current: None, loaded, failing_since: None }
     }
 
     /// Executes the newest task and reports it to the cluster thread, until the node stops.
@@ -48,7 +54,7 @@ impl RoleManager {
                 RoleTask::DropRecords => self.drop_records()?,
                 RoleTask::Assume(number, assignment) => {
                     if let Err(error) = self.apply(assignment) {
-                        tracing::warn!("cannot change the role of this node: {error}");
+                        tracing::info!("cannot change the role of this node yet: {error}");
                         task = tasks.take_within(RETRY_PAUSE).unwrap_or(task);
                         continue;
                     }
@@ -73,12 +79,14 @@ impl RoleManager {
     }
 
     fn apply(&mut self, assignment: &Assignment) -> Result<(), String> {
+        let rewound = self.rewind(assignment)?;
         if self.current.as_ref() == Some(assignment) {
             return Ok(());
         }
         match assignment {
             Assignment::Primary if self.context.replication.role() == Role::Replica => {
                 self.execute(RoleCommand::TakeOver)?;
+                self.note_role();
             }
             Assignment::Primary => {}
             Assignment::Replica(_, address) => {
@@ -87,9 +95,10 @@ impl RoleManager {
                     // them.
                     self.context.replication.set_role(Role::Replica);
                     self.await_workers().map_err(|error| error.to_string())?;
+                    self.note_role();
                 }
                 let address = address.to_string();
-                let command = match self.loaded.take() {
+                let command = match rewound.or(self.loaded.take().map(|(state, _)| state)) {
                     Some(saved) => RoleCommand::Resume { address, saved },
                     None => {
                         let written = self.context.tasks.run_on_all(|it| it.shard.latest());
@@ -105,6 +114,44 @@ impl RoleManager {
         // Needed even if the role is unchanged: the workers must see which replicas acknowledge
         // writes.
         self.await_workers().map_err(|error| error.to_string())
+    }
+
+    /// Passes on the writes that this node has as a former primary. Returns the state with which it
+    /// can follow its successor. It stays a primary without slots meanwhile, in case it must take
+    /// over again.
+    fn rewind(&mut self, assignment: &Assignment) -> Result<Option<ReplicationState>, String> {
+        let successor = match assignment {
+            Assignment::Replica(node, _) => Some(*node),
+            Assignment::Primary => None,
+        };
+        let deposition = self.context.cluster.call(|node, _| node.deposition().cloned());
+        let records = match (deposition.map_err(|error| error.to_string())?, &self.loaded) {
+            _ if self.context.replication.role() != Role::Primary => return Ok(None),
+            (Some(deposition), _) => FormerRecords::Own(deposition),
+            (None, Some((state, is_whole))) if successor.is_some() => {
+                FormerRecords::Loaded { state: state.clone(), is_whole: *is_whole }
+            }
+            (None, _) => return Ok(None),
+        };
+        self.context.cluster.await_effects().map_err(|error| error.to_string())?;
+        let result = Rewind::new(&self.context, successor).run(&records);
+        let failing_since = self.failing_since.take().unwrap_or_else(Instant::now);
+        result.or_else(|failure| {
+            // After a graceful stop, a replica has nearly always taken over with all writes.
+            if matches!(&records, FormerRecords::Loaded { state, .. } if !state.has_crashed()) {
+                return Ok(None);
+            }
+            if failing_since.elapsed() < REWIND_TIME_MAX {
+                self.failing_since = Some(failing_since);
+                return Err(failure.to_string());
+            }
+            rewind::report_failure(&failure, &self.context);
+            Ok(None)
+        })
+    }
+
+    fn note_role(&self) {
+        self.context.cluster.on_role.get().into_iter().for_each(|on_role| on_role());
     }
 
     fn execute(&self, command: RoleCommand) -> Result<(), String> {

@@ -195,8 +195,10 @@ impl JoinedCluster {
         let Self { cluster, role_tasks, has_claim } = self;
         cluster.routing.set_dial(dial_forwarding);
         // Both fail only if the cluster thread has ended.
-        let _ = cluster.events.send(Event::WorkersStarted(moves.tasks.clone()));
-        let (loaded, is_whole) = loaded.unzip();
+        let _ = cluster
+            .events
+            .send(Event::WorkersStarted(moves.tasks.clone(), Arc::clone(&moves.host)));
+        let is_whole = loaded.as_ref().map(|(_, is_whole)| *is_whole);
         let _ = cluster.call(move |node, now| match (has_claim, is_whole) {
             (true, Some(is_whole)) => node.records_loaded(is_whole, now),
             (true, None) => node.records_dropped(now),

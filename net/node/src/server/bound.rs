@@ -150,7 +150,7 @@ impl Bound {
         memory_limit::follow(&node, memory_file.as_ref().is_some_and(|it| it.recoveries > 0))?;
         let files = SavingFiles::new(&node, memory_file, sources)?;
         self.exposed.map(ExposedFile::outdate).transpose()?;
-        sockets::listen(&worker_parts.listeners, &node.config.sockets)?;
+        sockets::listen(&worker_parts.listeners)?;
         warming.keep();
         Ok(Some(Loaded {
             node,
@@ -296,7 +296,7 @@ fn open_sockets(config: &Config) -> Result<(Sockets, Option<AdminListener>), Ser
     )?;
     // A member refuses clients while it loads its records, because other nodes can answer them.
     if config.cluster.is_none() || config.memory.file.is_none() {
-        sockets::listen(&sockets.listeners, options)?;
+        sockets::listen(&sockets.listeners)?;
     }
     let admin_listener = admin_socket::listen(
         &config.admin_socket,

@@ -76,6 +76,8 @@ impl Keeper {
             source,
         })?;
         if let Some(cluster) = &node.cluster {
+            let of_role = Arc::clone(&keeper);
+            _ = cluster.on_role.set(Box::new(move || warn(of_role.update(|_| ()))));
             let keeper = Arc::clone(&keeper);
             _ = cluster
                 .on_claim
@@ -144,10 +146,12 @@ impl Keeper {
     }
 
     fn update(&self, change: impl FnOnce(&mut KeptFile)) -> io::Result<()> {
-        let positions = saved_state::followed(&self.shared).unwrap_or_default();
+        let followed = saved_state::followed(&self.shared).unwrap_or_default();
         let Some(state) = &mut *self.state() else {
             return Ok(());
         };
+        // Under the lock, so that a former role never replaces a newer one.
+        let positions = saved_state::written(&self.shared).unwrap_or(followed);
         change(state);
         let (KeptFile { file, note, claim }, shared) = (state, &self.shared);
         if note.phase != RunPhase::Running || self.needs_claim && claim.is_none() {

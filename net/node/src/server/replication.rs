@@ -25,6 +25,7 @@ use ringcache_replication::role::SourceId;
 use ringcache_replication::state::Replication;
 use ringcache_replication::wire::greeting::{Hello, Purpose};
 use ringcache_uring::sys;
+use ringcache_worker::forwarding::frame::REWIND_REVISION;
 use ringcache_worker::shared::WorkerShared;
 use ringcache_worker::tasks::TaskSender;
 use ringcache_worker::worker::message::{LinkPermit, NewLink, RequestSender, WorkerRequest};
@@ -37,7 +38,7 @@ use super::records::Records;
 use super::saved_state::SavedState;
 use crate::admin::AdminContext;
 use crate::cluster::moves::{MoveContext, export};
-use crate::cluster::{self, Cluster, ClusterOptions, JoinedCluster};
+use crate::cluster::{self, Cluster, ClusterOptions, JoinedCluster, serve_rewind};
 use crate::config::{Listen, ReplicationConfig, SocketOptions};
 use crate::limits::MOVE_SILENCE_MAX;
 use crate::node::reload::Reload;
@@ -316,7 +317,7 @@ impl ThreadContext {
         self.request(worker, WorkerRequest::OpenLink(Box::new(new_link)));
     }
 
-    /// Hands slots over to another primary.
+    /// Hands slots over to another primary, or accepts the rewind of a former one.
     pub(super) fn export_slots(&self, mut stream: PeerStream, peer: &Hello, address: &str) {
         let Some(cluster) = &self.cluster else {
             return self
@@ -325,6 +326,13 @@ impl ThreadContext {
         };
         let context = self.move_context(Arc::clone(cluster));
         let timeout_set = stream.set_timeout(Some(MOVE_SILENCE_MAX));
+        if peer.worker() == Some(REWIND_REVISION) {
+            let served =
+                timeout_set.map_err(Into::into).and_then(|()| serve_rewind(stream, &context));
+            return served.unwrap_or_else(|error| {
+                tracing::info!(node = address, "a rewind was interrupted: {error}");
+            });
+        }
         let served =
             timeout_set.and_then(|()| export(&mut stream, NodeId(peer.node as u64), &context));
         if let Err(error) = served {

@@ -81,6 +81,14 @@ pub(super) fn followed(shared: &WorkerShared) -> Option<ReplicationState> {
     Some(state)
 }
 
+/// What the primary of a cluster knows after a crash: the history that it has written. With that,
+/// it can rewind. `None` for other nodes.
+pub(super) fn written(shared: &WorkerShared) -> Option<ReplicationState> {
+    let replication = shared.replication.as_ref().filter(|_| shared.routing.is_some())?;
+    let history = replication.histories().current;
+    (replication.role() == Role::Primary).then(|| ReplicationState::of_crashed(history))
+}
+
 /// Returns the replication state after the workers have ended, or the default if it is not known
 /// for certain.
 pub(super) fn of(shared: &WorkerShared, shards: &[Shard]) -> SavedState {

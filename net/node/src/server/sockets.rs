@@ -56,7 +56,7 @@ impl Sockets {
         let settings =
             ListenerSettings { encryption: Encryption::Off, ..ListenerSettings::default() };
         let (socket, file) = listen_unix(path, options)?;
-        let listeners = vec![Listener { socket, settings }];
+        let listeners = vec![Listener { socket, settings, backlog: options.backlog }];
         Ok(Self {
             listeners,
             datagrams: bind_udp(options, workers, has_tls)?,
@@ -83,8 +83,8 @@ impl Sockets {
 }
 
 /// Lets clients connect. Calling it again changes nothing.
-pub(super) fn listen(listeners: &[Listener], options: &SocketOptions) -> Result<(), ServeError> {
-    let result = listeners.iter().try_for_each(|it| sys::listen(&it.socket, options.backlog));
+pub(super) fn listen(listeners: &[Listener]) -> Result<(), ServeError> {
+    let result = listeners.iter().try_for_each(|it| sys::listen(&it.socket, it.backlog));
     result.map_err(|source| ServeError::Listen { what: "the port for clients".to_owned(), source })
 }
 
@@ -94,9 +94,8 @@ fn bind_tcp(options: &SocketOptions) -> Result<Vec<Listener>, ServeError> {
     let mut listeners = Vec::new();
     for group in AddressGroup::all(&options.listen, port)? {
         let sockets = group.open("TCP", sys::bind_tcp)?;
-        listeners.extend(
-            sockets.into_iter().map(|socket| Listener { socket, settings: group.settings }),
-        );
+        let (settings, backlog) = (group.settings, options.backlog);
+        listeners.extend(sockets.into_iter().map(|socket| Listener { socket, settings, backlog }));
     }
     Ok(listeners)
 }

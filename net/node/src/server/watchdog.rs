@@ -46,8 +46,8 @@ pub(super) fn start(node: &Node, wakers: Arc<Wakers>) -> Result<(), ServeError> 
     start_thread("watchdog", move || watch(&shared, &health, &wakers))
 }
 
-/// Tells the cluster while a worker is blocked, so that a replica takes over, and stops the workers
-/// while the cluster thread is. It does not share a thread with [`watch`], whose reads of
+/// Tells the cluster while a worker is blocked, so that a replica takes over, and reports
+/// a stuck cluster thread. It does not share a thread with [`watch`], whose reads of
 /// `/proc` can block together with the worker.
 fn watch_for_cluster(shared: &WorkerShared, wakers: &Wakers, cluster: &Cluster) {
     let (mut stalls, mut was_blocked) = (Stalls::new(shared.workers.len()), false);

@@ -2,20 +2,21 @@
 
 use ringcache_engine::limits::KEY_BYTES_MAX;
 use ringcache_engine::send_buffer::SendBuffer;
-use ringcache_engine::{KeyHash, Outcome, ShardId, SlotSpan};
+use ringcache_engine::{Delete, KeyHash, Lookup, Op, Outcome, ShardId, SlotSpan, Write};
 
 use super::dialect::Dialect;
 use super::{Login, Session, SessionProgress};
 use crate::command::routing::{is_forwarded_line, is_forwarded_request};
 use crate::command::{binary, text};
 use crate::context::pending_replies::FlashWait;
-use crate::context::{CommandContext, Flow, SessionContext};
+use crate::context::{CommandContext, Flow, SessionContext, WriteProgress};
 use crate::fetch::FetchRequest;
 use crate::forward::DISCARD;
-use crate::reply::UNKNOWN;
+use crate::missed::KeyEviction;
 use crate::reply::binary::push_miss;
 use crate::reply::meta::push_token;
 use crate::reply::text::END;
+use crate::reply::{ReplyTemplate, UNKNOWN, Verb};
 use crate::wire::frame::{BinaryHeader, FrameStatus, HEADER_BYTES, REQUEST, push_error};
 
 /// The state of one command that another node has forwarded.
@@ -116,15 +117,22 @@ impl RelayedCommand {
     }
 }
 
-/// Executes a binary command or a [`DISCARD`] of another node. Returns `None` for a line of the
-/// text protocol, which the session executes. Commands that nodes do not forward are
-/// refused: a dump, for example, would need a separate connection.
+/// Executes a binary command, a [`DISCARD`] or a [`KeyEviction`] of another node. Returns `None`
+/// for a line of the text protocol, which the session executes. Commands that nodes do not forward
+/// are refused: a dump, for example, would need a separate connection.
 pub(super) fn run<'i>(context: &mut CommandContext<'_, 'i, '_>, rest: &'i [u8]) -> Option<Flow> {
     if let Some(key) = rest.strip_prefix(DISCARD)
         && (1..=KEY_BYTES_MAX).contains(&key.len())
     {
         let is_sent = text::store::remove(context, KeyHash::of(key), key);
         return Some(if is_sent { Flow::Consumed(rest.len()) } else { Flow::Wait });
+    }
+    if let Some(eviction) = KeyEviction::parse(rest) {
+        return Some(if evict(context, eviction) {
+            Flow::Consumed(rest.len())
+        } else {
+            Flow::Wait
+        });
     }
     if rest[0] != REQUEST {
         let is_allowed = is_forwarded_line(rest);
@@ -140,6 +148,27 @@ pub(super) fn run<'i>(context: &mut CommandContext<'_, 'i, '_>, rest: &'i [u8]) 
         }
         _ => Some(binary::run(context, rest, &mut Login::Done)),
     }
+}
+
+/// Evicts a key unless it has been written since. Returns false if the command has to wait.
+#[cold]
+fn evict(context: &mut CommandContext<'_, '_, '_>, eviction: KeyEviction<'_>) -> bool {
+    let SessionContext { shard, reader, now, .. } = &*context.session;
+    let key = eviction.key;
+    let hash = KeyHash::of(key);
+    let stale = eviction.newest_stale(shard.foreign_positions_max().unwrap_or_default(), *now);
+    // The comparison spares a write that reaches the shard after this read.
+    let compare = match reader.get_metadata(hash, key, *now) {
+        _ if context.session.is_lock(key) => return true,
+        Lookup::Hit(record) if record.identity().0 > stale => return true,
+        Lookup::Hit(record) => Some(record.cas()),
+        Lookup::Miss(_) if reader.on_flash(hash).is_some() => None,
+        Lookup::Miss(_) => Some(0),
+    };
+    let delete = Delete { compare, is_discard: true, ..Delete::default() };
+    let write = Write { hash, key, op: Op::Delete(delete) };
+    let template = ReplyTemplate { verb: Verb::Internal, silent: true };
+    !matches!(context.send(&write, template, &[]), WriteProgress::Wait)
 }
 
 /// The reply to a forwarded read whose key is absent.

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 
 use ringcache_engine::{
     ClearCursor, CopyMark, InstallMode, InstallOutcome, KeyHash, ReadNote, RecordError, ShardId,
-    SlotClear, SourceShard, SweepCursor, UsageNotes, Version,
+    SlotClear, SlotSpan, SourceShard, SweepCursor, UsageNotes, Version,
 };
 
 use super::{Endpoint, LinkContext, LinkMessage, WorkerLinks};
@@ -76,7 +76,12 @@ impl Shards for LinkShards<'_, '_> {
 
     fn clear(&mut self, part: SourceShard, clear: SlotClear, id: JobId) {
         self.context.host.note_full_copy();
-        self.run_on_all(id, || ShardWork::Clear(ClearCursor::following(clear, part)));
+        let mut cursor = ClearCursor::following(clear, part);
+        // The primary may be evicting its own slots. Locks of slots that have left expire soon.
+        if clear.slots == SlotSpan::ALL {
+            cursor = cursor.keeping_locks();
+        }
+        self.run_on_all(id, || ShardWork::Clear(cursor.clone()));
     }
 
     fn apply_usage(

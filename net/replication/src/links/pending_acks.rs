@@ -21,7 +21,7 @@ struct PendingReply<R> {
 /// The replies of one shard that wait for replicas, in the order of their versions.
 pub struct PendingAcks<R> {
     queue: VecDeque<PendingReply<R>>,
-    timeout: Duration,
+    pub(super) timeout: Duration,
 }
 
 impl<R> PendingAcks<R> {

@@ -17,7 +17,7 @@ use crate::log_sender::suspended::SuspendedCopy;
 use crate::log_sender::{Follower, LogSender};
 use crate::role::Role;
 use crate::state::Replication;
-use crate::state::cluster_rule::RuleView;
+use crate::state::cluster_rule::{ClusterRule, RuleView};
 use crate::state::control::{Control, ManualControl};
 use crate::wire::liveness::Moment;
 use crate::wire::message::{FollowRequest, Refuse};
@@ -229,9 +229,13 @@ impl Replicas {
         }
     }
 
-    /// Removes replicas that have been disconnected for too long.
-    pub fn remove_expired(&mut self, moment: Moment) {
+    /// Removes replicas that have been disconnected for too long. One that the cluster's `rule`
+    /// still counts may have taken over, so the log stays for a rewind.
+    pub fn remove_expired(&mut self, rule: &ClusterRule, moment: Moment) {
         self.now = moment.now.seconds;
+        for counted in self.disconnected.iter_mut().filter(|replica| rule.counts(replica.node)) {
+            counted.until = counted.until.max(moment.at + LINK_RETENTION_TIME);
+        }
         self.suspended.retain(|(_, until)| *until > moment.at);
         self.disconnected.retain(|DisconnectedReplica { node, until, has_left, .. }| {
             if *until <= moment.at && !has_left {

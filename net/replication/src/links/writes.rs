@@ -4,7 +4,9 @@
 use std::iter;
 use std::time::Duration;
 
-use ringcache_engine::{Outcome, Shard, Version, Write, WriteRefusal};
+use ringcache_engine::{
+    Delete, Now, Op, Outcome, Shard, Store, StoreMode, Version, Write, WriteRefusal,
+};
 
 use super::{LinkContext, LinkMessage, WorkerLinks, senders};
 use crate::guarantee::AckMode;
@@ -26,12 +28,14 @@ pub struct WriteAdmission<R> {
     pending: Option<Box<PendingAcks<R>>>,
     /// The node's number of depositions when the waiting writes were executed.
     depositions: u64,
+    /// Whether a refused write evicts its key.
+    evicts_refused: bool,
 }
 
 impl<R> Default for WriteAdmission<R> {
     /// Accepts all writes and answers them at once, as on a node without replication.
     fn default() -> Self {
-        Self { refusal: None, pending: None, depositions: 0 }
+        Self { refusal: None, pending: None, depositions: 0, evicts_refused: false }
     }
 }
 
@@ -54,6 +58,7 @@ impl<R> WriteAdmission<R> {
         view: &RuleView,
     ) {
         self.refusal = refusal;
+        self.evicts_refused = view.rule.refuses;
         let waits = match &replication.control {
             Control::Manual(manual) => manual.guarantee().ack_mode != AckMode::Async,
             Control::Cluster(_) => view.rule.waits,
@@ -65,6 +70,28 @@ impl<R> WriteAdmission<R> {
                 waits.then(|| Box::new(PendingAcks::new(replication.options.sync_timeout)));
             self.depositions = view.depositions;
         }
+        if let Some(pending) = &mut self.pending {
+            let usual = replication.options.sync_timeout;
+            pending.timeout = view.rule.wait_max.map_or(usual, |wait| wait.min(usual));
+        }
+    }
+
+    /// Handles a write that is refused. Clients ignore such errors, so the primary of a cluster
+    /// evicts the value that the write would have replaced.
+    #[cold]
+    pub fn refuse(&self, shard: &mut Shard, write: &Write<'_>, now: Now) {
+        let compare = match write.op {
+            _ if !self.evicts_refused || self.refusal != Some(WriteRefusal::TooFewReplicas) => {
+                return;
+            }
+            Op::Store(Store {
+                mode: StoreMode::Set | StoreMode::Replace, compare: None, ..
+            }) => None,
+            Op::Delete(delete) => delete.compare,
+            _ => return,
+        };
+        let discard = Delete { compare, is_discard: true, ..Delete::default() };
+        shard.apply(&Write { op: Op::Delete(discard), ..*write }, now);
     }
 
     /// Why writes are refused, if they are.

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use super::lock;
 
@@ -16,6 +17,8 @@ pub struct ClusterRule {
     pub waits: bool,
     /// Whether writes are refused, and those that wait are not acknowledged.
     pub refuses: bool,
+    /// The longest time for which a reply waits, if the cluster limits it.
+    pub wait_max: Option<Duration>,
 }
 
 /// The rule, shared by the cluster and the workers. It needs no watermarks: whichever in-sync
@@ -83,7 +86,7 @@ impl ClusterControl {
 }
 
 impl ClusterRule {
-    fn counts(&self, replica: u128) -> bool {
+    pub(crate) fn counts(&self, replica: u128) -> bool {
         self.replicas.as_ref().is_some_and(|all| all.contains(&replica))
     }
 }
@@ -118,7 +121,7 @@ mod tests {
         let (shared, mut view) = (ClusterControl::new(ClusterRule::default()), RuleView::default());
         assert_eq!(view.refresh(&shared).rule.replicas, None);
         assert!(!shared.admit_diverged(1), "nobody knows yet who is in sync");
-        let rule = ClusterRule { replicas: Some([1, 2].into()), waits: true, refuses: false };
+        let rule = ClusterRule { replicas: Some([1, 2].into()), waits: true, ..Default::default() };
         assert!(shared.set_rule(rule.clone()) && !shared.set_rule(rule.clone()));
         assert_eq!(view.refresh(&shared).rule, rule);
         assert!(!shared.admit_diverged(1) && shared.admit_diverged(3));

@@ -14,14 +14,12 @@ use crate::limits::{
     VERIFY_ANSWER_TIME_MAX, VERIFY_KEYS_PER_FRAME, VERIFY_LIST_RECORDS_MAX,
     VERIFY_TRACES_PER_FRAME, VERIFY_WORKING_EVERY,
 };
-use crate::wire::frame::{self, FrameKind, FrameReader};
-
-const READ_BYTES: usize = 64 * 1024;
+use crate::wire::frame::FrameKind;
+use crate::wire::stream::FrameStream;
 
 /// The other node in a comparison, over a connection whose handshake is complete.
 pub struct RemoteNode<S> {
-    stream: S,
-    reader: FrameReader,
+    frames: FrameStream<S>,
     /// How long the other node may work on one answer.
     answer_time_max: Duration,
     /// How often this node reports that it is still working.
@@ -32,7 +30,7 @@ impl<S: Read + Write> RemoteNode<S> {
     /// Creates the remote side on a new connection.
     pub fn new(stream: S) -> Self {
         let (answer_time_max, working_every) = (VERIFY_ANSWER_TIME_MAX, VERIFY_WORKING_EVERY);
-        Self { stream, reader: FrameReader::default(), answer_time_max, working_every }
+        Self { frames: FrameStream::new(stream), answer_time_max, working_every }
     }
 
     /// Limits how long the other node may work on one answer. The default is an hour.
@@ -42,45 +40,22 @@ impl<S: Read + Write> RemoteNode<S> {
 
     /// Sends the reason why requests are not answered.
     pub fn refuse(&mut self, why: &str) -> Result<(), VerifyError> {
-        Ok(self.send(FrameKind::VerifyReply, &VerifyReply::Failed(why.to_owned()).to_bytes())?)
-    }
-
-    fn send(&mut self, kind: FrameKind, payload: &[u8]) -> io::Result<()> {
-        let mut bytes = Vec::new();
-        frame::push(&mut bytes, kind, 0, 0, payload);
-        self.stream.write_all(&bytes)
+        Ok(self
+            .frames
+            .send(FrameKind::VerifyReply, &VerifyReply::Failed(why.to_owned()).to_bytes())?)
     }
 
     /// Returns the payload of the next frame, or `None` if the other node has closed the connection
     /// after a complete frame.
     fn receive(&mut self, kind: FrameKind) -> Result<Option<Vec<u8>>, VerifyError> {
-        let mut buffer = vec![0; READ_BYTES];
-        loop {
-            if let Some(frame) = self.reader.front(0)? {
-                let (header, payload) = (frame.header, frame.payload.to_vec());
-                let found = header.kind;
-                self.reader.advance(header.frame_bytes());
-                return if found == kind {
-                    Ok(Some(payload))
-                } else {
-                    Err(VerifyError::Unexpected)
-                };
-            }
-            match self.stream.read(&mut buffer) {
-                Ok(0) if self.reader.is_empty() => return Ok(None),
-                Ok(0) => return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into()),
-                Ok(received) => self.reader.push(&buffer[..received]),
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    return Err(io::Error::new(io::ErrorKind::TimedOut, "timeout").into());
-                }
-                Err(error) => return Err(error.into()),
-            }
+        match self.frames.receive::<VerifyError>()? {
+            Some((found, _)) if found != kind => Err(VerifyError::Unexpected),
+            frame => Ok(frame.map(|(_, payload)| payload)),
         }
     }
 
     fn send_request(&mut self, request: &VerifyRequest) -> Result<(), VerifyError> {
-        Ok(self.send(FrameKind::VerifyRequest, &request.to_bytes())?)
+        Ok(self.frames.send(FrameKind::VerifyRequest, &request.to_bytes())?)
     }
 
     /// Returns the next part of an answer, except for [`VerifyReply::Working`].
@@ -111,7 +86,7 @@ impl<S: Read + Write> RemoteNode<S> {
 
     fn send_digests(&mut self, digests: &SlotDigests) -> Result<(), VerifyError> {
         let reply = VerifyReply::Digests(digests.iter().map(|(_, digest)| digest).collect());
-        Ok(self.send(FrameKind::VerifyReply, &reply.to_bytes())?)
+        Ok(self.frames.send(FrameKind::VerifyReply, &reply.to_bytes())?)
     }
 
     /// Receives the rest of a list of records. Returns false if it would be too long.
@@ -219,14 +194,14 @@ fn answer<S: Read + Write>(
     let mut working = |_| {
         if last_sent.elapsed() >= remote.working_every {
             last_sent = Instant::now();
-            remote.send(FrameKind::VerifyReply, &VerifyReply::Working.to_bytes())?;
+            remote.frames.send(FrameKind::VerifyReply, &VerifyReply::Working.to_bytes())?;
         }
         Ok(())
     };
     let records = match request {
         VerifyRequest::Position => {
             let position = VerifyReply::Position(here.position()?);
-            return Ok(remote.send(FrameKind::VerifyReply, &position.to_bytes())?);
+            return Ok(remote.frames.send(FrameKind::VerifyReply, &position.to_bytes())?);
         }
         VerifyRequest::Digests(seed, positions) => {
             let digests = here.digests(&Cut::at(seed, positions), &mut working)?;
@@ -240,7 +215,9 @@ fn answer<S: Read + Write>(
         VerifyRequest::List(slots, range) => match here.list(&slots, range, &mut working)? {
             Some(records) => records,
             None => {
-                return Ok(remote.send(FrameKind::VerifyReply, &VerifyReply::TooMany.to_bytes())?);
+                return Ok(remote
+                    .frames
+                    .send(FrameKind::VerifyReply, &VerifyReply::TooMany.to_bytes())?);
             }
         },
         VerifyRequest::ReadKeys(hashes) => here.read_keys(&hashes, &mut working)?,
@@ -249,9 +226,11 @@ fn answer<S: Read + Write>(
         }
     };
     for chunk in records.chunks(VERIFY_KEYS_PER_FRAME) {
-        remote.send(FrameKind::VerifyReply, &VerifyReply::Records(chunk.to_vec()).to_bytes())?;
+        remote
+            .frames
+            .send(FrameKind::VerifyReply, &VerifyReply::Records(chunk.to_vec()).to_bytes())?;
     }
-    Ok(remote.send(FrameKind::VerifyReply, &VerifyReply::Done.to_bytes())?)
+    Ok(remote.frames.send(FrameKind::VerifyReply, &VerifyReply::Done.to_bytes())?)
 }
 
 #[cfg(test)]
@@ -352,6 +331,7 @@ mod tests {
         let [client, mut server] = connected_pair();
         let mut client = RemoteNode { answer_time_max: Duration::ZERO, ..client };
         server
+            .frames
             .send(FrameKind::VerifyReply, &messages::VerifyReply::Working.to_bytes())
             .expect("the connection is open");
         assert!(matches!(

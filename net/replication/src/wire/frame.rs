@@ -59,11 +59,13 @@ pub enum FrameKind {
     Usage = 14,
     /// From the replica: its reads, and the records that it lacks.
     UsageReply = 15,
+    /// In a rewind: a request or its confirmation ([`crate::rewind::RewindRequest`]).
+    Rewind = 16,
 }
 
 impl FrameKind {
     /// All kinds.
-    pub const ALL: [FrameKind; 15] = [
+    pub const ALL: [FrameKind; 16] = [
         FrameKind::Follow,
         FrameKind::Welcome,
         FrameKind::Refuse,
@@ -79,6 +81,7 @@ impl FrameKind {
         FrameKind::Clear,
         FrameKind::Usage,
         FrameKind::UsageReply,
+        FrameKind::Rewind,
     ];
 
     fn of(byte: u8) -> Option<Self> {
@@ -100,6 +103,7 @@ impl FrameKind {
             | FrameKind::VerifyRequest
             | FrameKind::Usage
             | FrameKind::UsageReply
+            | FrameKind::Rewind
             | FrameKind::VerifyReply => LINK_PAYLOAD_BYTES_MAX,
             FrameKind::Large => ITEM_BYTES_MAX + LINK_LARGE_SLACK_BYTES,
         }

@@ -8,6 +8,7 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::sync::LazyLock;
+use std::time::Duration;
 
 use rustix::net::{
     self, AddressFamily, RecvFlags, SendFlags, SocketAddrAny, SocketAddrUnix, SocketFlags,
@@ -73,6 +74,49 @@ pub fn bind_tcp(address: &SocketAddr) -> io::Result<OwnedFd> {
 pub fn listen(socket: &OwnedFd, backlog: u32) -> io::Result<()> {
     sockopt::set_socket_reuseaddr(socket, true)?;
     Ok(net::listen(socket, i32::try_from(backlog).unwrap_or(i32::MAX))?)
+}
+
+/// Makes a listening TCP socket refuse connections, and resets those that wait. Returns its address
+/// for [`listen_again`].
+///
+/// Errors: it is no TCP socket.
+pub fn stop_listening(socket: &OwnedFd) -> io::Result<SocketAddr> {
+    let address = SocketAddr::try_from(net::getsockname(socket)?)?;
+    // With this option, another process could take the port.
+    sockopt::set_socket_reuseaddr(socket, false)?;
+    net::shutdown(socket, net::Shutdown::Read)?;
+    // The kernel releases a port that it has chosen itself. Otherwise this fails.
+    _ = net::bind(socket, &address);
+    Ok(address)
+}
+
+/// Undoes [`stop_listening`].
+pub fn listen_again(socket: &OwnedFd, address: &SocketAddr, backlog: u32) -> io::Result<()> {
+    sockopt::set_socket_reuseaddr(socket, true)?;
+    match net::bind(socket, address) {
+        // It is still bound.
+        Ok(()) | Err(rustix::io::Errno::INVAL) => listen(socket, backlog),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Closes the direction of a socket to its peer, which can still send.
+pub fn stop_sending(socket: BorrowedFd<'_>) -> io::Result<()> {
+    Ok(net::shutdown(socket, net::Shutdown::Write)?)
+}
+
+/// The time since data has last arrived at a TCP socket, whether or not it was read.
+pub fn time_since_data(socket: BorrowedFd<'_>) -> io::Result<Duration> {
+    // The start of `struct tcp_info`, whose layout is the same for all C libraries.
+    let mut info = [0_u32; 14];
+    const LAST_DATA_RECEIVED: usize = 13;
+    let mut length = size_of_val(&info) as libc::socklen_t;
+    let value = info.as_mut_ptr().cast();
+    // SAFETY: `value` is writable for `length` bytes.
+    checked(unsafe {
+        libc::getsockopt(socket.as_raw_fd(), libc::SOL_TCP, libc::TCP_INFO, value, &raw mut length)
+    })?;
+    Ok(Duration::from_millis(info[LAST_DATA_RECEIVED].into()))
 }
 
 /// Creates a bound UDP socket. With `is_shared`, it joins the other sockets on the same address

@@ -23,6 +23,8 @@ pub const PROBE_NUMBER: u64 = u64::MAX;
 pub const PACE_NUMBER: u64 = u64::MAX - 1;
 /// A node that knows [`ForwardKind::Request`] greets with this number in the place of a worker.
 pub const TERMS_REVISION: u16 = 1;
+/// One that also accepts the rewind of a former primary greets with this number.
+pub const REWIND_REVISION: u16 = 2;
 /// The bytes of a payload in addition to its value.
 const LINE_BYTES_MAX: u32 = 64 * 1024;
 const PAYLOAD_BYTES_MAX: u32 = ITEM_BYTES_MAX + LINE_BYTES_MAX;

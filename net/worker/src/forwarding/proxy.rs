@@ -4,14 +4,18 @@
 //! command whose connection was lost may have been executed: a read is retried once, and a write
 //! fails as in doubt. After a timeout, commands with the same destination fail without waiting.
 //! A command that only waits for a full link, or for memory for its reply, has no such timeout.
+//!
+//! The key of a `set`, `replace` or `delete` that fails is held until its primary has evicted it.
 
 mod broadcast;
 mod commands;
 mod deadlines;
 mod dispatch;
 mod lanes;
+mod missed;
 mod outages;
 mod patience;
+mod recent;
 mod requests;
 mod starved;
 
@@ -21,24 +25,30 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ringcache_cluster::NodeId;
-use ringcache_engine::{Slot, Version};
+use ringcache_engine::{KeyHash, Slot, Version};
 use ringcache_protocol::forward::PrimaryNeed;
 use ringcache_protocol::forward::{ForwardError, ForwardedCommand, Forwarder, Target};
+use ringcache_protocol::missed::{Doubt, Invalidation};
+use ringcache_protocol::node_control::SessionId;
 use ringcache_protocol::session::relayed::miss_of;
 
 use super::room::{AwaitedReply, ReplyRoom};
 use crate::limits::FORWARD_REQUESTS_MAX;
-use crate::limits::{FORWARD_PROBE_PAUSE, FORWARD_RETRY_PAUSE};
+use crate::limits::{EVICTION_PAUSE, FORWARD_PROBE_PAUSE, FORWARD_RETRY_PAUSE, FORWARD_TIME_MAX};
 use crate::routes::{Destination, Routes};
 use broadcast::Broadcast;
 pub(super) use commands::FailedCommand;
+use commands::FailureCause;
 pub use commands::{CompleteCommand, Errand, SendableCommand};
 use deadlines::Deadlines;
 pub(super) use dispatch::Dispatch;
 use lanes::BEHIND;
 use lanes::{Lanes, NO_NODE};
+pub use missed::MissedWrites;
+use missed::{MissedWrite, PendingEviction, primary_of};
 use outages::Outages;
 use patience::Patience;
+use recent::RecentWrites;
 pub(super) use requests::RequestState;
 use requests::{Request, Requests};
 use starved::Starved;
@@ -48,7 +58,7 @@ const SEND_NOW: RequestState = RequestState::Unsent { not_before: Duration::ZERO
 /// The forwarded commands of a worker.
 ///
 /// Begin each turn with [`Proxy::begin_turn`], pass every reply to [`Proxy::complete`], and end the
-/// turn with [`Proxy::expire`], [`Proxy::wake`] and a [`Dispatch`].
+/// turn with [`Proxy::expire`], [`Proxy::wake`], [`Proxy::start_evictions`] and a [`Dispatch`].
 pub struct Proxy {
     routes: Arc<Routes>,
     pub(super) requests: Requests,
@@ -74,6 +84,10 @@ pub struct Proxy {
     pub old_nodes: BTreeSet<NodeId>,
     /// The replies to reads that have come from other zones, and their length.
     pub far_replies: (u64, u64),
+    pub missed: MissedWrites,
+    recent: RecentWrites,
+    /// A session whose writes fail in this turn, and when they had arrived.
+    abandoned: Option<(SessionId, Duration)>,
 }
 
 impl Forwarder for Proxy {
@@ -90,7 +104,14 @@ impl Forwarder for Proxy {
         behind.commands < FORWARD_REQUESTS_MAX && behind.command_bytes < self.bytes_max
     }
 
+    fn abandon(&mut self, session_id: SessionId, age: Duration) {
+        self.abandoned = Some((session_id, self.at.saturating_sub(age)));
+    }
+
     fn forward(&mut self, command: &ForwardedCommand<'_>) {
+        if (self.abandoned.is_some() || !self.missed.is_empty()) && self.intercept(command) {
+            return;
+        }
         match command.target {
             Target::Slot(slot)
                 if command.earlier_values.is_some() && self.routes.reads.is_some() =>
@@ -127,6 +148,9 @@ impl Proxy {
             outages: Outages::default(),
             far_replies: (0, 0),
             old_nodes: BTreeSet::new(),
+            missed: MissedWrites::default(),
+            recent: RecentWrites::default(),
+            abandoned: None,
         }
     }
 
@@ -135,7 +159,13 @@ impl Proxy {
         let has_new_groups = self.routes.epoch != routes.epoch;
         self.outages.note_routes(&routes);
         self.lanes.set_routes(&routes);
+        self.missed.set_routes(&routes);
+        let has_takeover = self.routes.last_takeover < routes.last_takeover;
         self.routes = routes;
+        if has_takeover {
+            self.recent.note_takeover(self.at);
+            self.doubt_recent_writes();
+        }
         if has_new_groups {
             self.restart_broadcasts();
         }
@@ -146,6 +176,91 @@ impl Proxy {
             if !matches!(request.state, RequestState::Sent { .. }) {
                 request.leave_replica();
             }
+        }
+    }
+
+    fn doubt_recent_writes(&mut self) {
+        for write in self.recent.take_missed(&self.routes) {
+            self.missed.add(write, &self.routes);
+        }
+    }
+
+    /// Fails the write of an abandoned session, and returns true. Any other write of a key that is
+    /// held follows its eviction, because it could use the stale record.
+    #[cold]
+    fn intercept(&mut self, command: &ForwardedCommand<'_>) -> bool {
+        let Target::Slot(slot) = command.target else { return false };
+        if command.is_read || command.is_lock {
+            return false;
+        }
+        if let Some((_, since)) = self.abandoned.filter(|(id, _)| *id == command.session_id) {
+            let Self { routes, requests, lanes, .. } = self;
+            let (number, _) =
+                requests.add(command, (slot, Errand::Command), (routes, lanes), since);
+            self.withhold(number);
+            return true;
+        }
+        if let Some(eviction) = self.missed.evict(command.hash, &self.routes) {
+            self.add_eviction(&eviction, command.session_id);
+        }
+        false
+    }
+
+    /// Fails a request that was not sent.
+    fn withhold(&mut self, number: u64) {
+        let Some(request) = self.requests.find(number) else { return };
+        request.set_state(RequestState::Failed, &mut self.lanes);
+        let error = ForwardError::NotServed;
+        self.failed.push(FailedCommand { number, error, cause: FailureCause::Withheld });
+    }
+
+    /// Fails the unsent writes whose clients may have given up while this node was paused.
+    pub fn withhold_outdated(&mut self) {
+        let at = self.at;
+        let is_outdated = |request: &Request| {
+            request.is_plain_write()
+                && request.arrived_at + FORWARD_TIME_MAX <= at
+                && matches!(request.state, RequestState::Unsent { .. } | RequestState::Behind)
+        };
+        let outdated = self.requests.iter_mut().filter(|(_, request)| is_outdated(request));
+        for number in Vec::from_iter(outdated.map(|(number, _)| number)) {
+            self.withhold(number);
+        }
+    }
+
+    /// Begins to evict the held keys whose primaries can be reached.
+    pub fn start_evictions(&mut self) {
+        let Self { routes, missed, outages, at, .. } = self;
+        let is_reachable =
+            |slot| primary_of(slot, routes).is_some_and(|node| !outages.is_late(node, *at));
+        for eviction in missed.take_due(routes, *at, is_reachable) {
+            self.add_eviction(&eviction, SessionId(0));
+        }
+    }
+
+    /// Later commands of the session for that key follow the eviction.
+    fn add_eviction(&mut self, eviction: &PendingEviction, session_id: SessionId) {
+        let slot = eviction.hash.slot();
+        let command = ForwardedCommand {
+            session_id,
+            number: 0,
+            target: Target::Slot(slot),
+            hash: eviction.hash,
+            is_read: false,
+            may_miss: false,
+            key: &[],
+            is_lock: false,
+            need: PrimaryNeed::Execution,
+            earlier_values: None,
+            parts: &[&eviction.command],
+        };
+        let Self { routes, requests, lanes, at, .. } = self;
+        let (number, request) =
+            requests.add(&command, (slot, Errand::Command), (routes, lanes), *at);
+        request.eviction = Some(eviction.ticket);
+        self.deadlines.add(number, *at);
+        if request.earlier.is_none() {
+            self.queue(number);
         }
     }
 
@@ -188,11 +303,19 @@ impl Proxy {
     }
 
     /// Gives a request its errand. If it would wait little for a node that is late, it goes to the
-    /// primary instead of a replica, or fails.
+    /// primary instead of a replica, or fails. The read of a key that is held misses.
     fn admit(&mut self, number: u64, errand: Errand) -> bool {
         let Self { routes, requests, lanes, outages, at, .. } = self;
         let Some(request) = requests.find(number) else { return false };
         request.errand = errand;
+        if self.missed.covers(KeyHash(request.hash))
+            && request.is_read
+            && !request.is_lock
+            && request.check_time().is_none()
+        {
+            self.withhold(number);
+            return false;
+        }
         while patience::limit(request, routes).is_some()
             && outages.is_late(lanes[request.next_lane(routes, lanes)].node, *at)
         {
@@ -222,7 +345,7 @@ impl Proxy {
                 ForwardError::NotServed
             };
             request.set_state(RequestState::Failed, &mut self.lanes);
-            self.failed.push(FailedCommand { number, error, is_early: true });
+            self.failed.push(FailedCommand { number, error, cause: FailureCause::Impatience });
             next = request.later;
         }
     }
@@ -300,8 +423,8 @@ impl Proxy {
         true
     }
 
-    /// Completes a command with its reply. Returns `None` if the command has expired, or if it went
-    /// to several nodes and others have not replied yet.
+    /// Completes a command with its reply. Returns `None` if the command has expired or has no
+    /// client, or if it went to several nodes and others have not replied yet.
     pub fn complete(
         &mut self,
         number: u64,
@@ -309,7 +432,11 @@ impl Proxy {
     ) -> Option<CompleteCommand> {
         let request = self.requests.find(number)?;
         let (id, is_part) = (request.id(), request.errand == Errand::Part);
-        if let (RequestState::Sent { at, .. }, Ok(reply)) = (request.state, reply) {
+        let slot = request.slot();
+        let eviction = request.eviction.map(|ticket| (KeyHash(request.hash), ticket));
+        if let (RequestState::Sent { node, at }, Ok(reply)) = (request.state, reply) {
+            let is_kept = self.routes.is_proxy && self.routes.is_lossy && request.is_plain_write();
+            let is_doubted = is_kept && self.recent.add(request, node, at);
             let lane = &mut self.lanes[request.lane];
             lane.answered_up_to = lane.answered_up_to.max(at);
             if lane.is_far && request.is_read {
@@ -324,8 +451,15 @@ impl Proxy {
             if let Some(later) = request.later.and_then(|later| self.requests.find(later)) {
                 later.first_at = self.at;
             }
+            if is_doubted && primary_of(slot, &self.routes) != Some(node) {
+                self.doubt_recent_writes();
+            }
         }
         self.requests.release(number, &mut self.lanes);
+        if let Some((hash, ticket)) = eviction {
+            self.missed.finish(hash, ticket, reply.ok(), &self.routes, self.at);
+            return None;
+        }
         if is_part {
             return self.complete_part(id, reply);
         }
@@ -345,7 +479,8 @@ impl Proxy {
         request.refused_by = Some(node).filter(|_| latest == Version::ZERO);
         request.set_state(RequestState::Unsent { not_before }, &mut self.lanes);
         self.unsent.push_back(number);
-        let deadline = patience::limit(request, &self.routes).filter(|_| self.routes.is_proxy);
+        let deadline =
+            patience::limit(request, &self.routes).filter(|_| patience::is_deadline(&self.routes));
         if deadline.is_some_and(|limit| self.at >= request.added_at + limit) {
             self.fail_early(number);
         } else if request.errand == Errand::Part {
@@ -395,6 +530,7 @@ impl Proxy {
     /// Sets the time of the turn.
     pub fn begin_turn(&mut self, at: Duration) {
         self.at = at;
+        self.abandoned = None;
     }
 
     /// Fails the commands whose deadline has passed. `unanswered` is called with the node of each
@@ -432,9 +568,12 @@ impl Proxy {
     /// The present owner of the key of the command that [`Proxy::take_failed`] returns next, unless
     /// the command was sent to a former one.
     pub fn owner_of_failed(&mut self) -> Option<NodeId> {
-        let request = self
-            .requests
-            .find(self.failed.last().filter(|it| !it.is_early || self.routes.is_proxy)?.number)?;
+        let is_telling = |failed: &&FailedCommand| match failed.cause {
+            FailureCause::Outage => true,
+            FailureCause::Impatience => patience::is_deadline(&self.routes),
+            FailureCause::Withheld => false,
+        };
+        let request = self.requests.find(self.failed.last().filter(is_telling)?.number)?;
         let Destination::Node(owner) = self.routes.destination(request.slot()) else { return None };
         match request.state {
             RequestState::Sent { node, .. } if node != owner.node => None,
@@ -442,15 +581,36 @@ impl Proxy {
         }
     }
 
+    /// Whether the command that [`Proxy::take_failed`] returns next has failed a waiting client.
+    pub fn is_next_an_error(&mut self) -> bool {
+        let failed = self.failed.last().filter(|failed| failed.cause != FailureCause::Withheld);
+        failed
+            .is_some_and(|it| self.requests.find(it.number).is_none_or(|it| it.eviction.is_none()))
+    }
+
     /// Removes one failed command. Returns its error, and the client's command unless other parts
     /// of it are still pending.
     pub fn take_failed(&mut self) -> Option<(ForwardError, Option<CompleteCommand>)> {
-        let FailedCommand { number, error, .. } = self.failed.pop()?;
-        let is_lost = |it: &&mut Request| {
-            it.is_read && !it.is_lock && self.routes.destination(it.slot()) == Destination::Lost
-        };
-        let lost = self.requests.find(number).filter(is_lost);
-        let miss = lost.filter(|_| self.routes.hides_losses).map(|it| miss_of(&it.command));
+        let FailedCommand { number, error, cause } = self.failed.pop()?;
+        let Some(request) = self.requests.find(number) else { return Some((error, None)) };
+        if request.is_plain_write()
+            && let Some(write) = Invalidation::of(request.head())
+        {
+            let missed = MissedWrite {
+                hash: KeyHash(request.hash),
+                write,
+                since: request.arrived_at,
+                doubt: Doubt::Failed,
+                sent_to: (error == ForwardError::InDoubt).then(|| self.lanes[request.lane].node),
+            };
+            self.missed.add(missed, &self.routes);
+        }
+        let is_lost = self.routes.destination(request.slot()) == Destination::Lost;
+        let is_hidden = cause == FailureCause::Withheld
+            || self.routes.command_wait.is_some()
+            || is_lost && self.routes.hides_losses;
+        let is_miss = is_hidden && request.is_read && !request.is_lock;
+        let miss = is_miss.then(|| miss_of(&request.command));
         let mut command = self.complete(number, Err(error));
         command.iter_mut().zip(miss).for_each(|(command, miss)| command.reply = Some(Ok(miss)));
         Some((error, command))
@@ -464,7 +624,11 @@ impl Proxy {
         let next = self.deadlines.next().into_iter().chain(self.patience.next());
         // A link that could not be opened or was full causes no event.
         let polls = self.has_queued || self.outages.has_silent_nodes();
-        next.map(|it| it.saturating_sub(at)).chain(polls.then_some(FORWARD_PROBE_PAUSE)).min()
+        let pause = match polls {
+            true => Some(FORWARD_PROBE_PAUSE),
+            false => (!self.missed.is_empty()).then_some(EVICTION_PAUSE),
+        };
+        next.map(|it| it.saturating_sub(at)).chain(pause).min()
     }
 }
 

@@ -73,7 +73,8 @@ impl Forwarder for Router {
     #[inline]
     fn nearby(&mut self, session_id: SessionId, hash: KeyHash, key: &[u8]) -> Option<Nearby<'_>> {
         let rules = self.routes.reads.filter(|_| self.writes.is_some())?;
-        if self.proxy.requests.has_pending((session_id.0, hash.0)) {
+        if self.proxy.requests.has_pending((session_id.0, hash.0)) || self.proxy.missed.covers(hash)
+        {
             return None;
         }
         let read = rules.lagging_read(self.now, self.written_at(hash));
@@ -87,8 +88,12 @@ impl Forwarder for Router {
         self.proxy.may_follow()
     }
 
+    fn abandon(&mut self, session_id: SessionId, age: Duration) {
+        self.proxy.abandon(session_id, age);
+    }
+
     fn is_lock(&self, key: &[u8]) -> bool {
-        self.routes.lock_prefixes.iter().any(|prefix| key.starts_with(prefix.as_bytes()))
+        self.routes.is_lock(key)
     }
 }
 

@@ -175,6 +175,16 @@ impl WriteBatch {
         self.writes.iter().map(|batched| (batched.hash, &batched.op))
     }
 
+    /// The writes of clients to keys other than locks, in order, without values.
+    pub fn plain_writes(&self) -> impl Iterator<Item = Write<'_>> {
+        let plain = self.writes.iter().filter(|batched| matches!(batched.kind, WriteKind::Plain));
+        plain.map(|batched| Write {
+            hash: batched.hash,
+            key: &self.bytes[batched.at..][..batched.key_bytes],
+            op: batched.op,
+        })
+    }
+
     /// Replaces the outcomes of successful changes by `WriteRefusal::InDoubt`, because the changes
     /// may be lost with this node. Returns their number.
     pub fn mark_in_doubt(&mut self) -> u64 {

@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::io;
+use std::net::SocketAddr;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::time::{Duration, Instant};
 
@@ -28,6 +29,8 @@ pub struct Listener {
     pub socket: OwnedFd,
     /// Settings of its connections.
     pub settings: ListenerSettings,
+    /// The argument of `listen`.
+    pub backlog: u32,
 }
 
 /// Accepts connections on the node's listeners, and enforces the limit on connections. Owned by one
@@ -50,6 +53,8 @@ struct ArmedListener {
     active: usize,
     /// Target for `active`. It doubles after each turn in which all requests have completed.
     wanted: usize,
+    /// Set while it refuses connections: its address.
+    suspended: Option<SocketAddr>,
 }
 
 /// An accepted connection and the worker that serves it.
@@ -71,7 +76,7 @@ impl Acceptor {
     ) -> Self {
         let listeners = listeners
             .into_iter()
-            .map(|listener| ArmedListener { listener, active: 0, wanted: 0 })
+            .map(|listener| ArmedListener { listener, active: 0, wanted: 0, suspended: None })
             .collect();
         Self {
             listeners,
@@ -97,6 +102,7 @@ impl Acceptor {
         listener.active -= 1;
         let settings = listener.listener.settings;
         match accepted {
+            _ if listener.suspended.is_some() => None,
             Ok(socket) => self.admit(socket, settings, clients, counters),
             Err(error) => {
                 self.handle_error(&error, counters);
@@ -171,6 +177,9 @@ impl Acceptor {
         }
         let accepts = self.waiting.is_empty() && self.paused_until.is_none();
         for (number, listener) in (0..).zip(&mut self.listeners) {
+            if listener.suspended.is_some() {
+                continue;
+            }
             if accepts {
                 let doubled = (2 * listener.wanted).clamp(1, ACCEPTS_PER_TURN);
                 listener.wanted = if listener.active == 0 { doubled } else { 1 };
@@ -185,6 +194,33 @@ impl Acceptor {
             }
         }
         admitted
+    }
+
+    /// Lets the kernel refuse TCP connections, or accept them again. The ports stay reserved.
+    /// Returns whether that has succeeded.
+    pub fn set_refusing(&mut self, refuses: bool, driver: &mut Driver) -> bool {
+        let mut has_succeeded = true;
+        for (number, armed) in (0..).zip(&mut self.listeners) {
+            let Listener { socket, backlog, .. } = &armed.listener;
+            match armed.suspended {
+                // A Unix socket is left as it is, because its clients have no other server.
+                None if refuses => {
+                    armed.suspended = sys::stop_listening(socket).ok();
+                    if armed.suspended.is_some() && armed.active > 0 {
+                        driver.stop_accepting(number);
+                    }
+                }
+                Some(address) if !refuses => match sys::listen_again(socket, &address, *backlog) {
+                    Ok(()) => armed.suspended = None,
+                    Err(error) => {
+                        tracing::debug!(%error, %address, "cannot listen again");
+                        has_succeeded = false;
+                    }
+                },
+                _ => {}
+            }
+        }
+        has_succeeded
     }
 
     /// Passes a client to the handshake thread or to another worker. Returns it if it is for this

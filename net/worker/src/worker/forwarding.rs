@@ -4,6 +4,7 @@
 mod intake;
 mod links;
 mod local_cluster;
+mod missed_log;
 mod positions;
 mod queries;
 mod relays;
@@ -34,7 +35,9 @@ use crate::routes::Destination;
 use crate::routing::Routing;
 use crate::worker::message::{ForwardEnd, NewForwardLink};
 use links::{ForwardLink, ForwardLinks};
+use local_cluster::Lapse;
 pub use local_cluster::LocalCluster;
+use missed_log::MissedLog;
 use positions::Positions;
 use relays::{Origin, Relays};
 use replies::Replies;
@@ -51,6 +54,7 @@ pub(super) struct Forwarding {
     buffers: IntakeBuffers,
     replies: Replies,
     positions: Positions,
+    missed_log: MissedLog,
     /// The newest epoch in the frames of owners.
     heard_epoch: u64,
     /// There is more work than fits into one turn.
@@ -68,6 +72,7 @@ impl Forwarding {
     pub fn new(routing: Arc<Routing>, options: &WorkerOptions) -> Self {
         let mut cluster = LocalCluster::new(routing, options.copy_bytes);
         cluster.router.proxy.bytes_max = 2 * options.queue_bytes;
+        cluster.router.proxy.missed.bytes_max = 2 * options.queue_bytes;
         Self {
             cluster,
             links: ForwardLinks::default(),
@@ -75,6 +80,7 @@ impl Forwarding {
             buffers: IntakeBuffers::default(),
             replies: Replies::default(),
             positions: Positions::default(),
+            missed_log: MissedLog::default(),
             heard_epoch: 0,
             has_more: false,
         }
@@ -156,11 +162,26 @@ impl Forwarding {
     pub fn begin_turn(&mut self, host: &mut ForwardHost<'_>) {
         host.local.now.unix_millis =
             self.cluster.routing.site_clock.limit(host.local.now.unix_millis);
-        if self.cluster.begin_turn(host.local.at) {
-            self.drop_late_replies(host);
+        if let Some(lapse) = self.cluster.begin_turn(host.local.at) {
+            self.handle_lapse(lapse, host);
         }
         host.local.locks.iter_mut().for_each(|locks| locks.update_routes());
         self.positions.note_reached(&mut self.cluster, host.local);
+    }
+
+    #[cold]
+    fn handle_lapse(&mut self, lapse: Lapse, host: &mut ForwardHost<'_>) {
+        host.clients.suspect_all(host.local.at);
+        self.cluster.router.proxy.withhold_outdated();
+        if lapse == Lapse::StrictLease {
+            self.drop_late_replies(host);
+        }
+    }
+
+    /// The number of keys that must still be evicted after missed writes. `None`: nothing must be.
+    pub fn held_keys(&self) -> Option<usize> {
+        let missed = &self.cluster.router.proxy.missed;
+        (!missed.is_empty()).then(|| missed.len())
     }
 
     /// Executes the commands that other nodes have forwarded, and passes the replies of other nodes
@@ -187,6 +208,11 @@ impl Forwarding {
         let starved = proxy.wake(|reply| host.clients.room_for(reply, host.local));
         host.clients.note_starved_replies(starved, host.local);
         self.has_more |= self.replies.settle_copies(&mut self.cluster, host);
+        let LocalCluster { routing, router, .. } = &mut self.cluster;
+        if !router.proxy.missed.is_empty() || self.missed_log.is_holding {
+            router.proxy.start_evictions();
+            self.missed_log.update(&router.proxy.missed, routing, host.local);
+        }
         self.send_commands(host);
         let LocalCluster { routing, routes, .. } = &self.cluster;
         self.links.prepare(&routes.successors, routing, (host.local.number, host.local.at));
@@ -198,6 +224,7 @@ impl Forwarding {
         }
         self.has_more |= self.links.poll_all(&mut self.cluster, host.local.number, host.driver);
         let (router, counters) = (&self.cluster.router, host.local.counters());
+        counters.overwrites.set(host.local.shard.overwrites());
         counters.copy_bytes.set(router.copy_bytes() as u64);
         counters.other_zone_reads.set(router.proxy.far_replies.0);
         counters.other_zone_bytes.set(router.proxy.far_replies.1);
@@ -358,7 +385,7 @@ impl Forwarding {
             Some(id) => self.links.find(id).is_some_and(|link| !link.connection.is_closing()),
             None => self.cluster.router.proxy.is_pending(origin.number),
         };
-        if is_awaited && self.cluster.lend().served.has(origin.slot) {
+        if is_awaited && self.cluster.serves(origin.slot) {
             return false;
         }
         match origin.connection_id.map(|connection_id| self.links.find(connection_id)) {

@@ -8,6 +8,7 @@ mod holding;
 mod latency;
 mod memory;
 mod pace;
+mod parting;
 mod replies;
 mod room;
 mod service;
@@ -33,13 +34,14 @@ use super::handshakes::TlsConnection;
 use super::{Host, Local, earliest, observing};
 use crate::forwarding::room::{AwaitedReply, ReplyRoom};
 use crate::limits::{
-    PACKING_PAUSE, RESUME_WORK_MIN, REVIEW_PAUSE, SHORTENED_PER_TURN, STARVING_MANY,
+    BACKLOG_TIME, PACKING_PAUSE, RESUME_WORK_MIN, REVIEW_PAUSE, SHORTENED_PER_TURN, STARVING_MANY,
     STARVING_PER_TURN, WATCH_PAUSE_MILLIS,
 };
 use crate::options::ListenerSettings;
 use crate::socket_memory::SocketShare;
 pub(super) use connections::Receiving;
-use connections::{Connection, Connections, Phase};
+use connections::{Connection, Connections, InputTrust, Phase};
+use parting::Parting;
 use service::Service;
 use stalls::Holder;
 use tls::ClientTls;
@@ -53,6 +55,9 @@ pub(super) struct ClientServer {
     shortened: usize,
     /// When no client could be closed although the reserve was used up, in milliseconds.
     shed_in_vain_at: u64,
+    /// Until this time, new connections may have waited in the backlog during a lapse.
+    suspects_until: Duration,
+    parting: Option<Parting>,
 }
 
 impl ClientServer {
@@ -122,7 +127,11 @@ impl ClientServer {
         let id = self.connections.reserve();
         let client = clients.add(worker, id.connection, socket.as_raw_fd(), local.now.seconds.0);
         observing::note_open(local, &socket);
-        self.connections.insert(Connection::new(id, socket, settings, client));
+        let mut connection = Connection::new(id, socket, settings, client);
+        if local.at < self.suspects_until {
+            connection.trust = InputTrust::Suspect;
+        }
+        self.connections.insert(connection);
         local.counters().curr_connections.add(1);
         local.counters().total_connections.add(1);
         tracing::debug!(worker, connection = id.connection, "connection opened");
@@ -439,6 +448,37 @@ impl ClientServer {
     pub fn end_all(&mut self, host: &mut Host<'_>) {
         for connection_id in self.connections.connection_ids(|one| one.phase == Phase::Open) {
             self.serve(connection_id, host, |_, connection, _| connection.end_input());
+        }
+    }
+
+    /// Like [`ClientServer::end_all`], but waits for the last command of each active client. Call
+    /// [`ClientServer::continue_parting`] in each turn from now on.
+    pub fn begin_parting(&mut self, host: &mut Host<'_>) {
+        let seconds = host.local.now.seconds.0;
+        let is_silent =
+            |one: &Connection| one.phase == Phase::Open && !Parting::awaits(one, seconds);
+        for connection_id in self.connections.connection_ids(is_silent) {
+            self.serve(connection_id, host, |_, connection, _| connection.end_input());
+        }
+        self.parting = Some(Parting::begin(&self.connections, host.local.at));
+    }
+
+    /// Does nothing unless [`ClientServer::begin_parting`] was called.
+    pub fn continue_parting(&mut self, host: &mut Host<'_>) {
+        if self.parting.take_if(|parting| host.local.at >= parting.until).is_some() {
+            self.end_all(host);
+        } else if let Some(parting) = &mut self.parting {
+            parting.advance(&mut self.connections);
+        }
+    }
+
+    /// Notes a lapse of the node: each client may have given up the commands that it has sent.
+    pub fn suspect_all(&mut self, at: Duration) {
+        self.suspects_until = at + BACKLOG_TIME;
+        for connection_id in self.connections.connection_ids(|one| one.trust == InputTrust::Full) {
+            if let Some(connection) = self.connections.find(connection_id) {
+                connection.trust = InputTrust::Suspect;
+            }
         }
     }
 

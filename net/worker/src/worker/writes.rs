@@ -54,6 +54,10 @@ impl WriteGate for ReplicationGate {
         self.writes.refusal()
     }
 
+    fn refuse(&mut self, shard: &mut Shard, write: &Write<'_>) {
+        self.writes.refuse(shard, write, self.moment.now);
+    }
+
     fn apply(
         &mut self,
         shard: &mut Shard,
@@ -103,6 +107,9 @@ pub fn execute_batch(
     local.outbox.borrowed.return_wanted();
     if local.gate.writes.refusal().is_some() {
         local.counters().commands.writes_refused.add(batch.writes().count() as u64);
+        for write in batch.plain_writes() {
+            local.gate.writes.refuse(&mut local.shard, &write, local.now);
+        }
     }
     let Local { shard, reader, outbox, gate, fetch_context, locks, now, at, .. } = local;
     if let Some(fetch_context) = fetch_context {

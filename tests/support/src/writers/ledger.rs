@@ -93,6 +93,9 @@ pub struct History {
     /// Possible states on the current primary.
     current: Vec<ModelState>,
     steps: Vec<Step>,
+    /// An invalidation has failed since the last acknowledged store, so a cluster may evict the key
+    /// at any time.
+    is_doubted: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -119,6 +122,7 @@ impl History {
         History {
             current: vec![state],
             steps: vec![Step { possible: vec![state], acked_at: None }],
+            is_doubted: false,
         }
     }
 
@@ -131,6 +135,9 @@ impl History {
         now: u64,
     ) -> Result<(), String> {
         add_expired(&mut self.current, now);
+        if self.is_doubted {
+            self.allow_removal();
+        }
         let before = self.current.clone();
         let done = |state: &ModelState| operation.apply_to(*state);
         match outcome {
@@ -169,6 +176,7 @@ impl History {
         if changes {
             let acked_at =
                 if let OperationOutcome::Acked(_, at) = outcome { Some(at) } else { None };
+            self.is_doubted &= acked_at.is_none() || matches!(operation, ClientOperation::Touch(_));
             if self.steps.len() >= STEPS_MAX {
                 self.steps.drain(..STEPS_MAX / 2);
             }
@@ -214,6 +222,15 @@ impl History {
         self.current.push(ModelState::Absent);
     }
 
+    /// Call this after an operation at a cluster, which evicts the key of a `set`, `replace` or
+    /// `delete` that it has not acknowledged.
+    pub fn allow_eviction(&mut self, operation: ClientOperation, outcome: OperationOutcome) {
+        use ClientOperation::{Delete, Replace, Set};
+
+        self.is_doubted |= matches!(operation, Set(..) | Replace(..) | Delete)
+            && !matches!(outcome, OperationOutcome::Acked(..) | OperationOutcome::NoMemory);
+    }
+
     /// Whether the key must not exist.
     pub fn is_absent(&self) -> bool {
         self.current == [ModelState::Absent]
@@ -221,6 +238,9 @@ impl History {
 
     /// Compares the state that a node returned at `now` with the history.
     pub fn compare(&self, observed: ModelState, now: u64) -> HistoryMatch {
+        if self.is_doubted && observed == ModelState::Absent {
+            return HistoryMatch::UpToDate;
+        }
         let is_observed =
             |step: &Step| step.possible.iter().any(|state| may_return(*state, observed, now));
         let Some(index) = self.steps.iter().rposition(is_observed) else {

@@ -169,6 +169,9 @@ impl Writer {
             let violation = format!("{}: {violation}; {}", key(number), history.describe());
             ledger.report.violations.push(violation);
         }
+        if plan.may_fail_over {
+            history.allow_eviction(operation, outcome);
+        }
     }
 
     fn batch(&mut self) -> Vec<(u32, ClientOperation)> {

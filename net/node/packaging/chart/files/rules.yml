@@ -186,6 +186,18 @@ groups:
         annotations:
           summary: "A group of {{ $labels.job }} was lost with its records."
           description: The log of each node names the group. Expect more misses until the cache has filled again.
+      - alert: RingcacheGroupEvicted
+        expr: sum by (job) (increase(ringcache_cluster_events_total{event="group_evicted"}[15m])) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "A group of {{ $labels.job }} has evicted its records, because it has missed writes."
+          description: "`ringctl cluster status` names the group and the remedy. Expect more misses until the cache has filled again."
+      - alert: RingcacheMaybeStale
+        expr: sum by (job) (increase(ringcache_cluster_events_total{event="maybe_stale"}[15m])) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "A group of {{ $labels.job }} has missed writes, and may return stale values."
+          description: The event maybe_stale in the log has the cause. flush_all removes the stale values.
       - alert: RingcacheFailover
         expr: max by (job) (increase(ringcache_cluster_events_total{event="failover"}[15m])) > 0
         labels: { severity: warning }

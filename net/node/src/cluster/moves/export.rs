@@ -5,6 +5,7 @@ use std::time::Instant;
 
 use ringcache_cluster::duties::{ExportStep, MoveReply, MoveRequest, SlotExporter};
 use ringcache_cluster::{NodeId, SlotRange, timing};
+use ringcache_engine::Version;
 
 use super::backpressure::Backpressure;
 use super::{MoveContext, read_message};
@@ -67,11 +68,17 @@ fn describe(
     // Also wakes the workers: their links may wait because of the rate limit.
     let shards =
         context.tasks.run_on_all(|context| (context.shard.flushed(), context.shard.keys()))?;
-    let flushed = shards.iter().map(|(flushed, _)| flushed.0).max().unwrap_or_default();
+    let flushed = removals(shards.iter().map(|(flushed, _)| *flushed), context);
     let share = |all: u64| all * u64::from(slots.count) / u64::from(owned.max(1));
     let keys = share(shards.iter().map(|(_, keys)| keys).sum());
     let plain_bytes = context.host.record_bytes() as f64 * context.host.compression().ratio();
     Ok(MoveReply::Serving { flushed, bytes: share(plain_bytes as u64), keys })
+}
+
+/// A number that changes with each removal that the target does not get through the log.
+fn removals(flushed: impl Iterator<Item = Version>, context: &MoveContext) -> u64 {
+    let evicted_at = context.cluster.routing.evicted_at().as_micros() as u64;
+    flushed.max().unwrap_or_default().0.wrapping_add(evicted_at)
 }
 
 /// Waits until all writes that were accepted before the fence have been executed.
@@ -83,7 +90,7 @@ fn end_of_log(context: &MoveContext) -> Result<MoveReply, ClusterStopped> {
     }
     let ends =
         context.tasks.run_on_all(|context| (context.shard.position(), context.shard.flushed()))?;
-    let flushed = ends.iter().map(|(_, flushed)| flushed.0).max().unwrap_or_default();
+    let flushed = removals(ends.iter().map(|(_, flushed)| *flushed), context);
     let positions = ends.into_iter().map(|(position, _)| position.0).collect();
     Ok(MoveReply::Fenced { flushed, positions })
 }

@@ -42,6 +42,10 @@ pub(in crate::cluster) fn import(context: &MoveContext) -> Result<(), ClusterSto
             ImportStep::Clear(slots) => clear(slots, context)?,
             ImportStep::Free(slots) if has_records(span(slots), context)? => clear(slots, context)?,
             ImportStep::Free(_) => {}
+            ImportStep::Evict => {
+                context.cluster.await_effects()?;
+                clear_with(SlotSpan::ALL, ClearCursor::keeping_locks, context)?;
+            }
             ImportStep::Ask(address, request) => outcome = source.ask(&address, request),
             ImportStep::OpenLinks { slots, keys, bytes } => {
                 prepare_shards(keys, bytes, context)?;
@@ -125,7 +129,15 @@ fn has_records(slots: SlotSpan, context: &MoveContext) -> Result<bool, Stopped> 
 /// between the steps. Ends early if this node becomes a replica: it then receives the records of
 /// its primary, which must stay.
 pub(in crate::cluster) fn clear(slots: SlotRange, context: &MoveContext) -> Result<(), Stopped> {
-    let (MoveContext { host, tasks, .. }, slots) = (context, span(slots));
+    clear_with(span(slots), |cursor| cursor, context)
+}
+
+fn clear_with(
+    slots: SlotSpan,
+    adapt: fn(ClearCursor) -> ClearCursor,
+    context: &MoveContext,
+) -> Result<(), Stopped> {
+    let MoveContext { host, tasks, .. } = context;
     await_unused(slots, context)?;
     host.note_clear();
     let step = |worker, mut cursor: ClearCursor| {
@@ -138,7 +150,7 @@ pub(in crate::cluster) fn clear(slots: SlotRange, context: &MoveContext) -> Resu
         (worker, pending)
     };
     let mut steps: VecDeque<_> =
-        (0..tasks.workers()).map(|worker| step(worker, ClearCursor::new(slots))).collect();
+        (0..tasks.workers()).map(|worker| step(worker, adapt(ClearCursor::new(slots)))).collect();
     while let Some((worker, pending)) = steps.pop_front() {
         steps.extend(pending.wait()?.map(|cursor| step(worker, cursor)));
     }

@@ -12,7 +12,7 @@ use ringcache_replication::links::LinkEnd;
 use ringcache_replication::verify::remote::{RemoteNode, serve};
 use ringcache_replication::wire::greeting::{Hello, Purpose};
 use ringcache_uring::sys;
-use ringcache_worker::forwarding::frame::TERMS_REVISION;
+use ringcache_worker::forwarding::frame::REWIND_REVISION;
 
 use super::ThreadContext;
 use super::dialling::Dialler;
@@ -105,7 +105,7 @@ impl PortAcceptor {
         if self.services.get().is_some_and(|it| it.shared.stopping.load(Ordering::Relaxed)) {
             return Err(io::Error::other("the node is stopping"));
         }
-        let hello = self.dialler.hello(0, Purpose::Link).with_worker(TERMS_REVISION);
+        let hello = self.dialler.hello(0, Purpose::Link).with_worker(REWIND_REVISION);
         PeerStream::accept(stream, hello, &self.dialler.credentials)
     }
 }

@@ -99,16 +99,19 @@ impl ThreadContext {
         }
     }
 
-    /// Logs a warning once if a replica evicts. `before` has the number of evictions when the node
-    /// became a replica, and whether it has warned.
-    fn watch_memory(&self, before: &mut Option<(u64, bool)>) {
+    /// Logs a warning once if a replica evicts on its own. `before` has the numbers of its own and
+    /// of its primary's evictions when the node became a replica, and whether it has warned.
+    fn watch_memory(&self, before: &mut Option<(u64, u64, bool)>) {
         if self.replication.role() != Role::Replica {
             return *before = None;
         }
         let stats = self.shared.engine.node_stats();
         let lost = stats.evictions + stats.no_memory;
-        let (before, has_warned) = before.get_or_insert((lost, false));
-        if !*has_warned && lost > *before {
+        let (own, followed, has_warned) =
+            before.get_or_insert((lost, stats.evicted_by_peers, false));
+        // A full node of its primary's size evicts a few records after a change of roles or a move.
+        let usual = stats.evicted_by_peers.saturating_sub(*followed) + stats.items / 16;
+        if !*has_warned && lost.saturating_sub(*own) > usual {
             tracing::warn!(
                 lost,
                 "replica is evicting: it has less memory than its primary's records need, or its \

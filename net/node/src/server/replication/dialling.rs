@@ -64,11 +64,16 @@ impl Dialler {
         }
     }
 
-    /// Connects `worker` to a node that serves slots.
+    /// Connects to a node that serves slots, with this tag in the greeting.
     ///
     /// Errors: as for [`PeerStream::dial`]; another process has the node's address now.
-    pub fn dial_owner(&self, worker: u16, owner: &SlotOwner) -> io::Result<(PeerStream, Hello)> {
-        let hello = self.hello(0, Purpose::Forwarding).with_worker(worker);
+    pub fn dial_node(
+        &self,
+        owner: &SlotOwner,
+        purpose: Purpose,
+        tag: u16,
+    ) -> io::Result<(PeerStream, Hello)> {
+        let hello = self.hello(0, purpose).with_worker(tag);
         let (stream, peer) = PeerStream::dial(&owner.address, hello, &self.credentials)?;
         if peer.node != u128::from(owner.node.0) {
             return Err(io::Error::other("another process has the address of this node"));

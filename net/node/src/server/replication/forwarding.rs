@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use ringcache_cluster::NodeId;
-use ringcache_replication::wire::greeting::Hello;
+use ringcache_replication::wire::greeting::{Hello, Purpose};
 use ringcache_worker::routes::SlotOwner;
 use ringcache_worker::routing::DialForwarding;
 use ringcache_worker::worker::message::{
@@ -34,7 +34,7 @@ impl ForwardConnector {
     /// Connects a worker to a node that serves slots. Does not wait for the connection.
     fn dial_forwarding(&self, worker: u16, owner: &SlotOwner) {
         let (context, owner, node) = (self.clone(), owner.clone(), owner.node);
-        let run = move || match context.dialler.dial_owner(worker, &owner) {
+        let run = move || match context.dialler.dial_node(&owner, Purpose::Forwarding, worker) {
             Ok((stream, peer)) => context.open_forwarding(
                 worker,
                 stream,

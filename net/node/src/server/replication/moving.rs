@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
-use ringcache_cluster::NodeLoad;
+use ringcache_cluster::{CommandCounts, NodeLoad};
 use ringcache_engine::SlotSpan;
 use ringcache_protocol::sampler::Volume;
 use ringcache_replication::links::LinkEnd;
@@ -17,6 +17,8 @@ use ringcache_replication::state::import::Import;
 use ringcache_replication::verify::ComparedNode;
 use ringcache_replication::wire::greeting::Purpose;
 use ringcache_uring::sys;
+use ringcache_worker::forwarding::frame::REWIND_REVISION;
+use ringcache_worker::routes::SlotOwner;
 use ringcache_worker::worker::message::WorkerRequest;
 
 use super::ThreadContext;
@@ -30,6 +32,27 @@ impl MoveHost for ThreadContext {
         let (stream, peer) = self.dialler.dial(address, 0, Purpose::Moving)?;
         stream.set_timeout(Some(MOVE_REPLY_TIME_MAX))?;
         Ok((stream, peer.shards))
+    }
+
+    fn dial_rewind(&self, owner: &SlotOwner) -> io::Result<Option<PeerStream>> {
+        let (stream, peer) = self.dialler.dial_node(owner, Purpose::Moving, REWIND_REVISION)?;
+        stream.set_timeout(Some(MOVE_REPLY_TIME_MAX))?;
+        Ok((peer.worker() >= Some(REWIND_REVISION)).then_some(stream))
+    }
+
+    fn command_counts(&self) -> CommandCounts {
+        let mut counts = CommandCounts::default();
+        for worker in self.shared.workers.iter() {
+            let commands = &worker.commands;
+            let deletes = commands.delete_hits.value() + commands.delete_misses.value();
+            let changes = deletes + commands.incr_hits.value() + commands.decr_hits.value();
+            let reads = commands.cmd_get.value() + commands.cmd_touch.value();
+            counts.commands += changes + reads + commands.cmd_set.value();
+            counts.invalidations += changes + worker.overwrites.value();
+            counts.relayed += worker.relayed.value();
+            counts.failed += worker.forward_errors.value();
+        }
+        counts
     }
 
     fn open_link(&self, address: &str, shard: u16, import: &Arc<Import>) -> io::Result<()> {

@@ -75,12 +75,22 @@ pub struct CompleteCommand {
 pub struct FailedCommand {
     pub number: u64,
     pub error: ForwardError,
-    /// It has waited only for `read-wait`, which says little about the health of its node.
-    pub is_early: bool,
+    pub cause: FailureCause,
+}
+
+/// What the failure of a command says about the health of its node.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum FailureCause {
+    /// The node has not answered for the full time, or the connection was lost.
+    Outage,
+    /// Little: the command has waited only for `read-wait` or `command-wait`.
+    Impatience,
+    /// Nothing: the command was not to be sent.
+    Withheld,
 }
 
 impl FailedCommand {
     pub fn of(number: u64, error: ForwardError) -> Self {
-        Self { number, error, is_early: false }
+        Self { number, error, cause: FailureCause::Outage }
     }
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use ringcache_cluster::NodeId;
 use ringcache_engine::Version;
 use ringcache_protocol::forward::ForwardError;
+use ringcache_protocol::missed::set_age;
 
 use super::broadcast::Broadcast;
 use super::lanes::NO_NODE;
@@ -206,6 +207,9 @@ where
         let (lane, errand) = (request.next_lane(routes, lanes), request.errand);
         let node = lanes[lane].node;
         let has_terms = flush.is_none() && !old_nodes.contains(&node);
+        if let Some(ticket) = request.eviction {
+            set_age(&mut request.command, at.saturating_sub(ticket.since));
+        }
         let (ask, command) = match errand {
             Errand::Value if !has_terms => return false,
             Errand::Value => (Ask::Value, &request.key),

@@ -1,8 +1,9 @@
 //! The requests that wait less for a node than others do.
 //!
 //! After `read-wait`, a key of a multi-get is a miss, any command at a `--proxy` fails, and a read
-//! at a replica goes to the primary. A node that was silent for that time is then late: such
-//! requests do not wait for it at all, until it answers a probe.
+//! at a replica goes to the primary. After `command-wait`, any command fails. A node that was
+//! silent for that time is then late: such requests do not wait for it at all, until it answers a
+//! probe.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -26,7 +27,16 @@ pub(super) fn limit(request: &Request, routes: &Routes) -> Option<Duration> {
         return Some(wait.min(REPLICA_WAIT_MAX));
     }
     let applies = wait < FORWARD_TIME_MAX && (request.may_miss || routes.is_proxy);
-    (applies && !request.waits_for_lock()).then_some(wait)
+    if !applies && routes.command_wait.is_none() {
+        return None;
+    }
+    let shortest = routes.command_wait.into_iter().chain(applies.then_some(wait)).min();
+    shortest.filter(|_| !request.waits_for_lock() && request.eviction.is_none())
+}
+
+/// Whether that limit also holds while the node answers other commands.
+pub(super) fn is_deadline(routes: &Routes) -> bool {
+    routes.is_proxy || routes.command_wait.is_some()
 }
 
 impl Patience {
@@ -58,7 +68,7 @@ impl Patience {
                 RequestState::Starved | RequestState::Behind => (at, Duration::ZERO),
                 RequestState::Sent { at, .. } => (
                     at.max(lane.heard_at),
-                    request.passed_by(lane, at) * u32::from(routes.is_proxy),
+                    request.passed_by(lane, at) * u32::from(is_deadline(routes)),
                 ),
                 _ => (request.added_at.max(lane.heard_at), Duration::ZERO),
             };

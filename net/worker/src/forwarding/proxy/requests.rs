@@ -14,6 +14,7 @@ use ringcache_protocol::{forward::PrimaryNeed, lock};
 use super::Errand;
 use super::lanes::BEHIND;
 use super::lanes::{Lane, LaneId, Lanes, STARVED};
+use super::missed::EvictionTicket;
 use crate::forwarding::room::AwaitedReply;
 use crate::forwarding::terms::SequenceId;
 use crate::limits::{FORWARD_REQUESTS_MAX, FORWARD_TIME_MAX};
@@ -66,6 +67,10 @@ pub struct Request {
     pub lane: LaneId,
     requested_bytes: usize,
     pub command: Vec<u8>,
+    /// The length of the command without its value.
+    head_bytes: u16,
+    /// Set if no client waits for it, because it evicts after a missed write.
+    pub eviction: Option<EvictionTicket>,
     /// Empty unless its reply can contain a value.
     pub key: Vec<u8>,
 }
@@ -107,6 +112,17 @@ impl Request {
 
     pub fn slot(&self) -> Slot {
         Slot(self.slot)
+    }
+
+    /// The command without its value.
+    pub fn head(&self) -> &[u8] {
+        &self.command[..self.command.len().min(self.head_bytes.into())]
+    }
+
+    /// Whether it is a client's command that may change a key other than a lock.
+    #[inline]
+    pub fn is_plain_write(&self) -> bool {
+        !self.is_read && !self.is_lock && self.errand == Errand::Command && self.eviction.is_none()
     }
 
     /// The key and the time of a check.
@@ -282,6 +298,11 @@ impl Requests {
         (request.slot, request.hash, request.errand) = (slot.0, command.hash.0, errand);
         (request.is_read, request.may_miss) = (command.is_read, command.may_miss);
         request.was_dropped = false;
+        request.eviction = None;
+        request.head_bytes = match command.parts {
+            [head, _value, _end] => head.len().try_into().unwrap_or(u16::MAX),
+            _ => u16::MAX,
+        };
         (request.is_repeated, request.refused_by, request.arrived_at) = (false, None, at);
         (request.earlier_values, request.added_at, request.served_at) =
             (command.earlier_values, at, at);

@@ -92,7 +92,8 @@ impl Intake<'_> {
                 );
             }
             ForwardKind::Check(slot)
-                if self.serves(slot) && !self.relays.would_overtake(self.from, Some(slot)) =>
+                if self.cluster.serves(slot)
+                    && !self.relays.would_overtake(self.from, Some(slot)) =>
             {
                 return query.check(self.cluster, self.local).map(|()| false);
             }
@@ -111,10 +112,6 @@ impl Intake<'_> {
         Ok(false)
     }
 
-    fn serves(&mut self, slot: Slot) -> bool {
-        self.cluster.lend().served.has(slot)
-    }
-
     /// Executes or refuses a command whose turn has come. Returns whether its reply follows later.
     fn execute(
         &mut self,
@@ -123,7 +120,7 @@ impl Intake<'_> {
         verdict: SequenceVerdict,
         sequences: &mut Sequences,
     ) -> bool {
-        if verdict == SequenceVerdict::Refuse || !self.serves(slot) {
+        if verdict == SequenceVerdict::Refuse || !self.cluster.serves(slot) {
             origin_of(&query, slot).answer(
                 self.cluster.routes.epoch,
                 None,

@@ -4,9 +4,11 @@
 use ringcache_engine::send_buffer::SendBuffer;
 use ringcache_engine::{Slot, SlotSpan, Version};
 use ringcache_protocol::context::SessionContext;
+use ringcache_protocol::missed::{NOT_YET, parse_group_eviction};
 use ringcache_protocol::session::relayed::{RelayStage, RelayedCommand};
 use ringcache_uring::connection::ConnectionId;
 use ringcache_uring::limits::OUTPUT_BYTES_KEPT;
+use ringcache_uring::sys;
 
 use crate::endpoint::Endpoint;
 use crate::forwarding::frame::{ForwardHeader, ForwardKind};
@@ -49,8 +51,15 @@ impl Relays {
         local: &mut Local,
     ) -> Result<Box<RelayedCommand>, bool> {
         local.counters().relayed.add(u64::from(origin.connection_id.is_some()));
-        let (index, generation) = self.commands.reserve();
         let mut relayed = self.spare.pop().unwrap_or_default();
+        if let Some(age) = parse_group_eviction(command) {
+            let routing = local.shared.routing.as_ref().expect("only a cluster relays commands");
+            if !routing.evict_group(sys::boot_time().saturating_sub(age)) {
+                relayed.reply.push(NOT_YET);
+            }
+            return Ok(relayed);
+        }
+        let (index, generation) = self.commands.reserve();
         let context = &mut local.context(Endpoint::Relay(index).id(generation), None);
         let stage = relayed.begin(command, context);
         let admits_writes = relayed.admits_writes();

@@ -112,8 +112,9 @@ impl Replies {
             router.fail_checks();
             let proxy = &mut router.proxy;
             proxy.owner_of_failed().into_iter().for_each(|it| routing.failures.note(routes, it));
+            let is_error = proxy.is_next_an_error();
             let Some((error, command)) = proxy.take_failed() else { return has_resumed };
-            host.local.counters().forward_errors.add(1);
+            host.local.counters().forward_errors.add(is_error.into());
             if let Some(command) = command {
                 self.answer(&command, Err(error), cluster, host);
                 self.resume_answered(cluster, host);

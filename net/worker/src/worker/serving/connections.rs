@@ -40,6 +40,8 @@ pub struct Connection {
     pub phase: Phase,
     /// The session currently accepts no input.
     pub is_paused: bool,
+    /// Whether the client still waits for the replies to its input.
+    pub trust: InputTrust,
     /// The memory that the connection holds.
     pub memory: ConnectionMemory,
     /// Limits the size of receives.
@@ -76,6 +78,18 @@ pub enum Receiving {
     Stopping,
 }
 
+/// Whether a client still waits for the replies to its input. An abandoned write stores nothing,
+/// and evicts its key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum InputTrust {
+    /// It does.
+    Full,
+    /// The input may be from before a lapse of the node: it does unless it has hung up.
+    Suspect,
+    /// It has hung up since, or the node sends no more replies.
+    Abandoned,
+}
+
 /// The phases of a connection, in order. A connection never returns to an earlier phase.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Phase {
@@ -106,6 +120,7 @@ impl Connection {
             receiving: Receiving::Off,
             phase: Phase::Open,
             is_paused: false,
+            trust: InputTrust::Full,
             memory: ConnectionMemory::default(),
             pace: ReceivePace::default(),
             request_wait: RequestWait::default(),

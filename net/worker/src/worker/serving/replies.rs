@@ -230,10 +230,19 @@ impl ReplyStream {
         }
     }
 
+    /// Closes the direction to the client, which has all of its replies.
+    pub fn stop_sending(&self, tls: Option<&mut ClientTls>) {
+        // Both fail only if the peer is gone.
+        if let Some(last) = tls.and_then(ClientTls::close_notification) {
+            let _ = sys::send_now(self.socket.as_fd(), &last);
+        }
+        let _ = sys::stop_sending(self.socket.as_fd());
+    }
+
     /// Closes the socket. Only a client that has all of its replies gets TLS's close notification.
     pub fn close(self, tls: Option<Box<ClientTls>>, driver: &mut Driver) {
         if let (ReplyQueue::Intact(None), None) = (self.queue, self.in_flight)
-            && let Some(last) = tls.and_then(|tls| tls.close_notification())
+            && let Some(last) = tls.and_then(|mut tls| tls.close_notification())
         {
             // Best effort: the peer may be gone already.
             let _ = sys::send_now(self.socket.as_fd(), &last);

@@ -12,7 +12,7 @@ use ringcache_uring::driver::{Chunk, Driver, Outgoing, Received, ReceivedValue};
 use ringcache_uring::sys::{self, SocketEnd};
 
 use super::budget::HeldMemory;
-use super::connections::{Connection, Connections, Phase, Receiving};
+use super::connections::{Connection, Connections, InputTrust, Phase, Receiving};
 use super::fairness::{Backlog, Schedule};
 use super::latency::LatencySampler;
 use super::memory::MemoryAccount;
@@ -236,6 +236,9 @@ impl Service {
     #[inline]
     fn prepare(&self, connection: &mut Connection, context: &mut SessionContext<'_>) -> usize {
         connection.client.mark(ClientState::Executing);
+        if connection.trust != InputTrust::Full {
+            check_abandoned(connection, context);
+        }
         if !connection.replies.is_blocked() {
             let (room, socket) = connection.replies.room_mut();
             room.set_limited(socket, self.sockets.is_exceeded);
@@ -490,4 +493,19 @@ fn start_receiving(connection: &mut Connection, lacks_buffers: bool, driver: &mu
         None => driver.receive(id, socket),
     }
     connection.receiving = Receiving::On;
+}
+
+/// After a lapse of the node, a client that has closed its connection has given up its writes.
+#[cold]
+#[inline(never)]
+fn check_abandoned(connection: &mut Connection, context: &mut SessionContext<'_>) {
+    let socket = connection.replies.as_fd();
+    if connection.trust == InputTrust::Suspect && !sys::has_hung_up(socket) {
+        connection.trust = InputTrust::Full;
+        return;
+    }
+    connection.trust = InputTrust::Abandoned;
+    if let Some(cluster) = &mut context.cluster {
+        cluster.abandon(context.session_id, sys::time_since_data(socket).unwrap_or_default());
+    }
 }

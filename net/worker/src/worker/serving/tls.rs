@@ -48,7 +48,7 @@ impl ClientTls {
     }
 
     /// The last bytes of a connection whose replies have all been encrypted.
-    pub fn close_notification(mut self) -> Option<Vec<u8>> {
+    pub fn close_notification(&mut self) -> Option<Vec<u8>> {
         let mut last = Vec::new();
         (self.plain.is_none() && self.channel.send_close_notify(&mut last).is_ok()).then_some(last)
     }

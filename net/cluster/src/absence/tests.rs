@@ -1,0 +1,136 @@
+//! Goal: a group is evicted if its clients have lost invalidations, and for no other traffic.
+
+use std::collections::BTreeMap;
+
+use super::*;
+use crate::staleness::CommandCounts;
+use crate::topology::Settings;
+use crate::{ClusterId, Founder, VoterId, first_topology, settings};
+
+/// The listed node is away between these seconds.
+const OUTAGE: std::ops::Range<f64> = 60.0..68.0;
+const STEP: Duration = Duration::from_millis(50);
+
+/// Three groups with a replica each. The first three nodes are listed.
+fn cluster() -> Topology {
+    let founder = |node: u64| Founder {
+        node: NodeId(node),
+        voter: VoterId(node),
+        address: format!("host{node}:1").into(),
+        client_port: 2,
+        is_witness: false,
+    };
+    let mut settings = Settings { replicas: 1, ..Settings::default() };
+    settings::set_client_hashing(&mut settings, "gomemcache", "host1:2,host2:2,host3:2").unwrap();
+    first_topology(ClusterId(1), &Vec::from_iter((1..=6).map(founder)), settings)
+}
+
+/// Whether the replica of the first group evicts it. `rates` has the commands per second of that
+/// group and of each other one, of which `share` are invalidations.
+fn evicts(share: f64, rates: impl Fn(f64) -> [f64; 3]) -> bool {
+    let mut topology = cluster();
+    let listing = ServerListing::of(&topology.settings.fields);
+    let listed = topology.groups[0].primary;
+    let me = *topology.groups[0].replicas.first().unwrap();
+    let mut absence = Absence::default();
+    let mut executed = BTreeMap::<NodeId, f64>::new();
+    let mut heard = BTreeMap::<NodeId, f64>::new();
+    absence.learn(me, &topology, listing.as_ref(), Time::ZERO);
+    for step in 1..1600 {
+        let now = STEP * step;
+        let second = now.as_secs_f64();
+        // The failure is noticed after half a second.
+        let is_up = !(OUTAGE.start + 0.5..OUTAGE.end).contains(&second);
+        if is_up != topology.is_up(listed) {
+            topology.nodes.iter_mut().find(|node| node.id == listed).unwrap().is_up = is_up;
+            topology.groups[0].primary = me;
+            topology.groups[0].replicas = [listed].into();
+            absence.learn(me, &topology, listing.as_ref(), now);
+        }
+        for (group, rate) in topology.groups.iter().zip(rates(second)) {
+            *executed.entry(group.primary).or_default() += rate * STEP.as_secs_f64();
+        }
+        // Other nodes send their counts in every third heartbeat.
+        heard.extend(executed.iter().filter(|(node, _)| **node == me || step % 6 == 0));
+        let heartbeats = Vec::from_iter(topology.nodes.iter().map(|node| {
+            let commands = heard.get(&node.id).copied().unwrap_or_default();
+            let invalidations = (commands * share) as u64;
+            let mut fields = HeartbeatFields::default();
+            let commands = commands as u64;
+            fields.set_command_counts(CommandCounts {
+                commands,
+                invalidations,
+                ..CommandCounts::default()
+            });
+            (node.id, fields)
+        }));
+        let fields = heartbeats.iter().map(|(node, fields)| (*node, fields));
+        absence.sample(me, &topology, fields, |_| true, now);
+        if absence.has_stale_records(now) {
+            assert!(second >= OUTAGE.end, "nobody can read the records yet");
+            return true;
+        }
+    }
+    false
+}
+
+/// Equal rates, of which the first group gets `factor(seconds since the outage began)`.
+fn scaled(rate: f64, factor: impl Fn(f64) -> f64) -> impl Fn(f64) -> [f64; 3] {
+    move |second| {
+        let own = if second < OUTAGE.start { 1.0 } else { factor(second - OUTAGE.start) };
+        [rate * own, rate, rate]
+    }
+}
+
+fn lost_for(seconds: f64) -> impl Fn(f64) -> f64 {
+    move |since| if since < seconds { 0.0 } else { 1.0 }
+}
+
+#[test]
+fn lost_invalidations_evict_the_group() {
+    for rate in [30.0, 300.0, 300_000.0] {
+        assert!(evicts(0.05, scaled(rate, lost_for(10.0))), "{rate}");
+    }
+    assert!(evicts(0.05, scaled(300.0, |since| if since < 10.0 { 0.3 } else { 1.0 })));
+}
+
+#[test]
+fn clients_that_turn_to_another_node_do_not() {
+    assert!(!evicts(0.05, scaled(300.0, lost_for(0.6))));
+    let repeats_after_a_timeout = |since: f64| match since {
+        ..2.0 => 0.0,
+        ..3.0 => 3.0,
+        _ => 1.0,
+    };
+    assert!(!evicts(0.05, scaled(300.0, repeats_after_a_timeout)));
+    let all_wait = |second| [if (60.0..62.0).contains(&second) { 0.0 } else { 300.0 }; 3];
+    assert!(!evicts(0.05, all_wait));
+}
+
+#[test]
+fn a_cache_without_invalidations_keeps_its_records() {
+    assert!(!evicts(0.0, scaled(300.0, lost_for(10.0))));
+}
+
+#[test]
+fn changes_of_the_load_are_no_evidence() {
+    assert!(!evicts(0.05, |_| [0.0; 3]), "an idle cluster");
+    assert!(!evicts(0.05, scaled(2.0, lost_for(10.0))), "a nearly idle one");
+    for end in [61.0, 66.85, 68.35, 69.55] {
+        let short_job = |second| [if (59.0..end).contains(&second) { 9000.0 } else { 0.0 }; 3];
+        assert!(!evicts(0.05, short_job), "a job until {end} s");
+    }
+    for change in [59.0, 61.0, 64.0, 68.5] {
+        let changing = |before: [f64; 3], after| move |at| if at < change { before } else { after };
+        for (what, before, after) in [
+            ("a job ends", [9000.0; 3], [50.0; 3]),
+            ("a job ends in an idle cluster", [9000.0; 3], [0.0; 3]),
+            ("a hot key ends", [9000.0, 50.0, 50.0], [50.0; 3]),
+            ("a hot key begins elsewhere", [50.0; 3], [50.0, 9000.0, 50.0]),
+            ("only a hot key elsewhere", [0.0; 3], [0.0, 9000.0, 0.0]),
+            ("an uneven load", [20.0, 900.0, 900.0], [20.0, 900.0, 900.0]),
+        ] {
+            assert!(!evicts(0.05, changing(before, after)), "{what} after {change} s");
+        }
+    }
+}

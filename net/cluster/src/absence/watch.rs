@@ -1,0 +1,257 @@
+//! Collects the evidence for one group, from the closing of its listed address until after it has
+//! opened again.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
+use std::time::Duration;
+
+use super::traffic::{Shares, Traffic, Usual};
+use crate::ids::{GroupId, NodeId, Time};
+use crate::listing::ServerListing;
+use crate::staleness::{CommandCounts, UnattendedGroup};
+use crate::topology::{Group, Topology, Transfer};
+
+/// Shortest time between two samples.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
+/// Evidence comes from this much traffic. libmemcached avoids a failed server for about 2 s, and
+/// the records must be gone when it returns.
+const WINDOW: Duration = Duration::from_millis(1500);
+/// The samples that are kept.
+const HISTORY: Duration = Duration::from_secs(3);
+/// Commands that are still missing after this time have not just waited for a timeout.
+const PATIENCE: Duration = Duration::from_secs(3);
+/// Clients may avoid an address for this time after it has opened again.
+const AFTERMATH: Duration = Duration::from_secs(4);
+/// Commands that have waited for a failover, or for a paused node, arrive within this time.
+const ARRIVAL: Duration = Duration::from_millis(600);
+/// The counts of other nodes are up to this much older than those of this one.
+const LAG: Duration = Duration::from_millis(500);
+/// Fewer missing commands are no evidence.
+const MISSING_MIN: f64 = 40.0;
+
+/// The listed node of the group is away, or has just returned.
+#[derive(Debug)]
+struct Outage {
+    /// The process that was listed before.
+    former: Option<NodeId>,
+    /// Since when a listed node is up again.
+    back_at: Option<Time>,
+    /// The commands that the group has got in each of the last seconds before.
+    steady_rate: f64,
+    /// Whether the group has had no live member at some time.
+    is_unattended: bool,
+    evidence: Option<Evidence>,
+}
+
+impl Outage {
+    fn has_lost_invalidations(&self) -> bool {
+        self.evidence.as_ref().is_some_and(|evidence| {
+            evidence.holds_since.is_some() && evidence.traffic.invalidations > 0
+        })
+    }
+}
+
+#[derive(Debug)]
+struct Evidence {
+    /// Everything since the commands began to stay away.
+    traffic: Traffic,
+    /// The number of missing commands that counts as enough.
+    missing_min: f64,
+    /// Since when enough of them are missing.
+    holds_since: Option<Time>,
+}
+
+/// Compares the commands of one group with those of the others.
+#[derive(Debug, Default)]
+pub(super) struct GroupWatch {
+    shares: Option<Shares>,
+    /// The node that the clients' list names for the group, if it is up.
+    listed: Option<NodeId>,
+    /// The last counts of each member.
+    counted: BTreeMap<NodeId, CommandCounts>,
+    /// The traffic up to each time, since the previous one.
+    samples: VecDeque<(Time, Traffic)>,
+    usual: Usual,
+    outage: Option<Outage>,
+    primary_since: Option<Time>,
+    is_handing_over: bool,
+}
+
+impl GroupWatch {
+    /// Records a new topology. `listing` is `None` without `--client-hashing`.
+    pub fn learn(
+        &mut self,
+        me: NodeId,
+        group: Option<&Group>,
+        topology: &Topology,
+        listing: Option<&ServerListing>,
+        now: Time,
+    ) {
+        let Some((listing, group)) = listing.zip(group) else {
+            return *self = Self::default();
+        };
+        let is_new = self.shares.as_ref().is_none_or(|shares| shares.group != group.id);
+        if is_new {
+            *self = Self::default();
+        }
+        self.counted.retain(|node, _| topology.node(*node).is_some());
+        self.primary_since = (group.primary == me).then(|| self.primary_since.unwrap_or(now));
+        self.is_handing_over =
+            topology.handovers.iter().any(|it| takes_from(group.id, &it.transfer));
+        let nodes = listing.nodes(topology);
+        self.shares = Some(Shares::of(group.id, topology, &nodes));
+        let Some(entry) = listing.main_entry(topology, group.id) else { return };
+        let former = std::mem::replace(&mut self.listed, nodes[entry]);
+        let has_changed = if is_new { self.listed.is_none() } else { former != self.listed };
+        if has_changed {
+            // The aftermath of an earlier outage ends with the next one.
+            self.outage.take_if(|outage| former.is_some() && !outage.has_lost_invalidations());
+            let steady_rate = self.steady_rate(now);
+            let new =
+                Outage { former, back_at: None, steady_rate, is_unattended: false, evidence: None };
+            self.outage.get_or_insert(new).back_at = self.listed.map(|_| now);
+        }
+        if let Some(outage) = &mut self.outage {
+            // A claim can replace a process before it is marked as down.
+            let is_resumed = former.is_some() && group.members().eq(self.listed);
+            outage.is_unattended |= is_resumed || !group.members().any(|node| topology.is_up(node));
+        }
+    }
+
+    /// Whether the listed node of the group is up.
+    pub fn is_reachable(&self) -> bool {
+        self.listed.is_some()
+    }
+
+    /// The lowest rate in each half of the two seconds that end a second before `now`: a failure
+    /// is noticed only after most of that second.
+    fn steady_rate(&self, now: Time) -> f64 {
+        let part = Duration::from_millis(500);
+        let rates = (2..6).map(|parts| {
+            let traffic = sum(&self.samples, part * parts..part * (parts + 1), now);
+            traffic.own as f64 / part.as_secs_f64()
+        });
+        rates.fold(f64::MAX, f64::min)
+    }
+
+    /// Takes a sample of the newest `counts` of the members, if one is due. `is_heard` says whether
+    /// the counts of a node are recent.
+    pub fn sample(
+        &mut self,
+        topology: &Topology,
+        counts: impl Iterator<Item = (NodeId, CommandCounts)>,
+        is_heard: impl Fn(NodeId) -> bool,
+        now: Time,
+    ) {
+        let last_at = self.samples.back().map(|(at, _)| *at);
+        let is_due = last_at.is_none_or(|at| now >= at + SAMPLE_INTERVAL);
+        let Some(own) = self.shares.as_ref().map(|it| it.group).filter(|_| is_due) else { return };
+        let mut traffic = Traffic::default();
+        let is_unattended = self.outage.as_ref().is_some_and(|outage| outage.is_unattended);
+        for (node, counts) in counts.filter(|(node, _)| topology.node(*node).is_some()) {
+            let before = self.counted.insert(node, counts).unwrap_or(counts);
+            // A listed node that was cut off may have served its clients, and lost its group.
+            let group = topology.group_of(node).map(|group| group.id);
+            let is_former = self.outage.as_ref().is_some_and(|it| it.former == Some(node));
+            match group {
+                _ if is_former || group == Some(own) => traffic.add_own(counts, before),
+                Some(other) if is_unattended => traffic.add_witness(other, counts, before),
+                Some(other) => traffic.add_other(other, counts, before),
+                None => {}
+            }
+        }
+        if self.outage.is_none() {
+            self.usual.add(&traffic, now - last_at.unwrap_or(now));
+        }
+        if let Some(evidence) = self.outage.as_mut().and_then(|outage| outage.evidence.as_mut()) {
+            evidence.traffic.add(&traffic);
+        }
+        self.samples.push_back((now, traffic));
+        self.samples.retain(|(at, _)| now < *at + HISTORY);
+        // A node that was cut off may have served its clients, which only its counts can show.
+        if let Some(outage) = self.outage.as_mut().filter(|outage| outage.former == self.listed)
+            && outage.former.is_some_and(|former| !is_heard(former))
+        {
+            outage.back_at = Some(now);
+        }
+        self.review(|group| topology.group(group).is_some_and(|it| is_heard(it.primary)), now);
+    }
+
+    fn review(&mut self, is_heard: impl Fn(GroupId) -> bool, now: Time) {
+        let (Some(shares), Some(outage)) = (&self.shares, &mut self.outage) else { return };
+        let is_young = outage.back_at.is_none_or(|at| now < at + AFTERMATH);
+        if outage.evidence.is_none() && is_young {
+            let traffic = sum(&self.samples, Duration::ZERO..WINDOW, now);
+            // Otherwise more traffic at the other groups would look the same.
+            let usual = self.usual.rate().max(outage.steady_rate) * WINDOW.as_secs_f64();
+            if traffic.own as f64 <= usual / 2.0 {
+                // When a job ends, the other groups seem to get its commands for longer.
+                let earliest = sum(&self.samples, WINDOW - LAG..WINDOW, now);
+                let lagging = shares.predict(&earliest, &self.usual, &is_heard);
+                let missing_min = MISSING_MIN.max(outage.steady_rate).max(2.0 * lagging);
+                outage.evidence = Some(Evidence { traffic, missing_min, holds_since: None });
+            }
+        }
+        if let Some(evidence) = &mut outage.evidence {
+            let got = evidence.traffic.own as f64;
+            let expected = shares.predict(&evidence.traffic, &self.usual, is_heard);
+            let is_enough = expected - got >= evidence.missing_min;
+            let is_final = evidence.holds_since.is_some_and(|since| now >= since + PATIENCE);
+            let has_returned = outage.former.is_some() && outage.former == self.listed;
+            if got >= expected / 2.0 && (has_returned || !is_final && !is_enough) {
+                outage.evidence = None;
+            } else if !is_final {
+                evidence.holds_since = is_enough.then(|| evidence.holds_since.unwrap_or(now));
+            }
+        }
+        let holds = outage.evidence.as_ref().is_some_and(|it| it.holds_since.is_some());
+        let is_needed = is_young || holds && self.primary_since.is_some();
+        if !is_needed {
+            self.outage = None;
+        }
+    }
+
+    /// Whether this primary must evict its group now, because clients have lost invalidations and
+    /// are about to read again. Call [`GroupWatch::settle`] when it does.
+    pub fn has_stale_records(&self, now: Time) -> bool {
+        let Some(outage) = &self.outage else { return false };
+        let delay = if outage.former == self.listed { ARRIVAL } else { Duration::ZERO };
+        let is_readable = outage.back_at.is_some_and(|at| now >= at + delay);
+        outage.has_lost_invalidations()
+            && self.primary_since.is_some_and(|since| now >= since + ARRIVAL)
+            && (is_readable || self.is_handing_over)
+    }
+
+    /// Set if there is such evidence, but no member of the group has seen it.
+    pub fn unattended(&self) -> Option<UnattendedGroup> {
+        let outage = self.outage.as_ref()?;
+        let unattended =
+            UnattendedGroup { group: self.shares.as_ref()?.group, former: outage.former? };
+        (outage.is_unattended && outage.has_lost_invalidations()).then_some(unattended)
+    }
+
+    /// Forgets the evidence.
+    pub fn settle(&mut self) {
+        self.outage.take_if(|outage| outage.back_at.is_some());
+        if let Some(outage) = &mut self.outage {
+            outage.evidence = None;
+        }
+        self.samples.clear();
+    }
+}
+
+/// The traffic of the samples with these ages.
+fn sum(samples: &VecDeque<(Time, Traffic)>, ages: Range<Duration>, now: Time) -> Traffic {
+    let mut traffic = Traffic::default();
+    for (_, sample) in samples.iter().filter(|(at, _)| ages.contains(&(now - *at))) {
+        traffic.add(sample);
+    }
+    traffic
+}
+
+fn takes_from(group: GroupId, transfer: &Transfer) -> bool {
+    match *transfer {
+        Transfer::Slots { source, .. } => source == Some(group),
+        Transfer::Role { group: source, .. } => source == group,
+    }
+}

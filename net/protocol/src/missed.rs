@@ -1,0 +1,212 @@
+//! The commands with which a node makes up for a write that the key's primary may have missed.
+//! Only nodes send them, and their reply is empty. Earlier releases reply `ERROR`.
+//!
+//! ```text
+//! "evict " [age in milliseconds, 4][doubt, 1][key]
+//! "evict-group " [age in milliseconds, 4]
+//! ```
+//!
+//! An age needs no common clock. The time in transit makes the write seem later, which can only
+//! evict more.
+
+use std::time::Duration;
+
+use ringcache_engine::limits::KEY_BYTES_MAX;
+use ringcache_engine::{Now, Version};
+
+use crate::forward::DISCARD;
+use crate::wire::base64;
+use crate::wire::frame::{BinaryHeader, HEADER_BYTES, Opcode, REQUEST};
+use crate::wire::line::Tokens;
+
+const EVICT: &[u8] = b"evict ";
+const EVICT_GROUP: &[u8] = b"evict-group ";
+/// The reply to `evict-group` while the eviction is not complete.
+pub const NOT_YET: &[u8] = b"SERVER_ERROR not yet\r\n";
+
+/// Which records of its key a missed write makes stale. A later variant covers more.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Doubt {
+    /// Those from before it. A primary has acknowledged the write, and may have passed it on.
+    Unreplicated,
+    /// Those too that the present primary has not written itself: another clock has dated them.
+    Failed,
+    /// All of them.
+    Unordered,
+}
+
+/// Evicts a key, unless it has been written since a missed write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct KeyEviction<'k> {
+    /// The time since that write.
+    pub age: Duration,
+    /// What is known about it.
+    pub doubt: Doubt,
+    /// Its key.
+    pub key: &'k [u8],
+}
+
+impl<'k> KeyEviction<'k> {
+    /// The command.
+    pub fn to_bytes(self) -> Vec<u8> {
+        [EVICT, &encode_age(self.age), &[self.doubt as u8], self.key].concat()
+    }
+
+    /// A command that earlier releases know. It evicts the key in any case.
+    pub fn to_discard(self) -> Vec<u8> {
+        [DISCARD, self.key].concat()
+    }
+
+    /// Returns `None` for another command.
+    pub fn parse(command: &'k [u8]) -> Option<Self> {
+        let (age, rest) = split_age(command.strip_prefix(EVICT)?)?;
+        let (doubt, key) = rest.split_first()?;
+        let doubts = [Doubt::Unreplicated, Doubt::Failed, Doubt::Unordered];
+        let doubt = *doubts.get(usize::from(*doubt))?;
+        (1..=KEY_BYTES_MAX).contains(&key.len()).then_some(Self { age, doubt, key })
+    }
+
+    /// The highest version that is evicted. Former primaries have issued those up to `inherited`.
+    pub fn newest_stale(self, inherited: Version, now: Now) -> Version {
+        let missed = Version::last_of(now.unix_millis.saturating_sub(self.age.as_millis() as u64));
+        match self.doubt {
+            Doubt::Unreplicated => missed,
+            Doubt::Failed => missed.max(inherited),
+            Doubt::Unordered => Version(u64::MAX),
+        }
+    }
+}
+
+/// The command that evicts all records of a primary, unless it has done so within `age`.
+pub fn group_eviction(age: Duration) -> Vec<u8> {
+    [EVICT_GROUP, &encode_age(age)].concat()
+}
+
+/// The age in a command of [`group_eviction`]; `None` for another command.
+#[inline]
+pub fn parse_group_eviction(command: &[u8]) -> Option<Duration> {
+    split_age(command.strip_prefix(EVICT_GROUP)?).map(|(age, _)| age)
+}
+
+/// Changes the age in one of these commands.
+pub fn set_age(command: &mut [u8], age: Duration) {
+    if let Some(name) = [EVICT, EVICT_GROUP].iter().find(|name| command.starts_with(name)) {
+        command[name.len()..][..4].copy_from_slice(&encode_age(age));
+    }
+}
+
+fn encode_age(age: Duration) -> [u8; 4] {
+    u32::try_from(age.as_millis()).unwrap_or(u32::MAX).to_le_bytes()
+}
+
+fn split_age(bytes: &[u8]) -> Option<(Duration, &[u8])> {
+    let (millis, rest) = bytes.split_first_chunk()?;
+    Some((Duration::from_millis(u32::from_le_bytes(*millis).into()), rest))
+}
+
+/// A `set`, a `replace` or a `delete`: after it, a client expects the former value to be gone.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Invalidation {
+    /// Its key.
+    pub key: Box<[u8]>,
+    /// Whether it leaves a record.
+    pub stores: bool,
+}
+
+impl Invalidation {
+    /// Reads a forwarded command up to its value. Returns `None` for all other commands, and for
+    /// those that compare a CAS unique: their clients look at the reply.
+    pub fn of(head: &[u8]) -> Option<Self> {
+        if let Some(key) = head.strip_prefix(DISCARD) {
+            return Some(Self { key: key.into(), stores: false });
+        }
+        if head.first() == Some(&REQUEST) {
+            return Self::of_binary(head);
+        }
+        let line = head.split(|byte| matches!(byte, b'\r' | b'\n')).next()?;
+        let mut tokens = Tokens::of(line);
+        let verb = tokens.next()?;
+        let key = tokens.next()?;
+        match verb {
+            b"set" | b"replace" => Some(Self { key: key.into(), stores: true }),
+            b"delete" => Some(Self { key: key.into(), stores: false }),
+            b"ms" => Self::of_meta(key, tokens.skip(1), true),
+            b"md" => Self::of_meta(key, tokens, false),
+            _ => None,
+        }
+    }
+
+    fn of_binary(head: &[u8]) -> Option<Self> {
+        let header = BinaryHeader::read(head).filter(|header| header.cas == 0)?;
+        let stores = match header.tag.opcode {
+            Opcode::Set | Opcode::Replace => true,
+            Opcode::Delete => false,
+            _ => return None,
+        };
+        let key = head.get(HEADER_BYTES + header.extras_bytes..)?.get(..header.key_bytes)?;
+        Some(Self { key: key.into(), stores })
+    }
+
+    fn of_meta<'t>(
+        token: &[u8],
+        flags: impl Iterator<Item = &'t [u8]>,
+        mut stores: bool,
+    ) -> Option<Self> {
+        let mut key = Box::from(token);
+        for flag in flags {
+            match flag {
+                [b'M', b'S' | b's' | b'R' | b'r'] => {}
+                [b'M' | b'C', ..] => return None,
+                [b'I' | b'x', ..] => stores = true,
+                [b'b', ..] => {
+                    let mut decoded = [0; KEY_BYTES_MAX];
+                    let bytes = base64::decode(token, &mut decoded)?;
+                    key = decoded[..bytes].into();
+                }
+                _ => {}
+            }
+        }
+        Some(Self { key, stores })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_unconditional_writes_that_end_a_value_are_invalidations() {
+        let of = |head: &[u8]| Invalidation::of(head).map(|write| (write.key, write.stores));
+        let [store, delete] = [true, false].map(|stores| Some((Box::from(&b"k"[..]), stores)));
+        for head in
+            ["set k 0 0 1\r\n", "replace  k 0 0 1 noreply\n", "ms aw== 1 b MR\r\n", "md k I\r\n"]
+        {
+            assert_eq!(of(head.as_bytes()), store, "{head}");
+        }
+        for head in ["delete k\r\n", "delete k noreply\r\n", "md k q\r\n", "discard k"] {
+            assert_eq!(of(head.as_bytes()), delete, "{head}");
+        }
+        let others = ["add k 0 0 1", "cas k 0 0 1 2", "incr k 1", "gat 1 ", "ms k 1 ME", "md k C7"];
+        assert_eq!(others.map(|head| of(head.as_bytes())), [const { None }; 6]);
+
+        let binary = |opcode: u8, extras: u8, cas: u8| {
+            let header = [REQUEST, opcode, 0, 1, extras, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
+            of(&[&header[..], &[cas; 8], &vec![0; extras.into()], b"k"].concat())
+        };
+        assert_eq!([binary(0x11, 8, 0), binary(0x04, 0, 0)], [store, delete]);
+        assert_eq!([binary(0x01, 8, 1), binary(0x02, 8, 0)], [None, None]);
+    }
+
+    #[test]
+    fn commands_keep_their_content_when_their_age_changes() {
+        let age = Duration::from_millis(70_000);
+        let eviction = KeyEviction { age: Duration::ZERO, doubt: Doubt::Failed, key: b"a b\n" };
+        let mut commands =
+            [eviction.to_bytes(), group_eviction(Duration::ZERO), eviction.to_discard()];
+        commands.iter_mut().for_each(|command| set_age(command, age));
+        assert_eq!(KeyEviction::parse(&commands[0]), Some(KeyEviction { age, ..eviction }));
+        assert_eq!(commands.each_ref().map(|it| parse_group_eviction(it)), [None, Some(age), None]);
+        assert_eq!(commands[2], b"discard a b\n");
+        assert_eq!(KeyEviction::parse(&commands[0][..11]), None);
+    }
+}

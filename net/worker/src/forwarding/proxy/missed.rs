@@ -1,0 +1,308 @@
+//! The keys of writes that their primary may have missed, until it has evicted them
+//! (docs/decisions/0078-staleness.md).
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use ringcache_cluster::NodeId;
+use ringcache_engine::limits::SLOTS;
+use ringcache_engine::{KeyHash, Slot, SlotSet};
+use ringcache_protocol::missed::{Doubt, Invalidation, KeyEviction, group_eviction};
+use ringcache_protocol::reply::UNKNOWN;
+use rustc_hash::FxHashMap;
+
+use crate::limits::{EVICTION_PAUSE, EVICTIONS_MAX, MISSED_BYTES_MIN, MISSED_ENTRY_BYTES};
+use crate::routes::{Destination, Routes};
+
+/// A write that may not have taken effect.
+pub(super) struct MissedWrite {
+    pub hash: KeyHash,
+    pub write: Invalidation,
+    /// Records from after this time are not stale.
+    pub since: Duration,
+    pub doubt: Doubt,
+    /// The node that has got the write and has not replied.
+    pub sent_to: Option<NodeId>,
+}
+
+/// A command that evicts. Its request keeps the ticket, for [`MissedWrites::finish`].
+pub(super) struct PendingEviction {
+    pub hash: KeyHash,
+    pub command: Vec<u8>,
+    pub ticket: EvictionTicket,
+}
+
+/// What a [`PendingEviction`] covers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct EvictionTicket {
+    /// The time from which its age counts.
+    pub since: Duration,
+    /// The number of writes that had been missed when it was created.
+    count: u64,
+    /// For the eviction of a whole group: the epoch of the routes.
+    group_in: Option<u64>,
+}
+
+struct HeldKey {
+    key: Box<[u8]>,
+    since: Duration,
+    doubt: Doubt,
+    /// [`MissedWrites::count`] after its last write.
+    count: u64,
+    /// A node that may still execute a store, which would then look like a later write.
+    late_at: Option<NodeId>,
+    /// Whether another write was missed after that store.
+    is_overtaken: bool,
+    is_for_old_node: bool,
+    is_queued: bool,
+}
+
+/// The slots of keys that did not fit.
+struct Overflow {
+    slots: SlotSet,
+    since: Duration,
+    count: u64,
+    /// The slot whose primary is asked next.
+    next: u16,
+    is_sent: bool,
+}
+
+/// Holds keys up to a limit, and beyond it their slots.
+#[derive(Default)]
+pub struct MissedWrites {
+    keys: FxHashMap<u64, HeldKey>,
+    /// The keys for which no eviction is pending.
+    queue: VecDeque<KeyHash>,
+    bytes: usize,
+    /// The limit of `bytes`, if it is above [`MISSED_BYTES_MIN`].
+    pub bytes_max: usize,
+    overflow: Option<Overflow>,
+    /// How many of the keys this node serves itself, and whether it serves overflowed slots.
+    here: (usize, bool),
+    /// Evictions without a reply.
+    pending: usize,
+    paused_until: Duration,
+    /// Writes that were ever missed.
+    pub count: u64,
+    /// The groups that could not be evicted, because their primaries are of an earlier release.
+    pub unevicted_groups: u64,
+}
+
+impl MissedWrites {
+    #[inline]
+    pub fn is_empty(&self) -> bool {
+        self.keys.is_empty() && self.overflow.is_none()
+    }
+
+    /// The number of keys that are held.
+    pub fn len(&self) -> usize {
+        self.keys.len()
+    }
+
+    /// Whether the record of a key may be stale.
+    #[inline]
+    pub fn covers(&self, hash: KeyHash) -> bool {
+        !self.is_empty()
+            && (self.keys.contains_key(&hash.0)
+                || self.overflow.as_ref().is_some_and(|overflow| overflow.slots.has(hash.slot())))
+    }
+
+    /// Whether such a record is on this node, so that its reads must not bypass the proxy.
+    #[inline]
+    pub fn is_local(&self) -> bool {
+        self.here != (0, false)
+    }
+
+    pub(super) fn set_routes(&mut self, routes: &Routes) {
+        let is_served = |hash: &&u64| routes.served.has(KeyHash(**hash).slot());
+        self.here = (self.keys.keys().filter(is_served).count(), self.has_local_overflow(routes));
+        self.paused_until = Duration::ZERO;
+    }
+
+    fn has_local_overflow(&self, routes: &Routes) -> bool {
+        self.overflow.as_ref().is_some_and(|overflow| {
+            let mut words = overflow.slots.words().iter().zip(routes.served.words());
+            words.any(|(held, served)| held & served != 0)
+        })
+    }
+
+    pub(super) fn add(&mut self, missed: MissedWrite, routes: &Routes) {
+        let MissedWrite { hash, write, since, doubt, sent_to } = missed;
+        let late_at = sent_to.filter(|_| write.stores);
+        self.count += 1;
+        if let Some(held) = self.keys.get_mut(&hash.0) {
+            held.since = held.since.max(since);
+            held.doubt = held.doubt.max(doubt);
+            held.count = self.count;
+            held.is_overtaken |= held.late_at.is_some();
+            held.late_at = late_at.or(held.late_at);
+            return;
+        }
+        let bytes = MISSED_ENTRY_BYTES + write.key.len();
+        let is_served = routes.served.has(hash.slot());
+        if self.bytes + bytes > self.bytes_max.max(MISSED_BYTES_MIN) {
+            // Nearly all such writes were replicated, so they do not justify evicting a group.
+            if doubt != Doubt::Unreplicated {
+                self.add_slot(hash.slot(), since);
+                self.here.1 |= is_served;
+            }
+            return;
+        }
+        let held = HeldKey {
+            key: write.key,
+            since,
+            doubt,
+            count: self.count,
+            late_at,
+            is_overtaken: false,
+            is_for_old_node: false,
+            is_queued: true,
+        };
+        self.keys.insert(hash.0, held);
+        self.queue.push_front(hash);
+        self.bytes += bytes;
+        self.here.0 += usize::from(is_served);
+    }
+
+    fn add_slot(&mut self, slot: Slot, since: Duration) {
+        let overflow = self.overflow.get_or_insert_with(|| Overflow {
+            slots: SlotSet::default(),
+            since,
+            count: 0,
+            next: 0,
+            is_sent: false,
+        });
+        overflow.slots.insert(slot);
+        overflow.since = overflow.since.max(since);
+        overflow.count = self.count;
+    }
+
+    /// Returns the eviction of a key, if it is held.
+    pub(super) fn evict(&mut self, hash: KeyHash, routes: &Routes) -> Option<PendingEviction> {
+        let held = self.keys.get(&hash.0)?;
+        let is_unordered = held.is_overtaken && held.late_at == primary_of(hash.slot(), routes);
+        let doubt = if is_unordered { Doubt::Unordered } else { held.doubt };
+        let eviction = KeyEviction { age: Duration::ZERO, doubt, key: &held.key };
+        let command =
+            if held.is_for_old_node { eviction.to_discard() } else { eviction.to_bytes() };
+        let ticket = EvictionTicket { since: held.since, count: held.count, group_in: None };
+        self.pending += 1;
+        Some(PendingEviction { hash, command, ticket })
+    }
+
+    /// Returns the evictions to send now: those for which `is_reachable` accepts the slot.
+    pub(super) fn take_due(
+        &mut self,
+        routes: &Routes,
+        at: Duration,
+        mut is_reachable: impl FnMut(Slot) -> bool,
+    ) -> Vec<PendingEviction> {
+        let mut due = Vec::new();
+        if at < self.paused_until {
+            return due;
+        }
+        due.extend(self.evict_group(routes, &mut is_reachable));
+        for _ in 0..self.queue.len().min(EVICTIONS_MAX.saturating_sub(self.pending)) {
+            let Some(hash) = self.queue.pop_front() else { break };
+            let Some(held) = self.keys.get_mut(&hash.0).filter(|held| held.is_queued) else {
+                continue;
+            };
+            if is_reachable(hash.slot()) {
+                held.is_queued = false;
+                due.extend(self.evict(hash, routes));
+            } else {
+                self.queue.push_back(hash);
+            }
+        }
+        if due.is_empty() && self.pending == 0 {
+            self.paused_until = at + EVICTION_PAUSE;
+        }
+        due
+    }
+
+    fn evict_group(
+        &mut self,
+        routes: &Routes,
+        mut is_reachable: impl FnMut(Slot) -> bool,
+    ) -> Option<PendingEviction> {
+        let overflow = self.overflow.as_mut().filter(|overflow| !overflow.is_sent)?;
+        let in_turn = (0..SLOTS as u16).map(|step| Slot((overflow.next + step) % SLOTS as u16));
+        let slot = in_turn.filter(|slot| overflow.slots.has(*slot)).find(|it| is_reachable(*it))?;
+        overflow.next = slot.0 + 1;
+        overflow.is_sent = true;
+        self.pending += 1;
+        let Overflow { since, count, .. } = *overflow;
+        let ticket = EvictionTicket { since, count, group_in: Some(routes.epoch) };
+        let hash = KeyHash(u64::from(slot.0) << (u64::BITS - SLOTS.ilog2()));
+        Some(PendingEviction { hash, command: group_eviction(Duration::ZERO), ticket })
+    }
+
+    /// Accepts the reply to an eviction. `None`: it has failed.
+    pub(super) fn finish(
+        &mut self,
+        hash: KeyHash,
+        ticket: EvictionTicket,
+        reply: Option<&[u8]>,
+        routes: &Routes,
+        at: Duration,
+    ) {
+        self.pending -= 1;
+        let is_done = reply == Some(&[]);
+        let is_unknown = reply == Some(UNKNOWN);
+        if !is_done && !is_unknown {
+            self.paused_until = at + EVICTION_PAUSE;
+        }
+        if ticket.group_in.is_some() {
+            let is_settled = (is_done || is_unknown) && ticket.group_in == Some(routes.epoch);
+            self.unevicted_groups += u64::from(is_settled && is_unknown);
+            return self.finish_group(hash.slot(), is_settled.then_some(ticket.count), routes);
+        }
+        let Some(held) = self.keys.get_mut(&hash.0) else { return };
+        let is_given_up = is_unknown && held.doubt == Doubt::Unreplicated;
+        if is_done && held.count == ticket.count || is_given_up {
+            return self.remove(hash, routes);
+        }
+        held.is_for_old_node |= is_unknown;
+        if !std::mem::replace(&mut held.is_queued, true) {
+            self.queue.push_back(hash);
+        }
+    }
+
+    /// `covered` is the count of missed writes for which the primary of `slot` has evicted.
+    fn finish_group(&mut self, slot: Slot, covered: Option<u64>, routes: &Routes) {
+        let Some(overflow) = &mut self.overflow else { return };
+        overflow.is_sent = false;
+        if covered != Some(overflow.count) {
+            return;
+        }
+        let owner = routes.owner_index(slot);
+        let mut others = SlotSet::default();
+        for slot in (0..SLOTS as u16).map(Slot) {
+            if overflow.slots.has(slot) && routes.owner_index(slot) != owner {
+                others.insert(slot);
+            }
+        }
+        overflow.slots = others;
+        self.overflow.take_if(|overflow| overflow.slots.is_empty());
+        self.here.1 = self.has_local_overflow(routes);
+    }
+
+    fn remove(&mut self, hash: KeyHash, routes: &Routes) {
+        let Some(held) = self.keys.remove(&hash.0) else { return };
+        self.bytes -= MISSED_ENTRY_BYTES + held.key.len();
+        self.here.0 -= usize::from(routes.served.has(hash.slot()));
+        if self.keys.is_empty() {
+            self.keys = FxHashMap::default();
+            self.queue = VecDeque::new();
+        }
+    }
+}
+
+/// The node that serves a slot. This one has the default ID.
+pub(super) fn primary_of(slot: Slot, routes: &Routes) -> Option<NodeId> {
+    match routes.destination(slot) {
+        Destination::Here => Some(NodeId::default()),
+        Destination::Node(owner) => Some(owner.node),
+        Destination::Unknown | Destination::Lost => None,
+    }
+}

@@ -1,0 +1,300 @@
+//! Goal: a write that a primary may have missed evicts its key, and nothing else is lost.
+//! `tests/pairs` counts the stale values of a whole application.
+
+use std::time::Duration;
+
+use ringcache_test_support::careless::{CarelessClients, PROCESSES, ServerChoice};
+use ringcache_test_support::cluster::Cluster;
+use ringcache_test_support::error::or_panic;
+use ringcache_test_support::process::Signal;
+use ringcache_test_support::proxy::Proxy;
+use ringcache_test_support::server::{Connection, Server};
+use ringcache_test_support::wait::{await_that, await_value};
+
+/// This many keys of a primary.
+fn keys_of(nodes: &Cluster, at: usize, count: usize) -> Vec<String> {
+    let key = |number| {
+        let candidates = (0..).map(move |attempt| format!("key:{number}:{attempt}"));
+        or_panic(nodes.first_key_of(at, candidates)).1
+    };
+    (0..count).map(key).collect()
+}
+
+fn store(node: &Server, keys: &[String], value: &str) {
+    let mut client = node.connect();
+    keys.iter().for_each(|key| client.set(key, value));
+}
+
+fn count(node: &Server, keys: &[String], value: &str) -> usize {
+    let values = node.connect().get_all(keys.iter().cloned());
+    values.iter().filter(|found| found.as_deref() == Some(value)).count()
+}
+
+/// Waits until the replica of `victim` has all its writes, and returns that replica.
+fn await_replica(nodes: &Cluster, victim: usize) -> usize {
+    let is_current =
+        |link: &serde_json::Value| link["following"] == true && link["lag_records"] == 0;
+    let links = || or_panic(nodes.node(victim).admin.replication())["links"].clone();
+    await_value(links, |links| links.as_array().is_some_and(|all| all.iter().all(is_current)));
+    or_panic(nodes.groups()).into_iter().find(|group| group[0] == victim).expect("a primary")[1]
+}
+
+fn await_primary(nodes: &Cluster, at: usize) {
+    let address = nodes.address(at);
+    let groups = || or_panic(nodes.node(at).admin.cluster())["groups"].clone();
+    await_value(groups, |groups| {
+        groups.as_array().into_iter().flatten().any(|group| group["primary"] == address.as_str())
+    });
+}
+
+fn replication_stat(node: &Server, name: &str) -> u64 {
+    node.connect().stat("stats replication", name).and_then(|it| it.parse().ok()).expect(name)
+}
+
+fn has_logged(nodes: &Cluster, event: &str) -> bool {
+    nodes.running().any(|node| node.log().contains(event))
+}
+
+/// Nodes whose links can be cut. `None` if this process may not create networks.
+fn on_network(count: usize, flags: &str) -> Option<Cluster> {
+    let mut nodes = Cluster::on_network(count, flags)?;
+    nodes.form();
+    nodes.await_calm();
+    Some(nodes)
+}
+
+fn set_connected(nodes: &Cluster, at: usize, is_connected: bool) {
+    or_panic(nodes.network.as_ref().expect("it has one").set_connected(at, is_connected));
+}
+
+#[test]
+fn a_woken_primary_passes_waiting_commands_to_its_successor() {
+    let mut nodes = Cluster::formed(4, &["--replicas", "1"]);
+    nodes.await_calm();
+    let victim = nodes.primary();
+    let keys = keys_of(&nodes, victim, 20);
+    store(nodes.node(victim), &keys, "old");
+    let successor = await_replica(&nodes, victim);
+    let mut clients = Vec::from_iter(keys.iter().map(|_| nodes.node(victim).connect()));
+    clients.iter_mut().for_each(|client| assert_eq!(client.ask("mn"), "MN"));
+    let copies = replication_stat(nodes.node(victim), "full_copies_received");
+    nodes.nodes[victim].set_suspended(true);
+    await_primary(&nodes, successor);
+    store(nodes.node(successor), &keys, "new");
+    clients.iter_mut().zip(&keys).for_each(|(client, key)| client.send(format!("mg {key} v\r\n")));
+    nodes.nodes[victim].set_suspended(false);
+    for client in &mut clients {
+        let line = client.receive_line();
+        assert_eq!(client.value(&line).as_deref(), Some(&b"new"[..]));
+    }
+    nodes.await_calm();
+    assert_eq!(replication_stat(nodes.node(victim), "full_copies_received"), copies);
+}
+
+#[test]
+fn abandoned_writes_store_nothing_and_evict_what_they_replace() {
+    let mut nodes = Cluster::formed(4, &["--replicas", "1"]);
+    nodes.await_calm();
+    let victim = nodes.primary();
+    let keys = keys_of(&nodes, victim, 30);
+    store(nodes.node(victim), &keys, "old");
+    let successor = await_replica(&nodes, victim);
+    let mut early = Vec::from_iter((0..15).map(|_| nodes.node(victim).connect()));
+    early.iter_mut().for_each(|client| assert_eq!(client.ask("mn"), "MN"));
+    nodes.nodes[victim].set_suspended(true);
+    for key in &keys {
+        let mut client = early.pop().unwrap_or_else(|| nodes.node(victim).connect());
+        client.send(format!("set {key} 0 0 9\r\nabandoned\r\n"));
+    }
+    await_primary(&nodes, successor);
+    let (rewritten, others): (Vec<_>, Vec<_>) =
+        keys.chunks(2).map(|two| (two[0].clone(), two[1].clone())).unzip();
+    store(nodes.node(successor), &rewritten, "new");
+    nodes.nodes[victim].set_suspended(false);
+    await_value(|| count(nodes.node(successor), &others, "old"), |old| *old == 0);
+    nodes.await_calm();
+    assert_eq!(count(nodes.node(successor), &keys, "abandoned"), 0);
+    assert_eq!(count(nodes.node(successor), &rewritten, "new"), rewritten.len());
+}
+
+/// Two primaries without replicas, and a proxy whose links to the second one can be blocked.
+fn behind_blocked_link(proxy_flags: &[&str]) -> (Cluster, Server) {
+    let mut nodes = Cluster::new(2, &["--crash-wait", "600", "--command-wait", "50ms"]);
+    nodes.proxies = nodes.ports.iter().copied().map(Proxy::start).collect();
+    nodes.form();
+    let proxy = nodes.start_proxy(proxy_flags);
+    (nodes, proxy)
+}
+
+#[test]
+fn a_write_that_fails_evicts_its_key() {
+    let (nodes, proxy) = behind_blocked_link(&[]);
+    let keys = keys_of(&nodes, 1, 6);
+    store(&proxy, &keys, "old");
+    nodes.proxies[1].set_refusing(true);
+    nodes.proxies[1].cut();
+    for (verb, key) in
+        [("set", &keys[0]), ("replace", &keys[1]), ("set", &keys[2]), ("add", &keys[3])]
+    {
+        assert!(proxy.ask(&format!("{verb} {key} 0 0 3\r\nnew")).starts_with("SERVER_ERROR"));
+    }
+    assert!(proxy.ask(&format!("delete {}", keys[4])).starts_with("SERVER_ERROR"));
+    assert_eq!(proxy.ask(&format!("get {}", keys[5])), "END", "command-wait turns it into a miss");
+    await_value(|| proxy.stat_number("ringcache_missed_keys"), |held| *held == 4);
+    std::thread::sleep(Duration::from_millis(100));
+    store(nodes.node(1), &keys[2..3], "later");
+    nodes.proxies[1].set_refusing(false);
+    await_value(|| proxy.stat_number("ringcache_missed_keys"), |held| *held == 0);
+    let expected = [None, None, Some("later"), Some("old"), None, Some("old")];
+    assert_eq!(nodes.node(1).connect().get_all(keys), expected.map(|it| it.map(str::to_owned)));
+    assert!(proxy.log().contains("writes_missed"));
+}
+
+#[test]
+fn too_many_failed_writes_evict_the_group_and_need_no_more_memory() {
+    let (nodes, proxy) = behind_blocked_link(&["-t", "1", "-m", "8"]);
+    let [spared, evicted] = [0, 1].map(|at| keys_of(&nodes, at, 5));
+    store(&proxy, &[&spared[..], &evicted].concat(), "old");
+    nodes.proxies[1].set_refusing(true);
+    nodes.proxies[1].cut();
+    let mut client = proxy.connect();
+    let mut fail = |rounds: std::ops::Range<usize>| {
+        for round in rounds {
+            let deletes = (0..1_000).map(|key| format!("md {round}:{key:0200} q\r\n"));
+            client.send(String::from_iter(deletes) + "mn\r\n");
+            client.receive_until(b"MN\r\n");
+        }
+        proxy.stat_number("ringcache_missed_keys")
+    };
+    let held = fail(0..100);
+    assert!(held > 10_000 && fail(100..120) <= held + 100, "{held} keys are held");
+    nodes.proxies[1].set_refusing(false);
+    await_value(|| count(nodes.node(1), &evicted, "old"), |old| *old == 0);
+    await_that("the status says so", || {
+        nodes.command("status").is_ok_and(|it| it.contains("evicted its records"))
+    });
+    await_that("the proxy serves again", || {
+        proxy.ask(&format!("set {} 0 0 3\r\nnew", evicted[0])) == "STORED"
+            && count(&proxy, &evicted, "new") == 1
+    });
+    assert_eq!(count(&proxy, &spared, "old"), spared.len());
+}
+
+/// Lets a primary acknowledge writes after it was cut off, and returns it, its successor, and keys
+/// of which the first ten are changed or deleted.
+fn diverge(nodes: &Cluster) -> (usize, usize, Vec<String>) {
+    let victim = nodes.primary();
+    let keys = keys_of(nodes, victim, 20);
+    store(nodes.node(victim), &keys, "old");
+    let successor = await_replica(nodes, victim);
+    set_connected(nodes, victim, false);
+    store(nodes.node(victim), &keys[..5], "changed");
+    for key in &keys[5..10] {
+        assert_eq!(nodes.node(victim).ask(&format!("delete {key}")), "DELETED");
+    }
+    await_primary(nodes, successor);
+    store(nodes.node(successor), &keys[9..10], "newest");
+    (victim, successor, keys)
+}
+
+#[test]
+fn a_replaced_primary_evicts_the_keys_of_its_last_writes_and_needs_no_full_sync() {
+    for crashes in [false, true] {
+        let Some(mut nodes) = on_network(4, "-t 2 --replicas 1 --keep always -e {node}.memory")
+        else {
+            return;
+        };
+        let (victim, successor, keys) = diverge(&nodes);
+        let mut copies = replication_stat(nodes.node(victim), "full_copies_received");
+        if crashes {
+            nodes.kill(victim);
+            copies = 0;
+        }
+        set_connected(&nodes, victim, true);
+        if crashes {
+            nodes.start(victim);
+        }
+        nodes.await_calm();
+        let counts = |node| ["old", "changed", "newest"].map(|value| count(node, &keys, value));
+        assert_eq!(counts(nodes.node(successor)), [10, 0, 1], "crashes: {crashes}");
+        assert_eq!(replication_stat(nodes.node(victim), "full_copies_received"), copies);
+        assert!(has_logged(&nodes, "keys_evicted"));
+        nodes.node(victim).control(&["verify"]);
+    }
+}
+
+#[test]
+fn a_replaced_primary_that_has_forgotten_its_writes_evicts_the_group() {
+    for setting in ["on", "off"] {
+        let flags = format!("-t 1 -m 8 --replicas 1 --evict-stale-groups {setting}");
+        let Some(nodes) = on_network(3, &flags) else { return };
+        let (victim, successor, keys) = diverge(&nodes);
+        let mut client = nodes.node(victim).connect();
+        let stores = (0..100_000).map(|key| format!("ms {key:0200} 1 q\r\nx\r\n"));
+        client.send(String::from_iter(stores));
+        assert_eq!(client.ask("mn"), "MN");
+        set_connected(&nodes, victim, true);
+        nodes.await_calm();
+        let event = if setting == "on" { "group_evicted" } else { "maybe_stale" };
+        await_that(event, || has_logged(&nodes, event));
+        let kept = count(nodes.node(successor), &keys, "old");
+        assert!(setting == "off" || kept == 0, "{kept} old values");
+    }
+}
+
+#[test]
+fn a_node_that_can_serve_no_key_refuses_clients() {
+    let mut nodes = Cluster::hashing(3, ("gomemcache", 3), &["--without-majority", "stop"]);
+    nodes.form();
+    let mut client = nodes.node(0).connect();
+    [1, 2].into_iter().for_each(|at| nodes.nodes[at].set_suspended(true));
+    await_that("it refuses", || Connection::open(nodes.node(0).address()).is_err());
+    assert_eq!(client.receive_to_end(), b"");
+    [1, 2].into_iter().for_each(|at| nodes.nodes[at].set_suspended(false));
+    await_that("it accepts", || Connection::open(nodes.node(0).address()).is_ok());
+    await_that("it serves", || nodes.node(0).ask("set k 0 0 1\r\nx") == "STORED");
+}
+
+#[test]
+fn a_delete_on_a_connection_that_a_stop_has_closed_evicts_its_key() {
+    let mut nodes = Cluster::hashing(4, ("gomemcache", 2), &["--replicas", "1"]);
+    nodes.form();
+    nodes.await_calm();
+    let key = nodes.key_of(1);
+    // A busy machine can miss the second for which the node waits, but not three times.
+    let is_evicted = (0..3).any(|_| {
+        let mut client = nodes.node(1).connect();
+        client.set(&key, "old");
+        nodes.node(1).signal("TERM");
+        assert_eq!(client.receive_to_end(), b"");
+        _ = client.try_send(format!("delete {key}\r\n"));
+        assert!(nodes.nodes[1].wait().success());
+        let is_evicted = nodes.node(0).connect().get(&key).is_none();
+        nodes.start(1);
+        nodes.await_calm();
+        is_evicted
+    });
+    assert!(is_evicted);
+}
+
+#[test]
+fn a_node_without_a_replica_evicts_the_records_whose_deletes_clients_have_lost() {
+    for skips in [false, true] {
+        let flags = ["--keep", "always", "-e", "{node}.memory", "--command-wait", "20ms"];
+        let mut nodes = Cluster::hashing(3, ("gomemcache", 3), &flags);
+        nodes.form();
+        nodes.await_calm();
+        let hash = |key: &[u8]| crc_fast::crc32_iso_hdlc(key) as usize;
+        let clients =
+            CarelessClients::start(&ServerChoice { servers: nodes.targets(), hash, skips });
+        clients.await_requests(2_000);
+        nodes.nodes[2].stop_with(Signal::TERM).unwrap();
+        clients.await_requests(5_000);
+        let reads = clients.finish(|| {
+            nodes.start(2);
+            nodes.await_calm();
+        });
+        assert!(reads.stale.len() <= PROCESSES, "{reads:?}");
+        assert_eq!(has_logged(&nodes, "group_evicted"), !skips, "{reads:?}");
+    }
+}
