@@ -125,5 +125,8 @@ fn few_setups_have_every_possible_pair() {
     let chosen = covering(1);
     let pairs = |all: &[Setup]| BTreeSet::from_iter(all.iter().flat_map(|setup| setup.pairs()));
     assert_eq!(pairs(&chosen), pairs(&all()));
-    assert!(chosen.len() < 125, "{} setups", chosen.len());
+    let of_one_memory = all().into_iter().filter(|it| it.1 == Memory::Roomy);
+    let events = BTreeSet::from_iter(of_one_memory.map(|it| (it.4 as u8, it.is_cluster())));
+    let least = events.len() * Memory::ALL.len();
+    assert!(chosen.len() < least + 5, "{} setups, and at least {least} are needed", chosen.len());
 }

@@ -322,10 +322,11 @@ impl Cluster {
         self.node(0).control(&["cluster", "set", name, value]);
     }
 
-    /// Waits until all running nodes see the cluster in this state.
+    /// Waits until all nodes that can reply see the cluster in this state.
     #[track_caller]
     pub fn await_that(&self, what: &str, condition: impl Fn(&Value) -> bool) {
-        let dissent = || self.running().map(status).find(|status| !condition(status));
+        let replying = || self.nodes.iter().filter(|node| node.can_reply());
+        let dissent = || replying().map(status).find(|status| !condition(status));
         if let Err(Some(status)) = poll(CHANGE_TIMEOUT, dissent, Option::is_none) {
             panic!("timed out waiting until {what}; {status}");
         }
