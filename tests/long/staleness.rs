@@ -224,6 +224,28 @@ fn a_replaced_primary_evicts_the_keys_of_its_last_writes_and_needs_no_full_sync(
 }
 
 #[test]
+fn a_counter_keeps_its_acknowledged_value_after_an_increment_in_doubt() {
+    let flags = "-t 2 --replicas 1 --replication-mode semi-sync";
+    let Some(nodes) = on_network(4, flags) else { return };
+    let victim = nodes.primary();
+    let keys = keys_of(&nodes, victim, 20);
+    store(nodes.node(victim), &keys, "5");
+    let successor = await_replica(&nodes, victim);
+    let mut clients = Vec::from_iter(keys.iter().map(|_| nodes.node(victim).connect()));
+    set_connected(&nodes, victim, false);
+    for (number, (client, key)) in clients.iter_mut().zip(&keys).enumerate() {
+        let set = if number < 10 { String::new() } else { format!("set {key} 0 0 1\r\n7\r\n") };
+        client.send(format!("{set}incr {key} 1\r\n"));
+    }
+    await_primary(&nodes, successor);
+    set_connected(&nodes, victim, true);
+    nodes.await_calm();
+    assert_eq!(count(nodes.node(successor), &keys[..10], "5"), 10);
+    assert_eq!(count(nodes.node(successor), &keys[10..], "5"), 0);
+    nodes.node(victim).control(&["verify"]);
+}
+
+#[test]
 fn a_replaced_primary_that_has_forgotten_its_writes_evicts_the_group() {
     for setting in ["on", "off"] {
         let flags = format!("-t 1 -m 8 --replicas 1 --evict-stale-groups {setting}");

@@ -113,3 +113,5 @@ const _: () = assert!(VERIFY_KEYS_PER_FRAME * 32 < LINK_PAYLOAD_BYTES_MAX as usi
 pub const LINK_BEHIND_TIME: Duration = Duration::from_millis(400);
 /// Bytes of changes that a rewind reads in one turn.
 pub const REWIND_STEP_BYTES: usize = 128 * 1024;
+/// Writes without a confirmation that a shard remembers. A rewind evicts the keys of further ones.
+pub const UNCONFIRMED_WRITES_MAX: usize = 1 << 16;

@@ -18,6 +18,7 @@ mod owner;
 pub mod pending_acks;
 pub mod replicas;
 mod subscribers;
+pub mod unconfirmed;
 mod writes;
 
 use std::collections::VecDeque;

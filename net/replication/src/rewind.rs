@@ -16,9 +16,11 @@ mod link;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeSet;
+
 use ringcache_engine::{
-    InstallOutcome, LogCursor, LogStep, Now, RecordContent, RecordHead, RecordKind, Shard, Version,
-    tombstone_of,
+    InstallOutcome, KeyHash, LogCursor, LogStep, Now, RecordContent, RecordHead, RecordKind, Shard,
+    Version, tombstone_of,
 };
 
 use crate::limits::REWIND_STEP_BYTES;
@@ -91,6 +93,8 @@ pub struct RewindStep {
 pub struct LogRewind {
     position: Version,
     divergence: Divergence,
+    /// The hashes of keys whose changes are [`Divergence::Unanswered`] in any case.
+    pub unanswered: BTreeSet<u64>,
     cursor: LogCursor,
 }
 
@@ -98,7 +102,7 @@ impl LogRewind {
     /// Begins after `position`, which the shard or its former process has issued.
     pub fn new(position: Version, divergence: Divergence) -> Self {
         let cursor = LogCursor::new(position).at_own_position().without_evicted_values();
-        Self { position, divergence, cursor }
+        Self { position, divergence, unanswered: BTreeSet::new(), cursor }
     }
 
     /// Reads about [`REWIND_STEP_BYTES`] of changes.
@@ -142,7 +146,9 @@ impl LogRewind {
             RecordKind::Tombstone => Some(head.version),
         };
         let key = Box::<[u8]>::from(head.key);
-        let repair = match (invalidated, self.divergence) {
+        let is_unanswered = self.unanswered.contains(&KeyHash::of(head.key).0);
+        let divergence = if is_unanswered { Divergence::Unanswered } else { self.divergence };
+        let repair = match (invalidated, divergence) {
             (Some(version), Divergence::Missed) => Repair::Evict(key, version),
             (Some(version), Divergence::Uncertain) if head.kind == RecordKind::Value => {
                 Repair::Evict(key, Version(version.0 - 1))

@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use crossbeam_utils::CachePadded;
 use ringcache_engine::{Now, Reader, Shard};
+use ringcache_replication::links::unconfirmed::UnconfirmedWrites;
 use ringcache_replication::verify::VerifyError;
 use ringcache_uring::sys;
 use ringcache_uring::wakers::Wakers;
@@ -42,6 +43,8 @@ pub struct ShardContext<'a> {
     pub has_installs: bool,
     /// A replica lags so far that a restore should wait.
     pub delays_restore: bool,
+    /// The writes to the shard that no replica has confirmed.
+    pub unconfirmed: &'a UnconfirmedWrites,
 }
 
 /// A task that another thread hands to a worker.

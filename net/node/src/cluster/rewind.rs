@@ -154,7 +154,13 @@ impl<'a> Rewind<'a> {
                     (position, Divergence::Uncertain, Version::last_of(undisputed))
                 }
             };
-            self.pass_changes(shard, LogRewind::new(position, divergence))?;
+            let mut rewind = LogRewind::new(position, divergence);
+            if divergence == Divergence::Missed {
+                let tasks = &self.context.tasks;
+                rewind.unanswered =
+                    tasks.run_on(shard, move |it| it.unconfirmed.undoable(position))?;
+            }
+            self.pass_changes(shard, rewind)?;
             let (forgotten, cleared) = self
                 .context
                 .tasks

@@ -13,6 +13,7 @@ use crate::guarantee::AckMode;
 use crate::limits::LINK_BEHIND_TIME;
 use crate::links::pending_acks::PendingAcks;
 use crate::links::replicas::refusal;
+use crate::links::unconfirmed::UnconfirmedWrites;
 use crate::log_sender::LogSender;
 use crate::role::Role;
 use crate::state::Replication;
@@ -30,12 +31,15 @@ pub struct WriteAdmission<R> {
     depositions: u64,
     /// Whether a refused write evicts its key.
     evicts_refused: bool,
+    /// The writes that a rewind may have to undo.
+    pub unconfirmed: UnconfirmedWrites,
 }
 
 impl<R> Default for WriteAdmission<R> {
     /// Accepts all writes and answers them at once, as on a node without replication.
     fn default() -> Self {
-        Self { refusal: None, pending: None, depositions: 0, evicts_refused: false }
+        let unconfirmed = UnconfirmedWrites::default();
+        Self { refusal: None, pending: None, depositions: 0, evicts_refused: false, unconfirmed }
     }
 }
 
@@ -73,13 +77,15 @@ impl<R> WriteAdmission<R> {
         if let Some(pending) = &mut self.pending {
             let usual = replication.options.sync_timeout;
             pending.timeout = view.rule.wait_max.map_or(usual, |wait| wait.min(usual));
+        } else if refusal.is_none() {
+            self.unconfirmed.forget();
         }
     }
 
     /// Handles a write that is refused. Clients ignore such errors, so the primary of a cluster
     /// evicts the value that the write would have replaced.
     #[cold]
-    pub fn refuse(&self, shard: &mut Shard, write: &Write<'_>, now: Now) {
+    pub fn refuse(&mut self, shard: &mut Shard, write: &Write<'_>, now: Now) {
         let compare = match write.op {
             _ if !self.evicts_refused || self.refusal != Some(WriteRefusal::TooFewReplicas) => {
                 return;
@@ -92,6 +98,7 @@ impl<R> WriteAdmission<R> {
         };
         let discard = Delete { compare, is_discard: true, ..Delete::default() };
         shard.apply(&Write { op: Op::Delete(discard), ..*write }, now);
+        self.unconfirmed.add(shard.latest(), write.hash, &Op::Delete(discard));
     }
 
     /// Why writes are refused, if they are.
@@ -115,10 +122,12 @@ impl<R> WriteAdmission<R> {
         moment: Moment,
         reply: impl FnOnce(Outcome) -> R,
     ) -> Option<Outcome> {
-        match &mut self.pending {
-            Some(pending) => pending.apply(shard, write, moment, reply),
-            None => Some(shard.apply(write, moment.now)),
+        let Some(pending) = &mut self.pending else { return Some(shard.apply(write, moment.now)) };
+        let outcome = pending.apply(shard, write, moment, reply);
+        if outcome.is_none() {
+            self.unconfirmed.add(shard.latest(), write.hash, &write.op);
         }
+        outcome
     }
 
     /// Returns the reply to a batch of writes if it can be sent at once, and queues it otherwise.
@@ -202,6 +211,7 @@ impl WorkerLinks {
             let Some((position, last)) = self.release.current else {
                 let Some(last) = pending.last() else { break };
                 let position = self.acknowledged_version();
+                writes.unconfirmed.confirm(position.min(last));
                 self.release.current = Some((position, last));
                 continue;
             };

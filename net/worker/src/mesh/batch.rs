@@ -175,6 +175,13 @@ impl WriteBatch {
         self.writes.iter().map(|batched| (batched.hash, &batched.op))
     }
 
+    /// Those of the writes whose replies rely on replicas.
+    pub fn changes(&self) -> impl Iterator<Item = (KeyHash, &Op<'static>)> {
+        let all = self.writes.iter().zip(&self.outcomes);
+        let changed = all.filter(|(write, outcome)| write.relies_on_replicas(outcome.status));
+        changed.map(|(write, _)| (write.hash, &write.op))
+    }
+
     /// The writes of clients to keys other than locks, in order, without values.
     pub fn plain_writes(&self) -> impl Iterator<Item = Write<'_>> {
         let plain = self.writes.iter().filter(|batched| matches!(batched.kind, WriteKind::Plain));

@@ -138,8 +138,9 @@ impl Local {
 
     /// Borrows the state that a task may use.
     pub fn shard_context(&mut self, has_installs: bool, delays_restore: bool) -> ShardContext<'_> {
-        let Self { shard, reader, number, now, .. } = self;
-        ShardContext { shard, reader, number: *number, now: *now, has_installs, delays_restore }
+        let (number, now, unconfirmed) = (self.number, self.now, &self.gate.writes.unconfirmed);
+        let Self { shard, reader, .. } = self;
+        ShardContext { shard, reader, number, now, has_installs, delays_restore, unconfirmed }
     }
 
     /// Does the background work of the worker's shard, and of those that it has borrowed, which it

@@ -124,6 +124,11 @@ pub fn execute_batch(
     }
     // A write that misses can log a tombstone.
     let has_changes = batch.has_changes() || shard.latest() != before;
+    if has_changes && !gate.writes.is_free() {
+        batch
+            .changes()
+            .for_each(|(hash, op)| gate.writes.unconfirmed.add(shard.latest(), hash, op));
+    }
     let reply = PendingOutcome::Batch(worker, batch);
     if let Some(PendingOutcome::Batch(worker, batch)) =
         gate.writes.admit_reply(shard, has_changes, reply, *at)
