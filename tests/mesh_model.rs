@@ -1,10 +1,13 @@
-//! Explores every interleaving of the mesh's queue, sleep flag and loans, and of the times of
-//! writes, with loom, on the server's own source files.
+//! Explores every interleaving of the mesh's queue, doorbell, sleep flag and loans, and of the
+//! times of writes, with loom, on the server's own source files.
 //!
 //! A lost wake-up appears as a deadlock, a missing ordering as two threads in one slot. To see the
 //! models fail, remove the fence from `SleepFlag::must_wake`, or publish a position or a
 //! loan with `Relaxed`.
 
+#[path = "../net/uring/src/doorbell.rs"]
+#[expect(dead_code, reason = "the models have few senders")]
+mod doorbell;
 #[path = "../net/uring/src/loan.rs"]
 mod loan;
 #[path = "../net/uring/src/queue.rs"]
@@ -47,6 +50,7 @@ use loom::cell::Cell;
 use loom::sync::{Arc, Notify};
 use loom::thread;
 
+use doorbell::{Doorbell, Senders};
 use loan::{Borrower, Lender};
 use queue::{Consumer, Producer, queue};
 use sleep_flag::SleepFlag;
@@ -97,17 +101,20 @@ fn messages_arrive_once_and_in_order() {
 /// wake it after a push.
 struct Sleeper {
     sleep_flag: SleepFlag,
+    doorbell: Doorbell,
     /// Replaces the system call in which a worker sleeps, and the message that wakes it.
     woken: Notify,
 }
 
 impl Sleeper {
     fn new() -> Arc<Self> {
-        Arc::new(Self { sleep_flag: SleepFlag::default(), woken: Notify::new() })
+        let doorbell = Doorbell::default();
+        Arc::new(Self { sleep_flag: SleepFlag::default(), doorbell, woken: Notify::new() })
     }
 
-    fn send(&self, producer: &mut Producer<u32>, message: u32) {
+    fn send(&self, sender: u16, producer: &mut Producer<u32>, message: u32) {
         producer.push(message).expect("the queue has room");
+        self.doorbell.ring(sender);
         if self.sleep_flag.must_wake() {
             self.woken.notify();
         }
@@ -116,14 +123,16 @@ impl Sleeper {
     fn receive(&self, queues: &mut [Consumer<u32>], messages: usize) -> Vec<u32> {
         let mut received = Vec::new();
         loop {
-            for queue in queues.iter_mut() {
-                received.extend(std::iter::from_fn(|| queue.pop()));
+            let mut senders = Senders::default();
+            self.doorbell.take(&mut senders);
+            for sender in senders {
+                received.extend(std::iter::from_fn(|| queues[usize::from(sender)].pop()));
             }
             if received.len() == messages {
                 return received;
             }
             self.sleep_flag.set_asleep();
-            if queues.iter_mut().all(Consumer::is_empty) {
+            if self.doorbell.is_silent() {
                 self.woken.wait();
             }
             self.sleep_flag.set_awake();
@@ -139,8 +148,8 @@ fn no_worker_sleeps_through_a_message() {
         let sleeper = Sleeper::new();
         let waker = Arc::clone(&sleeper);
         let sender = thread::spawn(move || {
-            waker.send(&mut producer, 1);
-            waker.send(&mut producer, 2);
+            waker.send(0, &mut producer, 1);
+            waker.send(0, &mut producer, 2);
         });
         assert_eq!(sleeper.receive(&mut [consumer], 2), [1, 2]);
         sender.join().expect("the sender does not panic");
@@ -154,8 +163,8 @@ fn two_senders_wake_one_sleeper() {
         let (mut second, from_second) = queue(2);
         let sleeper = Sleeper::new();
         let (waker, other_waker) = (Arc::clone(&sleeper), Arc::clone(&sleeper));
-        let one = thread::spawn(move || waker.send(&mut first, 1));
-        let other = thread::spawn(move || other_waker.send(&mut second, 2));
+        let one = thread::spawn(move || waker.send(0, &mut first, 1));
+        let other = thread::spawn(move || other_waker.send(1, &mut second, 2));
         let mut received = sleeper.receive(&mut [from_first, from_second], 2);
         received.sort_unstable();
         assert_eq!(received, [1, 2]);
@@ -166,8 +175,9 @@ fn two_senders_wake_one_sleeper() {
 
 /// Adds one to the value if it is offered. Loom fails the model if two threads access the cell
 /// without an order between them.
-fn add_if_lent(borrower: &mut Borrower<Cell<u32>>) -> u32 {
-    let added = borrower.borrow().map(|value| value.set(value.get() + 1)).is_some();
+fn add_if_lent(borrower: &mut Borrower<Cell<u32>, Cell<u32>>) -> u32 {
+    let added =
+        borrower.borrow().map(|(value, step)| value.set(value.get() + step.get())).is_some();
     assert_eq!(added, borrower.is_holding());
     if borrower.is_wanted() {
         borrower.give_back();
@@ -184,7 +194,7 @@ fn an_owner_and_a_borrower_take_turns() {
         let mut borrower = lender.borrower();
         let other = thread::spawn(move || add_if_lent(&mut borrower) + add_if_lent(&mut borrower));
         for _ in 0..2 {
-            lender.lend(&mut value, thread::yield_now);
+            lender.lend(&mut value, &mut Cell::new(1), thread::yield_now);
             value.set(value.get() + 10);
         }
         let added = other.join().expect("the borrower does not panic");
@@ -198,7 +208,7 @@ fn two_borrowers_exclude_each_other() {
         let (mut lender, mut value) = (Lender::default(), Cell::new(0));
         let others = [lender.borrower(), lender.borrower()]
             .map(|mut borrower| thread::spawn(move || add_if_lent(&mut borrower)));
-        lender.lend(&mut value, thread::yield_now);
+        lender.lend(&mut value, &mut Cell::new(1), thread::yield_now);
         value.set(value.get() + 10);
         let added = others.map(|other| other.join().expect("a borrower does not panic"));
         assert_eq!(value.get(), 10 + added[0] + added[1]);

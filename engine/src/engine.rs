@@ -16,7 +16,7 @@ use crate::limits::{
 };
 use crate::lock::LockUsage;
 use crate::memory::{Arena, AtomicU32Array, address_space_max, page_bytes};
-use crate::packing::Dictionaries;
+use crate::packing::{Dictionaries, PackingStatus};
 use crate::pending_flush::PendingFlush;
 use crate::pool::Pool;
 use crate::reader::Reader;
@@ -296,13 +296,14 @@ pub(crate) fn build(
     let medium_bytes_max = medium_bytes_max(slab_bytes);
     let small_bytes = small_table_bytes(options.memory_bytes, options.shards);
     let mut tables_bytes = 0;
+    let node_packing = Arc::default();
     let mut shard = |keys: &u64| {
         let buckets = buckets_for(*keys, small_bytes);
         let bytes = table_bytes(buckets);
         tables_bytes += bytes;
         let index = IndexShared::new(buckets).map_err(|source| OpenError::Map { bytes, source })?;
         Ok(ShardShared {
-            index,
+            index: CachePadded::new(index),
             flushed: CachePadded::new(AtomicU64::new(0)),
             latest: CachePadded::new(AtomicU64::new(0)),
             counters: ShardCounters::default(),
@@ -311,11 +312,10 @@ pub(crate) fn build(
             shared_heap: CachePadded::default(),
             horizon_tick: 0.into(),
             swept: AtomicU64::new(u64::MAX),
-            packing: CachePadded::default(),
+            packing: CachePadded::new(PackingStatus::of(&node_packing)),
         })
     };
-    let shards =
-        contents.keys.iter().map(&mut shard).collect::<Result<Box<[ShardShared]>, OpenError>>()?;
+    let shards = contents.keys.iter().map(&mut shard).collect::<Result<_, OpenError>>()?;
     let used = contents.slab_bytes_used + tables_bytes;
     let low_bytes = u64::from(options.shards) * 4 * slab_bytes;
     let mut pool = Pool::new(slab_bytes, options.shards, options.memory_bytes, contents.free, used);

@@ -173,6 +173,12 @@ impl Arena {
         }
     }
 
+    /// Whether a commit allocates the pages themselves, as on tmpfs. Mapping them at once then
+    /// takes no further memory, and saves a page fault for each.
+    pub(crate) fn commits_pages(&self) -> bool {
+        self.file.as_ref().is_some_and(|file| !file.is_delegated())
+    }
+
     /// Announces a [commit](Arena::commit) at `offset`.
     pub(crate) fn prepare(&self, offset: u64) {
         self.file.iter().for_each(|file| file.prepare(offset, PREPARED_BYTES));

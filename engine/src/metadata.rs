@@ -45,7 +45,7 @@ pub use format::UnsupportedFormat;
 pub(crate) use format::{Format, check_formats, identity_of, label};
 use format::{MAGIC, RECORD_FORMAT};
 pub use outcome::{LoadRefusal, LoadSummary};
-pub(crate) use records::RecordWalk;
+pub(crate) use records::{RecordWalk, SortedSlab};
 
 /// Bytes that the checksum does not cover: itself and everything before it.
 const UNCOVERED_BYTES: usize = 28;

@@ -15,8 +15,10 @@ mod sample;
 mod trial;
 mod unpacker;
 
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+
+use crossbeam_utils::CachePadded;
 
 use crate::hash::KeyHash;
 use crate::record::RecordView;
@@ -54,9 +56,38 @@ pub(crate) struct PackingStatus {
     pub(crate) input_bytes: Counter,
     wanted: Mutex<Vec<KeyHash>>,
     wanted_count: AtomicU64,
+    pub(crate) node: Arc<CachePadded<NodePacking>>,
+}
+
+/// A summary of all shards, so that no turn must read each status.
+#[derive(Default)]
+pub(crate) struct NodePacking {
+    /// The number of shards with [`PackingStatus::is_pressing`].
+    pub(crate) pressing: AtomicU64,
+    /// Whether a shard has become due since a worker last looked.
+    pub(crate) has_news: AtomicBool,
 }
 
 impl PackingStatus {
+    pub(crate) fn of(node: &Arc<CachePadded<NodePacking>>) -> Self {
+        Self { node: Arc::clone(node), ..Self::default() }
+    }
+
+    pub(crate) fn set_due(&self, is_due: bool) {
+        if self.is_due.load(Ordering::Relaxed) != is_due {
+            self.is_due.store(is_due, Ordering::Relaxed);
+            self.node.has_news.fetch_or(is_due, Ordering::Release);
+        }
+    }
+
+    /// Only the thread that has the shard may call this.
+    pub(crate) fn set_pressing(&self, is_pressing: bool) {
+        if self.is_pressing.load(Ordering::Relaxed) != is_pressing {
+            self.is_pressing.store(is_pressing, Ordering::Relaxed);
+            self.node.pressing.fetch_add(if is_pressing { 1 } else { u64::MAX }, Ordering::Relaxed);
+        }
+    }
+
     #[inline]
     pub(crate) fn note_eviction(&self, view: RecordView<'_>) {
         if self.is_far_behind.load(Ordering::Relaxed) {
@@ -74,7 +105,7 @@ impl PackingStatus {
         };
         wanted.push(hash);
         self.wanted_count.store(wanted.len() as u64, Ordering::Relaxed);
-        self.is_due.store(true, Ordering::Relaxed);
+        self.set_due(true);
         true
     }
 

@@ -193,6 +193,7 @@ impl Pool {
     }
 
     /// Free bytes below the limit; zero if the limit is exceeded.
+    #[inline]
     pub(crate) fn left(&self) -> u64 {
         self.limit().saturating_sub(self.used())
     }
@@ -318,17 +319,27 @@ impl Pool {
         if let Some(number) = lists.take_warm() {
             return Some(SlabNumber(number));
         }
-        let number = self.retry_without_warm(&mut lists, arena, self.slab_bytes, |free| {
-            let number = free.take(1)?;
-            if !self.commit(arena, self.offset(number), self.slab_bytes) {
-                free.put(number..number + 1);
-                return None;
-            }
-            Some(number)
-        })?;
+        lists.trim(arena, self.writable());
+        let first = lists.free.take(1);
+        // A file needs long for new pages, and other shards must not wait for that.
         drop(lists);
+        let commit = |number: &u32| self.commit(arena, self.offset(*number), self.slab_bytes);
+        let number = first.filter(commit).or_else(|| {
+            let mut lists = self.lists();
+            if let Some(refused) = first {
+                lists.free.put(refused..refused + 1);
+            }
+            self.retry_without_warm(&mut lists, arena, self.slab_bytes, |free| {
+                let number = free.take(1)?;
+                if !commit(&number) {
+                    free.put(number..number + 1);
+                    return None;
+                }
+                Some(number)
+            })
+        })?;
         self.fill_rate.add(self.slab_bytes);
-        if self.populates.load(Ordering::Relaxed) {
+        if self.populates.load(Ordering::Relaxed) || arena.commits_pages() {
             arena.populate(self.offset(number), self.slab_bytes);
         }
         Some(SlabNumber(number))

@@ -382,6 +382,7 @@ pub struct SleepingReader<'r> {
 }
 
 impl Drop for SleepingReader<'_> {
+    #[inline]
     fn drop(&mut self) {
         self.reader.end_turn();
     }

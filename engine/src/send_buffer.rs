@@ -121,6 +121,7 @@ impl SendBuffer {
     }
 
     /// Removes all contents and keeps the buffer.
+    #[inline]
     pub fn clear(&mut self) {
         self.bytes.clear();
         self.pinned.clear();

@@ -53,6 +53,7 @@ mod site;
 pub(crate) mod storage;
 mod store;
 mod touch;
+mod upkeep;
 mod usage;
 mod vacancies;
 mod values;
@@ -89,6 +90,7 @@ use crate::shard::evacuation::Evacuation;
 use crate::shard::heaps::SHRINK_ENTRIES;
 use crate::shard::room::ReclaimPacer;
 use crate::shard::save::note_turn;
+use crate::shard::upkeep::Upkeep;
 use crate::shard::usage::Usage;
 use crate::shard::writers::Writers;
 use crate::shared::{Shared, Shortage};
@@ -129,6 +131,7 @@ pub struct Shard {
     pub(crate) owner: Owner,
     pub(crate) packer: Option<Box<Packer>>,
     usage: Usage,
+    upkeep: Upkeep,
     evacuation: Option<Evacuation>,
     /// Marks of full copies that records may have.
     pub(crate) marks: Marks,
@@ -161,6 +164,7 @@ impl Shard {
             shared,
             packer: None,
             usage: Usage::default(),
+            upkeep: Upkeep::default(),
             evacuation: None,
             marks: Marks::default(),
             authority: 0,
@@ -233,6 +237,7 @@ impl Shard {
         {
             return Changed::Unread(place);
         }
+        self.upkeep.writes = self.upkeep.writes.wrapping_add(1);
         let result = change(owner, shared);
         let was_on_flash =
             owner.storage.flash.as_mut().is_some_and(|it| it.end_change(shared, replaces(&result)));
@@ -247,6 +252,7 @@ impl Shard {
     pub fn maintain(&mut self, now: Now) -> bool {
         let (Owner { storage, pacer }, shared) = (&mut self.owner, &*self.shared);
         storage.log.flush_if_due(shared, now);
+        let flushed = storage.log.flushed(shared);
         storage.records.expire_locks(shared, now);
         pacer.begin_turn();
         storage.records.recycle_blocks(shared);
@@ -276,7 +282,21 @@ impl Shard {
         // A few retired extents are no reason to wake up: the next write recycles them.
         let is_recycling = !storage.records.retired.is_empty()
             || storage.records.heaps.retired_bytes() > IDLE_RETIRED_BYTES;
-        is_growing || is_reclaiming || is_walking || is_sweeping || is_shrinking || is_recycling
+        let has_work = is_growing
+            || is_reclaiming
+            || is_walking
+            || is_sweeping
+            || is_shrinking
+            || is_recycling;
+        self.upkeep = Upkeep {
+            is_done: !has_work,
+            second: now.seconds,
+            flushed,
+            bytes_held: storage.bytes_held(),
+            writes: 0,
+            noted: (0, storage.log.clock.latest()),
+        };
+        has_work
     }
 
     /// Announces that no thread will run this shard until its next write or [`Shard::maintain`], so
@@ -286,7 +306,8 @@ impl Shard {
         part.is_drained.store(true, Ordering::Relaxed);
         part.has_surplus.store(false, Ordering::Relaxed);
         part.packing.is_behind.store(false, Ordering::Relaxed);
-        part.packing.is_pressing.store(false, Ordering::Relaxed);
+        part.packing.set_pressing(false);
+        self.upkeep.is_done = false;
         part.swept.store(u64::MAX, Ordering::Relaxed);
     }
 

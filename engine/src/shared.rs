@@ -68,7 +68,8 @@ impl Default for EngineOptions {
 
 /// The parts of a shard that every worker can read.
 pub(crate) struct ShardShared {
-    pub(crate) index: IndexShared,
+    /// Every read begins here, so it shares no cache line with anything that writes change.
+    pub(crate) index: CachePadded<IndexShared>,
     /// All versions up to this one are flushed. Every shard has the same value, in its own copy.
     pub(crate) flushed: CachePadded<AtomicU64>,
     /// The latest version that the owner has issued or observed. A flush on another shard reads it.

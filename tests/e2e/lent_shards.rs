@@ -97,10 +97,31 @@ fn writes_are_exact_while_shards_change_hands() {
 }
 
 #[test]
-fn a_primary_without_links_lends_no_shard() {
-    let server = Server::ringcached(&["-t", "4", "-m", "64", "--replication-port", "-1"]);
-    assert_exact_totals(&server);
-    assert_eq!(server.stat_number("ringcache_borrowed_writes"), 0);
+fn a_replica_that_joins_gets_earlier_and_later_borrowed_writes() {
+    let primary = Server::primary(&["-t", "4", "-m", "64"]);
+    std::thread::scope(|scope| {
+        let writers = scope.spawn(|| assert_exact_totals(&primary));
+        await_that("writes are borrowed", || primary.stat_number("ringcache_borrowed_writes") > 0);
+        let replica = Server::replica_of(primary.replication_port(), &["-t", "3", "-m", "64"]);
+        writers.join().expect("the totals are exact");
+        await_equal(&primary, &replica);
+    });
+}
+
+/// Goal: a lone write finds its link idle. Its borrower must not leave it unreported.
+#[test]
+fn a_link_shows_no_lag_only_if_the_replica_has_each_borrowed_write() {
+    let (primary, replica) = replicated(&[]);
+    let (mut writer, mut reader) = (primary.connect(), replica.connect());
+    for round in 0..100 {
+        let (key, value) = (format!("key{}", round % KEYS), round.to_string());
+        writer.set(&key, &value);
+        await_that("there is no lag", || {
+            writer.stat("stats replication", "lag_records").as_deref() == Some("0")
+        });
+        assert_eq!(reader.get(&key), Some(value));
+    }
+    assert!(primary.stat_number("ringcache_borrowed_writes") > 0);
 }
 
 /// A primary with these further `flags`, and its replica.

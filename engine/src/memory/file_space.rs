@@ -114,6 +114,10 @@ impl FileSpace {
         })
     }
 
+    pub(crate) fn is_delegated(&self) -> bool {
+        self.jobs.get().is_some()
+    }
+
     /// Leaves all further system calls to [`FileSpace::serve`]. Nobody may use the file during this
     /// call. `None` the second time.
     pub(crate) fn delegate(&self) -> Option<Receiver<SpaceJob>> {

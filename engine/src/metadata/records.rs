@@ -4,6 +4,7 @@ use std::num::NonZeroU8;
 
 use super::{HAS_AGES, LoadRefusal, ShardMetadata, SlabMetadata};
 use crate::checksum::crc32c;
+use crate::hash::{KeyHash, ShardId};
 use crate::memory::{Arena, FrozenRange};
 use crate::record::{ExportClocks, Location, ParsedRecord, has_valid_checksum, parse_stored};
 use crate::time::Seconds;
@@ -28,6 +29,13 @@ pub(crate) struct RecordWalk<'a> {
     records: u32,
 }
 
+/// The place of a record in its slab, at which a [`RecordWalk`] can continue.
+#[derive(Clone, Copy)]
+struct WalkPosition {
+    bytes: u32,
+    records: u32,
+}
+
 impl<'a> RecordWalk<'a> {
     pub(crate) fn new(
         arena: &'a Arena,
@@ -35,6 +43,16 @@ impl<'a> RecordWalk<'a> {
         slab_bytes: u64,
     ) -> Self {
         Self { arena, shard, slab, start: slab.start(slab_bytes), bytes: 0, records: 0 }
+    }
+
+    /// The place of the next record.
+    fn position(&self) -> WalkPosition {
+        WalkPosition { bytes: self.bytes as u32, records: self.records }
+    }
+
+    fn seek(&mut self, position: WalkPosition) {
+        self.bytes = position.bytes.into();
+        self.records = position.records;
     }
 
     #[inline]
@@ -103,5 +121,46 @@ impl<'a> RecordWalk<'a> {
             parsed.draft.age.filter(|_| self.shard.prices[2] == HAS_AGES).or(Some(NonZeroU8::MAX));
         self.records += 1;
         Ok((parsed, slab.is_extent() || slab.live[number as usize / 8] >> (number % 8) & 1 != 0))
+    }
+}
+
+/// The live records of a saved slab, by their shards in a new process.
+pub(crate) struct SortedSlab<'a> {
+    saved: (&'a ShardMetadata, &'a SlabMetadata),
+    records: Vec<(ShardId, WalkPosition)>,
+    /// Whether a corrupted record has ended the walk.
+    pub(crate) is_cut_short: bool,
+}
+
+impl<'a> SortedSlab<'a> {
+    /// Verifies and reads the slab.
+    pub(crate) fn new(walk: RecordWalk<'a>, shards: u16) -> Result<Self, LoadRefusal> {
+        let (mut walk, mut records) = (walk.verified()?, Vec::new());
+        let mut position = walk.position();
+        while let Some(record) = walk.next()? {
+            if record.is_alive {
+                records.push((KeyHash::of(record.parsed.draft.key).shard(shards), position));
+            }
+            position = walk.position();
+        }
+        records.sort_by_key(|(shard, _)| shard.0);
+        let is_cut_short = walk.bytes < walk.slab.filled;
+        Ok(Self { saved: (walk.shard, walk.slab), records, is_cut_short })
+    }
+
+    /// The records of one shard, in the order of the slab.
+    pub(crate) fn records_of(
+        &self,
+        shard: ShardId,
+        arena: &'a Arena,
+        slab_bytes: u64,
+    ) -> impl Iterator<Item = Result<WalkedRecord<'a>, LoadRefusal>> {
+        let first = self.records.partition_point(|(other, _)| other.0 < shard.0);
+        let own = self.records[first..].iter().take_while(move |(other, _)| *other == shard);
+        let mut walk = RecordWalk::new(arena, self.saved, slab_bytes);
+        own.filter_map(move |(_, position)| {
+            walk.seek(*position);
+            walk.next().transpose()
+        })
     }
 }

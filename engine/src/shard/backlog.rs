@@ -56,8 +56,8 @@ fn free_bytes(storage: &Storage, shared: &Shared) -> u64 {
         .min(2 * left)
 }
 
-/// All workers read these flags in each turn, so only changes are written.
-pub(super) fn publish(flag: &AtomicBool, value: bool) {
+/// Other workers read these flags, so only changes are written.
+fn publish(flag: &AtomicBool, value: bool) {
     if flag.load(Relaxed) != value {
         flag.store(value, Relaxed);
     }
@@ -121,7 +121,7 @@ impl PackingBacklog {
             status.settled_limit.set(if is_settled { limit } else { 0 });
         }
         publish(&status.is_behind, is_behind);
-        publish(&status.is_pressing, is_pressing);
+        status.set_pressing(is_pressing);
         publish(&status.is_far_behind, is_far_behind);
     }
 

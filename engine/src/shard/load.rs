@@ -15,6 +15,7 @@ use crate::limits::SLAB_RECORD_BYTES_MAX;
 use crate::marks::Marks;
 use crate::metadata::{
     LoadRefusal, LoadSummary, Metadata, RecordWalk, ShardMetadata, SlabForm, SlabMetadata,
+    SortedSlab,
 };
 use crate::record::{
     CopiedAge, Draft, Location, ParsedRecord, RecordKind, RecordView, continue_lock, imported,
@@ -152,36 +153,28 @@ impl Shard {
         self.owner.storage.log.flush_if_due(&self.shared, now);
     }
 
-    /// Installs the live records of previous slabs that belong to this shard. The slabs must be
-    /// verified.
-    pub(crate) fn install_slabs(
+    /// Installs the live records of previous slabs that belong to this shard.
+    pub(crate) fn install_slabs<'s>(
         &mut self,
-        slabs: &[(&ShardMetadata, &SlabMetadata)],
+        slabs: impl Iterator<Item = &'s SortedSlab<'s>>,
         metadata: &Metadata,
         now: Now,
     ) -> Result<LoadSummary, LoadRefusal> {
         let shared = &*Arc::clone(&self.shared);
         let (mut loaded, mut waits_left) = (LoadSummary::default(), WAITS_MAX);
-        for saved in slabs {
-            let mut walk = RecordWalk::new(&shared.arena, *saved, metadata.slab_bytes);
-            while let Some(mut record) = walk.next()? {
-                if record.is_alive {
-                    let draft = &mut record.parsed.draft;
-                    if draft.is_packed {
-                        self.packer.get_or_insert_default();
-                    }
-                    draft.access = metadata.format.access(draft.access, now);
-                    continue_lock(draft, now);
-                    draft.access = imported(draft.access, now.seconds);
-                    loaded = loaded.plus(self.install_saved(
-                        shared,
-                        &record.parsed,
-                        &mut waits_left,
-                        now,
-                    )?);
+        for slab in slabs {
+            for record in slab.records_of(self.id(), &shared.arena, metadata.slab_bytes) {
+                let mut parsed = record?.parsed;
+                let draft = &mut parsed.draft;
+                if draft.is_packed {
+                    self.packer.get_or_insert_default();
                 }
+                draft.access = metadata.format.access(draft.access, now);
+                continue_lock(draft, now);
+                draft.access = imported(draft.access, now.seconds);
+                loaded = loaded.plus(self.install_saved(shared, &parsed, &mut waits_left, now)?);
             }
-            loaded.lost += u64::from(walk.bytes < saved.1.filled && self.id().0 == 0);
+            loaded.lost += u64::from(slab.is_cut_short && self.id().0 == 0);
         }
         self.owner.storage.publish_sizes(shared);
         Ok(loaded)

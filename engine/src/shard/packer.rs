@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use super::Storage;
-use super::backlog::{PackingBacklog, publish};
+use super::backlog::PackingBacklog;
 use crate::home::{Home, LogPart};
 use crate::index::Place;
 use crate::limits::PLAIN_SHARE;
@@ -91,7 +91,7 @@ impl Packer {
             self.backlog.observe((storage, shared), self.sequence, idle_strides, now.seconds);
         }
         let is_due = self.may_pack(storage, shared) || self.needs_review(storage, shared, now);
-        publish(&storage.part(shared).packing.is_due, is_due);
+        storage.part(shared).packing.set_due(is_due);
         self.has_ripe()
     }
 
@@ -112,7 +112,7 @@ impl Packer {
         }
         let status = &storage.part(shared).packing;
         if !self.may_pack(storage, shared) {
-            return publish(&status.is_due, false);
+            return status.set_due(false);
         }
         self.unfinished = self.unfinished.filter(|_| self.has_ripe());
         if self.unfinished.is_none() {

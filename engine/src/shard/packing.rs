@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use super::Shard;
 use crate::hash::ShardId;
 use crate::large_record::LargeRecord;
-use crate::packing::{CompressionTrial, Dictionary, DictionaryTrainer};
+use crate::packing::{CompressionTrial, Dictionary, DictionaryTrainer, NodePacking};
 use crate::record::{ExportClocks, RecordView};
 use crate::time::Now;
 use crate::version::Version;
@@ -41,8 +41,22 @@ impl Shard {
     /// Whether clients that write much to this node should wait for the packing of any shard.
     #[inline]
     pub fn delays_writers(&self) -> bool {
+        self.may_have_packed() && self.node_packing().pressing.load(Ordering::Relaxed) > 0
+    }
+
+    /// Whether [`Shard::is_packing_due`] may have become true for any shard, since the last call
+    /// for any shard.
+    #[inline]
+    pub fn take_packing_news(&self) -> bool {
+        let has_news = || &self.node_packing().has_news;
         self.may_have_packed()
-            && self.shared.shards.iter().any(|it| it.packing.is_pressing.load(Ordering::Relaxed))
+            && has_news().load(Ordering::Relaxed)
+            && has_news().swap(false, Ordering::Acquire)
+    }
+
+    #[inline]
+    fn node_packing(&self) -> &NodePacking {
+        &self.owner.storage.part(&self.shared).packing.node
     }
 
     /// Offers a few hundred records to `trial`, which represent the whole shard.

@@ -207,6 +207,7 @@ impl Removals {
 
 impl Shard {
     /// Turns the collection of evicted records for [`Shard::take_evicted`] on or off.
+    #[inline]
     pub fn remember_evicted(&mut self, on: bool) {
         if on != self.owner.storage.removals.evicted.is_some() {
             self.owner.storage.removals.evicted = on.then(Vec::new);

@@ -71,6 +71,11 @@ impl ReclaimPacer {
         self.rounds = 0;
     }
 
+    /// Whether writes have used a part of the turn's rounds.
+    pub(super) fn has_made_room(&self) -> bool {
+        self.rounds > 0
+    }
+
     /// Ensures that `bytes` can be appended. A shard that uses more than its share of the memory
     /// evicts immediately, as far as the length of a turn allows. Any other shard may exceed the
     /// limit, and the shards above their share evict in their next turns.

@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::thread;
+use std::time::Duration;
 
 use crate::catalog::Catalog;
 use crate::engine::{Contents, Engine, build, slabs};
@@ -14,7 +15,7 @@ use crate::index::{buckets_for, table_bytes};
 use crate::memory::BackingFile;
 use crate::memory::{Arena, UnusedRange, page_bytes, whole_pages};
 use crate::metadata::{
-    Format, LoadRefusal, LoadSummary, Metadata, RecordWalk, ShardMetadata, SlabMetadata,
+    Format, LoadRefusal, LoadSummary, Metadata, RecordWalk, ShardMetadata, SlabMetadata, SortedSlab,
 };
 use crate::shard::{Shard, load_dictionaries};
 use crate::shared::EngineOptions;
@@ -24,8 +25,10 @@ use crate::warm::{LoadOptions, MemoryFile, map};
 
 type LoadedEngine = (Engine, Vec<Shard>, LoadSummary);
 
-/// Bytes of previous slabs that are installed before their memory is freed.
-const STRIDE_BYTES: u64 = 16 << 20;
+/// Bytes of previous slabs that are installed before their memory is freed, for each new shard.
+const STRIDE_BYTES: u64 = 8 << 20;
+/// How long a shard that has finished a stride sleeps while no other one lacks memory.
+const IDLE_PAUSE: Duration = Duration::from_millis(1);
 /// A stride is also at most `1 / STRIDES_MIN` of the memory limit, because the file contains its
 /// records twice while they are installed.
 const STRIDES_MIN: u64 = 32;
@@ -168,9 +171,9 @@ fn load_in_place(
     let (engine, mut shards) = built.map_err(|_| LoadRefusal::Mapping(metadata.arena_bytes))?;
     continue_packing(&mut shards, metadata)?;
     let saved = std::mem::take(&mut metadata.shards);
-    let loaded = in_parallel(shards.iter_mut().zip(saved), |(shard, saved)| {
+    let loaded = sum(in_parallel(shards.iter_mut().zip(saved), |(shard, saved)| {
         shard.load(saved, |bytes| progress.add(bytes), now)
-    })?;
+    })?);
     Ok((engine, shards, LoadSummary { lost: loaded.lost + lost, ..loaded }))
 }
 
@@ -206,7 +209,8 @@ fn reinstall(
 ) -> Result<LoadedEngine, LoadRefusal> {
     let end = metadata.end();
     let (arena, catalog) = open(options, memory, metadata, |bytes| bytes + end, now)?;
-    let stride_bytes = (options.memory_bytes.min(how.bytes_max) / STRIDES_MIN).min(STRIDE_BYTES);
+    let stride_bytes = (options.memory_bytes.min(how.bytes_max) / STRIDES_MIN)
+        .min(STRIDE_BYTES * u64::from(options.shards));
     let lost = shed(&arena, metadata, index_bytes(metadata), how.bytes_max - stride_bytes);
     let progress = Progress::of(metadata, how.progress);
     let first = metadata.end().div_ceil(slab_bytes).max(1) as u32;
@@ -274,22 +278,26 @@ fn install_stride(
 ) -> Result<LoadSummary, LoadRefusal> {
     let arena = &engine.shared.arena;
     let count = shards.len();
-    in_parallel(0..count, |number| {
-        let own = stride.iter().skip(number).step_by(count);
-        own.map(|slab| RecordWalk::new(arena, *slab, metadata.slab_bytes).verified())
-            .try_fold(LoadSummary::default(), |none, slab| slab.map(|_| none))
-    })?;
+    let sort = |slab: &_| {
+        SortedSlab::new(RecordWalk::new(arena, *slab, metadata.slab_bytes), count as u16)
+    };
+    let parts = stride.chunks(stride.len().div_ceil(count).max(1));
+    let sorted = in_parallel(parts, |part| part.iter().map(sort).collect::<Result<Vec<_>, _>>())?;
     let busy = AtomicUsize::new(count);
     let loaded = in_parallel(shards.iter_mut(), |shard| {
-        let loaded = shard.install_slabs(stride, metadata, now);
+        let loaded = shard.install_slabs(sorted.iter().flatten(), metadata, now);
         busy.fetch_sub(1, Ordering::Relaxed);
+        shard.maintain(now);
         // The others may need memory that this shard has to free.
         while busy.load(Ordering::Relaxed) > 0 {
-            shard.maintain_or_pause(now);
+            match shard.is_memory_short() {
+                true => shard.maintain_or_pause(now),
+                false => thread::sleep(IDLE_PAUSE),
+            }
         }
         loaded
     })?;
-    Ok(loaded)
+    Ok(sum(loaded))
 }
 
 /// By page: the number of saved slabs and extents in it that have yet to be installed.
@@ -319,16 +327,18 @@ impl SavedPages {
     }
 }
 
-/// Calls `step` for every shard, each on its own thread, and returns the sum.
-fn in_parallel<T: Send>(
-    shards: impl Iterator<Item = T>,
-    step: impl Fn(T) -> Result<LoadSummary, LoadRefusal> + Sync,
-) -> Result<LoadSummary, LoadRefusal> {
+/// Calls `step` for every part, each on its own thread.
+fn in_parallel<T: Send, R: Send>(
+    parts: impl Iterator<Item = T>,
+    step: impl Fn(T) -> Result<R, LoadRefusal> + Sync,
+) -> Result<Vec<R>, LoadRefusal> {
     let step = &step;
     thread::scope(|scope| {
-        let threads: Vec<_> = shards.map(|shard| scope.spawn(move || step(shard))).collect();
-        threads.into_iter().try_fold(LoadSummary::default(), |sum, thread| {
-            Ok(sum.plus(thread.join().expect("a panic ends the process")?))
-        })
+        let threads: Vec<_> = parts.map(|part| scope.spawn(move || step(part))).collect();
+        threads.into_iter().map(|it| it.join().expect("a panic ends the process")).collect()
     })
+}
+
+fn sum(loaded: Vec<LoadSummary>) -> LoadSummary {
+    loaded.into_iter().fold(LoadSummary::default(), LoadSummary::plus)
 }

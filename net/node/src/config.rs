@@ -36,7 +36,7 @@ use ringcache_worker::upstream::UpstreamOptions;
 
 use crate::certificates::options::TlsOptions;
 use crate::cluster::ClusterOptions;
-use crate::limits::{SPIN_US_MAX, WORKERS_ADVISED_MAX, WORKERS_DEFAULT};
+use crate::limits::{HANDSHAKE_THREADS_MAX, SPIN_US_MAX, WORKERS_ADVISED_MAX, WORKERS_DEFAULT};
 use crate::machine;
 use crate::proxy::ProxyOptions;
 use amounts::{Unit, without_remark};
@@ -168,6 +168,12 @@ impl Config {
     pub fn omit(&mut self, text: String) {
         tracing::warn!("{text}");
         self.omissions.push(text);
+    }
+
+    /// The number of threads for the TLS handshakes of clients.
+    pub fn handshake_threads(&self) -> usize {
+        let threads = usize::from(self.workers).div_ceil(2).min(HANDSHAKE_THREADS_MAX);
+        if self.tls.enabled { threads } else { 0 }
     }
 
     /// Returns the options that workers need.

@@ -6,7 +6,7 @@ use ringcache_engine::limits::ITEM_BYTES_MAX;
 
 // The process.
 
-/// Threads of a node in addition to two per worker: signals, handshakes, replication, operators.
+/// Threads of a node in addition to two per worker: signals, a handshake, replication, operators.
 pub const OTHER_THREADS_MAX: usize = 8;
 /// Default of `-t`, unless this process may use fewer cores.
 pub const WORKERS_DEFAULT: u16 = 4;
@@ -68,6 +68,8 @@ pub const TLS_FILE_BYTES_MAX: u64 = 8 << 20;
 pub const HANDSHAKE_SECONDS_MAX: u64 = 10;
 /// Concurrent handshakes; above this the oldest is closed.
 pub const HANDSHAKES_MAX: usize = 4096;
+/// Threads for handshakes. Below this number, there is one for every two workers.
+pub const HANDSHAKE_THREADS_MAX: usize = 32;
 
 // Backups.
 

@@ -108,6 +108,7 @@ impl Node {
             started,
             emptied_at,
             began: Instant::now(),
+            client_usage: Default::default(),
             stopping: AtomicBool::new(false),
             saves_records: AtomicBool::new(false),
             draining: AtomicU16::new(workers),

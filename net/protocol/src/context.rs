@@ -195,8 +195,10 @@ impl<'a> SessionContext<'a> {
                 self.write_guarded(write)
             };
         }
-        // Only its owner reports the evictions of a shard to watchers.
+        // Only its owner reports the evictions of a shard to watchers. And it may not have seen yet
+        // that writes must now wait or fail.
         if self.shared.observers.wanted() == Streams(0)
+            && self.gate.is_none()
             && let Some(outcome) = self.outbox.write_directly(owner, write, self.now)
         {
             return WriteDispatch::Done(outcome);

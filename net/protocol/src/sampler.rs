@@ -138,7 +138,7 @@ impl RequestSampler {
     #[inline]
     pub fn count_read(&self, hash: KeyHash, key: &[u8], found: &Lookup<'_>) {
         let value_bytes = if let Lookup::Hit(record) = found { record.value_bytes() } else { 0 };
-        self.count(key, value_bytes, false);
+        self.add(|| hash, key, value_bytes, false);
         if self.keys.has(hash) {
             self.send_read(hash, found);
         }
@@ -147,7 +147,7 @@ impl RequestSampler {
     /// Counts a write.
     #[inline(always)]
     pub fn count_write(&self, write: &Write<'_>) {
-        self.count(write.key, write.value_bytes(), true);
+        self.add(|| write.hash, write.key, write.value_bytes(), true);
         if self.keys.has(write.hash) {
             self.send_write(write);
         }
@@ -156,9 +156,14 @@ impl RequestSampler {
     /// Counts a request. Unless it is sampled, this costs a subtraction and a branch.
     #[inline]
     pub fn count(&self, key: &[u8], value_bytes: usize, is_write: bool) {
+        self.add(|| KeyHash::of(key), key, value_bytes, is_write);
+    }
+
+    #[inline]
+    fn add(&self, hash: impl FnOnce() -> KeyHash, key: &[u8], value_bytes: usize, is_write: bool) {
         self.countdown.set(self.countdown.get() - cost_of(value_bytes).cast_signed());
         if self.countdown.get() < 0 {
-            self.sample(key, value_bytes, is_write);
+            self.sample(hash(), key, value_bytes, is_write);
         }
     }
 
@@ -190,12 +195,12 @@ impl RequestSampler {
 
     #[cold]
     #[inline(never)]
-    fn sample(&self, key: &[u8], value_bytes: usize, is_write: bool) {
+    fn sample(&self, hash: KeyHash, key: &[u8], value_bytes: usize, is_write: bool) {
         let state = &mut *self.state.borrow_mut();
         let cost = cost_of(value_bytes);
         let requests = state.weight(cost);
         let volume = Volume { requests, bytes: requests * (key.len() + value_bytes) as u64 };
-        let (slot, key_bytes) = (KeyHash::of(key).slot(), key.len() as u32);
+        let (slot, key_bytes) = (hash.slot(), key.len() as u32);
         state.slots.add(slot, volume);
         state.period.samples.push(RequestSample { volume, slot, is_write, key_bytes });
         state.period.keys.extend_from_slice(key);

@@ -177,12 +177,14 @@ impl Session {
 
     /// Number of operations in flight: writes, fetches, forwarded commands, steps of a stream and
     /// waits for flash. Their results arrive even if the connection has been closed.
+    #[inline]
     pub fn writes_waiting(&self) -> usize {
         self.pending_replies.writes_waiting()
             + usize::from(self.stream.as_ref().is_some_and(|stream| stream.is_in_flight()))
     }
 
     /// Whether all input has been executed and answered, so that the next byte starts a command.
+    #[inline]
     pub fn is_idle(&self) -> bool {
         let is_receiving =
             self.has_buffered_input() || self.is_within_command() || self.discard_left > 0;

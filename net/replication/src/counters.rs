@@ -185,6 +185,11 @@ impl SenderCounters {
         self.lag_records.store(records, Ordering::Relaxed);
     }
 
+    /// Notes a change that a borrower of the shard has made, until the owner counts it.
+    pub fn note_unread(&self) {
+        _ = self.lag_records.compare_exchange(0, 1, Ordering::Relaxed, Ordering::Relaxed);
+    }
+
     /// Changes that the replica has not acknowledged. `None` before its first position.
     pub fn lag_records(&self) -> Option<u64> {
         Some(self.lag_records.load(Ordering::Relaxed)).filter(|records| *records != UNKNOWN)

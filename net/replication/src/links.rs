@@ -18,6 +18,7 @@ mod owner;
 pub mod pending_acks;
 pub mod replicas;
 mod subscribers;
+mod unanimous;
 pub mod unconfirmed;
 mod writes;
 
@@ -106,9 +107,9 @@ impl LinkContext<'_> {
 ///
 /// Pass received bytes to [`WorkerLinks::handle_bytes`], failed connections to
 /// [`WorkerLinks::handle_failure`], and messages of other workers to
-/// [`WorkerLinks::handle_message`]. Call [`WorkerLinks::poll`] in every turn after the requests of
-/// clients, so that the turn's writes leave together with its replies, and then
-/// [`WorkerLinks::next_reply`] until it returns `None`.
+/// [`WorkerLinks::handle_message`]. Call [`WorkerLinks::poll`] after the requests of clients, so
+/// that the turn's writes leave together with its replies, and then [`WorkerLinks::next_reply`]
+/// until it returns `None`. See [`WorkerLinks::has_only_replicas`] for turns that may skip both.
 pub struct WorkerLinks {
     replication: Arc<Replication>,
     table: Vec<TableEntry>,
@@ -185,6 +186,19 @@ impl WorkerLinks {
     /// Whether records wait to be installed in this worker's shard.
     pub fn has_jobs(&self) -> bool {
         !self.jobs.is_empty()
+    }
+
+    /// Whether all links lead to replicas that follow, and nothing is installed. Only changes of
+    /// the shard, frames and the passing of seconds then give the links work.
+    pub fn has_only_replicas(&self) -> bool {
+        let follows = |link: &Link| {
+            link.close_reason.is_none()
+                && link.held_until == Version::ZERO
+                && link.end.sender().is_some_and(LogSender::is_following)
+        };
+        self.jobs.is_empty()
+            && !self.import_pace.is_waiting()
+            && self.table.iter().filter_map(|entry| entry.link.as_deref()).all(follows)
     }
 
     /// Whether a restore should wait for a replica that lags. The lag is harmless unless records
@@ -291,14 +305,19 @@ impl WorkerLinks {
         if context.shard.site().is_some() {
             self.release_output();
         }
-        let (number, moment) = (context.number(), context.moment);
+        let moment = context.moment;
         // In a cluster, a node with replicas receives records only from imports.
         let is_outrun = self.replication.control.cluster().is_some()
             && senders(&self.table).any(|sender| sender.is_outrun(context.shard));
         self.has_more |= self.import_pace.update(is_outrun, moment.at);
         let host = &mut *context.host;
         let wake = |worker| host.send(worker, LinkMessage::Wake);
-        Replicas::update_watermarks(senders(&self.table), number, &self.replication, wake);
+        self.replicas.update_watermarks(
+            senders(&self.table),
+            context.shard,
+            &self.replication,
+            wake,
+        );
         self.replicas.remove_expired(&self.view.rule, moment);
         // No node receives this position, so `latest` suffices: records with a lower version that
         // arrive afterwards need not count as late.
@@ -306,8 +325,10 @@ impl WorkerLinks {
         let backup = context.host.log_needed_after();
         self.replicas.retain_log(context.shard, senders(&self.table), backup, &self.replication);
         self.replicas.update_outage(context.shard, senders(&self.table), &self.replication);
-        let Self { table, replication, view, .. } = self;
-        let refusal = refusal(context.shard, senders(table), replication, view, moment);
+        let Self { table, replication, view, replicas, .. } = self;
+        let is_complete = replicas.are_unanimous();
+        let refusal =
+            refusal(context.shard, senders(table), replication, view, is_complete, moment);
         if writes.refusal() == Some(WriteRefusal::Replica) && refusal != writes.refusal() {
             // Replicas resume at positions up to this one. A record that is restored or imported
             // with a lower version only reaches them if the position counts as issued.

@@ -12,6 +12,7 @@
 //! queued_stderr        a log that never blocks its callers
 //! watched_files        noticing that files were replaced
 //! queue sleep_flag     lock-free messages between two workers, without lost wake-ups
+//! doorbell             which queues have messages
 //! loan                 using a value of another worker while that one sleeps
 //! wakers               waking a worker that sleeps in the kernel
 //! driver               the socket I/O of a worker: requests in, completions out
@@ -20,6 +21,7 @@
 
 pub mod client_ring;
 pub mod connection;
+pub mod doorbell;
 pub mod driver;
 pub mod limits;
 pub mod loan;
@@ -30,10 +32,10 @@ pub mod sys;
 pub mod wakers;
 pub mod watched_files;
 
-/// The synchronization primitives of the queue, the sleep flag and loans. `tests/mesh_model.rs`
-/// replaces them with loom's.
+/// The synchronization primitives of the queue, the doorbell, the sleep flag and loans.
+/// `tests/mesh_model.rs` replaces them with loom's.
 mod sync {
-    pub use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering, fence};
+    pub use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering, fence};
     pub use std::sync::{Arc, Condvar, Mutex};
 
     pub use crossbeam_utils::CachePadded;

@@ -27,72 +27,72 @@ const OFFERED: usize = 1;
 const BORROWED: usize = 2;
 const WANTED: usize = 3;
 
-struct Slot<T> {
+struct Slot<T, U> {
     state: AtomicUsize,
-    value: UnsafeCell<NonNull<T>>,
+    value: UnsafeCell<(NonNull<T>, NonNull<U>)>,
     /// Only for an owner that waits for its value.
     waiting: Mutex<()>,
     returned: Condvar,
 }
 
 // SAFETY: the slot passes exclusive access to a `T` from thread to thread (1, 2), as a mutex does.
-unsafe impl<T: Send> Send for Slot<T> {}
+unsafe impl<T: Send, U: Send> Send for Slot<T, U> {}
 // SAFETY: as above.
-unsafe impl<T: Send> Sync for Slot<T> {}
+unsafe impl<T: Send, U: Send> Sync for Slot<T, U> {}
 
 /// The owner's end.
-pub struct Lender<T>(Arc<CachePadded<Slot<T>>>);
+pub struct Lender<T, U>(Arc<CachePadded<Slot<T, U>>>);
 
 /// Another thread's end. It must give the value back before it does anything that may take long,
 /// because the owner cannot continue without it.
-pub struct Borrower<T> {
-    slot: Arc<CachePadded<Slot<T>>>,
+pub struct Borrower<T, U> {
+    slot: Arc<CachePadded<Slot<T, U>>>,
     is_holding: bool,
 }
 
-impl<T> Lender<T> {
+impl<T, U> Lender<T, U> {
     /// Creates the end of an owner that has no borrowers yet.
     pub fn new() -> Self {
         Self(Arc::new(CachePadded::new(Slot {
             state: AtomicUsize::new(KEPT),
-            value: UnsafeCell::new(NonNull::dangling()),
+            value: UnsafeCell::new((NonNull::dangling(), NonNull::dangling())),
             waiting: Mutex::new(()),
             returned: Condvar::new(),
         })))
     }
 
     /// Creates the end of one more borrower.
-    pub fn borrower(&self) -> Borrower<T> {
+    pub fn borrower(&self) -> Borrower<T, U> {
         Borrower { slot: Arc::clone(&self.0), is_holding: false }
     }
 
-    /// Offers `value` to the borrowers while `sleep` runs. Afterwards, waits until a borrower that
-    /// still holds it has given it back.
+    /// Offers `value` to the borrowers while `sleep` runs, together with the `terms` of its use.
+    /// Afterwards, waits until a borrower that still holds them has given them back.
     #[inline]
-    pub fn lend<R>(&mut self, value: &mut T, sleep: impl FnOnce() -> R) -> R {
-        struct Reclaim<'s, T>(&'s Slot<T>);
+    pub fn lend<R>(&mut self, value: &mut T, terms: &mut U, sleep: impl FnOnce() -> R) -> R {
+        struct Reclaim<'s, T, U>(&'s Slot<T, U>);
 
-        impl<T> Drop for Reclaim<'_, T> {
+        impl<T, U> Drop for Reclaim<'_, T, U> {
             fn drop(&mut self) {
                 self.0.reclaim();
             }
         }
 
         // SAFETY: the state is `KEPT` outside of this function (1, 3).
-        self.0.value.with_mut(|pointer| unsafe { *pointer = NonNull::from(value) });
+        self.0.value.with_mut(|pointer| unsafe { *pointer = (value.into(), terms.into()) });
         self.0.state.swap(OFFERED, Ordering::Release);
         let _reclaim = Reclaim(&self.0);
         sleep()
     }
 }
 
-impl<T> Default for Lender<T> {
+impl<T, U> Default for Lender<T, U> {
     fn default() -> Self {
         Self::new()
     }
 }
 
-impl<T> Slot<T> {
+impl<T, U> Slot<T, U> {
     #[inline]
     fn change(&self, from: usize, to: usize) -> bool {
         self.state.compare_exchange(from, to, Ordering::AcqRel, Ordering::Acquire).is_ok()
@@ -120,17 +120,20 @@ impl<T> Slot<T> {
     }
 }
 
-impl<T> Borrower<T> {
+impl<T, U> Borrower<T, U> {
     /// Returns the value if this borrower holds it or can get it. Cost: one atomic exchange for the
     /// first call after [`Borrower::give_back`], and only if the value is offered.
     #[inline]
-    pub fn borrow(&mut self) -> Option<&mut T> {
+    pub fn borrow(&mut self) -> Option<(&mut T, &mut U)> {
         self.is_holding = self.is_holding
             || self.slot.state.load(Ordering::Relaxed) == OFFERED
                 && self.slot.change(OFFERED, BORROWED);
         // SAFETY: this borrower has left `OFFERED` (2, 4), and the value is alive (3). The
         // reference ends before `give_back`, which needs `self`.
-        self.is_holding.then(|| unsafe { self.slot.value.with_mut(|pointer| *pointer).as_mut() })
+        self.is_holding.then(|| unsafe {
+            let (mut value, mut terms) = self.slot.value.with_mut(|pointer| *pointer);
+            (value.as_mut(), terms.as_mut())
+        })
     }
 
     /// Whether this borrower holds the value.
@@ -156,7 +159,7 @@ impl<T> Borrower<T> {
     }
 }
 
-impl<T> Drop for Borrower<T> {
+impl<T, U> Drop for Borrower<T, U> {
     fn drop(&mut self) {
         self.give_back();
     }

@@ -21,7 +21,9 @@ pub use allocator::{
     HeapLimit, fit_allocator_to_address_space, keep_freed_buffers, release_freed_buffers,
 };
 pub use children::{Reaped, adopt_orphans, reap, send_signal};
-pub use clocks::{boot_time, cpu_times, monotonic_millis, thread_cpu_time, unix_millis};
+pub use clocks::{
+    boot_time, cpu_times, monotonic_millis, monotonic_time, thread_cpu_time, unix_millis,
+};
 pub use events::{Poller, await_input, drain_event, event, signal_event};
 pub use files::{
     check_holes, check_writable, exit_if_mapping_fails, file_system, free_bytes, has_writer,

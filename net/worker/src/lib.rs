@@ -8,13 +8,14 @@
 //!
 //! ```text
 //! limits options identity endpoint   constants, options and IDs
-//! mesh tasks                         queues between workers, and from other threads
+//! tasks                              queues from other threads
 //! clock allowance backup_state       the time, limits of UDP replies, positions of backups
 //! site_clock                         the time on which the nodes of a site agree
 //! counters clients traffic           data for `stats` and for monitoring
-//! socket_memory                      the kernel's buffers in a container
+//! client_memory socket_memory        the buffers of connections, and those of the kernel
 //! tls                                encryption of byte buffers
 //! upstream                           reads from the servers of `--warm-from`
+//! mesh                               queues and loans between workers
 //! write_times routes routing         the view that workers have of their cluster
 //! forwarding                         commands for other nodes of a cluster
 //! shared                             the state that all workers share
@@ -25,6 +26,7 @@
 
 pub mod allowance;
 pub mod backup_state;
+pub mod client_memory;
 pub mod clients;
 pub mod clock;
 pub mod counters;

@@ -7,7 +7,7 @@
 //!
 //! If a queue is full, the sender keeps its messages in order and tries again in the next turn.
 //! Every worker empties its queues in every turn, even if its own sends are blocked, so there is no
-//! deadlock.
+//! deadlock. A turn visits only the queues that are in use.
 
 pub mod batch;
 pub mod loans;
@@ -18,13 +18,14 @@ use std::sync::Arc;
 
 use ringcache_engine::{Now, Outcome, Shard, ShardId, Write};
 use ringcache_uring::connection::ConnectionId;
+use ringcache_uring::doorbell::{Doorbell, SENDERS_MAX, Senders};
 use ringcache_uring::loan::Lender;
 use ringcache_uring::queue::{self, Consumer, Producer};
 use ringcache_uring::wakers::Wakers;
 
 use crate::limits::{MESH_QUEUE_MESSAGES, MESH_SPARE_BYTES_MAX};
 use batch::{WriteBatch, WriteKind};
-use loans::BorrowedShards;
+use loans::{BorrowedShards, LoanTerms};
 
 const NO_OWN_QUEUE: &str = "a worker has no queue to itself";
 
@@ -45,7 +46,7 @@ pub struct MeshEnd<M> {
     /// Receives from other workers.
     pub inbox: Inbox<M>,
     /// Lends the worker's shard to the others.
-    pub lender: Lender<Shard>,
+    pub lender: Lender<Shard, LoanTerms>,
 }
 
 /// Creates the mesh of `workers` workers: the queue ends of each worker, in order, and the wakers
@@ -53,7 +54,9 @@ pub struct MeshEnd<M> {
 ///
 /// Errors: the kernel refuses to create an eventfd.
 pub fn mesh<M>(workers: u16) -> io::Result<(Vec<MeshEnd<M>>, Arc<Wakers>)> {
+    assert!(usize::from(workers) <= SENDERS_MAX, "the flags allow no more workers");
     let wakers = Arc::new(Wakers::new(workers)?);
+    let doorbells = Vec::from_iter((0..workers).map(|_| Arc::new(Doorbell::new())));
     let mut lanes: Vec<Vec<Option<Lane<M>>>> = (0..workers).map(|_| Vec::new()).collect();
     let mut sources: Vec<Vec<Option<Consumer<Message<M>>>>> =
         (0..workers).map(|_| Vec::new()).collect();
@@ -61,21 +64,25 @@ pub fn mesh<M>(workers: u16) -> io::Result<(Vec<MeshEnd<M>>, Arc<Wakers>)> {
         for receiver in 0..workers {
             let (producer, consumer) = queue::queue(MESH_QUEUE_MESSAGES);
             let is_pair = sender != receiver;
-            lanes[usize::from(sender)].push(is_pair.then(|| Lane::new(producer)));
+            let doorbell = Arc::clone(&doorbells[usize::from(receiver)]);
+            lanes[usize::from(sender)].push(is_pair.then(|| Lane::new(producer, doorbell)));
             sources[usize::from(receiver)].push(is_pair.then_some(consumer));
         }
     }
     let lenders: Vec<_> = (0..workers).map(|_| Lender::new()).collect();
-    let borrowed = |_| BorrowedShards::new(lenders.iter().map(Lender::borrower).collect());
-    let outbox = |(lanes, borrowed): (Vec<_>, _)| Outbox {
+    let outbox = |(own, lanes): (u16, Vec<_>)| Outbox {
+        own,
         lanes: lanes.into(),
+        in_use: Vec::with_capacity(workers.into()),
         spare: SpareBatches::default(),
-        borrowed,
+        borrowed: BorrowedShards::new(lenders.iter().map(Lender::borrower).collect()),
         batches_sent: 0,
         writes_sent: 0,
     };
-    let outboxes: Vec<_> = lanes.into_iter().zip((0..workers).map(borrowed)).map(outbox).collect();
-    let inboxes = sources.into_iter().map(|sources| Inbox {
+    let outboxes: Vec<_> = (0..).zip(lanes).map(outbox).collect();
+    let inboxes = sources.into_iter().zip(doorbells).map(|(sources, doorbell)| Inbox {
+        doorbell,
+        unfinished: Senders::default(),
         deferred: sources.iter().map(|_| None).collect(),
         sources: sources.into(),
     });
@@ -87,8 +94,11 @@ pub fn mesh<M>(workers: u16) -> io::Result<(Vec<MeshEnd<M>>, Arc<Wakers>)> {
 /// Sends messages to all other workers. [`Outbox::flush`] at the end of each turn puts them into
 /// the queues.
 pub struct Outbox<M> {
+    own: u16,
     /// Indexed by worker; `None` for the worker itself.
     lanes: Box<[Option<Lane<M>>]>,
+    /// The lanes with messages that are not in their queues.
+    in_use: Vec<u16>,
     spare: SpareBatches,
     /// The shards of sleeping workers, which need no message.
     pub borrowed: BorrowedShards,
@@ -122,6 +132,7 @@ impl SpareBatches {
 
 struct Lane<M> {
     producer: Producer<Message<M>>,
+    doorbell: Arc<Doorbell>,
     /// The batch that the next write is added to.
     filling: Option<Box<WriteBatch>>,
     /// Messages that are not in the queue yet, oldest first.
@@ -131,14 +142,19 @@ struct Lane<M> {
 }
 
 impl<M> Lane<M> {
-    fn new(producer: Producer<Message<M>>) -> Self {
-        Self { producer, filling: None, unsent: VecDeque::new(), batches_in_flight: 0 }
+    fn new(producer: Producer<Message<M>>, doorbell: Arc<Doorbell>) -> Self {
+        Self { producer, doorbell, filling: None, unsent: VecDeque::new(), batches_in_flight: 0 }
     }
 
     /// Whether no message is unsent and every batch has been returned.
     #[inline]
     fn is_idle(&self) -> bool {
-        self.filling.is_none() && self.unsent.is_empty() && self.batches_in_flight == 0
+        !self.is_in_use() && self.batches_in_flight == 0
+    }
+
+    #[inline]
+    fn is_in_use(&self) -> bool {
+        self.filling.is_some() || !self.unsent.is_empty()
     }
 
     /// Moves unsent messages into the queue. Returns whether the receiver has a new message.
@@ -184,7 +200,12 @@ impl<M> Outbox<M> {
     fn add_to_batch(&mut self, shard: ShardId, add: impl FnOnce(&mut WriteBatch)) {
         self.writes_sent += 1;
         let lane = self.lanes[usize::from(shard.0)].as_mut().expect(NO_OWN_QUEUE);
-        let batch = lane.filling.get_or_insert_with(|| self.spare.take());
+        let batch = lane.filling.get_or_insert_with(|| {
+            if lane.unsent.is_empty() {
+                self.in_use.push(shard.0);
+            }
+            self.spare.take()
+        });
         add(batch);
         if batch.is_full() {
             self.finish_batch(shard.0);
@@ -214,6 +235,9 @@ impl<M> Outbox<M> {
     }
 
     fn append(&mut self, worker: u16, message: Message<M>) {
+        if !self.lane(worker).is_in_use() {
+            self.in_use.push(worker);
+        }
         self.finish_batch(worker);
         self.lane(worker).unsent.push_back(message);
     }
@@ -227,17 +251,24 @@ impl<M> Outbox<M> {
     /// Moves all messages into the queues, as far as they have space, and calls `pushed` for each
     /// worker that has a new message. Call it at the end of a turn.
     pub fn flush(&mut self, mut pushed: impl FnMut(u16)) {
-        for worker in 0..self.lanes.len() as u16 {
+        let own = self.own;
+        let mut in_use = std::mem::take(&mut self.in_use);
+        in_use.retain(|&worker| {
             self.finish_batch(worker);
-            if self.lanes[usize::from(worker)].as_mut().is_some_and(Lane::flush) {
+            let lane = self.lane(worker);
+            if lane.flush() {
+                lane.doorbell.ring(own);
                 pushed(worker);
             }
-        }
+            lane.is_in_use()
+        });
+        self.in_use = in_use;
     }
 
-    /// Whether a message waits for space in a queue.
+    /// Whether a message is not in its queue. After [`Outbox::flush`], it waits for space there.
+    #[inline]
     pub fn is_blocked(&self) -> bool {
-        self.lanes.iter().flatten().any(|lane| !lane.unsent.is_empty())
+        !self.in_use.is_empty()
     }
 
     /// Whether no message is unsent and every batch has been returned.
@@ -266,6 +297,9 @@ impl<M> Outbox<M> {
 
 /// Receives the messages of all other workers.
 pub struct Inbox<M> {
+    doorbell: Arc<Doorbell>,
+    /// The senders whose messages were not all handled in the last turn.
+    unfinished: Senders,
     /// Indexed by worker; `None` for the worker itself.
     sources: Box<[Option<Consumer<Message<M>>>]>,
     /// The message of each worker that was put back, if any.
@@ -273,9 +307,17 @@ pub struct Inbox<M> {
 }
 
 impl<M> Inbox<M> {
-    /// Number of workers.
-    pub fn workers(&self) -> u16 {
-        self.sources.len() as u16
+    /// Returns the workers that may have sent messages. Take all of them, or call
+    /// [`Inbox::postpone`].
+    pub fn take_senders(&mut self) -> Senders {
+        let mut senders = std::mem::take(&mut self.unfinished);
+        self.doorbell.take(&mut senders);
+        senders
+    }
+
+    /// Leaves the further messages of `worker` for the next turn.
+    pub fn postpone(&mut self, worker: u16) {
+        self.unfinished.insert(worker);
     }
 
     /// Removes the oldest message of `worker`.
@@ -289,20 +331,19 @@ impl<M> Inbox<M> {
     pub fn put_back(&mut self, worker: u16, message: Message<M>) {
         let before = self.deferred[usize::from(worker)].replace(message);
         assert!(before.is_none(), "messages are taken one at a time");
+        self.postpone(worker);
     }
 
     /// Whether all messages are those that were put back, or were sent after them.
     pub fn is_held_up(&mut self) -> bool {
-        let mut lanes = self.deferred.iter().zip(&mut self.sources);
-        lanes.all(|(deferred, source)| {
-            deferred.is_some() || source.iter_mut().all(Consumer::is_empty)
-        })
+        self.unfinished = self.take_senders();
+        self.unfinished.into_iter().all(|worker| self.deferred[usize::from(worker)].is_some())
     }
 
     /// Whether there is no message. The worker checks this last before it sleeps.
-    pub fn is_empty(&mut self) -> bool {
-        self.deferred.iter().all(Option::is_none)
-            && self.sources.iter_mut().flatten().all(Consumer::is_empty)
+    #[inline]
+    pub fn is_empty(&self) -> bool {
+        self.unfinished.is_empty() & self.doorbell.is_silent()
     }
 }
 

@@ -10,6 +10,7 @@ use ringcache_replication::state::Replication;
 
 use crate::allowance::Allowances;
 use crate::backup_state::Backups;
+use crate::client_memory::NodeUsage;
 use crate::clients::Clients;
 use crate::clock::Clock;
 use crate::counters::WorkerStats;
@@ -43,6 +44,8 @@ pub struct WorkerShared {
     pub draining: AtomicU16,
     /// Connected clients.
     pub clients: Clients,
+    /// The memory of their connections.
+    pub client_usage: NodeUsage,
     /// In a cgroup that counts the buffers of sockets towards a limit.
     pub socket_share: Option<SocketShare>,
     /// The bytes by which the buffers of clients can exceed their limit before the node reaches a

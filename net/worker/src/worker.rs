@@ -4,6 +4,9 @@
 //! and ends with a call into the kernel, which also sleeps if no work is left. `Worker::turn` lists
 //! the steps. Each part is a type in `worker/`, with `has_work` and `next_timeout` if it has work
 //! that no event announces.
+//!
+//! Most turns are *routine*: they only serve clients. Links, forwarding and the shard's maintenance
+//! then run only if these requests have left work for them, as if the worker had slept otherwise.
 
 mod accepting;
 mod datagrams;
@@ -33,7 +36,7 @@ mod writes;
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use ringcache_engine::Shard;
 use ringcache_uring::connection::ConnectionId;
@@ -109,8 +112,8 @@ impl Worker {
         let links = shared.replication.clone().map(|replication| Box::new(Links::new(replication)));
         let upstream = WorkerUpstream::of(&shared);
         let flash = WorkerFlash::of(&shared);
-        // These parts must learn of every write, so the owner has to wake anyway.
-        let lends = upstream.is_none() && flash.is_none() && shared.workers.len() > 1;
+        // Flash must learn of every write, so the owner has to wake anyway.
+        let lends = flash.is_none() && shared.workers.len() > 1;
         accepting::count_cores(&shared.clients);
         let spin_time = Duration::from_micros(u64::from(options.spin_us));
         let local = Local::new(shared, init.control, init.shard, init.reader, mesh.outbox);
@@ -145,7 +148,6 @@ impl Worker {
         sys::keep_freed_buffers(self.local.shared.options.queue_bytes);
         while !self.has_stopped() {
             self.turn();
-            self.clients.note_turn_start(Instant::now());
         }
         if let Some(keys) = self.held_keys() {
             tracing::error!(
@@ -161,20 +163,10 @@ impl Worker {
     }
 
     fn turn(&mut self) {
-        self.driver.take_completions(&mut self.completions, &self.sleeper.wakers);
-        // Afterwards, so that no lock counts from before its command or its copy was sent.
-        self.local.now = self.local.shared.clock.now();
-        self.local.counters().turns.add(1);
-        if self.links.is_some() || self.upstream.is_some() || self.forwarding.is_some() {
-            self.local.at = self.local.shared.began.elapsed();
+        self.begin_turn();
+        if !self.inbox.is_empty() {
+            self.handle_messages();
         }
-        self.forward(Forwarding::begin_turn);
-        self.local.delays_writers = self.local.shard.delays_writers()
-            || self.links.as_ref().is_some_and(|links| links.delays_writers(self.local.at));
-        let is_owner_behind = self.forwarding.as_ref().is_some_and(|it| it.is_owner_behind());
-        self.clients.begin_turn(is_owner_behind, host!(self));
-        self.flash.iter_mut().for_each(|flash| flash.begin_turn(&mut self.local, &mut self.driver));
-        self.handle_messages();
         while let Some(waiter) = self.local.reader.next_woken() {
             self.deliveries().woken(ConnectionId::from_bits(waiter));
             // One record can wake thousands of sessions. The limits of memory apply between turns.
@@ -185,7 +177,9 @@ impl Worker {
         self.handle_completions();
         self.clients.resume_waiting(host!(self));
         self.accept_clients();
-        self.run_tasks();
+        if self.queues.has_work() {
+            self.run_tasks();
+        }
         self.run_periodic();
         // Before the links, so that the writes of other nodes reach the replicas in this turn.
         self.forward(Forwarding::serve);
@@ -196,6 +190,29 @@ impl Worker {
         observing::publish_events(&mut self.local);
         self.clients.end_turn(host!(self));
         self.datagrams.iter_mut().for_each(|datagrams| datagrams.start_sends(&mut self.driver));
+        self.end_turn();
+    }
+
+    #[inline(always)]
+    fn begin_turn(&mut self) {
+        let is_signalled =
+            self.driver.take_completions(&mut self.completions, &self.sleeper.wakers);
+        self.local.is_routine = !is_signalled && self.flash.is_none() && self.shutdown.is_none();
+        // Afterwards, so that no lock counts from before its command or its copy was sent.
+        self.local.now = self.local.shared.clock.now();
+        self.local.at = self.local.elapsed();
+        self.local.counters().turns.add(1);
+        self.forward(Forwarding::begin_turn);
+        self.local.delays_writers = self.local.shard.delays_writers()
+            || self.links.as_ref().is_some_and(|links| links.delays_writers(self.local.at));
+        let is_owner_behind = self.forwarding.as_ref().is_some_and(|it| it.is_owner_behind());
+        self.clients.begin_turn(is_owner_behind, host!(self));
+        self.flash.iter_mut().for_each(|flash| flash.begin_turn(&mut self.local, &mut self.driver));
+    }
+
+    /// Maintains the shard, submits the turn's output, and sleeps if no work is left.
+    #[inline(always)]
+    fn end_turn(&mut self) {
         let mut needs_maintenance = self.local.maintain();
         if let Some(flash) = &mut self.flash {
             needs_maintenance |= flash.end_turn(&mut self.local, &mut self.driver);
@@ -211,8 +228,10 @@ impl Worker {
             self.links.iter_mut().for_each(|links| links.yield_core());
         } else {
             let wait = sleeping::wait_for(self.next_timeout(needs_maintenance));
-            let Self { sleeper, local, links, inbox, driver, .. } = self;
-            sleeper.sleep(wait, local, links.as_deref(), inbox, driver);
+            let Self { sleeper, local, links, upstream, inbox, driver, .. } = self;
+            let may_lend = links.as_ref().is_none_or(|links| links.allows_lending)
+                && upstream.as_ref().is_none_or(|upstream| upstream.is_idle(local));
+            sleeper.sleep(wait, may_lend, local, inbox, driver);
         }
     }
 
@@ -231,7 +250,9 @@ impl Worker {
         {
             self.set_refusing(!self.refuses_clients);
         }
-        if let Some(acceptor) = self.acceptor.as_mut().filter(|_| !self.local.is_stopping) {
+        if let Some(acceptor) =
+            self.acceptor.as_mut().filter(|it| !it.is_settled && !self.local.is_stopping)
+        {
             let (clients, counters) = (&self.local.shared.clients, self.local.counters());
             let admitted = acceptor.poll(&mut self.driver, clients, counters);
             admitted.into_iter().for_each(|client| self.assign(client));
@@ -261,13 +282,14 @@ impl Worker {
 
     /// Passes a new connection on, or opens it if it is for this worker.
     fn assign(&mut self, client: AdmittedClient) {
-        if let Some(own) = self.acceptor.as_ref().expect(PART).pass_on(client, &mut self.local) {
+        if let Some(own) = self.acceptor.as_mut().expect(PART).pass_on(client, &mut self.local) {
             self.clients.open(own.socket, own.settings, host!(self));
         }
     }
 
     /// Handles up to `TASKS_PER_TURN` requests of other threads, and as many tasks.
     fn run_tasks(&mut self) {
+        self.local.is_routine = false;
         for _ in 0..TASKS_PER_TURN {
             let Some(request) = self.queues.requests.take() else { break };
             self.handle_request(request);
@@ -291,6 +313,7 @@ impl Worker {
         if std::mem::replace(&mut self.periodic_second, now.seconds.0) == now.seconds.0 {
             return;
         }
+        self.local.is_routine = false;
         self.local.outbox.borrowed.return_all();
         self.local.traffic.publish(&self.local.shared.traffic, self.local.number);
         self.sleeper.measure_load();
@@ -303,13 +326,17 @@ impl Worker {
 
     /// Runs the links, and sends the replies that replicas have acknowledged.
     fn poll_links(&mut self) {
-        let Some(links) = &mut self.links else { return };
+        let Some(links) = self.links.as_mut().filter(|links| links.is_due(&self.local)) else {
+            return;
+        };
         links.poll(&mut self.local, &mut self.driver);
         while let Some(links) = &mut self.links
             && let Some(reply) = links.next_reply(&mut self.local, &mut self.driver)
         {
             self.deliveries().release(reply);
         }
+        let Self { links, local, sleeper, .. } = self;
+        links.as_mut().expect(PART).end_poll(local, sleeper.idle_links());
     }
 
     fn poll_upstream(&mut self) {
@@ -317,6 +344,7 @@ impl Worker {
         if upstream.is_idle(local) {
             return;
         }
+        local.is_routine = false;
         for reply in upstream.poll(local, forwarding.as_deref()) {
             self.deliveries().release(reply);
         }
@@ -352,27 +380,27 @@ impl Worker {
 
     /// The time until the earliest check that no event triggers; `None` if there is none.
     fn next_timeout(&self, needs_maintenance: bool) -> Option<Duration> {
-        let (at, at_least) = (self.local.at, |timeout: Duration| timeout.max(TIMEOUT_PAUSE_MIN));
+        let (at, mut earliest) = (self.local.at, Earliest::default());
+        earliest.add(self.local.gate.writes.next_timeout(at));
+        earliest.add(self.links.as_ref().and_then(|links| links.next_timeout(at)));
+        earliest.add(self.upstream.as_ref().and_then(|upstream| upstream.next_timeout(at)));
+        earliest.add(self.local.locks.as_ref().and_then(|locks| locks.next_timeout(at)));
+        earliest.add(self.forwarding.as_ref().and_then(|part| part.next_timeout(at)));
+        earliest.0 = earliest.0.map(|timeout| timeout.max(TIMEOUT_PAUSE_MIN));
         let waits_for_state =
             self.shutdown.is_some() || self.acceptor.as_ref().is_some_and(Acceptor::is_paused);
-        let timeouts = [
-            self.local.outbox.is_blocked().then_some(FULL_MESH_PAUSE),
-            needs_maintenance.then_some(MAINTENANCE_PAUSE),
-            waits_for_state.then_some(STATE_CHECK_PAUSE),
-            self.clients.next_timeout(),
-            WorkerFlash::next_timeout(&self.local),
-            self.local.gate.writes.next_timeout(at).map(at_least),
-            self.links.as_ref().and_then(|links| links.next_timeout(at)).map(at_least),
-            self.upstream.as_ref().and_then(|upstream| upstream.next_timeout(at)).map(at_least),
-            self.local.locks.as_ref().and_then(|locks| locks.next_timeout(at)).map(at_least),
-            self.forwarding.as_ref().and_then(|part| part.next_timeout(at)).map(at_least),
-        ];
-        earliest(timeouts)
+        earliest.add(self.local.outbox.is_blocked().then_some(FULL_MESH_PAUSE));
+        earliest.add(needs_maintenance.then_some(MAINTENANCE_PAUSE));
+        earliest.add(waits_for_state.then_some(STATE_CHECK_PAUSE));
+        earliest.add(WorkerFlash::next_timeout(&self.local));
+        self.clients.add_timeouts(&mut earliest, at);
+        earliest.0
     }
 
     /// Stops accepting connections and requests.
     fn start_shutdown(&mut self) {
         (self.shutdown, self.local.is_stopping) = (Some(Shutdown::begin()), true);
+        self.local.is_routine = false;
         // Setting `stopping` does not always wake the other workers.
         self.sleeper.wakers.wake_all();
         let Self { local, driver, acceptor, datagrams, links, .. } = self;
@@ -398,8 +426,20 @@ impl Worker {
     }
 }
 
-/// The shortest of these timeouts. In most turns there is none, which this finds out quickly.
-#[inline(always)]
-fn earliest<const N: usize>(timeouts: [Option<Duration>; N]) -> Option<Duration> {
-    if timeouts.iter().all(Option::is_none) { None } else { timeouts.into_iter().flatten().min() }
+/// The shortest of some timeouts. In most turns there is none, which costs one branch for each.
+#[derive(Default)]
+struct Earliest(Option<Duration>);
+
+impl Earliest {
+    #[inline(always)]
+    fn add(&mut self, timeout: Option<Duration>) {
+        if let Some(timeout) = timeout {
+            self.lower(timeout);
+        }
+    }
+
+    #[cold]
+    fn lower(&mut self, timeout: Duration) {
+        self.0 = Some(self.0.map_or(timeout, |earlier| earlier.min(timeout)));
+    }
 }

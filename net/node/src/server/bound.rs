@@ -317,5 +317,6 @@ fn descriptor_needs(config: &Config) -> DescriptorNeeds<'_> {
         is_in_cluster: config.forwards(),
         has_http: config.http.is_some(),
         flash_files: config.flash.files.len(),
+        handshake_threads: config.handshake_threads(),
     }
 }

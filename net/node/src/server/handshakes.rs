@@ -1,8 +1,8 @@
-//! The thread that performs TLS handshakes. One handshake takes longer than a hundred requests, so
+//! The threads that perform TLS handshakes. One handshake takes longer than a hundred requests, so
 //! it must not run on a worker.
 //!
 //! The acceptor assigns a socket to a worker and submits it here. After the handshake, that worker
-//! receives the connection with its keys and the data that the client has already sent. The thread
+//! receives the connection with its keys and the data that the client has already sent. A thread
 //! is not pinned to a core and has the priority of the workers. It limits the number and the
 //! duration of handshakes: when there are too many, it closes the oldest one.
 
@@ -32,15 +32,36 @@ use super::ServeError;
 use super::error::start_thread;
 use crate::certificates::Tls;
 use crate::limits::{HANDSHAKE_SECONDS_MAX, HANDSHAKES_MAX};
+use crate::node::Node;
 
 /// Poller key of the event that signals new sockets. All other keys belong to handshakes.
 const NEW_CLIENTS_KEY: u64 = 0;
 /// New handshakes that may start before those in progress get their next turn.
 const ADMITTED_PER_TURN: usize = 16;
 
-/// The state of the handshake thread. Create it with [`Handshakes::new`], then call
-/// [`Handshakes::start`].
-pub struct Handshakes {
+/// Starts the threads, which run until the process ends. Returns the queue for accepted sockets,
+/// and one queue of finished connections per worker.
+pub fn start(
+    node: &Node,
+    wakers: &Arc<Wakers>,
+) -> Result<(HandshakeQueue, Vec<AcceptedQueue>), ServeError> {
+    let (accepted, ends): (Vec<_>, _) = (0..node.config.workers).map(|_| mpsc::channel()).unzip();
+    let mut queue = HandshakeQueue::default();
+    for _ in 0..node.config.handshake_threads() {
+        let mut handshakes = Handshakes::new(node, wakers, &mut queue, accepted.clone())
+            .map_err(|source| ServeError::System { what: "cannot create an eventfd", source })?;
+        start_thread("handshakes", move || {
+            sys::use_short_slices();
+            loop {
+                handshakes.turn();
+            }
+        })?;
+    }
+    Ok((queue, ends))
+}
+
+/// The state of one thread.
+struct Handshakes {
     shared: Arc<WorkerShared>,
     tls: Arc<Tls>,
     wakers: Arc<Wakers>,
@@ -50,6 +71,8 @@ pub struct Handshakes {
     accepted_queues: Vec<mpsc::Sender<TlsConnection>>,
     /// Ordered by start, and therefore by deadline.
     handshakes: BTreeMap<u64, PendingHandshake>,
+    /// This thread's share of [`HANDSHAKES_MAX`].
+    handshakes_max: usize,
     last_key: u64,
     buffer: Vec<u8>,
 }
@@ -72,51 +95,37 @@ enum HandshakeProgress {
 }
 
 impl Handshakes {
-    /// Creates the thread's state, the queue for accepted sockets, and one queue of finished
-    /// connections per worker.
+    /// Creates the state of a thread, and adds it to `queue`.
     ///
     /// Errors: the kernel refuses a file descriptor.
-    pub fn new(
-        shared: Arc<WorkerShared>,
-        tls: Arc<Tls>,
-        wakers: Arc<Wakers>,
-    ) -> io::Result<(Self, HandshakeQueue, Vec<AcceptedQueue>)> {
+    fn new(
+        node: &Node,
+        wakers: &Arc<Wakers>,
+        queue: &mut HandshakeQueue,
+        accepted_queues: Vec<mpsc::Sender<TlsConnection>>,
+    ) -> io::Result<Self> {
         let event = Arc::new(sys::event()?);
         let poller = Poller::new()?;
         poller.watch_event(event.as_fd(), NEW_CLIENTS_KEY)?;
         let (sender, new_clients) = mpsc::channel();
-        let (accepted_queues, ends): (Vec<_>, Vec<_>) =
-            (0..shared.workers.len()).map(|_| mpsc::channel()).unzip();
-        let handshake_queue = HandshakeQueue::new(sender, Arc::clone(&event));
-        let buffer = vec![0; RECEIVE_BUFFER_BYTES];
-        let handshakes = Self {
-            shared,
-            tls,
-            wakers,
+        queue.add_thread(sender, Arc::clone(&event));
+        Ok(Self {
+            shared: Arc::clone(&node.shared),
+            tls: Arc::clone(&node.tls),
+            wakers: Arc::clone(wakers),
             new_clients,
             event,
             poller,
             accepted_queues,
             handshakes: BTreeMap::new(),
+            handshakes_max: HANDSHAKES_MAX / node.config.handshake_threads().max(1),
             last_key: NEW_CLIENTS_KEY,
-            buffer,
-        };
-        Ok((handshakes, handshake_queue, ends))
-    }
-
-    /// Starts the thread. It runs until the process ends.
-    pub fn start(mut self) -> Result<(), ServeError> {
-        let run = move || {
-            sys::use_short_slices();
-            loop {
-                self.turn();
-            }
-        };
-        start_thread("handshakes", run)
+            buffer: vec![0; RECEIVE_BUFFER_BYTES],
+        })
     }
 
     fn turn(&mut self) {
-        let mut keys = Vec::new();
+        let (mut keys, before) = (Vec::new(), self.handshakes.len() as u64);
         let deadline = self.handshakes.first_key_value().map(|(_, handshake)| handshake.deadline);
         let time = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
         if let Err(error) = self.poller.wait(time, &mut keys)
@@ -133,7 +142,8 @@ impl Handshakes {
             }
         }
         self.close_expired(Instant::now());
-        self.tls.handshakes.store(self.handshakes.len() as u64, Ordering::Relaxed);
+        let added = (self.handshakes.len() as u64).wrapping_sub(before);
+        self.tls.handshakes.fetch_add(added, Ordering::Relaxed);
     }
 
     /// Starts up to [`ADMITTED_PER_TURN`] handshakes. If more may be queued, it signals the event
@@ -151,7 +161,7 @@ impl Handshakes {
         let Some(Ok(handshake)) = started else {
             return self.record_failure(&client, "no certificate is configured for this listener");
         };
-        if self.handshakes.len() >= HANDSHAKES_MAX {
+        if self.handshakes.len() >= self.handshakes_max {
             self.close_oldest("too many handshakes are in progress");
         }
         self.last_key += 1;
@@ -341,8 +351,8 @@ mod tests {
         let (engine, _shards) = Engine::open(&config.engine_options(), 1).unwrap();
         let node = Node::new(config, engine, Seconds(1));
         let (_ends, wakers) = mesh::mesh::<()>(1).unwrap();
-        let (mut handshakes, _submitted, _accepted) =
-            Handshakes::new(Arc::clone(&node.shared), Arc::clone(&node.tls), wakers).unwrap();
+        let mut handshakes =
+            Handshakes::new(&node, &wakers, &mut Default::default(), Vec::new()).unwrap();
         let (started, limit) = (Instant::now(), Duration::from_secs(HANDSHAKE_SECONDS_MAX));
         let seconds = Duration::from_secs;
         let mut connect = |key: u64, since: Instant, sent: &[u8]| {

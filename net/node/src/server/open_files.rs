@@ -35,6 +35,7 @@ pub(super) struct DescriptorNeeds<'a> {
     pub is_in_cluster: bool,
     pub has_http: bool,
     pub flash_files: usize,
+    pub handshake_threads: usize,
 }
 
 /// The connections that the limit of open files allows.
@@ -132,6 +133,7 @@ impl DescriptorNeeds<'_> {
         DESCRIPTORS_AT_START
             + further_listeners
             + self.flash_files as u64
+            + 2 * self.handshake_threads.saturating_sub(1) as u64
             + u64::from(self.workers) * per_worker
     }
 
@@ -173,6 +175,7 @@ mod tests {
     fn needs(sockets: &SocketOptions, is_in_cluster: bool) -> DescriptorNeeds<'_> {
         DescriptorNeeds {
             flash_files: 0,
+            handshake_threads: 0,
             sockets,
             connections_max: 4096,
             workers: 4,

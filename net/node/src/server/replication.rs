@@ -25,6 +25,7 @@ use ringcache_replication::role::SourceId;
 use ringcache_replication::state::Replication;
 use ringcache_replication::wire::greeting::{Hello, Purpose};
 use ringcache_uring::sys;
+use ringcache_worker::forwarding::executors::Executors;
 use ringcache_worker::forwarding::frame::REWIND_REVISION;
 use ringcache_worker::shared::WorkerShared;
 use ringcache_worker::tasks::TaskSender;
@@ -86,6 +87,7 @@ struct ThreadContext {
     comparisons: Arc<AtomicUsize>,
     /// Number of connected operators on other machines.
     operators: Arc<AtomicUsize>,
+    executors: Arc<Executors>,
     /// Number of connections on which other nodes send read-only requests.
     members: Arc<AtomicUsize>,
     /// Links whose handshake is complete, until `Roles` decides whether to open or discard them.
@@ -258,6 +260,7 @@ impl OpenedReplication {
             dialler: self.dialler(),
             refusal_log: Arc::clone(&self.acceptor.refusal_log),
             comparisons: Arc::default(),
+            executors: Arc::default(),
             operators: Arc::default(),
             members: Arc::default(),
             dialled: Arc::default(),

@@ -13,7 +13,7 @@ use ringcache_worker::worker::{Listener, ThreadQueues, WorkerInit};
 
 use super::ServeError;
 use super::flash_files::FlashFiles;
-use super::handshakes::Handshakes;
+use super::handshakes;
 use super::sockets::Sockets;
 use super::worker_threads::{RunningWorker, WorkerThread};
 use crate::config::Config;
@@ -101,8 +101,8 @@ pub(super) fn start_workers(
     Ok(RunningWorkers { workers: workers.collect(), wakers: Arc::clone(&wakers), tasks, requests })
 }
 
-/// Starts the handshake thread if TLS is enabled. Returns its input queue and one output queue per
-/// worker.
+/// Starts the handshake threads if TLS is enabled. Returns their input queue and one output queue
+/// per worker.
 fn start_handshakes(
     node: &Arc<Node>,
     wakers: &Arc<Wakers>,
@@ -110,10 +110,6 @@ fn start_handshakes(
     if !node.config.tls.enabled {
         return Ok((None, Vec::new().into_iter()));
     }
-    let (shared, tls) = (Arc::clone(&node.shared), Arc::clone(&node.tls));
-    let (handshakes, handshake_queue, accepted_queues) =
-        Handshakes::new(shared, tls, Arc::clone(wakers))
-            .map_err(|source| ServeError::System { what: "cannot create an eventfd", source })?;
-    handshakes.start()?;
+    let (handshake_queue, accepted_queues) = handshakes::start(node, wakers)?;
     Ok((Some(handshake_queue), accepted_queues.into_iter()))
 }

@@ -69,7 +69,7 @@ impl WorkerThread {
         if is_pinned && cores.len() < workers {
             return Err(ServeError::TooFewCores { cores: cores.len(), workers });
         }
-        check_threads(workers, interface)?;
+        check_threads(workers, config.handshake_threads(), interface)?;
         let buffer_bytes = config.worker_options().queue_bytes as u64;
         let (ready, all_ready) = mpsc::channel();
         let mut worker_threads = Vec::with_capacity(workers);
@@ -143,9 +143,13 @@ impl RunningWorker {
 }
 
 /// Checks that the system allows all threads of a node. An executor has two.
-fn check_threads(workers: usize, interface: IoInterface) -> Result<(), ServeError> {
+fn check_threads(
+    workers: usize,
+    handshakes: usize,
+    interface: IoInterface,
+) -> Result<(), ServeError> {
     let per_worker = if interface == IoInterface::Uring { 2 } else { 1 };
-    let count = per_worker * workers + OTHER_THREADS_MAX;
+    let count = per_worker * workers + handshakes.saturating_sub(1) + OTHER_THREADS_MAX;
     threads::check_room(count).map_err(|error| {
         let advice = "raise the limit of processes (ulimit -u, TasksMax=) or lower -t";
         ServeError::Executor(format!("{count} threads are needed ({error}): {advice}"))

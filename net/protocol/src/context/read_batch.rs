@@ -155,9 +155,11 @@ impl<'e, 'i, 'r> ReadBatch<'e, 'i, 'r> {
         probe(self.pending(0, 2 * GROUP), reader);
         prefetch_values(self.pending(0, GROUP), reader);
         while self.answered < self.slots.len() {
-            prefetch_values(self.pending(GROUP, GROUP), reader);
-            probe(self.pending(2 * GROUP, GROUP), reader);
             let end = self.slots.len().min(self.answered + GROUP);
+            if end < self.slots.len() {
+                prefetch_values(self.pending(GROUP, GROUP), reader);
+                probe(self.pending(2 * GROUP, GROUP), reader);
+            }
             for pending in &self.slots[self.answered..end] {
                 self.answered += 1;
                 answer(pending, read_context, output)?;

@@ -86,6 +86,9 @@ pub fn kind(input: &[u8]) -> Option<CommandKind> {
     if input.first() == Some(&REQUEST) {
         return kind_of_frame(&BinaryHeader::read(input)?);
     }
+    if input.starts_with(b"get ") || input.starts_with(b"mg ") {
+        return Some(CommandKind::Get);
+    }
     let line = input[..scan::find(b'\n', input).unwrap_or(input.len())].trim_ascii_end();
     let mut words = line.split(|byte| *byte == b' ');
     let verb = words.next()?;

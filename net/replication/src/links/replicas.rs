@@ -13,6 +13,7 @@ use crate::counters::SenderCounters;
 use crate::guarantee::AckMode;
 use crate::history::{Cause, HistoryStart, ShardSnapshot};
 use crate::limits::{LINK_RETENTION_TIME, REPLICAS_MAX, SUSPENDED_COPIES_MAX};
+use crate::links::unanimous::UnanimousReplicas;
 use crate::log_sender::suspended::SuspendedCopy;
 use crate::log_sender::{Follower, LogSender};
 use crate::role::Role;
@@ -32,6 +33,7 @@ pub struct Replicas {
     outage: Option<Outage>,
     positions: Vec<Version>,
     marks: Vec<u64>,
+    unanimous: UnanimousReplicas,
     recent: Option<RecentPositions>,
     refusals: OncePerSecond,
     /// How far the reads of this shard were passed on to its primary.
@@ -358,21 +360,32 @@ impl Replicas {
     /// Must be called after the links are polled. Updates the watermarks with the positions of the
     /// replicas. `wake` is called for workers that wait for them.
     pub fn update_watermarks<'f>(
+        &mut self,
         senders: impl Iterator<Item = &'f LogSender>,
-        shard: u16,
+        shard: &Shard,
         replication: &Replication,
         mut wake: impl FnMut(u16),
     ) {
-        let Some(watermarks) = replication.control.manual().and_then(ManualControl::watermarks)
-        else {
-            return;
-        };
-        for sender in senders {
-            let position = if sender.is_following() { sender.position().0 } else { 0 };
-            if let Some(replica_index) = sender.replica_index {
-                watermarks.advance(replica_index, shard, position, &mut wake);
+        let Some(manual) = replication.control.manual() else { return };
+        if let Some(watermarks) = manual.watermarks() {
+            for sender in senders {
+                let position = if sender.is_following() { sender.position().0 } else { 0 };
+                if let Some(replica_index) = sender.replica_index {
+                    watermarks.advance(replica_index, shard.id().0, position, &mut wake);
+                }
             }
         }
+        self.unanimous.update(manual, shard.latest(), &mut self.marks);
+    }
+
+    /// Whether all replicas follow all shards and confirm each write.
+    pub fn are_unanimous(&self) -> bool {
+        self.unanimous.holds()
+    }
+
+    /// Whether the failure of a link has left the shard without a replica.
+    pub fn has_outage(&self) -> bool {
+        self.outage.is_some()
     }
 
     /// Requests that the watermarks reach `version`, the version of the newest waiting reply of
@@ -385,7 +398,8 @@ impl Replicas {
         manual: &ManualControl,
         wake: impl FnMut(u16),
     ) -> bool {
-        let Some(watermarks) = manual.watermarks() else { return false };
+        let watermarks = manual.watermarks().filter(|_| !self.are_unanimous());
+        let Some(watermarks) = watermarks else { return false };
         let replicas = manual.guarantee().ack_mode.replicas_required();
         // Only one request is in flight at a time. The next one covers all later versions.
         let is_in_flight =
@@ -400,7 +414,8 @@ impl Replicas {
         manual: &ManualControl,
     ) -> Version {
         let ack_mode = manual.guarantee().ack_mode;
-        let watermark = manual.watermarks().map_or(Version(u64::MAX), |watermarks| {
+        let watermarks = manual.watermarks().filter(|_| !self.are_unanimous());
+        let watermark = watermarks.map_or(Version(u64::MAX), |watermarks| {
             Version(watermarks.reached(ack_mode.replicas_required(), &mut self.marks))
         });
         self.positions.clear();
@@ -417,12 +432,14 @@ impl Replicas {
 }
 
 /// Why clients' writes to `shard` are refused, or `None` if they are accepted. Must be called in
-/// every turn, and before the first write after a promotion.
+/// every turn, and before the first write after a promotion. `is_complete`: enough replicas are
+/// known to follow all shards.
 pub fn refusal<'f>(
     shard: &mut Shard,
     senders: impl Iterator<Item = &'f LogSender> + Clone,
     replication: &Replication,
     view: &mut RuleView,
+    is_complete: bool,
     moment: Moment,
 ) -> Option<WriteRefusal> {
     if replication.role() == Role::Replica {
@@ -449,6 +466,7 @@ pub fn refusal<'f>(
     };
     if manual
         .watermarks()
+        .filter(|_| !is_complete)
         .is_some_and(|watermarks| watermarks.complete() < guarantee.ack_mode.replicas_required())
     {
         return Some(WriteRefusal::TooFewReplicas);

@@ -2,6 +2,7 @@
 //! answered when replicas have applied it.
 
 use std::iter;
+use std::sync::Arc;
 use std::time::Duration;
 
 use ringcache_engine::{
@@ -9,6 +10,7 @@ use ringcache_engine::{
 };
 
 use super::{LinkContext, LinkMessage, WorkerLinks, senders};
+use crate::counters::SenderCounters;
 use crate::guarantee::AckMode;
 use crate::limits::LINK_BEHIND_TIME;
 use crate::links::pending_acks::PendingAcks;
@@ -48,7 +50,7 @@ impl<R> WriteAdmission<R> {
     pub fn new(shard: &mut Shard, replication: &Replication, moment: Moment) -> Self {
         replication.announce_writers(shard, moment.now);
         let (mut writes, mut view) = (Self::default(), RuleView::default());
-        let refusal = refusal(shard, iter::empty(), replication, &mut view, moment);
+        let refusal = refusal(shard, iter::empty(), replication, &mut view, false, moment);
         writes.update(refusal, replication, &view);
         writes
     }
@@ -149,6 +151,12 @@ impl<R> WriteAdmission<R> {
         }
     }
 
+    /// Whether replies wait for replicas.
+    #[inline]
+    pub fn has_waiting(&self) -> bool {
+        self.pending.as_ref().is_some_and(|pending| !pending.is_empty())
+    }
+
     /// The time until the oldest delayed reply times out.
     pub fn next_timeout(&self, at: Duration) -> Option<Duration> {
         self.pending.as_ref()?.next_timeout(at)
@@ -172,19 +180,24 @@ impl WorkerLinks {
     }
 
     /// Whether other threads may write to the shard while its worker sleeps. They may if no write
-    /// depends on replicas, and every link collects writes until an acknowledgement wakes the
-    /// worker anyway. A writer must wake it after
+    /// depends on replicas. A writer must wake the worker if there are [idle
+    /// links](WorkerLinks::idle_links), and after
     /// [`LINK_EARLY_BYTES`](crate::limits::LINK_EARLY_BYTES) of long records.
     pub fn allows_lending<R>(&self, writes: &WriteAdmission<R>, shard: &Shard) -> bool {
-        let Some(manual) = self.replication.control.manual() else { return false };
-        let mut links = self.table.iter().filter_map(|entry| entry.link.as_deref()).peekable();
+        let manual = self.replication.control.manual();
         writes.is_free()
-            && manual.guarantee().min_replicas == 0
+            && manual.is_none_or(|manual| manual.guarantee().min_replicas == 0)
             && self.replication.role() == Role::Primary
             && shard.site().is_none()
             && !self.is_stopping
-            && links.peek().is_some()
-            && links.all(|link| link.end.sender().is_some_and(|it| it.can_ignore_writes(shard)))
+            && !self.replicas.has_outage()
+    }
+
+    /// The counters of the links that do not collect writes until an acknowledgement wakes the
+    /// worker anyway.
+    pub fn idle_links(&self, shard: &Shard) -> impl Iterator<Item = &Arc<SenderCounters>> {
+        let idle = senders(&self.table).filter(|sender| !sender.can_ignore_writes(shard));
+        idle.map(|sender| &sender.counters)
     }
 
     /// Returns the next reply that replicas have acknowledged or that has timed out. The flag is

@@ -29,6 +29,7 @@ impl Control {
             guarantee: AtomicU64::new(guarantee.to_bits()),
             watermarks: (shards > 1).then(|| Watermarks::new(shards, REPLICAS_MAX)),
             replica_indexes: Mutex::default(),
+            membership: AtomicU64::new(0),
         })
     }
 
@@ -71,6 +72,8 @@ pub struct ManualControl {
     watermarks: Option<Watermarks>,
     /// By index in the watermarks: the ID of the replica and the number of its links.
     replica_indexes: Mutex<Vec<(u128, u32)>>,
+    /// Counts the changes of these indexes and of the guarantee.
+    membership: AtomicU64,
 }
 
 impl ManualControl {
@@ -82,6 +85,19 @@ impl ManualControl {
 
     pub(super) fn set_guarantee(&self, guarantee: Guarantee) {
         self.guarantee.store(guarantee.to_bits(), Ordering::Relaxed);
+        self.membership.fetch_add(1, Ordering::Release);
+    }
+
+    /// A number that changes whenever a link to a replica opens or closes, or the guarantee
+    /// changes. The worker of that link sees the change at once.
+    #[inline]
+    pub fn membership(&self) -> u64 {
+        self.membership.load(Ordering::Acquire)
+    }
+
+    /// The number of replicas that have a link. It takes a lock.
+    pub fn linked_replicas(&self) -> usize {
+        lock(&self.replica_indexes).iter().filter(|(_, links)| *links > 0).count()
     }
 
     /// The watermarks, if replies depend on them.
@@ -107,6 +123,7 @@ impl ManualControl {
         }
         indexes[index] = (replica, links + 1);
         watermarks.register(index);
+        self.membership.fetch_add(1, Ordering::Release);
         Some(index)
     }
 
@@ -116,5 +133,6 @@ impl ManualControl {
         let watermarks = self.watermarks.as_ref().expect("an index exists only with watermarks");
         watermarks.advance(index, shard, 0, wake);
         lock(&self.replica_indexes)[index].1 -= 1;
+        self.membership.fetch_add(1, Ordering::Release);
     }
 }

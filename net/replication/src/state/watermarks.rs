@@ -17,6 +17,8 @@
 //!   watermarks >= version? then reply         old position < requested <= new? then wake
 //! ```
 //!
+//! None of that is needed while every replica must confirm every write: see `UnanimousReplicas`.
+//!
 //! At least one of the two sees what the other has stored. `tests/watermarks_model.rs` checks this
 //! file with loom.
 
@@ -38,6 +40,8 @@ pub struct Watermarks {
     positions: Box<[AtomicU64]>,
     /// By shard: the version that its worker waits for.
     requested: Box<[AtomicU64]>,
+    /// The highest of them.
+    highest_requested: AtomicU64,
     /// By shard: all later writes have at least this version.
     latest: Box<[AtomicU64]>,
 }
@@ -53,6 +57,7 @@ impl Watermarks {
             used: AtomicUsize::new(0),
             positions: numbers(shards * replicas_max),
             requested: numbers(shards),
+            highest_requested: AtomicU64::new(0),
             latest: numbers(shards),
         }
     }
@@ -75,6 +80,9 @@ impl Watermarks {
         stored.store(position, Ordering::Relaxed);
         fence(Ordering::SeqCst);
         let has_started_or_stopped = before == 0 || position == 0;
+        if !has_started_or_stopped && self.requested() <= before {
+            return;
+        }
         for (worker, requested) in (0..).zip(&self.requested) {
             let requested = requested.load(Ordering::Relaxed);
             if worker != shard
@@ -97,6 +105,7 @@ impl Watermarks {
         mut wake: impl FnMut(u16),
     ) -> bool {
         self.requested[usize::from(shard)].store(version, Ordering::Relaxed);
+        self.highest_requested.fetch_max(version, Ordering::Relaxed);
         fence(Ordering::SeqCst);
         if self.reached(replicas, marks) >= version {
             return true;
@@ -117,11 +126,7 @@ impl Watermarks {
     /// The highest version that any worker waits for. All shards must raise their clocks above it,
     /// so that their replicas can confirm it.
     pub fn requested(&self) -> u64 {
-        self.requested
-            .iter()
-            .map(|requested| requested.load(Ordering::Relaxed))
-            .max()
-            .unwrap_or_default()
+        self.highest_requested.load(Ordering::Relaxed)
     }
 
     /// Publishes the clock of `shard`: the highest version that its next position can have.

@@ -272,9 +272,10 @@ impl Driver {
         either!(&mut self.0, driver => driver.has_pending_work())
     }
 
-    /// Moves all available completions into `into`.
+    /// Moves all available completions into `into`. Returns whether the worker's eventfd was
+    /// signalled or its alarm has fired since the last call.
     #[inline]
-    pub fn take_completions(&mut self, into: &mut VecDeque<Completion>, wakers: &Wakers) {
+    pub fn take_completions(&mut self, into: &mut VecDeque<Completion>, wakers: &Wakers) -> bool {
         match &mut self.0 {
             Backend::Uring(driver) => driver.take_completions(into, wakers),
             Backend::Epoll(driver) => driver.take_completions(into),

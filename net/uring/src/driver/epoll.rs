@@ -49,6 +49,8 @@ pub(super) struct EpollDriver {
     completed: Completed,
     /// Whether the last submission has only sent.
     has_skipped_poll: bool,
+    /// Whether the eventfd or the alarm has had an event that the worker does not know of.
+    is_signalled: bool,
     pub(super) files: Option<FileThreads>,
 }
 
@@ -81,6 +83,7 @@ impl EpollDriver {
             buffers: ReceiveArea::new(buffer_bytes)?,
             completed: Completed::default(),
             has_skipped_poll: false,
+            is_signalled: false,
         })
     }
 
@@ -240,8 +243,12 @@ impl EpollDriver {
         };
         self.poll(timeout);
         self.continue_sends();
-        self.listeners.accept(&mut self.completed);
-        self.datagrams.receive(&mut self.completed);
+        if self.listeners.has_work() {
+            self.listeners.accept(&mut self.completed);
+        }
+        if self.datagrams.has_work() {
+            self.datagrams.receive(&mut self.completed);
+        }
         self.continue_receives();
     }
 
@@ -263,22 +270,28 @@ impl EpollDriver {
                 EventSource::Datagrams(number) => {
                     self.datagrams.note_event(number, flags, &self.poller)
                 }
-                EventSource::Woken => self.completed.is_urgent = true,
-                EventSource::Alarm => {
-                    self.poller.note_alarm();
+                source @ (EventSource::Woken | EventSource::Alarm) => {
+                    if source == EventSource::Alarm {
+                        self.poller.note_alarm();
+                    }
                     self.completed.is_urgent = true;
+                    self.is_signalled = true;
                 }
             }
         }
     }
 
+    #[inline(always)]
     fn continue_sends(&mut self) {
-        for index in self.sendable.drain(..) {
+        for &index in &self.sendable {
             if let Some(stream) = find(&mut self.streams, index) {
                 stream.continue_send(&self.poller, &mut self.completed);
             }
         }
-        self.datagrams.send(&self.poller, &mut self.completed);
+        self.sendable.clear();
+        if self.datagrams.has_sockets() {
+            self.datagrams.send(&self.poller, &mut self.completed);
+        }
     }
 
     /// Receives on each queued stream once, as long as there is room. Those that have more to read
@@ -302,13 +315,15 @@ impl EpollDriver {
         self.completed.is_urgent
     }
 
-    pub fn take_completions(&mut self, into: &mut VecDeque<Completion>) {
+    #[inline]
+    pub fn take_completions(&mut self, into: &mut VecDeque<Completion>) -> bool {
         self.completed.is_urgent = false;
         if into.is_empty() {
             std::mem::swap(into, &mut self.completed.list);
         } else {
             into.append(&mut self.completed.list);
         }
+        std::mem::take(&mut self.is_signalled)
     }
 }
 

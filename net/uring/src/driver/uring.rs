@@ -350,7 +350,8 @@ impl UringDriver {
         self.completions.len() > self.nonblocking_sends || self.submissions.taskrun()
     }
 
-    pub fn take_completions(&mut self, into: &mut VecDeque<Completion>, wakers: &Wakers) {
+    pub fn take_completions(&mut self, into: &mut VecDeque<Completion>, wakers: &Wakers) -> bool {
+        let mut is_signalled = false;
         self.nonblocking_sends = 0;
         self.completions.sync();
         while let Some(entry) = self.completions.next() {
@@ -359,8 +360,14 @@ impl UringDriver {
             let result = u32::try_from(entry.result()).map_err(|_| entry.result().wrapping_neg());
             match Tag::from_bits(entry.user_data()) {
                 Tag::Ignored | Tag::Woken => {}
-                Tag::Event => self.read_event(),
-                Tag::Alarm => self.alarm.is_set = false,
+                Tag::Event => {
+                    self.read_event();
+                    is_signalled = true;
+                }
+                Tag::Alarm => {
+                    self.alarm.is_set = false;
+                    is_signalled = true;
+                }
                 Tag::Wake(worker) => {
                     tracing::debug!(
                         ?result,
@@ -403,6 +410,7 @@ impl UringDriver {
             }
         }
         self.completions.sync();
+        is_signalled
     }
 
     fn has_nothing_to_submit(&self) -> bool {

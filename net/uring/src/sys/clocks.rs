@@ -21,19 +21,28 @@ fn duration(time: libc::timeval) -> Duration {
 }
 
 /// Unix time in milliseconds, accurate to a few milliseconds. Costs no system call.
+#[inline]
 pub fn unix_millis() -> u64 {
     let time = clock(libc::CLOCK_REALTIME_COARSE);
     time.tv_sec.unsigned_abs() * 1000 + time.tv_nsec.unsigned_abs() / 1_000_000
 }
 
 /// Milliseconds of the monotonic clock, accurate to a few milliseconds. Costs no system call.
+#[inline]
 pub fn monotonic_millis() -> u64 {
     let time = clock(libc::CLOCK_MONOTONIC_COARSE);
     time.tv_sec.unsigned_abs() * 1000 + time.tv_nsec.unsigned_abs() / 1_000_000
 }
 
+/// The clock of [`Instant`](std::time::Instant), in a form with cheaper arithmetic.
+#[inline]
+pub fn monotonic_time() -> Duration {
+    exact(libc::CLOCK_MONOTONIC)
+}
+
 /// Time since the machine was started, including the time for which it was suspended. Costs no
 /// system call.
+#[inline]
 pub fn boot_time() -> Duration {
     exact(libc::CLOCK_BOOTTIME)
 }
@@ -43,11 +52,13 @@ pub fn thread_cpu_time() -> Duration {
     exact(libc::CLOCK_THREAD_CPUTIME_ID)
 }
 
+#[inline]
 fn exact(id: libc::clockid_t) -> Duration {
     let time = clock(id);
     Duration::new(time.tv_sec.unsigned_abs(), time.tv_nsec.unsigned_abs() as u32)
 }
 
+#[inline]
 fn clock(clock: libc::clockid_t) -> libc::timespec {
     let mut time = MaybeUninit::<libc::timespec>::uninit();
     // SAFETY: the pointer is valid for writes of one timespec; the kernel fills it when it returns

@@ -10,6 +10,7 @@
 //! - `router`: decides whether a copy, a replica or the primary answers a read.
 //! - `heat`, `copies`: which keys get a copy, and the copies.
 //! - `proxy`: commands that this node has forwarded, until their replies arrive.
+//! - `executors`: which worker executes the commands of another node.
 //! - `sequences`: the order in which this node executes the commands of others.
 //! - `values`: replies without a value that their reader has.
 //! - `room`: whether a client can take such a reply.
@@ -17,6 +18,7 @@
 //! `worker/forwarding.rs` sends and receives, and executes the commands of other nodes.
 
 mod copies;
+pub mod executors;
 pub mod frame;
 mod heat;
 pub mod payloads;

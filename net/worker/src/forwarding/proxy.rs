@@ -489,6 +489,12 @@ impl Proxy {
         }
     }
 
+    /// Whether it has no command.
+    #[inline]
+    pub fn is_idle(&self) -> bool {
+        self.requests.len() == 0 && self.broadcasts.is_empty()
+    }
+
     /// Whether a command was sent to this node and has no reply. Cost: a pass over all commands.
     pub fn is_waiting_for(&self, node: NodeId) -> bool {
         self.requests.any_sent_to(node)

@@ -391,6 +391,12 @@ impl Router {
         self.unsettled() > 0 || !self.proxy.requests.woken.is_empty()
     }
 
+    /// Whether no command and no check is under way.
+    #[inline]
+    pub fn is_idle(&self) -> bool {
+        self.proxy.is_idle() && self.unsettled() == 0 && self.replica.due_at().is_none()
+    }
+
     pub fn copy_bytes(&self) -> usize {
         self.copies.bytes
     }

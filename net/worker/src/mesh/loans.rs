@@ -4,9 +4,23 @@
 //! wake-ups cost more than the write. So a worker lends its shard while it sleeps, and the sender
 //! executes the write itself.
 
+use std::sync::Arc;
+
 use ringcache_engine::{Now, Outcome, Shard, ShardId, Status, Write};
+use ringcache_replication::counters::SenderCounters;
 use ringcache_replication::limits::LINK_EARLY_BYTES;
 use ringcache_uring::loan::Borrower;
+
+use crate::upstream::FetchContext;
+
+/// What a borrower must do for the owner of a shard.
+#[derive(Default)]
+pub struct LoanTerms {
+    /// In a cluster, the filter of written keys must learn of each write.
+    pub fetch_context: Option<Box<FetchContext>>,
+    /// The links that no acknowledgement is going to wake. The first change wakes the owner.
+    pub idle_links: Vec<Arc<SenderCounters>>,
+}
 
 /// A worker's access to the shards of all others.
 ///
@@ -15,16 +29,17 @@ use ringcache_uring::loan::Borrower;
 /// sleeps.
 pub struct BorrowedShards {
     /// Indexed by shard.
-    borrowers: Box<[Borrower<Shard>]>,
+    borrowers: Box<[Borrower<Shard, LoanTerms>]>,
     /// Shards that this worker has written to, and whose maintenance it must do or hand over.
     in_care: Vec<u16>,
-    /// Shards whose long records have passed a multiple of [`LINK_EARLY_BYTES`] in this turn.
+    /// Shards that had an idle link, or whose long records have passed a multiple of
+    /// [`LINK_EARLY_BYTES`] in this turn.
     to_replicate: Vec<u16>,
     writes: u64,
 }
 
 impl BorrowedShards {
-    pub(super) fn new(borrowers: Box<[Borrower<Shard>]>) -> Self {
+    pub(super) fn new(borrowers: Box<[Borrower<Shard, LoanTerms>]>) -> Self {
         let [in_care, to_replicate] = [(); 2].map(|()| Vec::with_capacity(borrowers.len()));
         Self { borrowers, in_care, to_replicate, writes: 0 }
     }
@@ -35,10 +50,20 @@ impl BorrowedShards {
     pub(super) fn write(&mut self, shard: ShardId, write: &Write<'_>, now: Now) -> Option<Outcome> {
         let borrower = &mut self.borrowers[usize::from(shard.0)];
         let was_held = borrower.is_holding();
-        let lent = borrower.borrow()?;
+        let (lent, terms) = borrower.borrow()?;
+        if let Some(fetch_context) = &mut terms.fetch_context {
+            fetch_context.written.insert(write.hash, &write.op);
+        }
         let batches = |lent: &Shard| lent.extent_bytes_written() / LINK_EARLY_BYTES;
-        let (before, outcome) = (batches(lent), lent.apply(write, now));
-        if batches(lent) != before && !self.to_replicate.contains(&shard.0) {
+        let batches_before = batches(lent);
+        let changes_before = lent.changes();
+        let outcome = lent.apply(write, now);
+        let wakes_link = lent.changes() != changes_before && !terms.idle_links.is_empty();
+        if wakes_link {
+            terms.idle_links.drain(..).for_each(|link| link.note_unread());
+        }
+        if (wakes_link || batches(lent) != batches_before) && !self.to_replicate.contains(&shard.0)
+        {
             self.to_replicate.push(shard.0);
         }
         if !was_held && !self.in_care.contains(&shard.0) {
@@ -80,9 +105,9 @@ impl BorrowedShards {
         self.in_care.retain(|shard| {
             let borrower = &mut self.borrowers[usize::from(*shard)];
             let has_work = !borrower.is_wanted()
-                && borrower.borrow().is_some_and(|shard| {
+                && borrower.borrow().is_some_and(|(shard, _)| {
                     shard.remember_evicted(remembers_evicted);
-                    shard.maintain(now)
+                    shard.maintain_if_due(now)
                 });
             borrower.give_back();
             has_work
@@ -90,7 +115,13 @@ impl BorrowedShards {
         !self.in_care.is_empty()
     }
 
-    /// The next shard whose links have enough long records for a batch.
+    /// Whether no shard was written to since [`BorrowedShards::end_turn`] had no work left.
+    #[inline]
+    pub fn is_unused(&self) -> bool {
+        self.in_care.is_empty()
+    }
+
+    /// The next shard whose links have a batch to send.
     #[inline]
     pub fn next_to_replicate(&mut self) -> Option<u16> {
         self.to_replicate.pop()

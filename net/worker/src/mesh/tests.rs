@@ -6,7 +6,7 @@ use std::thread;
 use ringcache_engine::{Delete, Engine, EngineOptions, KeyHash, Now, Op, ShardId, Status, Write};
 use ringcache_uring::loan::Lender;
 
-use super::{ConnectionId, Message, mesh, queue};
+use super::{ConnectionId, LoanTerms, Message, mesh, queue};
 use crate::limits::{MESH_BATCH_WRITES, MESH_QUEUE_MESSAGES};
 
 fn delete(key: &[u8]) -> Write<'_> {
@@ -62,6 +62,7 @@ fn messages_wait_in_order_while_the_queue_is_full() {
         let mut woken = 0;
         sender.outbox.flush(|worker| woken += u32::from(worker == 1));
         assert_eq!(woken, 1, "the receiver has a new message");
+        assert!(receiver.inbox.take_senders().eq([0]));
         while let Some(message) = receiver.inbox.take(0) {
             let Message::Writes(batch) = message else { panic!("only writes were sent") };
             for connection_id in batch.connection_ids() {
@@ -79,7 +80,7 @@ fn messages_wait_in_order_while_the_queue_is_full() {
 #[test]
 fn a_lent_value_has_one_user_at_a_time() {
     const BORROWED_MIN: u64 = 20_000;
-    let (mut lender, mut count, is_over) = (Lender::<u64>::new(), 0, AtomicBool::new(false));
+    let (mut lender, mut count, is_over) = (Lender::<u64, ()>::new(), 0, AtomicBool::new(false));
     let add = |count: &mut u64| *count = std::hint::black_box(*count) + 1;
     let additions: u64 = thread::scope(|scope| {
         let borrowers = [lender.borrower(), lender.borrower()].map(|mut borrower| {
@@ -87,7 +88,7 @@ fn a_lent_value_has_one_user_at_a_time() {
             scope.spawn(move || {
                 let mut added = 0;
                 while !is_over.load(Ordering::Relaxed) {
-                    added += borrower.borrow().map(add).map_or(0, |()| 1);
+                    added += borrower.borrow().map(|(count, ())| add(count)).map_or(0, |()| 1);
                     if added % 7 == 0 || !borrower.is_holding() || borrower.is_wanted() {
                         borrower.give_back();
                         thread::yield_now();
@@ -98,7 +99,7 @@ fn a_lent_value_has_one_user_at_a_time() {
         });
         let mut own = 0;
         while count - own < BORROWED_MIN {
-            lender.lend(&mut count, thread::yield_now);
+            lender.lend(&mut count, &mut (), thread::yield_now);
             add(&mut count);
             own += 1;
         }
@@ -120,7 +121,7 @@ fn a_shard_is_borrowed_only_while_it_is_lent_and_no_write_is_on_its_way() {
     let outbox = &mut sender.outbox;
     assert!(outbox.write_if_lent(ShardId(1), &write, now).is_none(), "the owner is awake");
     outbox.push(ShardId(1), ConnectionId::from_bits(0), &write, false);
-    owner.lender.lend(&mut shards[1], || {
+    owner.lender.lend(&mut shards[1], &mut LoanTerms::default(), || {
         assert!(outbox.write_if_lent(ShardId(1), &write, now).is_none(), "a batch is being filled");
         outbox.flush(|_| {});
         assert!(outbox.write_if_lent(ShardId(1), &write, now).is_none(), "a batch is in flight");

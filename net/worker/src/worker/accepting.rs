@@ -45,6 +45,8 @@ pub struct Acceptor {
     /// When `waiting` became non-empty.
     waiting_since: Option<Instant>,
     paused_until: Option<Instant>,
+    /// Whether [`Acceptor::poll`] has nothing to do until the next completion.
+    pub is_settled: bool,
 }
 
 struct ArmedListener {
@@ -85,6 +87,7 @@ impl Acceptor {
             waiting: VecDeque::new(),
             waiting_since: None,
             paused_until: None,
+            is_settled: false,
         }
     }
 
@@ -97,6 +100,7 @@ impl Acceptor {
         clients: &Clients,
         counters: &Counters,
     ) -> Option<AdmittedClient> {
+        self.is_settled = false;
         // Completions can arrive after the listeners were closed.
         let listener = self.listeners.get_mut(listener as usize)?;
         listener.active -= 1;
@@ -151,7 +155,7 @@ impl Acceptor {
         }
     }
 
-    /// Continues to accept connections. Call once per turn. Each turn accepts at most
+    /// Continues to accept connections. Each turn accepts at most
     /// `ACCEPTS_PER_TURN` per listener, because other clients wait meanwhile. Returns waiting
     /// connections that are now within the limit.
     pub fn poll(
@@ -175,7 +179,8 @@ impl Acceptor {
         if self.paused_until.is_some_and(|until| Instant::now() >= until) {
             self.paused_until = None;
         }
-        let accepts = self.waiting.is_empty() && self.paused_until.is_none();
+        let accepts = !self.is_paused();
+        self.is_settled = accepts;
         for (number, listener) in (0..).zip(&mut self.listeners) {
             if listener.suspended.is_some() {
                 continue;
@@ -183,6 +188,7 @@ impl Acceptor {
             if accepts {
                 let doubled = (2 * listener.wanted).clamp(1, ACCEPTS_PER_TURN);
                 listener.wanted = if listener.active == 0 { doubled } else { 1 };
+                self.is_settled &= listener.wanted == 1;
                 for _ in listener.active..listener.wanted {
                     driver.accept(number, listener.listener.socket.as_fd());
                     listener.active += 1;
@@ -200,6 +206,7 @@ impl Acceptor {
     /// Returns whether that has succeeded.
     pub fn set_refusing(&mut self, refuses: bool, driver: &mut Driver) -> bool {
         let mut has_succeeded = true;
+        self.is_settled = false;
         for (number, armed) in (0..).zip(&mut self.listeners) {
             let Listener { socket, backlog, .. } = &armed.listener;
             match armed.suspended {
@@ -223,10 +230,10 @@ impl Acceptor {
         has_succeeded
     }
 
-    /// Passes a client to the handshake thread or to another worker. Returns it if it is for this
+    /// Passes a client to a handshake thread or to another worker. Returns it if it is for this
     /// worker.
-    pub fn pass_on(&self, client: AdmittedClient, local: &mut Local) -> Option<AdmittedClient> {
-        match &self.handshake_queue {
+    pub fn pass_on(&mut self, client: AdmittedClient, local: &mut Local) -> Option<AdmittedClient> {
+        match &mut self.handshake_queue {
             Some(queue) if client.settings.encryption != Encryption::Off => queue.submit(client),
             _ if client.worker == local.number => return Some(client),
             _ => {

@@ -97,30 +97,35 @@ impl Worker {
 
     /// Handles the messages of every other worker, at most `MESH_QUEUE_MESSAGES` from each.
     pub(super) fn handle_messages(&mut self) {
-        for worker in 0..self.inbox.workers() {
-            for _ in 0..MESH_QUEUE_MESSAGES {
-                match self.inbox.take(worker) {
-                    None => break,
-                    Some(Message::Writes(batch)) => {
-                        if let Err(rest) = writes::execute_batch(&mut self.local, worker, batch) {
-                            self.inbox.put_back(worker, Message::Writes(rest));
-                            break;
-                        }
-                    }
-                    Some(Message::Outcomes(batch)) => {
-                        observing::note_executed(&self.local, &batch);
-                        for (connection_id, outcome) in batch.outcomes() {
-                            self.deliveries().outcome(connection_id, ShardId(worker), outcome);
-                        }
-                        self.local.outbox.recycle(worker, batch);
-                    }
-                    Some(Message::Other(message)) => self.handle_message(worker, message),
-                }
-            }
+        for worker in self.inbox.take_senders() {
+            self.handle_messages_of(worker);
         }
     }
 
+    fn handle_messages_of(&mut self, worker: u16) {
+        for _ in 0..MESH_QUEUE_MESSAGES {
+            match self.inbox.take(worker) {
+                None => return,
+                Some(Message::Writes(batch)) => {
+                    if let Err(rest) = writes::execute_batch(&mut self.local, worker, batch) {
+                        return self.inbox.put_back(worker, Message::Writes(rest));
+                    }
+                }
+                Some(Message::Outcomes(batch)) => {
+                    observing::note_executed(&self.local, &batch);
+                    for (connection_id, outcome) in batch.outcomes() {
+                        self.deliveries().outcome(connection_id, ShardId(worker), outcome);
+                    }
+                    self.local.outbox.recycle(worker, batch);
+                }
+                Some(Message::Other(message)) => self.handle_message(worker, message),
+            }
+        }
+        self.inbox.postpone(worker);
+    }
+
     fn handle_message(&mut self, worker: u16, message: WorkerMessage) {
+        self.local.is_routine = false;
         let Self { local, driver, links, upstream, forwarding, .. } = self;
         match message {
             WorkerMessage::Dump(id, mut step) => {

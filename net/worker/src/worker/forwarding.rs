@@ -59,6 +59,8 @@ pub(super) struct Forwarding {
     heard_epoch: u64,
     /// There is more work than fits into one turn.
     has_more: bool,
+    /// The last [`Forwarding::end_turn`] has left nothing that waits for a reply or a time.
+    is_resting: bool,
 }
 
 /// The other parts of the worker that forwarding uses.
@@ -83,10 +85,12 @@ impl Forwarding {
             missed_log: MissedLog::default(),
             heard_epoch: 0,
             has_more: false,
+            is_resting: false,
         }
     }
 
     /// Whether there is work that does not wait for an event.
+    #[inline]
     pub fn has_work(&self) -> bool {
         self.has_more || self.cluster.router.has_work()
     }
@@ -97,7 +101,12 @@ impl Forwarding {
     }
 
     /// The time until a forwarded command must be retried or times out, or a check is due.
+    #[inline]
     pub fn next_timeout(&self, at: Duration) -> Option<Duration> {
+        if self.is_resting { None } else { self.find_timeout(at) }
+    }
+
+    fn find_timeout(&self, at: Duration) -> Option<Duration> {
         let router = &self.cluster.router;
         let of_commands = router.proxy.next_timeout(at).into_iter().chain(router.next_review(at));
         of_commands.chain(Positions::next_timeout(&self.cluster)).min()
@@ -162,15 +171,18 @@ impl Forwarding {
     pub fn begin_turn(&mut self, host: &mut ForwardHost<'_>) {
         host.local.now.unix_millis =
             self.cluster.routing.site_clock.limit(host.local.now.unix_millis);
+        let version = self.cluster.version;
         if let Some(lapse) = self.cluster.begin_turn(host.local.at) {
             self.handle_lapse(lapse, host);
         }
+        host.local.is_routine &= version == self.cluster.version;
         host.local.locks.iter_mut().for_each(|locks| locks.update_routes());
         self.positions.note_reached(&mut self.cluster, host.local);
     }
 
     #[cold]
     fn handle_lapse(&mut self, lapse: Lapse, host: &mut ForwardHost<'_>) {
+        host.local.is_routine = false;
         host.clients.suspect_all(host.local.at);
         self.cluster.router.proxy.withhold_outdated();
         if lapse == Lapse::StrictLease {
@@ -186,6 +198,7 @@ impl Forwarding {
 
     /// Executes the commands that other nodes have forwarded, and passes the replies of other nodes
     /// to the waiting sessions.
+    #[inline]
     pub fn serve(&mut self, host: &mut ForwardHost<'_>) {
         self.has_more = false;
         for at in 0..self.links.active.len() {
@@ -197,7 +210,26 @@ impl Forwarding {
     }
 
     /// Sends commands and replies to other nodes.
+    #[inline]
     pub fn end_turn(&mut self, host: &mut ForwardHost<'_>) {
+        if !(host.local.is_routine && self.is_resting && self.cluster.router.is_idle()) {
+            self.run_proxy(host);
+        }
+        // The lease must be checked before any reply to another node reaches the kernel.
+        if self.cluster.has_lost_lease() {
+            self.drop_late_replies(host);
+        }
+        if !(self.is_resting && self.links.active.is_empty()) {
+            self.has_more |= self.links.poll_all(&mut self.cluster, host.local.number, host.driver);
+            self.is_resting = self.cluster.router.is_idle()
+                && !self.missed_log.is_holding
+                && self.find_timeout(host.local.at).is_none();
+        }
+        host.local.counters().overwrites.set(host.local.shard.overwrites());
+    }
+
+    /// Expires, retries and sends the commands of this worker's clients.
+    fn run_proxy(&mut self, host: &mut ForwardHost<'_>) {
         let LocalCluster { routing, routes, router, .. } = &mut self.cluster;
         router.proxy.expire(|node, sent_at| self.links.close_if_silent(node, sent_at));
         router.proxy.late.drain(..).for_each(|node| routing.failures.note(routes, node));
@@ -218,13 +250,8 @@ impl Forwarding {
         self.links.prepare(&routes.successors, routing, (host.local.number, host.local.at));
         Positions::ask(&mut self.cluster, &mut self.links, host.local);
         self.has_more |= self.replies.fail_commands(&mut self.cluster, host);
-        // The lease must be checked before any reply to another node reaches the kernel.
-        if self.cluster.has_lost_lease() {
-            self.drop_late_replies(host);
-        }
-        self.has_more |= self.links.poll_all(&mut self.cluster, host.local.number, host.driver);
+        self.is_resting = false;
         let (router, counters) = (&self.cluster.router, host.local.counters());
-        counters.overwrites.set(host.local.shard.overwrites());
         counters.copy_bytes.set(router.copy_bytes() as u64);
         counters.other_zone_reads.set(router.proxy.far_replies.0);
         counters.other_zone_bytes.set(router.proxy.far_replies.1);

@@ -1,6 +1,6 @@
-//! The queues between the workers and the thread for TLS handshakes.
+//! The queues between the workers and the threads for TLS handshakes.
 //!
-//! The worker that accepts a connection submits it to that thread. After the handshake, the worker
+//! The worker that accepts a connection submits it to one of them. After the handshake, the worker
 //! that the connection is assigned to receives it.
 
 use std::os::fd::{AsFd, OwnedFd};
@@ -25,24 +25,27 @@ pub struct TlsConnection {
     pub early: Vec<u8>,
 }
 
-/// Submits accepted connections to the handshake thread.
+/// Submits accepted connections to the handshake threads, in turn.
+#[derive(Default)]
 pub struct HandshakeQueue {
-    sender: mpsc::Sender<AdmittedClient>,
-    event: Arc<OwnedFd>,
+    threads: Vec<(mpsc::Sender<AdmittedClient>, Arc<OwnedFd>)>,
+    next: usize,
 }
 
 impl HandshakeQueue {
-    /// Creates a queue into `sender`. `event` wakes the thread that receives from it.
-    pub fn new(sender: mpsc::Sender<AdmittedClient>, event: Arc<OwnedFd>) -> Self {
-        Self { sender, event }
+    /// Adds a thread that receives from `sender`, and that `event` wakes.
+    pub fn add_thread(&mut self, sender: mpsc::Sender<AdmittedClient>, event: Arc<OwnedFd>) {
+        self.threads.push((sender, event));
     }
 
     /// Submits a connection. Cost: one system call; never blocks.
-    pub fn submit(&self, client: AdmittedClient) {
+    pub fn submit(&mut self, client: AdmittedClient) {
+        let (sender, event) = &self.threads[self.next];
         // The thread runs until the process ends.
-        let sent = self.sender.send(client);
+        let sent = sender.send(client);
         debug_assert!(sent.is_ok(), "the handshake thread has exited");
-        sys::signal_event(self.event.as_fd());
+        sys::signal_event(event.as_fd());
+        self.next = (self.next + 1) % self.threads.len();
     }
 }
 

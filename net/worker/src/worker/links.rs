@@ -9,8 +9,9 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use ringcache_engine::Version;
 use ringcache_engine::send_buffer::SendBuffer;
+use ringcache_engine::{Shard, Version};
+use ringcache_replication::counters::SenderCounters;
 use ringcache_replication::links::{LinkContext, LinkHost, LinkMessage, WorkerLinks};
 use ringcache_replication::log_receiver::shard_job::LinkId;
 use ringcache_replication::state::Replication;
@@ -32,6 +33,20 @@ pub(super) struct Links {
     connections: LinkConnections,
     /// The earliest time for [`Links::yield_core`].
     yield_at: Instant,
+    /// The state of the shard at the last poll. `None`: the links have had an event since, or wait
+    /// for a time.
+    rests_at: Option<ShardProgress>,
+    polled_at: ShardProgress,
+    /// See [`WorkerLinks::allows_lending`]. The shard must also be large enough.
+    pub allows_lending: bool,
+}
+
+/// What tells that a shard has news for its links.
+type ShardProgress = (u64, Version);
+
+#[inline]
+fn progress_of(shard: &Shard) -> ShardProgress {
+    (shard.changes(), shard.latest())
 }
 
 /// The connections of links, indexed like the links.
@@ -141,17 +156,46 @@ impl Links {
             state: WorkerLinks::new(replication),
             connections: LinkConnections::default(),
             yield_at: Instant::now(),
+            rests_at: None,
+            polled_at: ShardProgress::default(),
+            allows_lending: false,
         }
     }
 
     /// Whether there is work that does not wait for an event.
+    #[inline]
     pub fn has_work(&self) -> bool {
-        self.state.has_more()
+        self.rests_at.is_none() && self.state.has_more()
+    }
+
+    /// Whether this turn must call [`Links::poll`].
+    #[inline]
+    pub fn is_due(&self, local: &Local) -> bool {
+        !local.is_routine
+            || self.rests_at != Some(progress_of(&local.shard))
+            || local.gate.writes.has_waiting()
+    }
+
+    /// Notes what the poll has left. `idle_links` are for the borrowers of the shard.
+    pub fn end_poll(&mut self, local: &Local, idle_links: Option<&mut Vec<Arc<SenderCounters>>>) {
+        let Local { shard, gate, shared, at, .. } = local;
+        let may_rest = gate.writes.refusal().is_none()
+            && !self.state.has_more()
+            && !self.state.delays_writers(*at)
+            && self.state.has_only_replicas();
+        self.rests_at = Some(self.polled_at).filter(|_| may_rest);
+        let Some(idle_links) = idle_links else { return };
+        let share = shared.engine.memory_limit() / shared.workers.len() as u64;
+        self.allows_lending =
+            share >= LENT_PRIMARY_BYTES_MIN && self.state.allows_lending(&gate.writes, shard);
+        idle_links.clear();
+        idle_links.extend(self.state.idle_links(shard).cloned());
     }
 
     /// The time until there is such work.
+    #[inline]
     pub fn next_timeout(&self, at: Duration) -> Option<Duration> {
-        self.state.next_timeout(at)
+        if self.rests_at.is_some() { None } else { self.state.next_timeout(at) }
     }
 
     /// Lets other threads run during a copy. A worker that copies never sleeps, so clients and
@@ -175,20 +219,14 @@ impl Links {
     }
 
     /// See [`WorkerLinks::delays_writers`].
+    #[inline]
     pub fn delays_writers(&self, at: Duration) -> bool {
-        self.state.delays_writers(at)
+        self.rests_at.is_none() && self.state.delays_writers(at)
     }
 
     /// See [`WorkerLinks::delays_restore`].
     pub fn delays_restore(&self, local: &Local) -> bool {
         self.state.delays_restore(&local.shard, local.reader.has_flash())
-    }
-
-    /// See [`WorkerLinks::allows_lending`]. The shard must also be large enough.
-    pub fn allows_lending(&self, local: &Local) -> bool {
-        let share = local.shared.engine.memory_limit() / local.shared.workers.len() as u64;
-        share >= LENT_PRIMARY_BYTES_MIN
-            && self.state.allows_lending(&local.gate.writes, &local.shard)
     }
 
     /// See [`WorkerLinks::delays_stop`].
@@ -228,6 +266,7 @@ impl Links {
         local: &Local,
         driver: &mut Driver,
     ) {
+        self.rests_at = None;
         let connection = self.connections.find(link);
         connection.handle_received(connection_id(link), received, more, driver, |bytes| {
             self.state.handle_bytes(link, bytes, local.moment());
@@ -247,6 +286,7 @@ impl Links {
         local: &Local,
         driver: &mut Driver,
     ) {
+        self.rests_at = None;
         let connection = self.connections.find(link);
         connection.handle_sent(connection_id(link), outgoing, result, driver);
         let saved = connection.zero_copy.as_ref().map_or(0, |state| state.take_saved_bytes());
@@ -269,13 +309,17 @@ impl Links {
         });
     }
 
-    /// Does all work of the links for one turn. Call [`Links::next_reply`] afterwards.
+    /// Does all work of the links for one turn. Call [`Links::next_reply`] afterwards, and then
+    /// [`Links::end_poll`].
     pub fn poll(&mut self, local: &mut Local, driver: &mut Driver) {
+        // Jobs and the records of sources change a shard in more ways than writes do.
+        local.is_routine &= self.state.has_only_replicas();
         let turn_bytes = local.link_turn_bytes();
         self.with_context(local, driver, |links, gate, context| {
             links.poll(&mut gate.writes, context, turn_bytes);
         });
         local.received_bytes = 0;
+        self.polled_at = progress_of(&local.shard);
     }
 
     /// The next reply that replicas have acknowledged, or that has waited too long for them.

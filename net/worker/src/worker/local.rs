@@ -11,6 +11,7 @@ use ringcache_protocol::node_control::{NodeControl, SessionId};
 use ringcache_protocol::observe::Streams;
 use ringcache_replication::wire::liveness::Moment;
 use ringcache_uring::connection::ConnectionId;
+use ringcache_uring::sys;
 
 use super::forwarding::LocalCluster;
 use super::locks::WorkerLocks;
@@ -46,9 +47,12 @@ pub struct Local {
     pub is_stopping: bool,
     /// Whether compression was behind at the start of the turn, on this node or on a follower.
     pub delays_writers: bool,
-    /// Time from the start of the node to the start of the turn. Only updated if there are links,
-    /// an upstream or a cluster.
+    /// Whether this turn has had no event that could give any part work without its knowledge.
+    pub is_routine: bool,
+    /// Time from the start of the node to the start of the turn.
     pub at: Duration,
+    /// The start of the node, by [`sys::monotonic_time`].
+    began: Duration,
     /// When a client last sent data, on the same clock as `at`.
     received_at: Duration,
     /// Bytes received from clients since links were last polled.
@@ -78,7 +82,9 @@ impl Local {
             number: shard.id().0,
             traffic: WorkerTraffic::new(&shared.traffic),
             locks: WorkerLocks::of(&shared, shard.id()),
+            began: sys::monotonic_time().saturating_sub(shared.began.elapsed()),
             is_stopping: false,
+            is_routine: false,
             delays_writers: false,
             shared,
             control,
@@ -145,12 +151,21 @@ impl Local {
 
     /// Does the background work of the worker's shard, and of those that it has borrowed, which it
     /// gives back. Returns whether work is left.
+    #[inline]
     pub fn maintain(&mut self) -> bool {
-        let is_watched = self.shared.sessions.observers.wants(Streams::EVICTIONS);
-        let borrowed_have_work = self.outbox.borrowed.end_turn(self.now, is_watched);
+        let borrowed_have_work = !self.outbox.borrowed.is_unused() && self.maintain_borrowed();
+        let has_work = match self.is_routine {
+            true => self.shard.maintain_if_due(self.now),
+            false => self.shard.maintain(self.now),
+        };
+        has_work || borrowed_have_work
+    }
+
+    fn maintain_borrowed(&mut self) -> bool {
         let writes = self.outbox.borrowed.take_count();
         self.counters().borrowed_writes.add(writes);
-        self.shard.maintain(self.now) || borrowed_have_work
+        let is_watched = self.shared.sessions.observers.wants(Streams::EVICTIONS);
+        self.outbox.borrowed.end_turn(self.now, is_watched)
     }
 
     /// The numbers of all other workers.
@@ -181,6 +196,12 @@ impl Local {
     /// the largest `-I` that this node's memory allows.
     pub fn value_bytes_max(&self) -> u32 {
         (self.shared.engine.memory_limit() / 2).min(u64::from(ITEM_BYTES_MAX)) as u32
+    }
+
+    /// The present time, on the clock of `at`.
+    #[inline]
+    pub fn elapsed(&self) -> Duration {
+        sys::monotonic_time() - self.began
     }
 
     /// The time of the turn in the form that links use.

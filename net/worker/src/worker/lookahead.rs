@@ -15,6 +15,10 @@ pub(super) fn prefetch(
     driver: &Driver,
     reader: &Reader,
 ) -> usize {
+    // A lone request comes with the completion of the last reply.
+    if completions.len() <= 2 {
+        return completions.len();
+    }
     let (mut chunks, mut covered) = (ArrayVec::<_, { Reader::PREFETCH_KEYS_MAX }>::new(), 0);
     for completion in completions {
         if let Completion::Received { received: Received::Bytes(chunk), .. } = completion

@@ -14,6 +14,7 @@ use ringcache_protocol::node_control::SessionId;
 use ringcache_replication::links::{GreetedLink, LinkMessage};
 use ringcache_uring::connection::ConnectionId;
 
+use crate::forwarding::executors::ExecutorSeat;
 use crate::mesh;
 use crate::mesh::batch::WriteKind;
 use crate::options::ListenerSettings;
@@ -111,6 +112,8 @@ pub struct NewForwardLink {
     pub peer: ForwardPeer,
     /// When the handshake began. It orders the connections from one worker.
     pub began: Instant,
+    /// Counts a connection that brings commands for its worker.
+    pub seat: Option<ExecutorSeat>,
 }
 
 /// The other end of a connection for forwarded commands.
@@ -126,13 +129,6 @@ pub struct ForwardPeer {
 impl ForwardPeer {
     /// The worker that a proxy names on a connection that only asks for the topology.
     pub const FOLLOWER: u16 = u16::MAX;
-
-    /// Which of this node's `workers` executes the peer's commands. It is the same one for each new
-    /// connection, so that the commands stay in order.
-    pub fn executor(self, workers: u16) -> u16 {
-        let worker = u64::from(self.worker.unwrap_or(0));
-        (((self.node.0 >> 1) + worker) % u64::from(workers)) as u16
-    }
 }
 
 /// The node at the other end of a connection for forwarded commands.

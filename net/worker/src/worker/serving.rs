@@ -19,7 +19,7 @@ mod unfinished;
 mod writers;
 
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use ringcache_engine::SlotSpan;
 use ringcache_engine::send_buffer::SendBuffer;
@@ -31,7 +31,7 @@ use ringcache_uring::driver::{Outgoing, Received, ReceivedValue};
 use ringcache_uring::sys;
 
 use super::handshakes::TlsConnection;
-use super::{Host, Local, earliest, observing};
+use super::{Earliest, Host, Local, observing};
 use crate::forwarding::room::{AwaitedReply, ReplyRoom};
 use crate::limits::{
     BACKLOG_TIME, PACKING_PAUSE, RESUME_WORK_MIN, REVIEW_PAUSE, SHORTENED_PER_TURN, STARVING_MANY,
@@ -211,8 +211,8 @@ impl ClientServer {
     /// Reviews the clients that hold memory, and closes some if it runs out. Call it at the start
     /// of each turn. `is_owner_behind`: another node has asked that heavy writers wait.
     pub fn begin_turn(&mut self, is_owner_behind: bool, host: &mut Host<'_>) {
-        let (Local { shared, delays_writers, .. }, now) =
-            (&*host.local, self.service.latency.turn_began);
+        let (Local { shared, delays_writers, .. }, now) = (&*host.local, host.local.at);
+        self.service.latency.turn_began = now;
         let limit = shared.options.clients.connections_max;
         let vacant =
             || limit.saturating_sub(shared.clients.count()) as usize / shared.workers.len();
@@ -221,7 +221,7 @@ impl ClientServer {
         waits.inspect(|count| host.local.counters().packing_waits.add(*count as u64));
         self.service.schedule.begin_turn();
         self.service.memory.begin_turn(host.local);
-        let reviews = self.service.memory.stalls.begin_turn(self.service.latency.turn_began);
+        let reviews = self.service.memory.stalls.begin_turn(now);
         if reviews > 0 {
             self.review(reviews, host);
         }
@@ -245,6 +245,7 @@ impl ClientServer {
                 self.serve(slow, host, Service::end_failed_trial);
             }
         }
+        self.service.memory.has_changed = true;
         let memory = &self.service.memory;
         let Some(review) = memory.stalls.finish(host.local.counters()) else { return };
         let slow_values = host.local.shared.workers.iter().map(|worker| worker.slow_values.value());
@@ -314,12 +315,6 @@ impl ClientServer {
             self.shortened = next.connection as usize + 1;
             self.serve(next, host, |_, _, _| {});
         }
-    }
-
-    /// Sets the start time of the next turn, from which the latency of its requests is measured.
-    #[inline]
-    pub fn note_turn_start(&mut self, now: Instant) {
-        self.service.latency.turn_began = now;
     }
 
     /// Resumes sessions that waited for space in their output, for other clients or for memory.
@@ -418,6 +413,7 @@ impl ClientServer {
             }
         }
         self.service.schedule.unsent = unsent;
+        self.service.memory.publish(host.local);
     }
 
     fn resume_watchers(&mut self, host: &mut Host<'_>) {
@@ -516,14 +512,15 @@ impl ClientServer {
         schedule.has_work() || memory.stalls.has_work() || unfinished.has_work()
     }
 
-    /// The time until the next check for memory, compression, events of watchers or silent clients.
-    pub fn next_timeout(&self) -> Option<Duration> {
-        let has_watchers = !self.service.schedule.watching.is_empty();
-        let watch_pause = has_watchers.then_some(Duration::from_millis(WATCH_PAUSE_MILLIS));
-        let socket_pause = self.service.sockets.is_exceeded.then_some(REVIEW_PAUSE);
-        let packing_pause = self.service.schedule.writers.is_limiting().then_some(PACKING_PAUSE);
-        let pause = self.service.memory.pause().or(socket_pause);
-        let deferral = self.service.unfinished.next_timeout(self.service.latency.turn_began);
-        earliest([pause, watch_pause, packing_pause, deferral])
+    /// Adds the next checks for memory, compression, events of watchers and silent clients.
+    #[inline]
+    pub fn add_timeouts(&self, earliest: &mut Earliest, at: Duration) {
+        let Service { schedule, memory, sockets, unfinished, .. } = &self.service;
+        let has_watchers = !schedule.watching.is_empty();
+        earliest.add(has_watchers.then_some(Duration::from_millis(WATCH_PAUSE_MILLIS)));
+        earliest.add(schedule.writers.is_limiting().then_some(PACKING_PAUSE));
+        earliest.add(memory.pause());
+        earliest.add(sockets.is_exceeded.then_some(REVIEW_PAUSE));
+        earliest.add(unfinished.next_timeout(at));
     }
 }

@@ -4,16 +4,17 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ringcache_engine::{Now, Shard, ShardId};
+use ringcache_replication::counters::SenderCounters;
 use ringcache_uring::driver::{Driver, Wait};
 use ringcache_uring::loan::Lender;
 use ringcache_uring::sys;
 use ringcache_uring::wakers::Wakers;
 
 use super::Local;
-use super::links::Links;
 use super::message::WorkerInbox;
 use super::spin::Spin;
 use crate::limits::BUSY_PERCENT;
+use crate::mesh::loans::LoanTerms;
 
 /// How far the kernel's coarse clock may lag behind the exact time, in milliseconds.
 const CLOCK_STEP_MILLIS: u64 = 5;
@@ -30,16 +31,22 @@ pub(super) struct Sleeper {
 /// Lends the shard during sleeps, unless the worker is busy. Its sleeps are then too short, and it
 /// would often have to wait for its own shard.
 struct Lending {
-    lender: Lender<Shard>,
+    lender: Lender<Shard, LoanTerms>,
+    terms: LoanTerms,
     is_busy: bool,
     measured_at: Instant,
     cpu_time: Duration,
 }
 
 impl Sleeper {
-    pub fn new(wakers: Arc<Wakers>, spin_time: Duration, lender: Option<Lender<Shard>>) -> Self {
+    pub fn new(
+        wakers: Arc<Wakers>,
+        spin_time: Duration,
+        lender: Option<Lender<Shard, LoanTerms>>,
+    ) -> Self {
         let lending = lender.map(|lender| Lending {
             lender,
+            terms: LoanTerms::default(),
             is_busy: false,
             measured_at: Instant::now(),
             cpu_time: sys::thread_cpu_time(),
@@ -47,13 +54,19 @@ impl Sleeper {
         Self { wakers, spin: Spin::new(spin_time), lending }
     }
 
+    /// See [`LoanTerms::idle_links`]. `None` if the shard is never lent.
+    pub fn idle_links(&mut self) -> Option<&mut Vec<Arc<SenderCounters>>> {
+        self.lending.as_mut().map(|lending| &mut lending.terms.idle_links)
+    }
+
     /// Ends the turn. The worker counts as asleep for other workers and for memory reclamation only
     /// during this call.
+    #[inline]
     pub fn sleep(
         &mut self,
         wait: Wait,
+        may_lend: bool,
         local: &mut Local,
-        links: Option<&Links>,
         inbox: &mut WorkerInbox,
         driver: &mut Driver,
     ) {
@@ -68,17 +81,16 @@ impl Sleeper {
             return flag.set_awake();
         }
         local.counters().sleeps.add(1);
-        let is_allowed = || links.is_none_or(|links| links.allows_lending(local));
-        let lending = self.lending.as_mut().filter(|lending| !lending.is_busy && is_allowed());
+        let lending = self.lending.as_mut().filter(|lending| !lending.is_busy && may_lend);
         let _asleep = local.reader.sleep();
         let mut sleep = || {
             driver.submit(wait);
             flag.set_awake();
         };
-        match lending {
-            Some(lending) => lending.lender.lend(&mut local.shard, sleep),
-            None => sleep(),
-        }
+        let Some(Lending { lender, terms, .. }) = lending else { return sleep() };
+        std::mem::swap(&mut terms.fetch_context, &mut local.fetch_context);
+        lender.lend(&mut local.shard, terms, sleep);
+        std::mem::swap(&mut terms.fetch_context, &mut local.fetch_context);
     }
 
     /// Polls for work before sleeping, after submitting everything to the kernel.
@@ -111,10 +123,11 @@ impl Sleeper {
     /// Sends the messages of this turn, and wakes their receivers. While memory is short, it wakes
     /// all other workers, because one of their shards may have to evict. Only its owner packs a
     /// shard.
+    #[inline]
     pub fn send_messages(&self, local: &mut Local, driver: &mut Driver) {
         if local.shard.is_memory_short() {
             local.other_workers().for_each(|worker| self.wake(worker, driver));
-        } else if local.shard.may_have_packed() {
+        } else if local.shard.take_packing_news() {
             let packing =
                 local.other_workers().filter(|worker| local.shard.is_packing_due(ShardId(*worker)));
             packing.for_each(|worker| self.wake(worker, driver));
@@ -123,6 +136,9 @@ impl Sleeper {
             if local.shared.replication.is_some() {
                 self.wake(worker, driver);
             }
+        }
+        if !local.outbox.is_blocked() {
+            return;
         }
         local.outbox.flush(|worker| self.wake(worker, driver));
         let (writes, batches) = local.outbox.take_counts();

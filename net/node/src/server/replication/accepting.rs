@@ -193,7 +193,7 @@ impl PortServices for ThreadContext {
     }
 
     fn serve_proxy(&self, peer: AcceptedPeer) {
-        self.connector().accept_forwarding(peer.stream, &peer.hello, peer.began);
+        self.connector().accept_forwarding(peer.stream, &peer.hello, peer.began, &self.executors);
     }
 
     fn serve_importer(&self, peer: AcceptedPeer) {

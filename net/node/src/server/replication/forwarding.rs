@@ -1,9 +1,11 @@
 //! Opens the connections over which workers of different nodes forward commands to each other.
 
+use std::sync::Arc;
 use std::time::Instant;
 
 use ringcache_cluster::NodeId;
 use ringcache_replication::wire::greeting::{Hello, Purpose};
+use ringcache_worker::forwarding::executors::Executors;
 use ringcache_worker::routes::SlotOwner;
 use ringcache_worker::routing::DialForwarding;
 use ringcache_worker::worker::message::{
@@ -35,13 +37,10 @@ impl ForwardConnector {
     fn dial_forwarding(&self, worker: u16, owner: &SlotOwner) {
         let (context, owner, node) = (self.clone(), owner.clone(), owner.node);
         let run = move || match context.dialler.dial_node(&owner, Purpose::Forwarding, worker) {
-            Ok((stream, peer)) => context.open_forwarding(
-                worker,
-                stream,
-                ForwardEnd::Owner(node),
-                &peer,
-                Instant::now(),
-            ),
+            Ok((stream, peer)) => {
+                let link = new_link(stream, ForwardEnd::Owner(node), &peer, Instant::now());
+                context.request(worker, WorkerRequest::OpenForwardLink(link));
+            }
             Err(error) => {
                 tracing::info!(node = %owner.address, worker, "cannot forward commands: {error}");
                 context.request(worker, WorkerRequest::DialFailed(owner.node));
@@ -54,26 +53,32 @@ impl ForwardConnector {
     }
 
     /// Passes a connection from another node's worker to a worker of this node.
-    pub(super) fn accept_forwarding(&self, stream: PeerStream, peer: &Hello, began: Instant) {
-        let worker = forward_peer(peer).executor(self.requests.workers());
-        self.open_forwarding(worker, stream, ForwardEnd::Proxy, peer, began);
-    }
-
-    fn open_forwarding(
+    pub(super) fn accept_forwarding(
         &self,
-        worker: u16,
         stream: PeerStream,
-        end: ForwardEnd,
         peer: &Hello,
         began: Instant,
+        executors: &Arc<Executors>,
     ) {
-        let (socket, channel, early) = stream.into_parts();
-        let (socket, peer) = (socket.into(), forward_peer(peer));
-        let link = NewForwardLink { socket, channel, early, end, peer, began };
-        self.request(worker, WorkerRequest::OpenForwardLink(Box::new(link)));
+        let mut link = new_link(stream, ForwardEnd::Proxy, peer, began);
+        let ForwardPeer { node, worker } = link.peer;
+        let workers = self.requests.workers();
+        let executor = if worker == Some(ForwardPeer::FOLLOWER) {
+            ((node.0 >> 1) % u64::from(workers)) as u16
+        } else {
+            link.seat.insert(executors.assign((node, worker), workers)).worker
+        };
+        self.request(executor, WorkerRequest::OpenForwardLink(link));
     }
 }
 
-fn forward_peer(hello: &Hello) -> ForwardPeer {
-    ForwardPeer { node: NodeId(hello.node as u64), worker: hello.worker() }
+fn new_link(
+    stream: PeerStream,
+    end: ForwardEnd,
+    hello: &Hello,
+    began: Instant,
+) -> Box<NewForwardLink> {
+    let (socket, channel, early) = stream.into_parts();
+    let peer = ForwardPeer { node: NodeId(hello.node as u64), worker: hello.worker() };
+    Box::new(NewForwardLink { socket: socket.into(), channel, early, end, peer, began, seat: None })
 }

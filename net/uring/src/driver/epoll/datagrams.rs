@@ -94,6 +94,10 @@ impl DatagramSockets {
         }
     }
 
+    pub fn has_sockets(&self) -> bool {
+        !self.sockets.is_empty()
+    }
+
     pub fn has_work(&self) -> bool {
         self.sockets.iter().any(DatagramSocket::can_receive)
     }

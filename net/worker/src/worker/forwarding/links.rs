@@ -5,13 +5,13 @@
 //! from one worker of the proxy, which may replace its connection to the owner. The owner keeps
 //! them in order like this:
 //!
-//! - All connections of that worker go to the same worker here: [`ForwardPeer::executor`]. Its
+//! - All connections of that worker go to the same worker here: see [`Executors`]. Its
 //!   writes reach each shard in the order in which it executes the commands.
 //! - A new connection closes the earlier ones, and their remaining commands are discarded.
 //! - No command overtakes one of its client for the same key: see [`Sequences`], and `relays.rs`
 //!   for frames without terms.
 //!
-//! [`ForwardPeer::executor`]: crate::worker::message::ForwardPeer::executor
+//! [`Executors`]: crate::forwarding::executors::Executors
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
@@ -23,6 +23,7 @@ use ringcache_uring::driver::{Driver, Outgoing, Received};
 
 use super::LocalCluster;
 use crate::endpoint::Endpoint;
+use crate::forwarding::executors::ExecutorSeat;
 use crate::forwarding::frame::{
     ForwardHeader, ForwardKind, ForwardReader, PACE_NUMBER, PROBE_NUMBER,
 };
@@ -67,6 +68,7 @@ pub struct ForwardLink {
     peer: ForwardPeer,
     /// When the handshake began.
     began: Instant,
+    _seat: Option<ExecutorSeat>,
     pub reader: ForwardReader,
     /// When data last arrived from the other node.
     received_at: Duration,
@@ -240,7 +242,7 @@ impl ForwardLinks {
         routing: &Routing,
         driver: &mut Driver,
     ) {
-        let NewForwardLink { socket, channel, early, end, peer, began } = new;
+        let NewForwardLink { socket, channel, early, end, peer, began, seat } = new;
         if let Some(node) = end.owner() {
             self.dials.remove(&node);
         }
@@ -257,6 +259,7 @@ impl ForwardLinks {
             end,
             peer,
             began,
+            _seat: seat,
             reader,
             received_at: local.at,
             reported_at: local.at,

@@ -29,7 +29,7 @@ pub enum Lapse {
 pub struct LocalCluster {
     pub(super) routing: Arc<Routing>,
     /// The version of `routes`.
-    version: u64,
+    pub(super) version: u64,
     pub(super) routes: Arc<Routes>,
     pub(super) router: Router,
     /// Whether this node may serve its slots in this turn.

@@ -15,6 +15,8 @@ use crate::limits::{OUTPUT_BYTES_MIN, STALLED_RESERVE_BYTES, buffer_bytes_max};
 
 /// Enough for the short replies to a pipeline of writes.
 const AHEAD_BYTES_MIN: usize = 1024;
+/// See [`ClientBudget::step`].
+const STEP_BYTES_MAX: usize = 256 << 10;
 
 /// Memory that a connection holds, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -74,6 +76,11 @@ impl ClientBudget {
         let limit = buffer_bytes_max(memory_bytes);
         let reserve = spare_bytes.min(STALLED_RESERVE_BYTES.max(limit));
         Self { limit, reserve, oversize, ..Self::default() }
+    }
+
+    /// The buffers that each of `workers` may keep from the others.
+    pub fn step(&self, workers: usize) -> usize {
+        (self.limit / (8 * workers)).min(STEP_BYTES_MAX)
     }
 
     /// Whether connections may buffer more than their sockets take.

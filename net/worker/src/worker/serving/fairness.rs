@@ -9,7 +9,7 @@
 //! in a queue of their own.
 
 use std::collections::VecDeque;
-use std::time::Instant;
+use std::time::Duration;
 
 use ringcache_engine::limits::OUTPUT_BYTES_HIGH;
 use ringcache_protocol::context::SessionRoom;
@@ -51,7 +51,7 @@ impl Schedule {
         &mut self,
         is_behind: bool,
         vacant: impl FnOnce() -> usize,
-        now: Instant,
+        now: Duration,
     ) -> Option<usize> {
         // Clients that don't await their replies would add connections until `-c` rejects all.
         let is_behind = is_behind && self.delayed.len() <= vacant();
@@ -203,7 +203,7 @@ mod tests {
 
     #[test]
     fn a_crowd_of_writers_does_not_wait_while_connections_are_scarce() {
-        let (mut schedule, now) = (Schedule::default(), Instant::now());
+        let (mut schedule, now) = (Schedule::default(), Duration::ZERO);
         for _ in 0..=CROWD_SESSIONS {
             assert_eq!(schedule.pace_writers(true, || CROWD_SESSIONS, now), None);
             schedule.delayed.push(ConnectionId::from_bits(0));

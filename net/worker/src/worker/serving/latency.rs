@@ -5,7 +5,7 @@
 //! that arrive together are measured as one. A request that is not sampled costs a decrement and
 //! two branches.
 
-use std::time::Instant;
+use std::time::Duration;
 
 use ringcache_protocol::session::Session;
 use ringcache_protocol::wire::peek::{self, CommandKind};
@@ -19,7 +19,7 @@ const STRIDE_MAX: u32 = 4096;
 /// The measurement of a connection's request.
 #[derive(Clone, Copy)]
 pub struct Timing {
-    /// The start time, from [`LatencySampler::micros`].
+    /// The start time, from [`micros`].
     began: u32,
     /// The number of requests that this one represents.
     weight: u16,
@@ -31,8 +31,7 @@ pub struct Timing {
 /// Chooses the requests that a worker measures.
 pub struct LatencySampler {
     /// The start of the current turn. The worker sets it.
-    pub turn_began: Instant,
-    zero: Instant,
+    pub turn_began: Duration,
     /// Receives left until the next sample. It counts down from `distance`.
     countdown: u32,
     distance: u32,
@@ -46,10 +45,8 @@ pub struct LatencySampler {
 
 impl Default for LatencySampler {
     fn default() -> Self {
-        let now = Instant::now();
         Self {
-            turn_began: now,
-            zero: now,
+            turn_began: Duration::ZERO,
             countdown: 1,
             distance: 1,
             stride: 1,
@@ -73,7 +70,7 @@ impl LatencySampler {
 
     #[cold]
     fn update(&mut self, timing: &mut Option<Timing>, session: &Session, input: &[u8]) {
-        let (began, is_idle) = (self.micros(self.turn_began), session.is_idle());
+        let (began, is_idle) = (micros(self.turn_began), session.is_idle());
         match timing {
             Some(running) if session.writes_waiting() > 0 => running.is_pipelined = true,
             // The rest of a request has arrived. Waiting for the client does not count.
@@ -120,19 +117,24 @@ impl LatencySampler {
     /// Records the measurement if its reply is complete. Call it when a connection with a
     /// measurement sends replies.
     #[cold]
-    pub fn note_output(&self, timing: &mut Option<Timing>, session: &Session, counters: &Counters) {
+    pub fn note_output(
+        timing: &mut Option<Timing>,
+        session: &Session,
+        counters: &Counters,
+        now: impl FnOnce() -> Duration,
+    ) {
         if let Some(done) =
             timing.take_if(|timing| timing.is_pipelined || session.writes_waiting() == 0)
         {
-            let micros = self.micros(Instant::now()).wrapping_sub(done.began);
+            let micros = micros(now()).wrapping_sub(done.began);
             counters.latency[done.kind as usize].record(micros.into(), done.weight.into());
         }
     }
+}
 
-    /// Microseconds since `zero`. They wrap around every 71 minutes.
-    fn micros(&self, at: Instant) -> u32 {
-        at.duration_since(self.zero).as_micros() as u32
-    }
+/// A time in microseconds. They wrap around every 71 minutes.
+fn micros(at: Duration) -> u32 {
+    at.as_micros() as u32
 }
 
 #[cfg(test)]
@@ -151,7 +153,7 @@ mod tests {
                 let mut timing = None;
                 sampler.note_input(&mut timing, &session, input);
                 samples += u32::from(timing.is_some());
-                sampler.note_output(&mut timing, &session, &counters);
+                LatencySampler::note_output(&mut timing, &session, &counters, Duration::default);
             }
             sampler.adapt();
         }

@@ -16,6 +16,7 @@ use super::budget::{ClientBudget, HeldMemory, Readiness};
 use super::connections::{Connection, Phase};
 use super::holding::MemoryWait;
 use super::stalls::StallWatch;
+use crate::client_memory::ClientUsage;
 use crate::counters::Counters;
 use crate::forwarding::room::AwaitedReply;
 use crate::limits::{
@@ -29,6 +30,10 @@ use crate::worker::Local;
 pub struct MemoryAccount {
     /// The figures of other workers are those from the start of the turn.
     budget: ClientBudget,
+    /// This worker's part of the node's sum.
+    published: ClientUsage,
+    /// Whether the worker's counters may have changed since.
+    pub has_changed: bool,
     /// When they were read, in milliseconds.
     read_at: u64,
     /// Whether a client of any worker waited for memory then.
@@ -58,23 +63,35 @@ impl MemoryAccount {
         }
     }
 
-    fn read_budget(&mut self, Local { shared, now, .. }: &Local) {
+    /// Tells the other workers what this one holds. Call it at the end of each turn.
+    #[inline]
+    pub fn publish(&mut self, local: &Local) {
+        if std::mem::take(&mut self.has_changed) {
+            let present = ClientUsage::of(local.counters());
+            let step = self.budget.step(local.shared.workers.len());
+            local.shared.client_usage.publish(&mut self.published, present, step);
+        }
+    }
+
+    fn read_budget(&mut self, local: &Local) {
+        self.publish(local);
+        let Local { shared, now, .. } = local;
         // Two workers can each admit a value before they see each other.
         let oversize =
             shared.sessions.options.item_bytes_max as usize * shared.workers.len().min(2);
         let spare_bytes = shared.spare_bytes.load(std::sync::atomic::Ordering::Relaxed);
         self.budget = ClientBudget::new(shared.engine.memory_limit(), spare_bytes, oversize);
-        (self.read_at, self.has_waiting) = (now.unix_millis, false);
-        for counters in &shared.workers {
-            self.budget.buffers += counters.held_buffers.value() as usize;
-            self.budget.admitted += counters.admitted_values.value() as usize;
-            self.budget.express += counters.express_values.value() as usize;
-            self.budget.slow_values += counters.slow_values.value() as usize;
-            self.budget.slow_uploads += counters.slow_uploads.value() as usize;
-            self.budget.stalled_buffers += counters.stalled_buffers.value() as usize;
-            self.budget.stalled_values += counters.stalled_values.value() as usize;
-            self.has_waiting |= counters.starving.value() > 0;
-        }
+        let total = shared.client_usage.total();
+        let own_buffers = local.counters().held_buffers.value() as usize;
+        self.budget.buffers = total.buffers - self.published.buffers + own_buffers;
+        self.budget.admitted = total.admitted;
+        self.budget.express = total.express;
+        self.budget.slow_values = total.slow_values;
+        self.budget.slow_uploads = total.slow_uploads;
+        self.budget.stalled_buffers = total.stalled_buffers;
+        self.budget.stalled_values = total.stalled_values;
+        self.has_waiting = total.starving > 0;
+        self.read_at = now.unix_millis;
     }
 
     #[inline]
@@ -171,6 +188,7 @@ impl MemoryAccount {
             self.set_admitted(connection, bytes, local.counters());
             self.set_express(connection, 0, local.counters());
             connection.memory.blocked = Duration::ZERO;
+            self.publish(local);
         }
         is_admitted
     }
@@ -229,6 +247,7 @@ impl MemoryAccount {
         if is_admitted {
             self.set_express(connection, bytes, local.counters());
             connection.memory.quick_since = Some(local.now.unix_millis);
+            self.publish(local);
         }
         is_admitted
     }
@@ -237,12 +256,14 @@ impl MemoryAccount {
         let before = std::mem::replace(&mut connection.memory.admitted, bytes);
         self.budget.admitted = self.budget.admitted + bytes - before;
         replace_part(&counters.admitted_values, before, bytes);
+        self.has_changed = true;
     }
 
     fn set_express(&mut self, connection: &mut Connection, bytes: usize, counters: &Counters) {
         let before = std::mem::replace(&mut connection.memory.express, bytes);
         self.budget.express = self.budget.express + bytes - before;
         replace_part(&counters.express_values, before, bytes);
+        self.has_changed = true;
     }
 
     /// Updates the memory accounting of a connection. Call after anything that may have changed it.
@@ -279,6 +300,7 @@ impl MemoryAccount {
         self.budget.buffers = self.budget.buffers + held.buffers - before.buffers;
         replace_part(&counters.held_buffers, before.buffers, held.buffers);
         replace_part(&counters.held_pins, before.pinned, held.pinned);
+        self.has_changed = true;
         if is_open && !std::mem::replace(&mut memory.is_listed, true) {
             (memory.transferred, memory.silence) = (TRANSFERRED_BYTES_MIN, Duration::ZERO);
             self.stalls.add(connection.id);
@@ -326,7 +348,8 @@ impl MemoryAccount {
     }
 
     /// Publishes the number of commands that wait for memory.
-    pub fn publish_starving(&self, counters: &Counters) {
+    pub fn publish_starving(&mut self, counters: &Counters) {
+        self.has_changed = true;
         counters.starving.set((self.starving.len() + self.starved_replies) as u64);
     }
 

@@ -360,8 +360,8 @@ impl Service {
     pub fn send(&mut self, connection: &mut Connection, host: &mut Host<'_>) {
         connection.is_queued_to_send = false;
         if connection.timing.is_some() {
-            let counters = host.local.counters();
-            self.latency.note_output(&mut connection.timing, &connection.session, counters);
+            let (counters, now) = (host.local.counters(), || host.local.elapsed());
+            LatencySampler::note_output(&mut connection.timing, &connection.session, counters, now);
         }
         let is_awaited = connection.awaits_send();
         if let Some(tls) = &mut connection.tls {

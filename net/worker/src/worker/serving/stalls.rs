@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 use std::collections::VecDeque;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use ringcache_uring::connection::ConnectionId;
 
@@ -16,7 +16,7 @@ const SECOND: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub struct StallWatch {
     holders: VecDeque<ConnectionId>,
-    began: Option<Instant>,
+    began: Option<Duration>,
     /// The time since the last thorough review.
     unchecked: Duration,
     review: StallReview,
@@ -52,7 +52,7 @@ impl StallWatch {
 
     /// Begins a review if one is due. Returns the number of holders to review in this turn.
     #[inline]
-    pub fn begin_turn(&mut self, now: Instant) -> usize {
+    pub fn begin_turn(&mut self, now: Duration) -> usize {
         if !self.has_work() && !self.holders.is_empty() {
             // If the node itself was frozen, that is no silence of its clients.
             let elapsed = self.began.map_or(REVIEW_PAUSE, |began| (now - began).min(2 * SECOND));

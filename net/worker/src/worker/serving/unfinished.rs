@@ -7,7 +7,7 @@
 
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use ringcache_uring::connection::ConnectionId;
 
@@ -43,9 +43,9 @@ pub struct RequestWait {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum WaitStage {
     Prompt,
-    DeferredUntil(Instant),
+    DeferredUntil(Duration),
     /// A deferral has expired. The rest of this request gets no other.
-    OverdueSince(Instant),
+    OverdueSince(Duration),
 }
 
 /// The system calls that a socket needs.
@@ -70,7 +70,7 @@ impl Default for RequestWait {
 }
 
 impl RequestWait {
-    fn finish(&mut self, now: Instant) -> SocketUpdate {
+    fn finish(&mut self, now: Duration) -> SocketUpdate {
         if let WaitStage::OverdueSince(at) = std::mem::replace(&mut self.stage, WaitStage::Prompt) {
             self.credit = match self.credit {
                 credit if now - at > REACTION_TIME_MAX => credit - PAUSE_PRICE,
@@ -84,7 +84,7 @@ impl RequestWait {
         self.update(1, false)
     }
 
-    fn await_rest(&mut self, missing: usize, now: Instant) -> SocketUpdate {
+    fn await_rest(&mut self, missing: usize, now: Duration) -> SocketUpdate {
         if self.credit < 0 || matches!(self.stage, WaitStage::OverdueSince(_)) {
             let acknowledges = missing < SEGMENT_BYTES_MAX;
             self.credit += i16::from(acknowledges && self.credit < 0);
@@ -110,7 +110,7 @@ pub struct UnfinishedRequests {
     /// The connections whose request has changed in this turn.
     changed: Vec<ConnectionId>,
     /// The deferrals of the last [`DEFERRAL`] with their ends, oldest first. Most are outdated.
-    deferred: VecDeque<(ConnectionId, Instant)>,
+    deferred: VecDeque<(ConnectionId, Duration)>,
 }
 
 impl UnfinishedRequests {
@@ -129,7 +129,11 @@ impl UnfinishedRequests {
     }
 
     /// A connection that is gone has no `wait`.
-    pub fn review(&mut self, wait: Option<&mut RequestWait>, now: Instant) -> Option<SocketUpdate> {
+    pub fn review(
+        &mut self,
+        wait: Option<&mut RequestWait>,
+        now: Duration,
+    ) -> Option<SocketUpdate> {
         let Some(id) = self.changed.pop() else { return self.expire(wait, now) };
         let Some(wait) = wait else { return Some(SocketUpdate::default()) };
         wait.is_queued = false;
@@ -141,7 +145,7 @@ impl UnfinishedRequests {
         Some(update)
     }
 
-    fn expire(&mut self, wait: Option<&mut RequestWait>, now: Instant) -> Option<SocketUpdate> {
+    fn expire(&mut self, wait: Option<&mut RequestWait>, now: Duration) -> Option<SocketUpdate> {
         let (_, end) = *self.deferred.front()?;
         let silent = wait.filter(|it| it.stage == WaitStage::DeferredUntil(end));
         if silent.is_some() && now < end {
@@ -159,8 +163,8 @@ impl UnfinishedRequests {
     }
 
     #[inline]
-    pub fn next_timeout(&self, now: Instant) -> Option<Duration> {
-        self.deferred.front().map(|(_, end)| *end - now)
+    pub fn next_timeout(&self, now: Duration) -> Option<Duration> {
+        self.deferred.front().map(|(_, end)| end.saturating_sub(now))
     }
 }
 
@@ -174,14 +178,14 @@ mod tests {
     struct Model {
         requests: UnfinishedRequests,
         wait: RequestWait,
-        now: Instant,
+        now: Duration,
         low_water: u32,
     }
 
     impl Model {
         fn new() -> Self {
             let (requests, wait) = Default::default();
-            Self { requests, wait, now: Instant::now(), low_water: 1 }
+            Self { requests, wait, now: Duration::ZERO, low_water: 1 }
         }
 
         /// Returns whether the turn has acknowledged.

@@ -4,7 +4,7 @@
 //! Such a time is divided into rounds. A client that has stored its allowance waits for the next
 //! round, or until compression has caught up. So no wait is longer than a round.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use ringcache_protocol::context::SessionRoom;
 
@@ -19,7 +19,7 @@ const ALLOWANCE_MAX: usize = 64 * 1024;
 pub struct WritePace {
     round: u32,
     /// `None` while nobody has to wait.
-    began: Option<Instant>,
+    began: Option<Duration>,
     /// The clients that have stored in this round, and in the previous one.
     writers: [usize; 2],
 }
@@ -35,7 +35,7 @@ pub struct WriteAllowance {
 impl WritePace {
     /// Returns whether a round has ended.
     #[inline]
-    pub fn begin_turn(&mut self, is_behind: bool, now: Instant) -> bool {
+    pub fn begin_turn(&mut self, is_behind: bool, now: Duration) -> bool {
         let has_ended = self.began.take_if(|began| !is_behind || now >= *began + ROUND).is_some();
         if is_behind && self.began.is_none() {
             (self.round, self.began) = (self.round.wrapping_add(1), Some(now));
@@ -93,7 +93,7 @@ mod tests {
 
     #[test]
     fn only_a_heavy_writer_waits_and_for_one_round() {
-        let (mut pace, now) = (WritePace::default(), Instant::now());
+        let (mut pace, now) = (WritePace::default(), Duration::ZERO);
         let [mut heavy, mut light] = [WriteAllowance::default(); 2];
         assert_eq!(store(&mut pace, &mut heavy, 1 << 30), 1 << 30);
         for round in 0..3 {
@@ -112,7 +112,7 @@ mod tests {
 
     #[test]
     fn many_writers_share_a_round_and_readers_take_nothing() {
-        let (mut pace, now) = (WritePace::default(), Instant::now());
+        let (mut pace, now) = (WritePace::default(), Duration::ZERO);
         let mut clients = [[WriteAllowance::default(); 2]; 128];
         let stored = [now, now + ROUND].map(|at| {
             pace.begin_turn(true, at);
