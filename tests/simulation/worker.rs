@@ -201,6 +201,7 @@ impl Worker {
         while let Some((worker, message)) = self.messages.pop_front() {
             self.links.handle_message(worker, message, &mut context);
         }
+        self.links.may_hold_fills = moment.at.as_secs().is_multiple_of(2);
         self.links.poll(&mut self.writes, &mut context, TURN_BYTES);
         while let Some(((number, mut outcome), in_doubt)) =
             self.links.next_reply(&mut self.writes, &mut context)

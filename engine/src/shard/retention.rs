@@ -51,6 +51,13 @@ impl Shard {
         self.owner.storage.log.overwrites
     }
 
+    /// Number of the [changes](Shard::changes) that were a plain `set` of an absent key. Losing one
+    /// causes a miss, and no stale read.
+    #[inline]
+    pub fn fills(&self) -> u64 {
+        self.owner.storage.log.fills
+    }
+
     /// Bytes of all records above about 1.5 KiB that were ever written to the log.
     #[inline]
     pub fn extent_bytes_written(&self) -> u64 {

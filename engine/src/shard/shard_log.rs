@@ -42,6 +42,8 @@ pub(crate) struct ShardLog {
     pub(crate) changes: u64,
     /// See `Shard::overwrites`.
     pub(super) overwrites: u64,
+    /// See `Shard::fills`.
+    pub(super) fills: u64,
     /// Version of the last logged change that no record's version shows.
     pub(super) touched: Version,
     /// See `Shard::set_foreign_positions_max`.
@@ -84,6 +86,7 @@ impl ShardLog {
             clears: Clears::default(),
             changes: 0,
             overwrites: 0,
+            fills: 0,
             touched: Version::ZERO,
             foreign_positions_max: None,
             issued: Version::ZERO,

@@ -90,7 +90,9 @@ impl Owner {
         let known = found.map_or(Known::Absent, |_| present.map_or(Known::Nothing, Known::At));
         let outcome = self.commit(shared, write, &mut draft, known, now);
         let is_unconditional = store.mode == StoreMode::Set && store.compare.is_none();
-        if is_unconditional && outcome.status == Status::NoMemory {
+        if is_unconditional && outcome.status == Status::Stored {
+            self.storage.log.fills += u64::from(found.is_none());
+        } else if is_unconditional && outcome.status == Status::NoMemory {
             // No client may read a value that it believes to be replaced.
             self.remove(shared, write, TOKEN_DISCARDED, now);
         }

@@ -11,6 +11,8 @@ pub const LINK_BATCH_BYTES: usize = 128 * 1024;
 /// Time between two acknowledgements if no reply waits for them. The primary collects its writes
 /// meanwhile.
 pub const LINK_ACK_INTERVAL: Duration = Duration::from_millis(4);
+/// How long a cluster's primary may hold back the `set` of an absent key.
+pub const LINK_FILL_DELAY: Duration = Duration::from_millis(50);
 /// How often a replica repeats its acknowledgement while a long frame arrives.
 pub const LINK_ACK_REPEAT_INTERVAL: Duration = Duration::from_millis(100);
 /// This many bytes are acknowledged at once, so that the smallest window of 1 MiB stays open.

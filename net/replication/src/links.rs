@@ -123,6 +123,9 @@ pub struct WorkerLinks {
     /// The node is shutting down.
     is_stopping: bool,
     release: ReleaseProgress,
+    /// Whether the next poll may hold back [fills](Shard::fills) in `async` mode. Nobody may wait for
+    /// a replica to catch up then, or read from it.
+    pub may_hold_fills: bool,
 }
 
 #[derive(Default)]
@@ -166,6 +169,7 @@ impl WorkerLinks {
             has_more: false,
             is_stopping: false,
             release: ReleaseProgress::default(),
+            may_hold_fills: false,
         }
     }
 
@@ -178,7 +182,7 @@ impl WorkerLinks {
     pub fn next_timeout(&self, at: Duration) -> Option<Duration> {
         let timeouts = self.table.iter().filter_map(|entry| match &entry.link.as_deref()?.end {
             Endpoint::Receiver { receiver, .. } => receiver.next_timeout(at),
-            Endpoint::Sender { .. } => None,
+            Endpoint::Sender { sender, .. } => Some(sender.fills_due?.saturating_sub(at)),
         });
         timeouts.chain(self.import_pace.next_timeout(at)).min()
     }
@@ -189,7 +193,7 @@ impl WorkerLinks {
     }
 
     /// Whether all links lead to replicas that follow, and nothing is installed. Only changes of
-    /// the shard, frames and the passing of seconds then give the links work.
+    /// the shard, frames, [`WorkerLinks::next_timeout`] and each second then give the links work.
     pub fn has_only_replicas(&self) -> bool {
         let follows = |link: &Link| {
             link.close_reason.is_none()
@@ -415,6 +419,7 @@ impl WorkerLinks {
                 link.closes_when_sent |= sender.is_refused();
                 let name = (link.peer, context.number());
                 sender.share_pace(context.shard, moment.at, &self.replication.slow_links, name);
+                sender.may_hold_fills = self.may_hold_fills;
                 if may_send {
                     let has_more = sender.poll(context.shard, moment, turn_bytes, output)?;
                     if sender.follower == Follower::Site
@@ -425,6 +430,7 @@ impl WorkerLinks {
                     }
                     has_more && link.held_until == Version::ZERO
                 } else {
+                    sender.fills_due = None;
                     sender.check_alive(moment)?;
                     false
                 }

@@ -99,6 +99,10 @@ pub struct LogSender {
     /// The last read reached the end of the log.
     is_caught_up: bool,
     unread: UnreadLog,
+    /// See [`WorkerLinks::may_hold_fills`](crate::links::WorkerLinks::may_hold_fills).
+    pub(crate) may_hold_fills: bool,
+    /// When the fills that are held back must be sent.
+    pub(crate) fills_due: Option<Duration>,
     pace: LinkPace,
     usage: Option<UsageSender>,
     /// The last position that was sent.
@@ -155,6 +159,8 @@ impl LogSender {
             owes_position: true,
             is_caught_up: false,
             unread: UnreadLog::default(),
+            may_hold_fills: false,
+            fills_due: None,
             pace: LinkPace::default(),
             usage: None,
             last_position: Version::ZERO,
@@ -403,7 +409,7 @@ impl LogSender {
         if let Some((applied, _)) = self.applied {
             self.counters.note_lag(shard.changes() - applied);
         }
-        if self.awaits_acknowledgement(shard) {
+        if self.awaits_acknowledgement(shard) || self.holds_fills(shard, moment.at) {
             return Ok(false);
         }
         // A site gets one batch for each acknowledgement of the replicas.

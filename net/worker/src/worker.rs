@@ -329,14 +329,15 @@ impl Worker {
         let Some(links) = self.links.as_mut().filter(|links| links.is_due(&self.local)) else {
             return;
         };
-        links.poll(&mut self.local, &mut self.driver);
+        let may_lag = self.forwarding.as_ref().is_some_and(|it| !it.cluster.reads_replicas());
+        links.poll(may_lag, &mut self.local, &mut self.driver);
         while let Some(links) = &mut self.links
             && let Some(reply) = links.next_reply(&mut self.local, &mut self.driver)
         {
             self.deliveries().release(reply);
         }
         let Self { links, local, sleeper, .. } = self;
-        links.as_mut().expect(PART).end_poll(local, sleeper.idle_links());
+        links.as_mut().expect(PART).end_poll(local, sleeper.terms());
     }
 
     fn poll_upstream(&mut self) {

@@ -200,6 +200,11 @@ impl WorkerLinks {
         idle.map(|sender| &sender.counters)
     }
 
+    /// Whether each of these links holds back fills, so that a further one need not wake the worker.
+    pub fn holds_fills(&self, shard: &Shard) -> bool {
+        senders(&self.table).all(|it| it.fills_due.is_some() || it.can_ignore_writes(shard))
+    }
+
     /// Returns the next reply that replicas have acknowledged or that has timed out. The flag is
     /// true if it has timed out, so the write is in doubt. Before it returns `None`, it asks
     /// replicas for the acknowledgements that the other replies wait for.

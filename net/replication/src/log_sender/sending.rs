@@ -10,7 +10,7 @@ use ringcache_engine::{LargeRecord, LogCursor, LogStep, Shard, SlotClear, Versio
 
 use super::{LogSender, Phase};
 use crate::guarantee::AckMode;
-use crate::limits::{IMPORT_LEAD_BYTES, LINK_BATCH_BYTES, LINK_EARLY_BYTES};
+use crate::limits::{IMPORT_LEAD_BYTES, LINK_BATCH_BYTES, LINK_EARLY_BYTES, LINK_FILL_DELAY};
 use crate::log_sender::slow_links::SlowLinks;
 use crate::wire::frame::{
     self, FLAG_COPY_END, FLAG_IN_PART, FLAG_LZ4, FLAG_REWOUND, FrameKind, HEADER_BYTES,
@@ -270,6 +270,19 @@ impl LogSender {
         self.collects_writes()
             && !self.in_flight.is_empty()
             && self.unread.new_extent_bytes(shard) < LINK_EARLY_BYTES
+    }
+
+    /// Whether the next batch may wait, because it has only fills. A replica that evicts by itself
+    /// could have an older value of their keys.
+    pub(super) fn holds_fills(&mut self, shard: &Shard, at: Duration) -> bool {
+        let may_wait = self.may_hold_fills
+            && self.usage.is_some()
+            && self.collects_writes()
+            && self.unread.has_only_fills(shard)
+            && self.unread.bytes(shard) < LINK_EARLY_BYTES;
+        let due = self.fills_due.unwrap_or(at + LINK_FILL_DELAY);
+        self.fills_due = Some(due).filter(|due| may_wait && at < *due);
+        self.fills_due.is_some()
     }
 
     /// Whether a write can wait for the next poll. The link's counters must already show a lag,

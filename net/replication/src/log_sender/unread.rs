@@ -1,6 +1,6 @@
 //! Estimates how much of a shard's log a link has yet to read.
 
-use ringcache_engine::Shard;
+use ringcache_engine::{Shard, Version};
 
 /// Longer records are counted by [`Shard::extent_bytes_written`].
 const SHORT_RECORD_BYTES: u64 = 1536;
@@ -12,6 +12,9 @@ pub(super) struct UnreadLog {
     extent_bytes: u64,
     /// That counter and [`Shard::changes`] at the last read that reached the end of the log.
     at_end: (u64, u64),
+    /// [`Shard::fills`] and [`Shard::flushed`] at that read.
+    fills: u64,
+    flushed: Version,
 }
 
 impl UnreadLog {
@@ -19,7 +22,15 @@ impl UnreadLog {
         self.extent_bytes = shard.extent_bytes_written();
         if has_reached_end {
             self.at_end = (self.extent_bytes, shard.changes());
+            self.fills = shard.fills();
+            self.flushed = shard.flushed();
         }
+    }
+
+    /// Whether there are unread changes, and all of them are [fills](Shard::fills).
+    pub(super) fn has_only_fills(&self, shard: &Shard) -> bool {
+        let fills = shard.fills() - self.fills;
+        fills > 0 && shard.changes() - self.at_end.1 == fills && shard.flushed() == self.flushed
     }
 
     /// Bytes of long records that were written since the last read.

@@ -13,6 +13,9 @@ use ringcache_uring::loan::Borrower;
 
 use crate::upstream::FetchContext;
 
+/// After this many fills, the owner checks whether they make a batch.
+const HELD_FILLS_MAX: u64 = 128;
+
 /// What a borrower must do for the owner of a shard.
 #[derive(Default)]
 pub struct LoanTerms {
@@ -20,6 +23,8 @@ pub struct LoanTerms {
     pub fetch_context: Option<Box<FetchContext>>,
     /// The links that no acknowledgement is going to wake. The first change wakes the owner.
     pub idle_links: Vec<Arc<SenderCounters>>,
+    /// Whether a few more [fills](Shard::fills) need not wake it, because it has set a timeout.
+    pub holds_fills: bool,
 }
 
 /// A worker's access to the shards of all others.
@@ -56,9 +61,13 @@ impl BorrowedShards {
         }
         let batches = |lent: &Shard| lent.extent_bytes_written() / LINK_EARLY_BYTES;
         let batches_before = batches(lent);
-        let changes_before = lent.changes();
+        let (changes_before, fills_before) = (lent.changes(), lent.fills());
         let outcome = lent.apply(write, now);
-        let wakes_link = lent.changes() != changes_before && !terms.idle_links.is_empty();
+        let is_held = terms.holds_fills
+            && lent.changes() - changes_before == lent.fills() - fills_before
+            && !lent.fills().is_multiple_of(HELD_FILLS_MAX);
+        let wakes_link =
+            lent.changes() != changes_before && !is_held && !terms.idle_links.is_empty();
         if wakes_link {
             terms.idle_links.drain(..).for_each(|link| link.note_unread());
         }

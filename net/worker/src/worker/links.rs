@@ -11,7 +11,6 @@ use std::time::{Duration, Instant};
 
 use ringcache_engine::send_buffer::SendBuffer;
 use ringcache_engine::{Shard, Version};
-use ringcache_replication::counters::SenderCounters;
 use ringcache_replication::links::{LinkContext, LinkHost, LinkMessage, WorkerLinks};
 use ringcache_replication::log_receiver::shard_job::LinkId;
 use ringcache_replication::state::Replication;
@@ -24,6 +23,7 @@ use super::peer_connection::PeerConnection;
 use super::writes::{PendingOutcome, ReplicationGate};
 use crate::endpoint::Endpoint;
 use crate::limits::{LENT_PRIMARY_BYTES_MIN, LINK_YIELD_BACKOFF, LINK_YIELD_TIME_MAX};
+use crate::mesh::loans::LoanTerms;
 use crate::shared::WorkerShared;
 use crate::tls::ends::EstablishedChannel;
 
@@ -33,10 +33,12 @@ pub(super) struct Links {
     connections: LinkConnections,
     /// The earliest time for [`Links::yield_core`].
     yield_at: Instant,
-    /// The state of the shard at the last poll. `None`: the links have had an event since, or wait
-    /// for a time.
+    /// The state of the shard at the last poll. `None`: the links have had an event since, or need
+    /// every turn.
     rests_at: Option<ShardProgress>,
     polled_at: ShardProgress,
+    /// When the links have work that no event announces.
+    due: Option<Duration>,
     /// See [`WorkerLinks::allows_lending`]. The shard must also be large enough.
     pub allows_lending: bool,
 }
@@ -157,6 +159,7 @@ impl Links {
             connections: LinkConnections::default(),
             yield_at: Instant::now(),
             rests_at: None,
+            due: None,
             polled_at: ShardProgress::default(),
             allows_lending: false,
         }
@@ -174,28 +177,31 @@ impl Links {
         !local.is_routine
             || self.rests_at != Some(progress_of(&local.shard))
             || local.gate.writes.has_waiting()
+            || self.due.is_some_and(|due| due <= local.at)
     }
 
-    /// Notes what the poll has left. `idle_links` are for the borrowers of the shard.
-    pub fn end_poll(&mut self, local: &Local, idle_links: Option<&mut Vec<Arc<SenderCounters>>>) {
+    /// Notes what the poll has left, also in the `terms` for borrowers of the shard.
+    pub fn end_poll(&mut self, local: &Local, terms: Option<&mut LoanTerms>) {
         let Local { shard, gate, shared, at, .. } = local;
         let may_rest = gate.writes.refusal().is_none()
             && !self.state.has_more()
             && !self.state.delays_writers(*at)
             && self.state.has_only_replicas();
         self.rests_at = Some(self.polled_at).filter(|_| may_rest);
-        let Some(idle_links) = idle_links else { return };
+        self.due = self.state.next_timeout(*at).map(|timeout| *at + timeout);
+        let Some(terms) = terms else { return };
         let share = shared.engine.memory_limit() / shared.workers.len() as u64;
         self.allows_lending =
             share >= LENT_PRIMARY_BYTES_MIN && self.state.allows_lending(&gate.writes, shard);
-        idle_links.clear();
-        idle_links.extend(self.state.idle_links(shard).cloned());
+        terms.idle_links.clear();
+        terms.idle_links.extend(self.state.idle_links(shard).cloned());
+        terms.holds_fills = self.state.holds_fills(shard);
     }
 
     /// The time until there is such work.
     #[inline]
     pub fn next_timeout(&self, at: Duration) -> Option<Duration> {
-        if self.rests_at.is_some() { None } else { self.state.next_timeout(at) }
+        self.due.map(|due| due.saturating_sub(at))
     }
 
     /// Lets other threads run during a copy. A worker that copies never sleeps, so clients and
@@ -310,10 +316,11 @@ impl Links {
     }
 
     /// Does all work of the links for one turn. Call [`Links::next_reply`] afterwards, and then
-    /// [`Links::end_poll`].
-    pub fn poll(&mut self, local: &mut Local, driver: &mut Driver) {
+    /// [`Links::end_poll`]. `may_lag`: no client reads from replicas.
+    pub fn poll(&mut self, may_lag: bool, local: &mut Local, driver: &mut Driver) {
         // Jobs and the records of sources change a shard in more ways than writes do.
         local.is_routine &= self.state.has_only_replicas();
+        self.state.may_hold_fills = may_lag && local.is_routine;
         let turn_bytes = local.link_turn_bytes();
         self.with_context(local, driver, |links, gate, context| {
             links.poll(&mut gate.writes, context, turn_bytes);

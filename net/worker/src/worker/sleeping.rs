@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ringcache_engine::{Now, Shard, ShardId};
-use ringcache_replication::counters::SenderCounters;
 use ringcache_uring::driver::{Driver, Wait};
 use ringcache_uring::loan::Lender;
 use ringcache_uring::sys;
@@ -54,9 +53,9 @@ impl Sleeper {
         Self { wakers, spin: Spin::new(spin_time), lending }
     }
 
-    /// See [`LoanTerms::idle_links`]. `None` if the shard is never lent.
-    pub fn idle_links(&mut self) -> Option<&mut Vec<Arc<SenderCounters>>> {
-        self.lending.as_mut().map(|lending| &mut lending.terms.idle_links)
+    /// `None` if the shard is never lent.
+    pub fn terms(&mut self) -> Option<&mut LoanTerms> {
+        self.lending.as_mut().map(|lending| &mut lending.terms)
     }
 
     /// Ends the turn. The worker counts as asleep for other workers and for memory reclamation only

@@ -93,6 +93,11 @@ impl LocalCluster {
         self.has_lease && self.routes.served.has(slot)
     }
 
+    /// Whether replicas answer reads, which they may only while their lag is short.
+    pub fn reads_replicas(&self) -> bool {
+        self.routes.reads.is_some_and(|rules| !rules.lag.is_zero())
+    }
+
     /// Whether the node refuses clients, because it can serve no key.
     #[inline]
     pub fn refuses_clients(&self) -> bool {
