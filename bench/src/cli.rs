@@ -6,8 +6,8 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 
 use crate::{
-    attacks, backup, child, cluster, compare, faults, fill, floor, hits, idle, load, pairs,
-    regress, remote, replicate, warm,
+    attacks, backup, child, cluster, compare, faults, fill, floor, hits, idle, load, regress,
+    remote, replicate, warm,
 };
 
 /// Measures servers that speak memcached's protocol. Exit codes: 0 measured, 1 wrong replies or
@@ -33,8 +33,6 @@ enum Command {
     Hits(hits::HitsArgs),
     /// Fill servers and compare how many records they hold
     Fill(fill::FillArgs),
-    /// Check that a connection reads its own writes
-    Pairs(pairs::PairsArgs),
     /// Read keys that the connection's own worker stores, or keys of other workers, and report the
     /// server's CPU time
     Remote(remote::RemoteArgs),
@@ -73,7 +71,6 @@ pub fn run() -> ExitCode {
         Command::Attacks(args) => attacks::run(&args),
         Command::Hits(args) => hits::run(&args),
         Command::Fill(args) => fill::run(&args),
-        Command::Pairs(args) => pairs::run(&args),
         Command::Remote(args) => remote::run(&args),
         Command::Idle(args) => idle::run(&args),
         Command::Regress(args) => regress::run(&args),

@@ -2,7 +2,7 @@
 //! had to wait, and whether the cluster kept its guarantees.
 //!
 //! ```text
-//! cluster -> failover, start, false_failovers, forward   rows that measure times and costs
+//! cluster -> failover, start, false_failovers            rows that measure times and costs
 //!    |----> warmth                                       hits of a full cache around each event
 //!    |----> moves -> timed_clients                       waits and guarantees while slots move
 //!    |----> growth, move_speed -> probes, slot_pairs     hit ratio and speed, also of Valkey
@@ -20,7 +20,6 @@
 mod backups;
 mod failover;
 mod false_failovers;
-mod forward;
 mod growth;
 mod guarantees;
 mod histories;
@@ -276,7 +275,6 @@ const ROW_TABLES: &[&[Row<ClusterSetup>]] = &[
     locks::ROWS,
     start::ROWS,
     false_failovers::ROWS,
-    forward::ROWS,
     zero_copy::ROWS,
 ];
 

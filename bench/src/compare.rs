@@ -15,12 +15,9 @@
 
 mod cpu;
 pub mod fleet;
-mod large;
 mod latency;
-mod memory;
 mod misses;
 mod monitoring;
-mod orders;
 mod remote;
 pub mod report;
 pub mod requests;
@@ -30,7 +27,6 @@ pub mod rows;
 mod scaling;
 pub mod setup;
 mod slices;
-mod storm;
 mod tls;
 mod writes;
 
@@ -94,13 +90,9 @@ fn folder(path: &Path) -> Result<PathBuf, BenchError> {
 
 const ROW_TABLES: &[&[Row]] = &[
     requests::ROWS,
-    large::ROWS,
     latency::ROWS,
     remote::ROWS,
-    memory::ROWS,
-    orders::ROWS,
     misses::ROWS,
-    storm::ROWS,
     writes::ROWS,
     tls::ROWS,
     monitoring::ROWS,

@@ -17,7 +17,7 @@
 //! child servers                              server processes
 //! figures reply_checker handshake_flood      the parts of a load, and its results
 //! driver load                                the load generator
-//! floor pairs idle remote fill hits          commands with one measurement each
+//! floor idle remote fill hits                commands with one measurement each
 //! warm backup                                commands that restart a server
 //! compare                                    rows, their reports, and comparisons of servers
 //! attacks replicate regress faults           commands with rows, gates or faults
@@ -48,7 +48,6 @@ mod idle;
 mod keys;
 mod load;
 mod mix;
-mod pairs;
 mod plot;
 mod process;
 mod progress;

@@ -75,7 +75,7 @@ impl ServerScript {
 #[test]
 fn without_a_server_there_is_no_result() {
     let unused_address = format!("127.0.0.1:{}", free_port());
-    for command in ["load", "pairs", "idle"] {
+    for command in ["load", "idle"] {
         assert_no_result(&[command, "--server", &unused_address], "cannot connect");
     }
     assert_no_result(&["load", "--server", "unix:/nonexistent"], "cannot connect");
@@ -225,7 +225,7 @@ fn a_comparison_reports_every_requested_row() {
 }
 
 #[test]
-fn a_load_reports_and_an_unexpected_server_is_named() {
+fn a_load_reports_its_requests() {
     let floor = start_floor();
     let address = floor.address().to_string();
     let load = ["load", "--server", &address, "--seconds", "0.1", "--keys", "100", "--json"];
@@ -235,9 +235,6 @@ fn a_load_reports_and_an_unexpected_server_is_named() {
         serde_json::from_slice(&output.stdout).expect("one JSON document");
     assert!(report["requests"].as_u64() > Some(0), "{report}");
     assert_eq!(report["errors"], 0);
-    // The floor stores nothing, so a read can't return what was written.
-    let pairs = ringbench(&["pairs", "--server", &address, "--pairs", "100"]);
-    assert_eq!(pairs.status.code(), Some(1), "{}", String::from_utf8_lossy(&pairs.stderr));
 }
 
 /// A killed comparison can't stop its servers, so the kernel must do that.

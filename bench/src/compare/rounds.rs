@@ -71,8 +71,6 @@ pub enum Figure {
     UserCpu,
     /// The part of [`Figure::Cpu`] in the kernel.
     SystemCpu,
-    /// Server CPU time per byte of the values read, in nanoseconds.
-    CpuPerByte,
     /// Median latency in microseconds.
     P50,
     /// 99th percentile of the latency in microseconds.
@@ -93,7 +91,6 @@ impl Figure {
             Figure::Cpu => "CPU us/key",
             Figure::UserCpu => "user us",
             Figure::SystemCpu => "system us",
-            Figure::CpuPerByte => "CPU ns/byte",
             Figure::P50 => "p50 us",
             Figure::P99 => "p99 us",
             Figure::P999 => "p99.9 us",
@@ -107,7 +104,6 @@ impl Figure {
         match self {
             Figure::Throughput => "throughput",
             Figure::Cpu => "CPU per key",
-            Figure::CpuPerByte => "CPU per byte",
             Figure::P50 => "p50",
             Figure::P99 => "p99",
             Figure::P999 => "p99.9",
@@ -122,10 +118,6 @@ impl Figure {
             Figure::Cpu => share().total_us,
             Figure::UserCpu => share().user_us,
             Figure::SystemCpu => share().system_us,
-            Figure::CpuPerByte => {
-                let server = run.server.expect("the server's process is known");
-                server.total_ns as f64 / run.figures.value_bytes.max(1) as f64
-            }
             Figure::P50 => run.percentile_us(50.0),
             Figure::P99 => run.percentile_us(99.0),
             Figure::P999 => run.percentile_us(99.9),
