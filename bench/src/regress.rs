@@ -4,6 +4,7 @@
 
 mod baseline;
 mod instructions;
+mod requests;
 mod timed;
 
 use std::path::{Path, PathBuf};
@@ -29,7 +30,8 @@ pub struct RegressArgs {
     only: Option<Gate>,
     #[command(flatten)]
     programs: ProgramArgs,
-    /// The ringcount to run; by default, the one next to this program
+    /// The ringcount to run; by default, the one next to this program. The ringcached beside it
+    /// is counted too
     #[arg(long)]
     ringcount: Option<PathBuf>,
     /// The valgrind to count with

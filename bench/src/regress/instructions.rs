@@ -9,7 +9,7 @@ use std::process::{Command, Output};
 use super::baseline::Measurement;
 use crate::error::BenchError;
 
-/// Counts every row of `ringcount`. Each needs half a second.
+/// Counts every row of `ringcount`, each in half a second, and then whole requests.
 pub fn count(ringcount: &Path, valgrind: &Path) -> Result<Measurement, BenchError> {
     let listed = run(&mut Command::new(ringcount), ringcount)?;
     let made_with = made_with(valgrind)?;
@@ -25,6 +25,7 @@ pub fn count(ringcount: &Path, valgrind: &Path) -> Result<Measurement, BenchErro
             instructions as f64 / f64::from(CALLS) / f64::from(operations),
         ));
     }
+    rows.extend(super::requests::count(&ringcount.with_file_name("ringcached"), valgrind)?);
     Ok(Measurement { made_with, rows })
 }
 
