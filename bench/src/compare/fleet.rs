@@ -1,5 +1,6 @@
 //! `ringbench fleet`: four memcached, and the clusters that could replace them on the same four
-//! machines. The client hashes as gomemcache does, and stores a value after each miss.
+//! machines. The client hashes as gomemcache does, and stores a value after each miss and
+//! after some hits.
 
 use std::time::{Duration, Instant};
 
@@ -7,6 +8,7 @@ use clap::Args;
 use ringcache_test_support::cluster::Cluster;
 use ringcache_test_support::documents::document;
 use ringcache_test_support::server::{Connection, Directory, Launch, Listen, Server};
+use ringcache_test_support::wait::await_value;
 
 use super::rounds::median;
 use super::row::{Row, RowOutcome, RowResult};
@@ -39,13 +41,23 @@ pub fn run(args: &FleetArgs) -> Result<(), BenchError> {
 /// The rows that this module measures.
 pub const ROWS: &[Row] = &[
     Row {
-        name: "fleet-low",
-        title: "4 full servers, 800 B, Zipf 0.9, one read at a time, 4,000 per second",
-        measure: |setup| measure(setup, 1, Duration::from_micros(250)),
+        name: "fleet-1500",
+        title: "4 full servers, 800 B, Zipf 1.0, one read at a time, 1,500 per second",
+        measure: |setup| measure(setup, 1, Duration::from_secs(1) / 1_500),
+    },
+    Row {
+        name: "fleet-9000",
+        title: "4 full servers, 800 B, Zipf 1.0, one read at a time, 9,000 per second",
+        measure: |setup| measure(setup, 1, Duration::from_secs(1) / 9_000),
+    },
+    Row {
+        name: "fleet-24000",
+        title: "4 full servers, 800 B, Zipf 1.0, one read at a time, 24,000 per second",
+        measure: |setup| measure(setup, 1, Duration::from_secs(1) / 24_000),
     },
     Row {
         name: "fleet-high",
-        title: "4 full servers, 800 B, Zipf 0.9, 32 reads at a time, without a pause",
+        title: "4 full servers, 800 B, Zipf 1.0, 32 reads at a time, without a pause",
         measure: |setup| measure(setup, CONNECTIONS, Duration::ZERO),
     },
 ];
@@ -53,27 +65,42 @@ pub const ROWS: &[Row] = &[
 const SERVERS: usize = 4;
 const MEMORY_MIB: usize = 16;
 const CONNECTIONS: usize = 32;
-/// About six times as many as fit.
-const KEYS: u32 = 450_000;
+/// About two and a half times as many as fit, which gives about 90 % hits.
+const KEYS: u32 = 180_000;
+/// One of this many hits is overwritten.
+const HITS_PER_CHANGE: u32 = 33;
 const VALUES: u32 = 4096;
 
-/// The name of each cluster, its replicas, whether it has `--client-hashing`, and further flags.
-const CLUSTERS: [(&str, usize, bool, &[&str]); 4] = [
-    ("no replicas", 0, true, &[]),
-    ("ringcached", 1, true, &[]),
-    ("compressed", 1, true, &["--compress", "--keep=always", "-e", "{node}.memory"]),
-    ("with hops", 1, false, &[]),
+/// How the client's commands reach the primaries.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Route {
+    /// With `--client-hashing`.
+    Direct,
+    Proxy,
+    /// Through the node that the client has chosen.
+    AnyNode,
+}
+
+const RECOMMENDED: &[&str] = &["--compress", "--keep=always", "-e", "{node}.memory"];
+
+/// The name of each cluster, its replicas, its route, and further flags.
+const CLUSTERS: [(&str, usize, Route, &[&str]); 5] = [
+    ("no replicas", 0, Route::Direct, &[]),
+    ("ringcached", 1, Route::Direct, &[]),
+    ("compressed", 1, Route::Direct, RECOMMENDED),
+    ("proxied", 1, Route::Proxy, RECOMMENDED),
+    ("with hops", 1, Route::AnyNode, &[]),
 ];
 
 /// Each cluster is compared alone, because the heartbeats of the others would disturb it.
 fn measure(setup: &Setup, width: usize, interval: Duration) -> Result<RowOutcome, BenchError> {
     let launch = super::setup::Launch { memory_mib: MEMORY_MIB, ..setup.launch() };
     let control = (0..SERVERS).map(|_| setup.start(Program::Memcached, &launch));
-    let mut control = Fleet::warmed(control.collect::<Result<_, _>>()?)?;
+    let mut control = Fleet::warmed(control.collect::<Result<_, _>>()?, Route::Direct)?;
     let mut result = RowResult::default();
     result.table.columns = vec!["CPU us/read", "p50 us", "misses %", "reads/s"];
-    for (name, replicas, is_direct, flags) in CLUSTERS {
-        let mut cluster = Fleet::warmed(start_cluster(setup, replicas, is_direct, flags)?)?;
+    for (name, replicas, route, flags) in CLUSTERS {
+        let mut cluster = Fleet::warmed(start_cluster(setup, replicas, route, flags)?, route)?;
         let (fleets, mut slices) = ([&mut control, &mut cluster], [vec![], vec![]]);
         // The thread that starts servers must not be pinned.
         let client = || -> Result<(), BenchError> {
@@ -101,26 +128,36 @@ fn measure(setup: &Setup, width: usize, interval: Duration) -> Result<RowOutcome
     Ok(RowOutcome::Measured(result))
 }
 
-/// Clients list only the primaries of a direct cluster, so its machines have further nodes.
+/// Clients list only the primaries of a direct cluster, so its machines have further nodes. A proxy
+/// comes first in the result.
 fn start_cluster(
     setup: &Setup,
     replicas: usize,
-    is_direct: bool,
+    route: Route,
     flags: &[&str],
 ) -> Result<Vec<Server>, BenchError> {
-    let per_machine = if is_direct { replicas + 1 } else { 1 };
+    let per_machine = if route == Route::AnyNode { 1 } else { replicas + 1 };
     let mut launch =
         Launch::new(setup.ringcached.clone(), Directory::inside("/dev/shm".as_ref())?, flags);
     (launch.listen, launch.wrapper) = (Listen::Port(0), pinned(&[setup.server_cpu])?);
     let own = format!("-t 1 -m {} --replicas {replicas}", MEMORY_MIB / per_machine);
     launch.flags.extend(own.split(' ').map(str::to_owned).chain(setup.extra_arguments.clone()));
+    let mut proxy = Launch::new(setup.ringcached.clone(), Directory::create(), &[]);
+    proxy.wrapper.clone_from(&launch.wrapper);
     let mut cluster = Cluster::of(per_machine * SERVERS, launch);
-    if is_direct {
+    if route == Route::Direct {
         cluster.place_for("gomemcache", SERVERS);
     }
     let list = cluster.list(cluster.nodes.len());
     (0..cluster.nodes.len()).try_for_each(|at| cluster.try_start(at, &list))?;
     cluster.await_healthy()?;
+    if route == Route::Proxy {
+        let flags = format!("--proxy --cluster {list} -t 1 -m {MEMORY_MIB}");
+        proxy.flags = flags.split(' ').map(str::to_owned).collect();
+        let proxy = Server::try_start(proxy)?;
+        await_value(|| proxy.status(), |it| it["proxy"]["cluster"].is_string());
+        cluster.nodes.insert(0, proxy);
+    }
     Ok(cluster.nodes)
 }
 
@@ -134,13 +171,14 @@ struct Fleet {
 }
 
 impl Fleet {
-    fn warmed(servers: Vec<Server>) -> Result<Self, BenchError> {
-        let pool = |_| servers[..SERVERS].iter().map(Server::connect).collect();
+    fn warmed(servers: Vec<Server>, route: Route) -> Result<Self, BenchError> {
+        let listed = &servers[..if route == Route::Proxy { 1 } else { SERVERS }];
+        let pool = |_| listed.iter().map(Server::connect).collect();
         let pools = (0..CONNECTIONS).map(pool).collect();
         let values = (0..VALUES).map(|number| document(0, number.into(), 800)).collect();
         let mut fleet = Self { servers, pools, random: Random::new(1), values };
         // Their misses fill even the compressed cluster.
-        for _ in 0..400 {
+        for _ in 0..700 {
             fleet.read(1000, 1)?;
         }
         Ok(fleet)
@@ -148,12 +186,13 @@ impl Fleet {
 
     /// Reads keys over this number of pools. Returns the time of that, and the misses.
     fn read(&mut self, keys: usize, pools: usize) -> Result<(Duration, usize), BenchError> {
-        let (zipf, mut batches) = (Zipf::new(KEYS, 0.9), vec![vec![]; pools * SERVERS]);
+        let listed = self.pools[0].len();
+        let (zipf, mut batches) = (Zipf::new(KEYS, 1.0), vec![vec![]; pools * listed]);
         for at in 0..keys {
             let number = zipf.draw(&mut self.random);
             let key = format!("user:{number}");
-            let server = crc_fast::crc32_iso_hdlc(key.as_bytes()) as usize % SERVERS;
-            batches[at % pools * SERVERS + server]
+            let server = crc_fast::crc32_iso_hdlc(key.as_bytes()) as usize % listed;
+            batches[at % pools * listed + server]
                 .push((key, &self.values[(number % VALUES) as usize]));
         }
         let all = self.pools.iter_mut().flatten().zip(batches);
@@ -162,16 +201,17 @@ impl Fleet {
         for (client, batch) in &mut asked {
             client.send(String::from_iter(batch.iter().map(|(key, _)| format!("get {key}\r\n"))));
         }
-        let mut is_right = true;
+        let (mut is_right, mut misses) = (true, 0);
         for (client, batch) in &mut asked {
             batch.retain(|(_, value)| {
                 let reply = client.receive_until(b"END\r\n");
                 let is_miss = reply == b"END\r\n";
                 is_right &= is_miss || reply[..reply.len() - b"\r\nEND\r\n".len()].ends_with(value);
-                is_miss
+                misses += usize::from(is_miss);
+                is_miss || self.random.below(HITS_PER_CHANGE) == 0
             });
         }
-        let (time, misses) = (began.elapsed(), asked.iter().map(|it| it.1.len()).sum());
+        let time = began.elapsed();
         let set = |(key, value): &(String, &Vec<u8>)| {
             [format!("set {key} 0 0 {}\r\n", value.len()).as_bytes(), value, b"\r\n"].concat()
         };
