@@ -75,6 +75,9 @@ fn open_frame(bytes: &[u8], payload_bytes_max: usize) -> Result<&[u8], DecodeErr
     }
 }
 
+/// Enough for the usual heartbeat.
+const HEARTBEAT_BYTES: usize = 1000;
+
 #[derive(Default)]
 struct Writer {
     bytes: Vec<u8>,
@@ -86,7 +89,9 @@ struct Writer {
 impl Writer {
     /// Begins a frame. [`Writer::into_frame`] completes it.
     fn frame(format: u16) -> Self {
-        Self { bytes: vec![0; FRAME_HEADER_BYTES], format, cuts: None }
+        let mut bytes = Vec::with_capacity(HEARTBEAT_BYTES);
+        bytes.resize(FRAME_HEADER_BYTES, 0);
+        Self { bytes, format, cuts: None }
     }
 
     fn cut(&mut self) -> &mut Self {
