@@ -28,10 +28,17 @@ fn cluster() -> Topology {
 /// Whether the replica of the first group evicts it. `rates` has the commands per second of that
 /// group and of each other one, of which `share` are invalidations.
 fn evicts(share: f64, rates: impl Fn(f64) -> [f64; 3]) -> bool {
+    evicts_with(None, share, rates)
+}
+
+/// With `interim_fails_at`, that replica fails at this second, and the result is for the listed
+/// node, which takes over again.
+fn evicts_with(interim_fails_at: Option<f64>, share: f64, rates: impl Fn(f64) -> [f64; 3]) -> bool {
     let mut topology = cluster();
     let listing = ServerListing::of(&topology.settings.fields);
     let listed = topology.groups[0].primary;
-    let me = *topology.groups[0].replicas.first().unwrap();
+    let interim = *topology.groups[0].replicas.first().unwrap();
+    let me = if interim_fails_at.is_some() { listed } else { interim };
     let mut absence = Absence::default();
     let mut executed = BTreeMap::<NodeId, f64>::new();
     let mut heard = BTreeMap::<NodeId, f64>::new();
@@ -43,8 +50,14 @@ fn evicts(share: f64, rates: impl Fn(f64) -> [f64; 3]) -> bool {
         let is_up = !(OUTAGE.start + 0.5..OUTAGE.end).contains(&second);
         if is_up != topology.is_up(listed) {
             topology.nodes.iter_mut().find(|node| node.id == listed).unwrap().is_up = is_up;
-            topology.groups[0].primary = me;
+            topology.groups[0].primary = interim;
             topology.groups[0].replicas = [listed].into();
+            absence.learn(me, &topology, listing.as_ref(), now);
+        }
+        if interim_fails_at.is_some_and(|at| second >= at + 0.5) && topology.is_up(interim) {
+            topology.nodes.iter_mut().find(|node| node.id == interim).unwrap().is_up = false;
+            topology.groups[0].primary = listed;
+            topology.groups[0].replicas = [interim].into();
             absence.learn(me, &topology, listing.as_ref(), now);
         }
         for (group, rate) in topology.groups.iter().zip(rates(second)) {
@@ -105,6 +118,14 @@ fn clients_that_turn_to_another_node_do_not() {
     assert!(!evicts(0.05, scaled(300.0, repeats_after_a_timeout)));
     let all_wait = |second| [if (60.0..62.0).contains(&second) { 0.0 } else { 300.0 }; 3];
     assert!(!evicts(0.05, all_wait));
+}
+
+#[test]
+fn a_second_failover_is_no_evidence_but_keeps_that_of_the_first() {
+    let fails_at = OUTAGE.end + 1.0;
+    let waits = |since| if (9.0..10.5).contains(&since) { 0.0 } else { 1.0 };
+    assert!(!evicts_with(Some(fails_at), 0.05, scaled(300.0, waits)));
+    assert!(evicts_with(Some(fails_at), 0.05, scaled(300.0, lost_for(10.0))));
 }
 
 #[test]

@@ -73,6 +73,8 @@ pub(super) struct GroupWatch {
     samples: VecDeque<(Time, Traffic)>,
     usual: Usual,
     outage: Option<Outage>,
+    /// The group's primary at the last sample.
+    sampled_primary: Option<NodeId>,
     primary_since: Option<Time>,
     is_handing_over: bool,
 }
@@ -174,7 +176,22 @@ impl GroupWatch {
         {
             outage.back_at = Some(now);
         }
+        let primary = topology.group(own).map(|group| group.primary);
+        let last_primary = std::mem::replace(&mut self.sampled_primary, primary);
+        if let Some(failed) = last_primary.filter(|node| !topology.is_up(*node) || !is_heard(*node))
+        {
+            self.excuse_failure(failed);
+        }
         self.review(|group| topology.group(group).is_some_and(|it| is_heard(it.primary)), now);
+    }
+
+    /// Ends an aftermath in which the interim primary fails. Commands then wait at the listed node,
+    /// and the last counts of that primary are lost, so a gap is no evidence.
+    fn excuse_failure(&mut self, primary: NodeId) {
+        let is_interim = self.listed.is_some_and(|listed| listed != primary);
+        self.outage.take_if(|outage| {
+            is_interim && outage.former != Some(primary) && !outage.has_lost_invalidations()
+        });
     }
 
     fn review(&mut self, is_heard: impl Fn(GroupId) -> bool, now: Time) {
