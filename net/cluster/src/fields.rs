@@ -34,7 +34,7 @@
 //! | 66 | heartbeats | the ids of the nodes to which the commands of proxies fail |
 //! | 67 | heartbeats | see `fields/site.rs` |
 //! | 68 to 70 | settings, heartbeats | see `fields/clients.rs` |
-//! | 71 to 75 | settings, heartbeats | see `fields/staleness.rs` |
+//! | 71 to 76 | settings, heartbeats | see `fields/staleness.rs` |
 
 mod clients;
 mod locks;

@@ -298,6 +298,11 @@ impl Observations {
         self.hot_pins.get(&(slot, group)).is_some_and(|at| now < *at + timing::HOT_SLOT_STAY)
     }
 
+    /// The live nodes that the clients' list names, with `--client-hashing`.
+    pub fn listed_nodes(&self, topology: &Topology) -> impl Iterator<Item = NodeId> {
+        self.listing.iter().flat_map(|listing| listing.nodes(topology)).flatten()
+    }
+
     /// The newest heartbeat of a node.
     pub fn heartbeat(&self, node: NodeId) -> Option<&Heartbeat> {
         self.nodes.get(&node)?.heartbeat.as_ref()

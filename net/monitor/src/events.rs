@@ -78,9 +78,11 @@ pub const KEYS_EVICTED: EventKind = EventKind("keys_evicted", Severity::Warning)
 pub const GROUP_EVICTED: EventKind = EventKind("group_evicted", Severity::Warning);
 /// Writes were missed, and their keys are not evicted.
 pub const MAYBE_STALE: EventKind = EventKind("maybe_stale", Severity::Critical);
+/// Writes may have been missed, and a node of an earlier release cannot tell.
+const STALENESS_UNKNOWN: EventKind = EventKind("staleness_unknown", Severity::Warning);
 
 /// All kinds of changes.
-pub const EVENT_KINDS: [EventKind; 19] = [
+pub const EVENT_KINDS: [EventKind; 20] = [
     NODE_JOINED,
     NODE_STOPPED,
     NODE_DOWN,
@@ -100,6 +102,7 @@ pub const EVENT_KINDS: [EventKind; 19] = [
     KEYS_EVICTED,
     GROUP_EVICTED,
     MAYBE_STALE,
+    STALENESS_UNKNOWN,
 ];
 
 /// A change of a cluster.
@@ -171,6 +174,10 @@ pub(crate) fn changes(before: &ClusterLayout, after: &ClusterLayout) -> Vec<Clus
         let failovers = events.iter_mut().filter(|event| event.kind == FAILOVER);
         failovers.for_each(|event| event.text += " The last writes may be lost.");
     }
+    let failovers = events.iter().filter(|event| event.kind == FAILOVER);
+    let failed_groups = Vec::from_iter(failovers.filter_map(|event| event.group));
+    events.extend(unchecked_failovers(before, &failed_groups));
+    events.extend(unchecked_returns(before, after));
     let addresses: BTreeSet<&String> = members.map(|member| &member.address).collect();
     for gone in before.members.iter().filter(|it| !addresses.contains(&it.address)) {
         events.push(NODE_REMOVED.of_node(gone, format!("{} was removed.", gone.address)));
@@ -178,6 +185,40 @@ pub(crate) fn changes(before: &ClusterLayout, after: &ClusterLayout) -> Vec<Clus
     events.extend(changes_of_owners(sources, after));
     events.extend(changes_of_moves(before, after));
     events
+}
+
+/// Reports those of `failed_groups` whose former primary will not pass its last writes on.
+fn unchecked_failovers(before: &ClusterLayout, failed_groups: &[u16]) -> Vec<ClusterEvent> {
+    let primaries = before.primaries();
+    let failed = failed_groups.iter().filter_map(|group| primaries.get(group));
+    let outdated = failed.filter(|former| before.record.outdated.contains(&former.id));
+    let describe = |former: &&MemberLayout| {
+        let text = format!(
+            "{} is of an earlier release, and does not evict the keys of writes that its \
+             successor lacks. They may have stale values.",
+            former.address
+        );
+        STALENESS_UNKNOWN.of_node(former, text)
+    };
+    outdated.map(describe).collect()
+}
+
+/// Reports the listed nodes that return while the cluster cannot notice absent clients.
+fn unchecked_returns(before: &ClusterLayout, after: &ClusterLayout) -> Vec<ClusterEvent> {
+    let is_outdated = |primary: &&MemberLayout| before.record.outdated.contains(&primary.id);
+    if !before.primaries().values().any(is_outdated) {
+        return vec![];
+    }
+    let returned = after.record.listed.difference(&before.record.listed);
+    let describe = |member: &MemberLayout| {
+        let text = format!(
+            "Primaries of an earlier release cannot notice writes that clients have lost while {} \
+             was away. If the clients do not skip a dead server, they may read stale values.",
+            member.address
+        );
+        STALENESS_UNKNOWN.of_node(member, text)
+    };
+    returned.filter_map(|id| after.member(*id)).map(describe).collect()
 }
 
 /// The groups whose slots have lost their records. They may have a new owner already, even a new

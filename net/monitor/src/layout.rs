@@ -46,6 +46,10 @@ pub struct LayoutRecord {
     pub last_loss: Option<u64>,
     /// The last epoch of a failover that may have lost writes.
     pub last_takeover: u64,
+    /// The live nodes that the clients' list names, with `--client-hashing`.
+    pub listed: BTreeSet<u64>,
+    /// The nodes of releases that do not evict the keys of missed writes.
+    pub outdated: BTreeSet<u64>,
 }
 
 /// A node of a cluster.

@@ -188,6 +188,8 @@ pub fn layout_of(topology: &Topology, seen: &Observations, now: Time) -> Cluster
         count: range.count,
         group: group.map(|group| group.0),
     });
+    let heartbeats = topology.nodes.iter().filter_map(|member| seen.heartbeat(member.id));
+    let outdated = heartbeats.filter(|heartbeat| heartbeat.fields.keeps_missed_writes());
     ClusterLayout {
         id: format!("{:016x}", topology.cluster.0),
         epoch: topology.epoch,
@@ -216,6 +218,8 @@ pub fn layout_of(topology: &Topology, seen: &Observations, now: Time) -> Cluster
             voters: topology.voters.iter().map(|voter| voter.address.to_string()).collect(),
             last_loss: topology.last_loss(),
             last_takeover: topology.fields.last_takeover(),
+            listed: seen.listed_nodes(topology).map(|node| node.0).collect(),
+            outdated: outdated.map(|heartbeat| heartbeat.node.0).collect(),
         },
     }
 }

@@ -7,6 +7,7 @@
 //! | 73 | heartbeats | the [`CommandCounts`], a word each |
 //! | 74 | heartbeats | a [`StaleGroup`]: its cause from 1 on, 1 if it was evicted, its minutes |
 //! | 75 | heartbeats | an [`UnattendedGroup`]: its number and its former node |
+//! | 76 | heartbeats | empty: the node evicts the keys of missed writes |
 
 use std::time::Duration;
 
@@ -20,6 +21,7 @@ const KEEPS_STALE: u16 = 72;
 const COMMAND_COUNTS: u16 = 73;
 const STALE_GROUP: u16 = 74;
 const UNATTENDED_GROUP: u16 = 75;
+const EVICTS_MISSED: u16 = 76;
 
 impl SettingFields {
     /// `command-wait`, unless it has its default.
@@ -41,6 +43,16 @@ impl SettingFields {
 }
 
 impl HeartbeatFields {
+    /// Whether the sender is of a release that keeps the keys of missed writes. Heartbeats without
+    /// optional fields do not show that.
+    pub fn keeps_missed_writes(&self) -> bool {
+        self.machine().is_some() && self.get(EVICTS_MISSED).is_none()
+    }
+
+    pub(crate) fn set_evicts_missed_writes(&mut self) {
+        self.set(EVICTS_MISSED, Some(&[]));
+    }
+
     /// `None` for a node that does not count, or is of an earlier release.
     pub(crate) fn command_counts(&self) -> Option<CommandCounts> {
         let [_, commands, invalidations, relayed, failed] = self.rows(COMMAND_COUNTS).next()?;

@@ -20,7 +20,8 @@ pub struct OwnReport {
 }
 
 impl OwnReport {
-    pub(super) fn new(fields: HeartbeatFields) -> Self {
+    pub(super) fn new(mut fields: HeartbeatFields) -> Self {
+        fields.set_evicts_missed_writes();
         Self { basic: NodeReport::default(), fields, differences: vec![], is_blocked: false }
     }
 

@@ -87,6 +87,23 @@ fn a_failover_differs_from_a_planned_change() {
 }
 
 #[test]
+fn primaries_of_earlier_releases_leave_staleness_unknown() {
+    let warns = |outdated: u64, after: &ClusterLayout| {
+        let mut before = cluster();
+        before.record.outdated.insert(outdated);
+        let events = crate::events::changes(&before, after);
+        events.iter().any(|event| event.kind.0 == "staleness_unknown")
+    };
+    assert!(warns(0, &failed_over()));
+    assert!(!warns(2, &failed_over()), "the failed primary rewinds");
+    let mut returned = cluster();
+    assert!(!warns(2, &returned));
+    returned.record.listed.insert(1);
+    assert!(warns(2, &returned));
+    assert!(!warns(3, &returned), "a replica counts no commands");
+}
+
+#[test]
 fn slots_move_or_stay_or_are_lost() {
     let owned_by = |group| {
         let mut after = cluster();
