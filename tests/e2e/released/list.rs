@@ -13,8 +13,8 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to look for new names when they are added to the lists.
 const SEARCH_TIME: Duration = Duration::from_secs(4);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Objects that have a field only for the causes that have occurred.
-const COUNTS_BY_CAUSE: [&str; 2] = ["full_copies", "by_kind"];
+/// Objects whose fields are data: the causes that have occurred, or addresses.
+const MAPS: [&str; 3] = ["full_copies", "by_kind", "node_formats"];
 const NO_SUCH_FLAG: &str = "--no-such-flag";
 
 /// Each name is a line `CONTEXT: NAME`. Call [`NameList::finish`] at the end.
@@ -73,7 +73,7 @@ impl NameList {
         for (name, field) in value.as_object().into_iter().flatten() {
             let path = format!("{path}.{name}");
             self.add(context, &path);
-            if !COUNTS_BY_CAUSE.contains(&name.as_str()) {
+            if !MAPS.contains(&name.as_str()) {
                 self.add_fields(context, &path, field);
             }
         }
