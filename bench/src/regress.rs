@@ -30,8 +30,8 @@ pub struct RegressArgs {
     only: Option<Gate>,
     #[command(flatten)]
     programs: ProgramArgs,
-    /// The ringcount to run; by default, the one next to this program. The ringcached beside it
-    /// is counted too
+    /// The ringcount to run; by default, the one next to this program. The ringcached in its
+    /// directory is counted too
     #[arg(long)]
     ringcount: Option<PathBuf>,
     /// The valgrind to count with

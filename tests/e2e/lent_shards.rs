@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::process::Command;
 use std::time::Duration;
 
+use ringcache_test_support::cluster::Cluster;
 use ringcache_test_support::records::{await_complete_copy, await_equal};
 use ringcache_test_support::text;
 
@@ -19,6 +20,8 @@ const ROUNDS: usize = 60;
 const KEYS: usize = 24;
 /// New keys per client and round.
 const FILLERS: usize = 40;
+/// The keys that all clients store.
+const ITEMS: u64 = (2 * KEYS + CLIENTS * (KEYS + ROUNDS * FILLERS)) as u64;
 
 /// Runs all clients, and returns when each has received its last reply.
 fn run_clients(server: &Server, round: impl Fn(&mut Connection, usize, usize) + Sync) {
@@ -71,6 +74,12 @@ fn tries_to_swap(connection: &mut Connection, key: usize) -> bool {
 
 /// Runs [`exact_round`] on a node that evicts nothing, and checks the totals.
 fn assert_exact_totals(server: &Server) {
+    assert_exact_counters(server);
+    assert_eq!(server.stat_number("curr_items"), ITEMS);
+}
+
+/// The part of [`assert_exact_totals`] that any node of a cluster can answer.
+fn assert_exact_counters(server: &Server) {
     let mut connection = server.connect();
     for name in ["counter", "swapped"] {
         for key in 0..KEYS {
@@ -84,8 +93,6 @@ fn assert_exact_totals(server: &Server) {
         assert_eq!(number(format!("counter{key}")), Ok(CLIENTS * ROUNDS));
         assert_eq!(number(format!("swapped{key}")), Ok(CLIENTS * swaps));
     }
-    let items = 2 * KEYS + CLIENTS * (KEYS + ROUNDS * FILLERS);
-    assert_eq!(server.stat_number("curr_items"), items as u64);
 }
 
 #[test]
@@ -138,6 +145,34 @@ fn replicated(flags: &[&str]) -> (Server, Server) {
 #[test]
 fn borrowed_writes_reach_an_asynchronous_replica() {
     let (primary, replica) = replicated(&[]);
+    assert_exact_totals(&primary);
+    assert!(primary.stat_number("ringcache_borrowed_writes") > 0);
+    await_equal(&primary, &replica);
+}
+
+#[test]
+fn borrowed_writes_survive_changes_of_role_in_a_cluster() {
+    let nodes = Cluster::formed(3, &["-t", "4", "-m", "64", "--replicas", "1"]);
+    nodes.await_healthy().expect("the replica is in sync");
+    let at = nodes.primary();
+    let primary = nodes.node(at);
+    std::thread::scope(|scope| {
+        let writers = scope.spawn(|| assert_exact_counters(primary));
+        await_that("writes are borrowed", || primary.stat_number("ringcache_borrowed_writes") > 0);
+        nodes.command(&format!("drain {}", nodes.address(at))).expect("the role is handed over");
+        writers.join().expect("the totals are exact");
+    });
+    await_that("both other nodes have all keys", || {
+        let mut others = (0..3).filter(|other| *other != at);
+        others.all(|other| nodes.node(other).stat_number("curr_items") == ITEMS)
+    });
+}
+
+#[test]
+fn writes_are_exact_with_the_most_workers() {
+    let primary = Server::primary(&["-t", "256", "-m", "2048"]);
+    let replica = Server::replica_of(primary.replication_port(), &["-t", "3", "-m", "2048"]);
+    await_complete_copy(&primary, &replica);
     assert_exact_totals(&primary);
     assert!(primary.stat_number("ringcache_borrowed_writes") > 0);
     await_equal(&primary, &replica);

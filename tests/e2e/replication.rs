@@ -24,6 +24,26 @@ fn links(node: &Server, kind: &str) -> Vec<serde_json::Value> {
     links.into_iter().filter(|link| link["link"] == kind).collect()
 }
 
+/// Goal: a write that waits for the only replica makes no other shard send its position.
+#[test]
+fn a_confirmed_write_costs_the_same_bytes_with_any_number_of_workers() {
+    let [one, many] = ["1", "16"].map(|workers| {
+        let primary = Server::primary(&["--replication-mode", "semi-sync", "-t", workers]);
+        let replica = Server::replica_of(primary.replication_port(), &["-t", "1"]);
+        await_complete_copy(&primary, &replica);
+        let mut connection = primary.connect();
+        await_that("writes are accepted", || connection.ask("set key 0 0 1\r\nx") == "STORED");
+        let sent = || -> u64 {
+            let bytes = primary.connect().stat("stats replication", "sent_bytes");
+            bytes.expect("it is a primary").parse().expect("a number")
+        };
+        let before = sent();
+        (0..1000).for_each(|key| connection.set(&format!("key{key}"), "x"));
+        sent() - before
+    });
+    assert!(many < 2 * one, "{many} bytes with 16 workers, and {one} with one");
+}
+
 #[test]
 fn replicas_are_equal_with_any_number_of_workers() {
     for (ours, theirs) in [("1", "1"), ("1", "3"), ("2", "1"), ("3", "2")] {

@@ -373,7 +373,7 @@ fn is_target(name: &str) -> bool {
         "tests/fuzz/Cargo.toml",
     ];
     let file = Path::new(name).file_name().and_then(|file| file.to_str()).unwrap_or_default();
-    let is_found_by_cargo = ["/tests/", "/examples/", "/bin/"]
+    let is_found_by_cargo = ["/tests/", "/examples/", "/bin/", "/benches/"]
         .iter()
         .any(|folder| name.split_once(folder).is_some_and(|(_, rest)| !rest.contains('/')));
     let is_named = parts.iter().any(|manifest| {

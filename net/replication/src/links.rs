@@ -123,8 +123,8 @@ pub struct WorkerLinks {
     /// The node is shutting down.
     is_stopping: bool,
     release: ReleaseProgress,
-    /// Whether the next poll may hold back [fills](Shard::fills) in `async` mode. Nobody may wait for
-    /// a replica to catch up then, or read from it.
+    /// Whether the next poll may hold back [fills](Shard::fills) in `async` mode. Nobody may wait
+    /// for a replica to catch up then, or read from it.
     pub may_hold_fills: bool,
 }
 

@@ -200,7 +200,7 @@ impl WorkerLinks {
         idle.map(|sender| &sender.counters)
     }
 
-    /// Whether each of these links holds back fills, so that a further one need not wake the worker.
+    /// Whether each of these links holds back fills, so that another need not wake the worker.
     pub fn holds_fills(&self, shard: &Shard) -> bool {
         senders(&self.table).all(|it| it.fills_due.is_some() || it.can_ignore_writes(shard))
     }

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use ringcache_engine::send_buffer::SendBuffer;
 use ringcache_engine::{
-    Engine, EngineOptions, Expiry, KeyHash, LogCursor, Now, Op, Slot, SlotSpan, Store, Version,
-    Write,
+    Engine, EngineOptions, Expiry, KeyHash, LogCursor, Now, Op, Slot, SlotSpan, Store, StoreMode,
+    Version, Write,
 };
 
 use super::{LinkError, LogSender, Phase, SenderEvent, SenderOptions};
@@ -105,6 +105,39 @@ fn only_long_values_leave_before_the_last_batch_is_acknowledged() {
         assert!(has_sent(0));
         assert_eq!((1..500_000 / value_bytes).filter(|number| has_sent(*number)).count(), expected);
     }
+}
+
+#[test]
+fn fills_wait_until_they_are_due_or_another_change_follows() {
+    let options = EngineOptions { log_changes: true, ..EngineOptions::default() };
+    let (_engine, mut shards) = Engine::open(&options, 1).expect("memory");
+    let shard = &mut shards[0];
+    let mut sender = sender();
+    sender.phase = Phase::Following;
+    sender.usage = Some(Default::default());
+    sender.may_hold_fills = true;
+    let mut sends = |sender: &mut LogSender, millis, write: Option<(&[u8], Op<'_>)>| {
+        if let Some((key, op)) = write {
+            shard.apply(&Write { hash: KeyHash::of(key), key, op }, moment(millis).now);
+        }
+        let before = sender.sequence;
+        sender.poll(shard, moment(millis), 1 << 20, &mut SendBuffer::default()).expect("alive");
+        let ack = Ack { sequence: sender.sequence, position: Version::ZERO };
+        sender.handle_ack(ack, moment(millis)).expect("it is in order");
+        sender.sequence > before
+    };
+    let set = Store::set(b"value", 0, Expiry::NEVER);
+    sends(&mut sender, 0, None);
+    assert!(!sends(&mut sender, 10, Some((b"a", Op::Store(set)))));
+    assert!(!sends(&mut sender, 59, Some((b"b", Op::Store(set)))));
+    assert!(sends(&mut sender, 60, None));
+    assert!(sends(&mut sender, 61, Some((b"a", Op::Store(set)))), "an overwrite");
+    assert!(!sends(&mut sender, 62, Some((b"c", Op::Store(set)))));
+    assert!(sends(&mut sender, 63, Some((b"b", Op::Delete(Default::default())))));
+    let add = Store { mode: StoreMode::Add, ..set };
+    assert!(sends(&mut sender, 64, Some((b"d", Op::Store(add)))), "its client relies on it");
+    sender.usage = None;
+    assert!(sends(&mut sender, 65, Some((b"e", Op::Store(set)))), "the replica evicts by itself");
 }
 
 #[test]
