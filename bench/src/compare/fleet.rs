@@ -52,8 +52,8 @@ pub const ROWS: &[Row] = &[
     },
     Row {
         name: "fleet-24000",
-        title: "4 full servers, 800 B, Zipf 1.0, one read at a time, 24,000 per second",
-        measure: |setup| measure(setup, 1, Duration::from_secs(1) / 24_000),
+        title: "4 full servers, 800 B, Zipf 1.0, 8 reads at a time, 24,000 per second",
+        measure: |setup| measure(setup, 8, Duration::from_secs(8) / 24_000),
     },
     Row {
         name: "fleet-high",
