@@ -270,7 +270,9 @@ fn roll(
     tally.add(report, None, "the end");
     tally.lost.extend(discrepancies.problems());
     tally.writes = writers.changes() as usize;
-    tally.errors.extend(nodes.failures()?);
+    // The application overflows the cache on purpose, and is judged by its hits.
+    let failures = if application.is_some() { nodes.crashes() } else { nodes.failures()? };
+    tally.errors.extend(failures);
     Ok(tally)
 }
 

@@ -378,15 +378,27 @@ impl Cluster {
         self.await_that(what, |it| it["groups"].as_array().expect("a list").iter().all(is_right));
     }
 
-    /// Describes the failures of all nodes: panics, processes that have exited, and evictions,
-    /// which would look like lost records.
-    pub fn failures(&mut self) -> Result<Vec<String>, KitError> {
-        let mut failures = Vec::new();
+    /// Describes the panics of all nodes, and the processes that have exited.
+    pub fn crashes(&mut self) -> Vec<String> {
+        let mut crashes = Vec::new();
         for (index, node) in self.nodes.iter_mut().enumerate() {
-            failures.extend(node.panic().map(|panic| format!("node{index}: {panic}")));
+            crashes.extend(node.panic().map(|panic| format!("node{index}: {panic}")));
             if node.has_failed() {
-                failures.push(format!("node{index} has exited"));
-            } else if OperationClient::connect(node.address())?.stat("evictions")? > 0 {
+                crashes.push(format!("node{index} has exited"));
+            }
+        }
+        crashes
+    }
+
+    /// Describes the failures of all nodes: crashes, and evictions, which would look like lost
+    /// records.
+    pub fn failures(&mut self) -> Result<Vec<String>, KitError> {
+        let mut failures = self.crashes();
+        for (index, node) in self.nodes.iter_mut().enumerate() {
+            if node.has_failed() {
+                continue;
+            }
+            if OperationClient::connect(node.address())?.stat("evictions")? > 0 {
                 failures.push(format!("node{index} has evicted records"));
             }
         }
