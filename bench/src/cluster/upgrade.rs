@@ -202,7 +202,7 @@ fn measure(
 }
 
 /// Forms a cluster of the earlier version, upgrades it at its format, rolls it back, and upgrades
-/// it for good. An `application` fills it before each stage.
+/// it for good. An `application` fills it before each stage, so evictions are no failure then.
 fn roll(
     setup: &UpgradeSetup,
     nodes: &mut Cluster,
@@ -270,9 +270,7 @@ fn roll(
     tally.add(report, None, "the end");
     tally.lost.extend(discrepancies.problems());
     tally.writes = writers.changes() as usize;
-    // The application overflows the cache on purpose, and is judged by its hits.
-    let failures = if application.is_some() { nodes.crashes() } else { nodes.failures()? };
-    tally.errors.extend(failures);
+    tally.errors.extend(if application.is_some() { nodes.crashes() } else { nodes.failures()? });
     Ok(tally)
 }
 
