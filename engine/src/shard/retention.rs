@@ -52,7 +52,8 @@ impl Shard {
     }
 
     /// Number of the [changes](Shard::changes) that were a plain `set` of an absent key. Losing one
-    /// causes a miss, and no stale read.
+    /// causes a miss, and no stale read. The first one after an eviction does not count, because
+    /// followers have the evicted records until they get a change that cannot wait.
     #[inline]
     pub fn fills(&self) -> u64 {
         self.owner.storage.log.fills

@@ -44,6 +44,8 @@ pub(crate) struct ShardLog {
     pub(super) overwrites: u64,
     /// See `Shard::fills`.
     pub(super) fills: u64,
+    /// Whether a record was evicted since the last plain `set` of an absent key.
+    pub(super) has_evicted: bool,
     /// Version of the last logged change that no record's version shows.
     pub(super) touched: Version,
     /// See `Shard::set_foreign_positions_max`.
@@ -87,6 +89,7 @@ impl ShardLog {
             changes: 0,
             overwrites: 0,
             fills: 0,
+            has_evicted: false,
             touched: Version::ZERO,
             foreign_positions_max: None,
             issued: Version::ZERO,

@@ -751,6 +751,7 @@ impl Storage {
             return self.removals.remember(self.log.flushed(shared), hash, view, now);
         }
         self.removals.note(hash, reason, Some(now.wall));
+        self.log.has_evicted = true;
         if self.log.followers.role == GroupRole::Primary {
             self.journal.push(KeyEvent::Evicted, view.key(), || shared.share_bytes());
         }

@@ -91,7 +91,8 @@ impl Owner {
         let outcome = self.commit(shared, write, &mut draft, known, now);
         let is_unconditional = store.mode == StoreMode::Set && store.compare.is_none();
         if is_unconditional && outcome.status == Status::Stored {
-            self.storage.log.fills += u64::from(found.is_none());
+            let log = &mut self.storage.log;
+            log.fills += u64::from(found.is_none() && !std::mem::take(&mut log.has_evicted));
         } else if is_unconditional && outcome.status == Status::NoMemory {
             // No client may read a value that it believes to be replaced.
             self.remove(shared, write, TOKEN_DISCARDED, now);

@@ -276,7 +276,7 @@ impl LogSender {
     /// could have an older value of their keys.
     pub(super) fn holds_fills(&mut self, shard: &Shard, at: Duration) -> bool {
         let may_wait = self.may_hold_fills
-            && self.usage.is_some()
+            && self.usage.as_ref().is_some_and(|usage| usage.follows_evictions(shard))
             && self.collects_writes()
             && self.unread.has_only_fills(shard)
             && self.unread.bytes(shard) < LINK_EARLY_BYTES;

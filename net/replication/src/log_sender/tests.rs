@@ -5,16 +5,17 @@ use std::time::Duration;
 
 use ringcache_engine::send_buffer::SendBuffer;
 use ringcache_engine::{
-    Engine, EngineOptions, Expiry, KeyHash, LogCursor, Now, Op, Slot, SlotSpan, Store, StoreMode,
-    Version, Write,
+    Engine, EngineOptions, Expiry, KeyHash, LogCursor, Now, Op, ShardId, Slot, SlotSpan, Store,
+    StoreMode, Version, Write,
 };
 
-use super::{LinkError, LogSender, Phase, SenderEvent, SenderOptions};
+use super::{LinkError, LogSender, Phase, SenderEvent, SenderOptions, UsageSender};
 use crate::guarantee::Guarantee;
 use crate::log_sender::slow_links::SlowLinks;
 use crate::wire::frame::{self, FrameKind, FrameReader};
 use crate::wire::liveness::{Liveness, Moment};
 use crate::wire::message::Ack;
+use crate::wire::usage::UsageReply;
 
 fn moment(millis: u64) -> Moment {
     Moment {
@@ -114,7 +115,7 @@ fn fills_wait_until_they_are_due_or_another_change_follows() {
     let shard = &mut shards[0];
     let mut sender = sender();
     sender.phase = Phase::Following;
-    sender.usage = Some(Default::default());
+    sender.usage = Some(usage_of_replica(options.memory_bytes));
     sender.may_hold_fills = true;
     let mut sends = |sender: &mut LogSender, millis, write: Option<(&[u8], Op<'_>)>| {
         if let Some((key, op)) = write {
@@ -138,6 +139,32 @@ fn fills_wait_until_they_are_due_or_another_change_follows() {
     assert!(sends(&mut sender, 64, Some((b"d", Op::Store(add)))), "its client relies on it");
     sender.usage = None;
     assert!(sends(&mut sender, 65, Some((b"e", Op::Store(set)))), "the replica evicts by itself");
+    sender.usage = Some(usage_of_replica(2 * options.memory_bytes));
+    assert!(sends(&mut sender, 66, Some((b"f", Op::Store(set)))), "so does a much larger one");
+}
+
+fn usage_of_replica(memory_bytes: u64) -> UsageSender {
+    let mut usage = UsageSender::default();
+    usage.handle_reply(&UsageReply { memory_bytes, ..UsageReply::default() });
+    usage
+}
+
+#[test]
+fn a_set_after_an_eviction_is_no_fill() {
+    let options = EngineOptions { log_changes: true, memory_bytes: 8 << 20, ..Default::default() };
+    let (engine, mut shards) = Engine::open(&options, 1).expect("memory");
+    let shard = &mut shards[0];
+    let mut unreported = 0;
+    for key in (0..20_000_u32).map(u32::to_le_bytes) {
+        let op = Op::Store(Store::set(&[7; 1_000], 0, Expiry::NEVER));
+        let fills = shard.fills();
+        let evictions = engine.stats(ShardId(0)).evictions;
+        shard.apply(&Write { hash: KeyHash::of(&key), key: &key, op }, moment(0).now);
+        assert!(unreported == 0 || shard.fills() == fills, "a replica may still have its key");
+        shard.maintain(moment(0).now);
+        unreported = engine.stats(ShardId(0)).evictions - evictions;
+    }
+    assert!((15_000..19_990).contains(&shard.fills()), "{}", shard.fills());
 }
 
 #[test]

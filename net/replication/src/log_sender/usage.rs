@@ -68,6 +68,12 @@ impl UsageSender {
         }
     }
 
+    /// Whether the replica is told of this node's evictions. A much larger one has room for all
+    /// valuable records, whichever others it evicts.
+    pub(super) fn follows_evictions(&self, shard: &Shard) -> bool {
+        self.hasher.is_some() && self.memory_bytes / 3 < shard.memory_limit() / 2
+    }
+
     /// The next notes, which the caller takes out. `None` at their end.
     pub(super) fn read(
         &mut self,
@@ -75,8 +81,7 @@ impl UsageSender {
         shard: &Shard,
     ) -> Option<&mut UsageNotes> {
         cursor.read_usage(shard, self.hasher.as_ref()?, &mut self.notes).then_some(())?;
-        // A much larger replica has room for all valuable records, whichever others it evicts.
-        if self.memory_bytes / 3 >= shard.memory_limit() / 2 {
+        if !self.follows_evictions(shard) {
             self.notes.evicted.clear();
         }
         Some(&mut self.notes)
