@@ -180,6 +180,44 @@ fn too_many_failed_writes_evict_the_group_and_need_no_more_memory() {
     assert_eq!(count(&proxy, &spared, "old"), spared.len());
 }
 
+#[test]
+fn a_proxy_evicts_every_kind_of_write_that_a_crash_has_undone() {
+    for verb in ["set", "incr", "append", "cas"] {
+        let mut nodes = Cluster::formed(3, &["-t", "1", "--replicas", "1"]);
+        nodes.await_calm();
+        let victim = nodes.primary();
+        let proxy = nodes.start_proxy(&["-t", "1"]);
+        let keys = keys_of(&nodes, victim, 21);
+        store(&proxy, &keys, "0");
+        let (contended, keys) = keys.split_first().unwrap();
+        await_replica(&nodes, victim);
+        let mut client = proxy.connect();
+        assert_eq!(client.ask(&format!("add {contended} 0 0 1\r\nx")), "NOT_STORED");
+        assert_eq!(client.ask(&format!("cas {contended} 0 0 1 1\r\nx")), "EXISTS");
+        // The rounds follow each other within milliseconds, and the last writes are not replicated.
+        for round in 1..=9 {
+            for key in keys {
+                let command = match verb {
+                    "set" => format!("set {key} 0 0 1\r\n{round}"),
+                    "incr" => format!("incr {key} 1"),
+                    "append" => format!("append {key} 0 0 1\r\n{round}"),
+                    _ => {
+                        let unique = client.ask(&format!("mg {key} c")).replace("HD c", "");
+                        format!("cas {key} 0 0 1 {unique}\r\n{round}")
+                    }
+                };
+                assert!(["STORED", &round.to_string()].contains(&&*client.ask(&command)));
+            }
+        }
+        nodes.kill(victim);
+        // These reads wait for the failover, and must not overtake the evictions.
+        for value in client.get_all(keys.iter().cloned()).into_iter().flatten() {
+            assert!(value.ends_with('9'), "{verb} has left {value}");
+        }
+        assert_eq!(client.get(contended).as_deref(), Some("0"), "only its first write counts");
+    }
+}
+
 /// Lets a primary acknowledge writes after it was cut off, and returns it, its successor, and keys
 /// of which the first ten are changed or deleted.
 fn diverge(nodes: &Cluster) -> (usize, usize, Vec<String>) {

@@ -16,7 +16,7 @@ use ringcache_engine::{Now, Version};
 
 use crate::forward::DISCARD;
 use crate::wire::base64;
-use crate::wire::frame::{BinaryHeader, HEADER_BYTES, Opcode, REQUEST};
+use crate::wire::frame::{BinaryHeader, HEADER_BYTES, Opcode, REQUEST, RESPONSE};
 use crate::wire::line::Tokens;
 
 const EVICT: &[u8] = b"evict ";
@@ -104,21 +104,33 @@ fn split_age(bytes: &[u8]) -> Option<(Duration, &[u8])> {
     Some((Duration::from_millis(u32::from_le_bytes(*millis).into()), rest))
 }
 
-/// A `set`, a `replace` or a `delete`: after it, a client expects the former value to be gone.
+/// Whether the reply to a write says that it has changed nothing. A quiet command has none.
+#[inline]
+pub fn is_rejection(reply: &[u8]) -> bool {
+    match reply {
+        [RESPONSE, _, _, _, _, _, high, low, ..] => [*high, *low] != [0, 0],
+        // EXISTS, NOT_FOUND, NOT_STORED, their meta forms, and CLIENT_ERROR.
+        _ => matches!(reply, [b'E' | b'N' | b'C', ..]),
+    }
+}
+
+/// A write after which a client expects the former value to be gone.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Invalidation {
     /// Its key.
     pub key: Box<[u8]>,
     /// Whether it leaves a record.
     pub stores: bool,
+    /// Whether it depends on the stored value, unlike a `set`, a `replace` or a `delete`. Its
+    /// client looks at the reply, so it only counts after it has succeeded.
+    pub is_conditional: bool,
 }
 
 impl Invalidation {
-    /// Reads a forwarded command up to its value. Returns `None` for all other commands, and for
-    /// those that compare a CAS unique: their clients look at the reply.
+    /// Reads a forwarded command up to its value. Returns `None` for commands that change no value.
     pub fn of(head: &[u8]) -> Option<Self> {
         if let Some(key) = head.strip_prefix(DISCARD) {
-            return Some(Self { key: key.into(), stores: false });
+            return Some(Self { key: key.into(), stores: false, is_conditional: false });
         }
         if head.first() == Some(&REQUEST) {
             return Self::of_binary(head);
@@ -126,47 +138,49 @@ impl Invalidation {
         let line = head.split(|byte| matches!(byte, b'\r' | b'\n')).next()?;
         let mut tokens = Tokens::of(line);
         let verb = tokens.next()?;
-        let key = tokens.next()?;
+        let set = Self { key: tokens.next()?.into(), stores: true, is_conditional: false };
         match verb {
-            b"set" | b"replace" => Some(Self { key: key.into(), stores: true }),
-            b"delete" => Some(Self { key: key.into(), stores: false }),
-            b"ms" => Self::of_meta(key, tokens.skip(1), true),
-            b"md" => Self::of_meta(key, tokens, false),
+            b"set" | b"replace" => Some(set),
+            b"delete" => Some(Self { stores: false, ..set }),
+            b"add" | b"cas" | b"append" | b"prepend" | b"incr" | b"decr" => {
+                Some(Self { is_conditional: true, ..set })
+            }
+            b"ms" => set.with_meta_flags(tokens.skip(1)),
+            b"md" => Self { stores: false, ..set }.with_meta_flags(tokens),
+            b"ma" => Self { is_conditional: true, ..set }.with_meta_flags(tokens),
             _ => None,
         }
     }
 
     fn of_binary(head: &[u8]) -> Option<Self> {
-        let header = BinaryHeader::read(head).filter(|header| header.cas == 0)?;
-        let stores = match header.tag.opcode {
-            Opcode::Set | Opcode::Replace => true,
-            Opcode::Delete => false,
+        let header = BinaryHeader::read(head)?;
+        let is_conditional = match header.tag.opcode {
+            Opcode::Set | Opcode::Replace | Opcode::Delete => header.cas != 0,
+            Opcode::Add | Opcode::Append | Opcode::Prepend => true,
+            Opcode::Increment | Opcode::Decrement => true,
             _ => return None,
         };
         let key = head.get(HEADER_BYTES + header.extras_bytes..)?.get(..header.key_bytes)?;
-        Some(Self { key: key.into(), stores })
+        Some(Self { key: key.into(), stores: header.tag.opcode != Opcode::Delete, is_conditional })
     }
 
-    fn of_meta<'t>(
-        token: &[u8],
-        flags: impl Iterator<Item = &'t [u8]>,
-        mut stores: bool,
-    ) -> Option<Self> {
-        let mut key = Box::from(token);
+    fn with_meta_flags<'t>(mut self, flags: impl Iterator<Item = &'t [u8]>) -> Option<Self> {
+        let mut is_encoded = false;
         for flag in flags {
             match flag {
                 [b'M', b'S' | b's' | b'R' | b'r'] => {}
-                [b'M' | b'C', ..] => return None,
-                [b'I' | b'x', ..] => stores = true,
-                [b'b', ..] => {
-                    let mut decoded = [0; KEY_BYTES_MAX];
-                    let bytes = base64::decode(token, &mut decoded)?;
-                    key = decoded[..bytes].into();
-                }
+                [b'M' | b'C', ..] => self.is_conditional = true,
+                [b'I' | b'x', ..] => self.stores = true,
+                [b'b', ..] => is_encoded = true,
                 _ => {}
             }
         }
-        Some(Self { key, stores })
+        if is_encoded {
+            let mut decoded = [0; KEY_BYTES_MAX];
+            let bytes = base64::decode(&self.key, &mut decoded)?;
+            self.key = decoded[..bytes].into();
+        }
+        Some(self)
     }
 }
 
@@ -175,8 +189,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_unconditional_writes_that_end_a_value_are_invalidations() {
-        let of = |head: &[u8]| Invalidation::of(head).map(|write| (write.key, write.stores));
+    fn writes_that_depend_on_the_stored_value_count_only_after_success() {
+        for head in ["add k 0 0 1", "cas k 0 0 1 2", "decr k 1", "ms k 1 MA", "ma aw== b"] {
+            let write = Invalidation::of(head.as_bytes()).expect(head);
+            assert!(write.is_conditional && write.stores && *write.key == *b"k", "{head}");
+        }
+        let binary = |status| [RESPONSE, 5, 0, 0, 0, 0, 0, status];
+        for reply in [&b"EXISTS"[..], b"NOT_STORED", b"NF", b"EX", b"CLIENT_ERROR", &binary(2)] {
+            assert!(is_rejection(reply), "{reply:?}");
+        }
+        for reply in [&b"STORED"[..], b"HD", b"VA 1", b"17", b"", &binary(0)] {
+            assert!(!is_rejection(reply), "{reply:?}");
+        }
+    }
+
+    #[test]
+    fn only_sets_replaces_and_deletes_are_unconditional() {
+        let of = |head: &[u8]| {
+            let write = Invalidation::of(head).filter(|write| !write.is_conditional)?;
+            Some((write.key, write.stores))
+        };
         let [store, delete] = [true, false].map(|stores| Some((Box::from(&b"k"[..]), stores)));
         for head in
             ["set k 0 0 1\r\n", "replace  k 0 0 1 noreply\n", "ms aw== 1 b MR\r\n", "md k I\r\n"]

@@ -249,6 +249,8 @@ pub const RECENT_WRITE_TIME: Duration = Duration::from_secs(3);
 pub const RECENT_WRITE_BYTES_MAX: usize = 1 << 20;
 /// The record of such a write may seem this much older, because another clock has dated it.
 pub const RECENT_CLOCK_SLACK: Duration = Duration::from_millis(100);
+/// The longest step of the coarse clock that dates records: a tick of a kernel with 100 Hz.
+pub const COARSE_CLOCK_TICK: Duration = Duration::from_millis(10);
 /// A worker has a turn in every second, so after this time without one it has been paused.
 pub const TURN_GAP_MAX: Duration = Duration::from_millis(1500);
 /// A connection that is accepted within this time after a pause may be from before it.

@@ -303,12 +303,12 @@ impl Proxy {
     }
 
     /// Gives a request its errand. If it would wait little for a node that is late, it goes to the
-    /// primary instead of a replica, or fails. The read of a key that is held misses.
+    /// primary instead of a replica, or fails. The read of a key whose write has failed misses.
     fn admit(&mut self, number: u64, errand: Errand) -> bool {
         let Self { routes, requests, lanes, outages, at, .. } = self;
         let Some(request) = requests.find(number) else { return false };
         request.errand = errand;
-        if self.missed.covers(KeyHash(request.hash))
+        if self.missed.hides(KeyHash(request.hash))
             && request.is_read
             && !request.is_lock
             && request.check_time().is_none()
@@ -436,7 +436,7 @@ impl Proxy {
         let eviction = request.eviction.map(|ticket| (KeyHash(request.hash), ticket));
         if let (RequestState::Sent { node, at }, Ok(reply)) = (request.state, reply) {
             let is_kept = self.routes.is_proxy && self.routes.is_lossy && request.is_plain_write();
-            let is_doubted = is_kept && self.recent.add(request, node, at);
+            let is_doubted = is_kept && self.recent.add(request, node, at..self.at, reply);
             let lane = &mut self.lanes[request.lane];
             lane.answered_up_to = lane.answered_up_to.max(at);
             if lane.is_far && request.is_read {
@@ -601,6 +601,7 @@ impl Proxy {
         let Some(request) = self.requests.find(number) else { return Some((error, None)) };
         if request.is_plain_write()
             && let Some(write) = Invalidation::of(request.head())
+            && !write.is_conditional
         {
             let missed = MissedWrite {
                 hash: KeyHash(request.hash),

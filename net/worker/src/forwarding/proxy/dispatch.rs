@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use ringcache_cluster::NodeId;
-use ringcache_engine::Version;
+use ringcache_engine::{KeyHash, Version};
 use ringcache_protocol::forward::ForwardError;
 use ringcache_protocol::missed::set_age;
 
@@ -61,7 +61,14 @@ where
             let is_given_up = request.refused_by == node
                 && request.refused_by.is_some()
                 && proxy.at >= request.served_at + FORWARD_TIME_MAX;
-            let is_due = not_before <= proxy.at && passage == Passage::Send && !is_given_up;
+            // It may have waited for the very failover that has made its record stale.
+            let awaits_eviction = proxy.missed.holds(KeyHash(request.hash))
+                && request.eviction.is_none()
+                && !request.is_lock;
+            let is_due = not_before <= proxy.at
+                && passage == Passage::Send
+                && !is_given_up
+                && !awaits_eviction;
             let slot = request.slot();
             request.move_to(request.next_lane(&proxy.routes, &proxy.lanes), &mut proxy.lanes);
             if let Some(earlier) =

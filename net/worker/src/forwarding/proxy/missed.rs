@@ -107,6 +107,21 @@ impl MissedWrites {
                 || self.overflow.as_ref().is_some_and(|overflow| overflow.slots.has(hash.slot())))
     }
 
+    /// Whether a key is held. Its commands must wait for the eviction, which may spare the record.
+    #[inline]
+    pub(super) fn holds(&self, hash: KeyHash) -> bool {
+        !self.keys.is_empty() && self.keys.contains_key(&hash.0)
+    }
+
+    /// Whether a read misses instead of waiting. That is not worth it if the write has most likely
+    /// been replicated.
+    #[inline]
+    pub(super) fn hides(&self, hash: KeyHash) -> bool {
+        self.covers(hash)
+            && (self.overflow.is_some()
+                || self.keys.get(&hash.0).is_some_and(|held| held.doubt != Doubt::Unreplicated))
+    }
+
     /// Whether such a record is on this node, so that its reads must not bypass the proxy.
     #[inline]
     pub fn is_local(&self) -> bool {

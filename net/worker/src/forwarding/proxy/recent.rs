@@ -4,22 +4,28 @@
 //! successor, and one that crashes can lose its last ones. The proxy then treats them as missed.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::time::Duration;
 
 use ringcache_cluster::NodeId;
 use ringcache_engine::KeyHash;
-use ringcache_protocol::missed::{Doubt, Invalidation};
+use ringcache_protocol::missed::{Doubt, Invalidation, is_rejection};
+use rustc_hash::FxHashMap;
 
 use super::missed::{MissedWrite, primary_of};
 use super::requests::Request;
-use crate::limits::{RECENT_CLOCK_SLACK, RECENT_WRITE_BYTES_MAX, RECENT_WRITE_TIME};
+use crate::limits::{
+    COARSE_CLOCK_TICK, RECENT_CLOCK_SLACK, RECENT_WRITE_BYTES_MAX, RECENT_WRITE_TIME,
+};
 use crate::routes::Routes;
 
 struct RecentWrite {
     hash: KeyHash,
     node: NodeId,
     sent_at: Duration,
+    answered_at: Duration,
     head_bytes: usize,
+    is_rejected: bool,
 }
 
 /// The writes of the last [`RECENT_WRITE_TIME`], as far as they fit.
@@ -33,8 +39,16 @@ pub(super) struct RecentWrites {
 }
 
 impl RecentWrites {
-    /// Adds a write that `node` has answered. Returns whether [`Self::take_missed`] is due.
-    pub fn add(&mut self, request: &Request, node: NodeId, sent_at: Duration) -> bool {
+    /// Adds a write that `node` has answered, after `waiting` for it. Returns whether
+    /// [`Self::take_missed`] is due.
+    pub fn add(
+        &mut self,
+        request: &Request,
+        node: NodeId,
+        waiting: Range<Duration>,
+        reply: &[u8],
+    ) -> bool {
+        let sent_at = waiting.start;
         let head = request.head();
         while let Some(oldest) = self.writes.front()
             && (oldest.sent_at + RECENT_WRITE_TIME < sent_at
@@ -44,8 +58,14 @@ impl RecentWrites {
             self.heads.drain(..oldest.head_bytes);
             self.writes.pop_front();
         }
-        let hash = KeyHash(request.hash);
-        self.writes.push_back(RecentWrite { hash, node, sent_at, head_bytes: head.len() });
+        self.writes.push_back(RecentWrite {
+            hash: KeyHash(request.hash),
+            node,
+            sent_at,
+            answered_at: waiting.end,
+            head_bytes: head.len(),
+            is_rejected: is_rejection(reply),
+        });
         self.heads.extend(head);
         sent_at < self.doubted_until
     }
@@ -58,6 +78,7 @@ impl RecentWrites {
     /// Removes and returns the writes whose nodes no longer serve their keys.
     pub fn take_missed(&mut self, routes: &Routes) -> Vec<MissedWrite> {
         let mut missed = Vec::new();
+        let mut stored_at = FxHashMap::default();
         for _ in 0..self.writes.len() {
             let Some(recent) = self.writes.pop_front() else { break };
             let head = Vec::from_iter(self.heads.drain(..recent.head_bytes));
@@ -66,13 +87,31 @@ impl RecentWrites {
                 self.writes.push_back(recent);
             } else if let Some(write) = Invalidation::of(&head)
                 && recent.sent_at + RECENT_WRITE_TIME >= self.doubted_until
+                && !(write.is_conditional && recent.is_rejected)
             {
-                // If the successor has the record of a store, it must look newer than the store.
-                let since = recent.sent_at.saturating_sub(RECENT_CLOCK_SLACK * write.stores.into());
+                let since = newest_stale(&recent, &write, stored_at.get(&recent.hash.0).copied());
+                if write.stores {
+                    stored_at.insert(recent.hash.0, recent.answered_at);
+                }
                 let doubt = Doubt::Unreplicated;
                 missed.push(MissedWrite { hash: recent.hash, write, since, doubt, sent_to: None });
             }
         }
         missed
     }
+}
+
+/// The time up to which records of the key are stale. Another clock has dated them, so it keeps its
+/// distance from the record of this write, and from that of the `previous` store. If these are too
+/// close to tell apart, both are evicted.
+fn newest_stale(
+    recent: &RecentWrite,
+    write: &Invalidation,
+    previous: Option<Duration>,
+) -> Duration {
+    let own = recent.sent_at.saturating_sub(RECENT_CLOCK_SLACK * write.stores.into());
+    let after_previous = previous.map(|previous| {
+        previous + COARSE_CLOCK_TICK.max(recent.sent_at.saturating_sub(previous) / 2)
+    });
+    own.max(after_previous.unwrap_or_default())
 }
