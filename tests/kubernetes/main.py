@@ -291,6 +291,18 @@ def hashing():
     assert 'must stay "gomemcache"' in release.try_helm("--set cluster.clientHashing=dalli")
 
 
+def grafana():
+    """The values for Grafana's servers give each listed pod a third of the slots."""
+    release = Release("grafana")
+    release.helm(f"-f {CHART}/grafana.yaml --set allocatedMemory=64", replicaCount=6)
+    release.ringctl("cluster wait")
+    status = release.status()
+    groups = {it["primary"].split(".")[0]: it["slots"] // 10 for it in status["groups"]}
+    assert groups == {f"ringcache-{number}": 546 for number in range(3)}, groups
+    assert status["client_hashing"].startswith("jump ")
+    Client(release.address()).fill(2000)
+
+
 def passes(test):
     try:
         test()
@@ -309,7 +321,8 @@ def show_state():
 
 
 def main():
-    tests = [life_cycle, rendered, all_features, first_start, hashing, single_node, refusals]
+    tests = [life_cycle, rendered, all_features, first_start, hashing, grafana]
+    tests += [single_node, refusals]
     tests = [test for test in tests if test.__name__ in sys.argv or len(sys.argv) == 1]
     try:
         machine.start()

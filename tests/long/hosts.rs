@@ -234,14 +234,18 @@ fn the_chart_gives_each_pod_what_its_flags_need() {
         ("statefulset", "allocatedMemory=30000,threads=8,flash.enabled=true,persistence.size=1Ti"),
         ("statefulset", "architecture=standalone,replicaCount=1,allocatedMemory=200"),
         ("statefulset", "architecture=standalone,replicaCount=1,compression.enabled=true"),
+        ("statefulset", "grafana.yaml"),
         ("proxy", "proxy.enabled=true"),
     ] {
         let chart = concat!(env!("CARGO_MANIFEST_DIR"), "/packaging/chart");
         let mut command = Command::new(&helm);
-        command.args(["template", "a", chart, "--set=image.repository=a", "--set", values]);
+        let flag = if values.ends_with(".yaml") { "--values" } else { "--set" };
+        command.current_dir(chart);
+        command.args(["template", "a", ".", "--set=image.repository=a", flag, values]);
         let output = run(command.arg(format!("--show-only=templates/{template}.yaml")));
         let text = String::from_utf8_lossy(&output.stdout)
             .replace("$(CLUSTER_SIZE)", "4")
+            .replace("$(CLIENT_SERVERS)", "a-0:11211")
             .replace("$(POD_NAME)", "a-0")
             .replace("$(NODE_NAME)", "a")
             .replace("$(", "")

@@ -5,8 +5,9 @@
 //! formed decides the cuts and numbers the slots: each of its servers has one range.
 
 mod clients;
+mod jump;
 
-use clients::{CLIENTS, Distribution, PointFunction};
+use clients::{CLIENTS, Distribution, PointFunction, SKIPPING_CLIENTS};
 
 use crate::topology::SlotRange;
 use crate::topology::limits::SLOTS;
@@ -41,6 +42,12 @@ impl SlotRule {
         CLIENTS.map(|(name, _)| name)
     }
 
+    /// Whether the library with this name can skip a dead server. Others need a proxy to keep their
+    /// hits in a failure.
+    pub fn can_skip_servers(name: &str) -> bool {
+        SKIPPING_CLIENTS.contains(&name)
+    }
+
     /// Reads a client's name, a space, and the first list. Cost: some milliseconds.
     ///
     /// Errors: the rule is one of a later release.
@@ -61,6 +68,7 @@ impl SlotRule {
             Distribution::Rendezvous(_) => {
                 names.extend(first.iter().map(|it| it.replace(['[', ']'], "")));
             }
+            Distribution::Jump => {}
         }
         Ok(Self { text: text.to_owned(), distribution, first, starts, slots, names })
     }
@@ -89,6 +97,11 @@ impl SlotRule {
                 let range = self.first_range(server);
                 (range.end - 1 - ((power * range.len() as u64) >> 32) as usize) as u16
             }
+            Distribution::Jump => {
+                let (server, position) = jump::position(key, self.first.len());
+                let range = self.first_range(server);
+                (range.start + (position * range.len() as f64) as usize).min(range.end - 1) as u16
+            }
         }
     }
 
@@ -109,13 +122,26 @@ impl SlotRule {
 
     /// Whether the keys of each slot go to one server of this list too, or nearly all.
     pub(crate) fn suits(&self, list: &[String]) -> bool {
+        let is_first =
+            list.len() == self.first.len() && list.iter().all(|it| self.first.contains(it));
+        is_first || self.suits_length(list.len())
+    }
+
+    /// Whether every list of this length suits.
+    fn suits_length(&self, length: usize) -> bool {
         match self.distribution {
-            Distribution::Remainder(_) => self.slots.len().is_multiple_of(list.len()),
+            Distribution::Remainder(_) => self.slots.len().is_multiple_of(length),
             Distribution::Ring(..) => true,
-            Distribution::Rendezvous(_) => {
-                list.len() == self.first.len() && list.iter().all(|it| self.first.contains(it))
-            }
+            Distribution::Rendezvous(_) => false,
+            Distribution::Jump => jump::fitting_lengths(self.first.len()).contains(&length),
         }
+    }
+
+    /// The next shorter and the next longer length that suit, if there are any.
+    pub(crate) fn suitable_lengths(&self, length: usize) -> Vec<usize> {
+        let suits = |other: &usize| self.suits_length(*other);
+        let shorter = (1..length).rev().find(suits);
+        shorter.into_iter().chain((length + 1..=SERVERS_MAX).find(suits)).collect()
     }
 
     fn servers_of_slots(&self, list: &[String]) -> Vec<usize> {
@@ -126,8 +152,23 @@ impl SlotRule {
                 let end = |piece: usize| self.starts.get(piece + 1).copied().unwrap_or(u32::MAX);
                 self.by_piece(|piece| ring.server(self.starts[piece].midpoint(end(piece))))
             }
+            Distribution::Jump => self.jump_servers(list),
             _ => self.equal_shares(list),
         }
+    }
+
+    /// Each slot goes to the server of the keys at its middle.
+    fn jump_servers(&self, list: &[String]) -> Vec<usize> {
+        let order = jump::natural_order(list);
+        let mut all = Vec::with_capacity(ALL);
+        for server in 0..self.first.len() {
+            let slots = self.first_range(server).len();
+            for slot in 0..slots {
+                let middle = (slot as f64 + 0.5) / slots as f64;
+                all.push(order[jump::rank(server, middle, self.first.len(), list.len())]);
+            }
+        }
+        all
     }
 
     /// All slots in order, each range with the position of its server in `list`.

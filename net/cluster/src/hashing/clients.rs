@@ -18,11 +18,13 @@ pub(super) enum Distribution {
     Ring(KeyFunction, PointFunction),
     /// The server with the highest score for its name and the key.
     Rendezvous(fn(&str, &[u8]) -> u32),
+    /// Jump consistent hashing, over the list in its natural order.
+    Jump,
 }
 
-use Distribution::{Remainder, Rendezvous, Ring};
+use Distribution::{Jump, Remainder, Rendezvous, Ring};
 
-pub(super) const CLIENTS: [(&str, Distribution); 9] = [
+pub(super) const CLIENTS: [(&str, Distribution); 10] = [
     ("gomemcache", Remainder(crc32)),
     ("libmemcached", Remainder(one_at_a_time)),
     ("libmemcached-consistent", Ring(|key| !one_at_a_time(key), consistent_points)),
@@ -32,7 +34,12 @@ pub(super) const CLIENTS: [(&str, Distribution); 9] = [
     ("dalli", Ring(crc32, dalli_points)),
     ("spymemcached", Remainder(java_hash)),
     ("spymemcached-ketama", Ring(|key| inverted_md5(key)[0], |name, _| md5_points(name, 40))),
+    ("jump", Jump),
 ];
+
+/// The libraries that can skip a dead server in every kind of failure (docs/connecting.md).
+pub(super) const SKIPPING_CLIENTS: [&str; 4] =
+    ["pymemcache", "pymemcache-bytes", "dalli", "spymemcached-ketama"];
 
 /// Bob Jenkins's function. No crate has it with the signed bytes of libmemcached on x86.
 fn one_at_a_time(key: &[u8]) -> u32 {
