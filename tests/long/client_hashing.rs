@@ -1,10 +1,12 @@
 //! Clusters that keep each key where its clients send it. `tests/clients` has the real clients.
 
-use ringcache_test_support::cluster::Cluster;
+use std::time::{Duration, Instant};
+
+use ringcache_test_support::cluster::{Cluster, status};
 use ringcache_test_support::process::Signal;
 use ringcache_test_support::server::{Server, run, run_ringcached};
 use ringcache_test_support::text;
-use ringcache_test_support::wait::await_that;
+use ringcache_test_support::wait::{await_some, await_that};
 
 const KEYS: usize = 600;
 
@@ -95,6 +97,74 @@ fn a_wrong_client_costs_hops_and_the_status_says_so() {
     let refusal = nodes.command(&format!("move 5 {}", nodes.address(1))).unwrap_err();
     assert!(refusal.contains("the clients' list decides"), "{refusal}");
     hops(&nodes, 2, "v");
+}
+
+/// The advice of the status on a problem of this kind.
+fn advice(nodes: &Cluster, kind: &str) -> Option<String> {
+    let status = status(nodes.node(0));
+    let problems = status["verdict"]["problems"].as_array().unwrap();
+    Some(problems.iter().find(|problem| problem["kind"] == kind)?["advice"].to_string())
+}
+
+/// A client that sends the keys of the last of three servers to the node `last`, or to none.
+fn read_with(nodes: &Cluster, last: Option<usize>) {
+    for (at, node) in [Some(0), Some(1), last].into_iter().enumerate() {
+        if let Some(node) = node {
+            nodes.node(node).connect().get_all(keys_of(at, 3).take(20));
+        }
+    }
+}
+
+/// Three groups, whose listed nodes have measured the traffic of a client that takes no hop.
+fn used_by_direct_client() -> Cluster {
+    let mut nodes = Cluster::hashing(6, ("gomemcache", 3), &["-t", "1", "--replicas", "1"]);
+    nodes.form();
+    await_calm(&nodes);
+    let began = Instant::now();
+    await_that("two windows of rates have passed", || {
+        read_with(&nodes, Some(2));
+        began.elapsed() > Duration::from_secs(7)
+    });
+    nodes
+}
+
+#[test]
+fn a_restart_waits_until_clients_have_returned_to_the_last_node() {
+    let mut nodes = used_by_direct_client();
+    nodes.nodes[2].stop_with(Signal::TERM).unwrap();
+    nodes.start(2);
+    let waits_for = || status(nodes.node(0))["verdict"]["restart_waits_for"].take();
+    await_that("it waits for the clients", || {
+        read_with(&nodes, Some(0));
+        waits_for().as_str().expect("it is not ready").contains("clients still skip")
+    });
+    await_that("it is ready", || {
+        read_with(&nodes, Some(2));
+        let advice = advice(&nodes, "many_forwarded").unwrap_or_default();
+        assert!(!advice.contains("hash as"), "{advice}");
+        waits_for().is_null()
+    });
+}
+
+#[test]
+fn the_status_names_the_proxy_while_commands_stay_away() {
+    let mut nodes = used_by_direct_client();
+    nodes.kill(2);
+    await_that("it advises", || {
+        read_with(&nodes, None);
+        advice(&nodes, "clients_stay_away").is_some_and(|advice| advice.contains("through proxies"))
+    });
+    nodes.start(2);
+    await_that("the note has gone", || advice(&nodes, "clients_stay_away").is_none());
+}
+
+#[test]
+fn the_status_asks_for_no_list_that_cannot_exist() {
+    let mut nodes = Cluster::hashing(3, ("pymemcache", 2), &[]);
+    nodes.form();
+    nodes.set("client-servers", &nodes.client_list(3));
+    let advice = await_some("it advises", || advice(&nodes, "list_does_not_fit"));
+    assert!(advice.contains("accept the hops, or connect the clients through proxies"), "{advice}");
 }
 
 #[test]

@@ -6,6 +6,7 @@
 //! primary. They also watch the next group, in case all of its members are away.
 
 mod arrival;
+mod skipping;
 #[cfg(test)]
 mod tests;
 mod traffic;
@@ -19,6 +20,7 @@ use crate::listing::ServerListing;
 use crate::staleness::UnattendedGroup;
 use crate::topology::Topology;
 pub(crate) use arrival::Arrival;
+use skipping::SkipWatch;
 use watch::GroupWatch;
 
 /// Other nodes may repeat their evidence for this time after the eviction.
@@ -29,6 +31,7 @@ const ECHO_TIME: Duration = Duration::from_secs(10);
 pub(crate) struct Absence {
     own: GroupWatch,
     next: GroupWatch,
+    skipping: SkipWatch,
     /// Whether another node has evidence for the group of this one.
     is_reported: bool,
     settled_at: Option<Time>,
@@ -48,6 +51,8 @@ impl Absence {
         let next = in_turn.skip_while(|group| Some(*group) != own).nth(1);
         self.own.learn(me, own, topology, listing, now);
         self.next.learn(me, next.filter(|group| Some(*group) != own), topology, listing, now);
+        self.skipping
+            .learn(listing.map(|listing| listing.nodes(topology)).unwrap_or_default(), now);
     }
 
     /// Reads the newest heartbeat of each node, including this one. `is_heard` says whether that of
@@ -64,6 +69,9 @@ impl Absence {
             heartbeats.clone().filter_map(|(node, fields)| Some((node, fields.command_counts()?)));
         self.own.sample(topology, counts.clone(), &is_heard, now);
         self.next.sample(topology, counts, &is_heard, now);
+        if let Some((_, own)) = heartbeats.clone().find(|(node, _)| *node == me) {
+            self.skipping.sample(own.forwarding(), now);
+        }
         let led = topology.led_by(me).map(|group| group.id);
         let live = heartbeats.filter(|(node, _)| topology.is_up(*node));
         let mut reports = live.filter_map(|(_, fields)| fields.unattended_group());
@@ -73,6 +81,16 @@ impl Absence {
     /// The evidence that this node must pass to the primary of the next group.
     pub fn unattended(&self) -> Option<UnattendedGroup> {
         self.next.unattended()
+    }
+
+    /// Whether this primary stands in for a listed node, and clients have not turned to it.
+    pub fn lacks_clients(&self, now: Time) -> bool {
+        self.own.lacks_clients(now)
+    }
+
+    /// Whether this node gets the commands of a listed one that has returned.
+    pub fn sees_skipping(&self) -> bool {
+        self.skipping.is_skipped()
     }
 
     /// Whether this primary must evict its group now, because clients have lost invalidations and

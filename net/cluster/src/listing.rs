@@ -11,8 +11,8 @@ pub(crate) struct ServerListing {
     pub servers: Vec<String>,
     /// All slots in order, each range with a position in `servers`.
     pub ranges: Vec<(SlotRange, usize)>,
-    /// See [`SlotRule::suits`].
-    pub suits_rule: bool,
+    /// `None` if the list [suits the rule](SlotRule::suits), otherwise the nearest lengths that do.
+    pub better_lengths: Option<Vec<usize>>,
 }
 
 /// The `HOST:PORT` in an entry of the list. Java spells a resolved name as `NAME/IP:PORT`.
@@ -41,7 +41,8 @@ impl ServerListing {
     pub fn of(settings: &SettingFields) -> Option<Self> {
         let rule = SlotRule::parse(settings.slot_rule()?).ok()?;
         let servers = Vec::from_iter(settings.client_servers()?.split(',').map(str::to_owned));
-        Some(Self { ranges: rule.divide(&servers), suits_rule: rule.suits(&servers), servers })
+        let better_lengths = (!rule.suits(&servers)).then(|| rule.suitable_lengths(servers.len()));
+        Some(Self { ranges: rule.divide(&servers), better_lengths, servers })
     }
 
     /// The entries that name no member, not even one that is down.

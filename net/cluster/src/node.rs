@@ -313,6 +313,8 @@ impl ClusterNode {
             self.report.fields.set_unattended_group(unattended);
             self.heartbeats.restart(now);
         }
+        self.report.fields.set_lacks_clients(self.absence.lacks_clients(now));
+        self.report.fields.set_sees_skipping(self.absence.sees_skipping());
         if self.absence.has_stale_records(now) && self.evict_group(StaleCause::AbsentClients, now) {
             self.absence.settle(now);
         }

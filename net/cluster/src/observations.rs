@@ -37,7 +37,7 @@ pub struct Observations {
     /// When this node learned of each pin for a hot slot, and the group that it names.
     hot_pins: BTreeMap<(u16, GroupId), Time>,
     /// When this node learned the newest topology.
-    learned_at: Time,
+    pub(crate) learned_at: Time,
     /// The term of a quiet period, and since when all nodes that are up have known it.
     quiet: Option<(Epoch, Time)>,
     /// The `oldest_epoch` of the last survey.

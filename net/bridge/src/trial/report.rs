@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use ringcache_cluster::SlotRule;
 use ringcache_monitor::units::{bytes, count, counted, percent};
 use serde::Serialize;
 
@@ -39,6 +40,7 @@ pub(super) struct TrialReport {
     clients_compress: bool,
     incompressible_share: f64,
     client_hashing: Option<DetectedHashing>,
+    client_path: ClientPath,
     flags: Vec<String>,
     /// The servers' CPU time per request, relative to that before the trial.
     cpu_ratio: Option<f64>,
@@ -50,6 +52,37 @@ struct SetupForecast {
     hit_ratio: f64,
     is_lower_bound: bool,
     least_memory_bytes: Option<u64>,
+}
+
+/// How the clients should connect, to keep their hits in a failure.
+#[derive(Clone, Copy, Serialize)]
+#[serde(rename_all = "snake_case")]
+enum ClientPath {
+    Direct,
+    Proxy,
+}
+
+impl ClientPath {
+    fn of(hashing: Option<&DetectedHashing>) -> Self {
+        // Keys that one library does not explain may be those of a second kind of client.
+        let only = hashing.filter(|found| found.is_conclusive);
+        if only.is_some_and(|found| SlotRule::can_skip_servers(found.name)) {
+            Self::Direct
+        } else {
+            Self::Proxy
+        }
+    }
+
+    fn advice(self) -> &'static str {
+        match self {
+            Self::Direct => {
+                "They can connect directly, if they skip a dead server (docs/connecting.md)."
+            }
+            Self::Proxy => {
+                "Connect them through proxies, to keep the hits in a failure (docs/connecting.md)."
+            }
+        }
+    }
 }
 
 impl TrialReport {
@@ -105,6 +138,7 @@ impl TrialReport {
                         .map(|it| format!("--client-servers {}", it.servers.join(","))),
                 )
                 .collect(),
+            client_path: ClientPath::of(client_hashing.as_ref()),
             client_hashing,
             cpu_ratio: cost(watched).zip(cost(unwatched)).map(|(during, before)| during / before),
             unseen: unseen(watched, &forecast),
@@ -188,6 +222,7 @@ impl fmt::Display for TrialReport {
         }
         writeln!(out)?;
         self.describe_clients(out)?;
+        writeln!(out, "{}", self.client_path.advice())?;
         writeln!(
             out,
             "\nStart with {} nodes, a primary and a replica for each server:",

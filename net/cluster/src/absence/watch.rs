@@ -61,6 +61,12 @@ struct Evidence {
     holds_since: Option<Time>,
 }
 
+impl Evidence {
+    fn is_final(&self, now: Time) -> bool {
+        self.holds_since.is_some_and(|since| now >= since + PATIENCE)
+    }
+}
+
 /// Compares the commands of one group with those of the others.
 #[derive(Debug, Default)]
 pub(super) struct GroupWatch {
@@ -213,7 +219,7 @@ impl GroupWatch {
             let got = evidence.traffic.own as f64;
             let expected = shares.predict(&evidence.traffic, &self.usual, is_heard);
             let is_enough = expected - got >= evidence.missing_min;
-            let is_final = evidence.holds_since.is_some_and(|since| now >= since + PATIENCE);
+            let is_final = evidence.is_final(now);
             let has_returned = outage.former.is_some() && outage.former == self.listed;
             if got >= expected / 2.0 && (has_returned || !is_final && !is_enough) {
                 outage.evidence = None;
@@ -237,6 +243,13 @@ impl GroupWatch {
         outage.has_lost_invalidations()
             && self.primary_since.is_some_and(|since| now >= since + ARRIVAL)
             && (is_readable || self.is_handing_over)
+    }
+
+    /// Whether this primary stands in for the listed node, and clients have not turned to it.
+    pub fn lacks_clients(&self, now: Time) -> bool {
+        let evidence = self.outage.as_ref().and_then(|outage| outage.evidence.as_ref());
+        let is_stand_in = self.primary_since.is_some() && self.listed.is_none();
+        is_stand_in && evidence.is_some_and(|evidence| evidence.is_final(now))
     }
 
     /// Set if there is such evidence, but no member of the group has seen it.

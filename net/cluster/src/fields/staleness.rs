@@ -8,6 +8,8 @@
 //! | 74 | heartbeats | a [`StaleGroup`]: its cause from 1 on, 1 if it was evicted, its minutes |
 //! | 75 | heartbeats | an [`UnattendedGroup`]: its number and its former node |
 //! | 76 | heartbeats | empty: the node evicts the keys of missed writes |
+//! | 77 | heartbeats | empty: the commands of the sender's group stay away with its listed node |
+//! | 78 | heartbeats | empty: the sender gets commands for a listed node that clients still skip |
 
 use std::time::Duration;
 
@@ -22,6 +24,8 @@ const COMMAND_COUNTS: u16 = 73;
 const STALE_GROUP: u16 = 74;
 const UNATTENDED_GROUP: u16 = 75;
 const EVICTS_MISSED: u16 = 76;
+const LACKS_CLIENTS: u16 = 77;
+const SEES_SKIPPING: u16 = 78;
 
 impl SettingFields {
     /// `command-wait`, unless it has its default.
@@ -51,6 +55,22 @@ impl HeartbeatFields {
 
     pub(crate) fn set_evicts_missed_writes(&mut self) {
         self.set(EVICTS_MISSED, Some(&[]));
+    }
+
+    pub(crate) fn lacks_clients(&self) -> bool {
+        self.get(LACKS_CLIENTS).is_some()
+    }
+
+    pub(crate) fn set_lacks_clients(&mut self, lacks: bool) {
+        self.set(LACKS_CLIENTS, lacks.then_some(&[]));
+    }
+
+    pub(crate) fn sees_skipping(&self) -> bool {
+        self.get(SEES_SKIPPING).is_some()
+    }
+
+    pub(crate) fn set_sees_skipping(&mut self, sees: bool) {
+        self.set(SEES_SKIPPING, sees.then_some(&[]));
     }
 
     /// `None` for a node that does not count, or is of an earlier release.

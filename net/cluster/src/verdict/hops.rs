@@ -1,11 +1,17 @@
 //! Notes on commands that take a hop although the cluster has `--client-hashing`.
 
+use std::time::Duration;
+
 use super::ClusterHealth::Healthy;
 use super::{ClusterProblem, Sight, list};
+use crate::listing::ServerListing;
+use crate::timing::{LOAD_WINDOW, REPORT_AGE_MAX};
 
 /// Fewer commands per second say little, and cost little.
 const RATE_MIN: f64 = 20.0;
 const SHARE_HIGH: f64 = 0.1;
+/// A rate is measured over one window, and reported during the next.
+const RATES_AGE_MAX: Duration = LOAD_WINDOW.saturating_mul(2).saturating_add(REPORT_AGE_MAX);
 
 /// The share of the recent commands that one member has forwarded to another.
 pub(crate) fn forwarded_share(sight: &Sight<'_>) -> Option<f64> {
@@ -30,27 +36,55 @@ pub(super) fn problems(sight: &Sight<'_>) -> Vec<ClusterProblem> {
             "start that node, give it its entry as --advertise-client, or correct the list",
         );
     }
-    if !listing.suits_rule {
+    let misfit_advice = listing.better_lengths.as_deref().map(advise_on_lengths);
+    if let Some(advice) = &misfit_advice {
         note(
             "list_does_not_fit",
             "clients with the present client-servers send the keys of a slot to several nodes"
                 .into(),
-            "keys take a hop until the list fits again: see docs/client-hashing.md",
+            advice,
         );
     }
-    if let Some((share, name)) = forwarded_share(sight).filter(|it| *it > SHARE_HIGH).zip(name) {
-        let advice = match listing.has_arrived(topology) {
-            _ if !listing.suits_rule => "use a list that fits".to_owned(),
-            true => format!(
-                "check that all clients hash as {name}, spell and order their servers as in \
-                 client-servers, and add no prefix after they have hashed a key \
-                 (docs/client-hashing.md)"
-            ),
-            false => "wait until each listed node is a primary with its slots; balance must be on"
-                .to_owned(),
-        };
+    if let Some((share, name)) = forwarded_share(sight).filter(|it| *it > SHARE_HIGH).zip(name)
+        && let Some(advice) = misfit_advice.or_else(|| advise_on_hops(sight, listing, name))
+    {
         let text = format!("{:.0} % of the commands are forwarded to another node", 100.0 * share);
         note("many_forwarded", text, &advice);
     }
     problems
+}
+
+fn advise_on_lengths(lengths: &[usize]) -> String {
+    let other_list = if lengths.is_empty() {
+        "only the list with which the cluster was formed fits, so accept the hops".to_owned()
+    } else {
+        let lengths = Vec::from_iter(lengths.iter().map(usize::to_string));
+        format!("use a list of {} servers", lengths.join(" or "))
+    };
+    format!("{other_list}, or connect the clients through proxies (docs/connecting.md)")
+}
+
+/// `None` if the rates may be those of a failure that has just ended.
+fn advise_on_hops(sight: &Sight<'_>, listing: &ServerListing, name: &str) -> Option<String> {
+    if !listing.has_arrived(sight.topology) {
+        let advice = "wait until each listed node is a primary with its slots; balance must be on";
+        return Some(advice.to_owned());
+    }
+    if is_node_skipped(sight) {
+        return Some("wait: clients still skip a listed node that has returned".to_owned());
+    }
+    let are_rates_current = sight.now >= sight.node.observations().learned_at + RATES_AGE_MAX;
+    are_rates_current.then(|| {
+        format!(
+            "check that all clients hash as {name}, spell and order their servers as in \
+             client-servers, skip none of them, and add no prefix after they have hashed a key. \
+             Connect any other clients through proxies (docs/connecting.md)"
+        )
+    })
+}
+
+/// Whether clients still skip a listed node that has returned within the last minute.
+pub(super) fn is_node_skipped(sight: &Sight<'_>) -> bool {
+    let mut heard = sight.node.observations().recent_heartbeats(sight.now);
+    heard.any(|heartbeat| heartbeat.fields.sees_skipping())
 }

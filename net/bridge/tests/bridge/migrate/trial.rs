@@ -91,6 +91,7 @@ fn a_forecast_follows_the_values() {
             (is_text, is_text)
         );
         assert_eq!(report["client_hashing"]["name"], "gomemcache");
+        assert_eq!(report["client_path"], "proxy");
     }
 }
 

@@ -164,7 +164,8 @@ fn forwarding(status: &FormedCluster) -> String {
     let share = status.forwarded_share.map(|share| {
         let advice = match client {
             None if share > 0.25 => {
-                " If clients hash, a cluster with --client-hashing avoids that."
+                " Proxies avoid that for any client, and --client-hashing for some \
+                 (docs/connecting.md)."
             }
             _ => "",
         };
