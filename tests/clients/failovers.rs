@@ -30,11 +30,8 @@ fn xmemcached_folsom_and_elasticache() {
 
 #[test]
 fn dskit() {
-    let program = peers().join("bin/dskit_client");
-    if !program.is_file() {
-        return skip("no client with dskit");
-    }
-    in_all_setups(|| Command::new(&program));
+    let Some(command) = crate::scripts::dskit() else { return };
+    in_all_setups(|| Command::new(command.get_program()));
 }
 
 fn in_all_setups(program: impl Fn() -> Command) {

@@ -8,7 +8,7 @@
 
 /// Runs a test against a cluster of three nodes.
 mod cluster;
-/// The settings that the manual recommends, while a node is killed.
+/// The settings that the manual recommends, while a machine fails.
 mod connecting;
 /// Rust crates.
 mod crates;

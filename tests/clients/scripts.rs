@@ -163,6 +163,16 @@ pub fn go() -> Command {
     command
 }
 
+/// The program in `go/dskit`, if it was built.
+pub fn dskit() -> Option<Command> {
+    let program = peers().join("bin/dskit_client");
+    if !program.is_file() {
+        skip("no client with dskit");
+        return None;
+    }
+    Some(Command::new(program))
+}
+
 /// The Python of the peers or of the system, whichever has `module`.
 pub fn python_with(module: &str) -> Option<PathBuf> {
     let import = format!("import {module}");

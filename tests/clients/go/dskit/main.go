@@ -1,4 +1,5 @@
-// Uses the cache client of Grafana's dskit as failovers.rs describes.
+// Uses the cache client of Grafana's dskit as failovers.rs describes, or with flags as requests.go
+// does.
 package main
 
 import (
@@ -9,6 +10,7 @@ import (
 	"flag"
 	"fmt"
 	"os"
+	"strings"
 	"time"
 
 	"github.com/go-kit/log"
@@ -45,6 +47,10 @@ func commands(client *cache.MemcachedClient) {
 }
 
 func main() {
+	if strings.HasPrefix(os.Args[1], "-") {
+		serveRequests(os.Args[1:])
+		return
+	}
 	var config cache.MemcachedClientConfig
 	config.RegisterFlagsWithPrefix("", flag.CommandLine)
 	// The default of 200 ms is too short for a busy machine.
