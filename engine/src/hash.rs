@@ -148,6 +148,11 @@ impl KeyHasher {
         KeyHash(u64::from(slot_of(key).0) << (64 - SLOT_BITS) | seeded.0 & u64::MAX >> SLOT_BITS)
     }
 
+    /// The slot that `key` has without a [slot function](KeyHasher::set_slot_function).
+    pub fn seeded_slot(&self, key: &[u8]) -> Slot {
+        self.seeded(key).slot()
+    }
+
     fn seeded(&self, key: &[u8]) -> KeyHash {
         KeyHash(self.function.hash(key))
     }

@@ -136,7 +136,7 @@ fn a_restart_waits_until_clients_have_returned_to_the_last_node() {
     let waits_for = || status(nodes.node(0))["verdict"]["restart_waits_for"].take();
     await_that("it waits for the clients", || {
         read_with(&nodes, Some(0));
-        waits_for().as_str().expect("it is not ready").contains("clients still skip")
+        waits_for().as_str().expect("it is not ready").contains("probably still skip")
     });
     await_that("it is ready", || {
         read_with(&nodes, Some(2));
@@ -190,11 +190,43 @@ fn a_full_cache_evicts_for_a_list_only_on_request() {
 }
 
 #[test]
+fn a_proxy_that_starts_before_its_cluster_answers_learns_the_rule_and_keeps_its_deletes() {
+    let mut nodes = Cluster::hashing(2, ("gomemcache", 2), &["--crash-wait", "600"]);
+    nodes.form();
+    write(&nodes, 2, "old");
+    (0..2).for_each(|at| nodes.nodes[at].set_suspended(true));
+    let proxy = Server::ringcached(&["--proxy", "-t", "1", "--cluster", &nodes.list(2)]);
+    let keys = Vec::from_iter(keys_of(0, 1));
+    let deletes =
+        |keys: &[String]| String::from_iter(keys.iter().map(|key| format!("md {key}\r\n")));
+    let mut client = proxy.connect();
+    client.send(deletes(&keys[..20]));
+    (0..20).for_each(|_| assert!(client.receive_line().starts_with("SERVER_ERROR")));
+    // These may still wait, with the slots of an ordinary cluster, when the rule arrives.
+    client.send(deletes(&keys[20..40]));
+    (0..2).for_each(|at| nodes.nodes[at].set_suspended(false));
+    (0..20).for_each(|_| _ = client.receive_line());
+    await_that("the keys are evicted", || proxy.stat_number("ringcache_missed_keys") == 0);
+    assert_values(&proxy, keys[40..].iter().cloned(), "old");
+    assert_eq!(nodes.node(0).connect().get_all(keys[..40].to_vec()), vec![None; 40]);
+}
+
+#[test]
+fn a_proxy_exits_if_its_cluster_is_formed_again_with_another_rule() {
+    let mut nodes = Cluster::hashing(1, ("gomemcache", 1), &[]);
+    nodes.form();
+    let mut proxy = nodes.start_proxy(&[]);
+    nodes.kill(0);
+    std::fs::remove_dir_all(nodes.voter_directory(0)).unwrap();
+    nodes.place_for("dalli", 1);
+    nodes.form();
+    assert_eq!(proxy.wait().code(), Some(75));
+}
+
+#[test]
 fn programs_that_would_look_in_other_slots_are_refused() {
     let mut nodes = Cluster::hashing(2, ("gomemcache", 1), &[]);
-    let mut proxy = Server::ringcached(&["--proxy", "--cluster", &nodes.address(0)]);
     nodes.form_first(1);
-    assert_eq!(proxy.wait().code(), Some(75));
     let _replica = Server::replica_of(nodes.ports[0], &[]);
     await_that("it is refused", || nodes.node(0).stderr().contains("only its members and bridges"));
     let flags = ["--client-hashing=dalli", "--client-servers=a:1"];

@@ -16,6 +16,7 @@ use ringcache_uring::{queued_stderr, sys};
 use ringcache_worker::routes::Routes;
 use ringcache_worker::routing::Routing;
 
+use crate::slot_rule;
 pub use following::{DialSource, Following};
 
 /// A proxy counts as failing for this time after a command has failed.
@@ -82,6 +83,7 @@ impl ClusterProxy {
     fn receive(&self, (address, node): (&Address, NodeId), topology: Arc<Topology>) -> bool {
         let mut contact = self.contact();
         contact.failures.remove(address);
+        let is_first = contact.follower.topology().is_none();
         let is_other = contact.follower.topology().is_some_and(|it| it.cluster != topology.cluster);
         let is_news = contact.follower.receive(node, Arc::clone(&topology), sys::boot_time());
         contact.foreign.retain(|other| other != address && !(is_other && is_news));
@@ -89,10 +91,14 @@ impl ClusterProxy {
         if !is_news {
             return false;
         }
-        if topology.settings.fields.slot_rule() != crate::slot_rule::own() {
+        let rule = topology.settings.fields.slot_rule();
+        if let Some(rule) = rule.filter(|_| is_first) {
+            slot_rule::set_late(rule);
+        }
+        if rule != slot_rule::own() {
             tracing::error!(
-                "the cluster has another --client-hashing than this proxy could learn at its \
-                 start: start the proxy again"
+                "the cluster has another --client-hashing than this proxy has used so far: \
+                 start the proxy again"
             );
             queued_stderr::flush();
             std::process::exit(EXIT_TRY_AGAIN);
@@ -104,6 +110,7 @@ impl ClusterProxy {
         tracing::info!(epoch = topology.epoch, cluster, "the topology has changed");
         let mut routes = Routes::in_zone(&topology, (self.id, self.zone.as_deref()), |_| false);
         routes.is_proxy = true;
+        routes.has_late_rule = slot_rule::is_late();
         (routes.node_list, routes.topology) = (self.node_list.clone(), Some(topology));
         self.routing.set_routes(routes)
     }

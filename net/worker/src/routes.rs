@@ -46,6 +46,9 @@ pub struct Routes {
     pub reads: Option<ReadRules>,
     /// Whether this node is a `--proxy`.
     pub is_proxy: bool,
+    /// Whether the keys had other slots before the first routes, because the proxy did not know the
+    /// cluster's `--client-hashing`.
+    pub has_late_rule: bool,
     /// The setting `command-wait`, unless it has its default.
     pub command_wait: Option<Duration>,
     /// Whether no reply may leave after the lease has ended: in `stop` mode.
@@ -136,6 +139,7 @@ impl Default for Routes {
             hides_losses: false,
             reads: None,
             is_proxy: false,
+            has_late_rule: false,
             command_wait: None,
             is_strict: false,
             is_lossy: false,

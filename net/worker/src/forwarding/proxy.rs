@@ -156,6 +156,10 @@ impl Proxy {
 
     /// Uses newer routes. Commands that wait are tried again at once.
     pub fn set_routes(&mut self, routes: Arc<Routes>) {
+        if routes.has_late_rule && self.routes.cluster.is_none() {
+            self.withhold_if(|request| request.errand != Errand::Part);
+            self.missed.rehash();
+        }
         let has_new_groups = self.routes.epoch != routes.epoch;
         self.outages.note_routes(&routes);
         self.lanes.set_routes(&routes);
@@ -217,13 +221,17 @@ impl Proxy {
     /// Fails the unsent writes whose clients may have given up while this node was paused.
     pub fn withhold_outdated(&mut self) {
         let at = self.at;
-        let is_outdated = |request: &Request| {
-            request.is_plain_write()
-                && request.arrived_at + FORWARD_TIME_MAX <= at
-                && matches!(request.state, RequestState::Unsent { .. } | RequestState::Behind)
-        };
-        let outdated = self.requests.iter_mut().filter(|(_, request)| is_outdated(request));
-        for number in Vec::from_iter(outdated.map(|(number, _)| number)) {
+        self.withhold_if(|request| {
+            request.is_plain_write() && request.arrived_at + FORWARD_TIME_MAX <= at
+        });
+    }
+
+    fn withhold_if(&mut self, applies: impl Fn(&Request) -> bool) {
+        let unsent = self.requests.iter_mut().filter(|(_, request)| {
+            matches!(request.state, RequestState::Unsent { .. } | RequestState::Behind)
+                && applies(request)
+        });
+        for number in Vec::from_iter(unsent.map(|(number, _)| number)) {
             self.withhold(number);
         }
     }
@@ -604,7 +612,8 @@ impl Proxy {
             && !write.is_conditional
         {
             let missed = MissedWrite {
-                hash: KeyHash(request.hash),
+                // The request's own hash may be from before a late rule.
+                hash: KeyHash::of(&write.key),
                 write,
                 since: request.arrived_at,
                 doubt: Doubt::Failed,

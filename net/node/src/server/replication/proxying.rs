@@ -44,10 +44,14 @@ impl OpenedProxy {
         }
     }
 
-    /// Lets this process hash keys as its cluster does, if that answers.
+    /// Lets this process hash keys as its cluster does: now if that answers, and otherwise later.
     pub fn adopt_slot_rule(&self) -> Result<(), ClusterError> {
         let topology = Following::ask_once(&self.proxy, &dial_source(self.dialler.clone()));
-        let rule = topology.as_ref().and_then(|it| it.settings.fields.slot_rule());
+        let Some(topology) = topology else {
+            slot_rule::defer();
+            return Ok(());
+        };
+        let rule = topology.settings.fields.slot_rule();
         rule.map_or(Ok(()), slot_rule::set).map_err(ClusterError::SlotRule)
     }
 

@@ -134,6 +134,20 @@ impl MissedWrites {
         self.paused_until = Duration::ZERO;
     }
 
+    /// Call this when the slots of keys have changed.
+    pub(super) fn rehash(&mut self) {
+        self.queue.clear();
+        for (_, mut held) in std::mem::take(&mut self.keys) {
+            let hash = KeyHash::of(&held.key);
+            held.is_queued = true;
+            self.keys.insert(hash.0, held);
+            self.queue.push_back(hash);
+        }
+        if let Some(overflow) = &mut self.overflow {
+            (0..SLOTS as u16).for_each(|slot| _ = overflow.slots.insert(Slot(slot)));
+        }
+    }
+
     fn has_local_overflow(&self, routes: &Routes) -> bool {
         self.overflow.as_ref().is_some_and(|overflow| {
             let mut words = overflow.slots.words().iter().zip(routes.served.words());
