@@ -34,7 +34,7 @@ impl StaleCause {
     pub fn advice(self) -> &'static str {
         match self {
             Self::AbsentClients => {
-                "connect the clients through proxies, or let them skip a dead server \
+                "connect the clients through proxies, or let them skip a dead server if they can \
                  (docs/connecting.md)"
             }
             Self::FailedWrites => "find out why the group could not be reached for so long",

@@ -204,10 +204,7 @@ impl ClusterVerdict {
         let restart_waits_for = main_problem(&problems)
             .map(|problem| problem.text.clone())
             .or_else(|| unfinished_work(node, topology, now).map(str::to_owned))
-            .or_else(|| {
-                let text = "clients still skip a listed node that has returned";
-                hops::is_node_skipped(&sight).then(|| text.to_owned())
-            });
+            .or_else(|| hops::is_node_skipped(&sight).then(|| hops::SKIPPING.to_owned()));
         Self {
             health,
             failing_slots: failing.anywhere,

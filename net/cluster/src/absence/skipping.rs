@@ -9,8 +9,6 @@ use crate::ids::{NodeId, Time};
 
 /// The longest wait for clients. By default, Dalli skips a server for 30 or 60 s.
 const SKIP_MAX: Duration = Duration::from_secs(60);
-/// Fewer executed commands per second say little.
-const RATE_MIN: u64 = 10;
 /// If clients skip one of N servers, each other one forwards 1 / (N - 1) more. So this notices them
 /// with up to ten servers. With more, a rolling restart takes longer than any client skips.
 const RISE_MIN: f64 = 0.1;
@@ -37,7 +35,7 @@ impl SkipWatch {
 
     /// Takes the commands per second that this node forwards and executes.
     pub fn sample(&mut self, [forwarded, executed]: [u64; 2], now: Time) {
-        let share = (executed >= RATE_MIN).then(|| forwarded as f64 / executed as f64);
+        let share = (executed > 0).then(|| forwarded as f64 / executed as f64);
         let is_away = self.listed.contains(&None);
         let is_recent = self.changed_at.is_some_and(|at| now < at + SKIP_MAX);
         // A node that has started during an outage has no earlier share to keep.

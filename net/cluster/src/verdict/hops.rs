@@ -13,6 +13,9 @@ const SHARE_HIGH: f64 = 0.1;
 /// A rate is measured over one window, and reported during the next.
 const RATES_AGE_MAX: Duration = LOAD_WINDOW.saturating_mul(2).saturating_add(REPORT_AGE_MAX);
 
+pub(super) const SKIPPING: &str = "more commands are forwarded than before a listed node was away, \
+                                   so clients probably still skip it";
+
 /// The share of the recent commands that one member has forwarded to another.
 pub(crate) fn forwarded_share(sight: &Sight<'_>) -> Option<f64> {
     let heard = || sight.node.observations().recent_heartbeats(sight.now);
@@ -67,11 +70,12 @@ fn advise_on_lengths(lengths: &[usize]) -> String {
 /// `None` if the rates may be those of a failure that has just ended.
 fn advise_on_hops(sight: &Sight<'_>, listing: &ServerListing, name: &str) -> Option<String> {
     if !listing.has_arrived(sight.topology) {
-        let advice = "wait until each listed node is a primary with its slots; balance must be on";
+        let advice = "wait until each listed node is a primary with its slots. Those of a new list \
+                      move only while balance is on";
         return Some(advice.to_owned());
     }
     if is_node_skipped(sight) {
-        return Some("wait: clients still skip a listed node that has returned".to_owned());
+        return Some(format!("wait for a minute: {SKIPPING}"));
     }
     let are_rates_current = sight.now >= sight.node.observations().learned_at + RATES_AGE_MAX;
     are_rates_current.then(|| {
