@@ -3,9 +3,11 @@
 //!
 //! `guarantees.rs` starts the nodes and disturbs them. Meanwhile one client thread per node reads
 //! and writes the same 12 keys. `registers.rs` then checks the history of each key. Writes in doubt
-//! do not count, because a failover can undo them after a read.
+//! do not count, because a failover can undo them after a read. A write that fails evicts its key,
+//! so a read may miss until that client's next write of the key has succeeded.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
@@ -59,6 +61,8 @@ struct RegisterClient {
     started: Instant,
     /// The operations with the numbers of their keys.
     operations: Vec<(u32, RegisterOperation)>,
+    /// The keys of failed writes, each with the time during which it may be evicted.
+    doubts: Vec<(u32, Range<u64>)>,
     /// Replies that no node should send.
     violations: Vec<String>,
 }
@@ -83,12 +87,20 @@ impl CheckedClients for RegisterClients {
         self.should_stop.store(true, Ordering::Relaxed);
         let mut histories = BTreeMap::<u32, Vec<RegisterOperation>>::new();
         let mut violations = Vec::new();
+        let mut doubts = Vec::new();
         for thread in self.threads.drain(..) {
             let client = thread.join().expect("a client does not panic");
             violations.extend(client.violations);
+            doubts.extend(client.doubts);
             for (number, operation) in client.operations {
                 histories.entry(number).or_default().push(operation);
             }
+        }
+        for (number, time) in doubts {
+            histories.entry(number).or_default().retain(|operation| {
+                let overlaps = operation.replied >= time.start && operation.sent < time.end;
+                operation.value != MISS || !overlaps
+            });
         }
         let of_key = |(number, history): (&u32, &Vec<RegisterOperation>)| {
             Some(format!("{}: {}", key(*number), find_contradiction(history)?))
@@ -116,6 +128,7 @@ impl RegisterClients {
             written: Arc::clone(&self.written),
             started: self.started,
             operations: Vec::new(),
+            doubts: Vec::new(),
             violations: Vec::new(),
         });
         let mut clients: Vec<RegisterClient> = clients.collect();
@@ -160,6 +173,7 @@ impl RegisterClient {
         let value = self.written.fetch_add(1, Ordering::Relaxed) + 1;
         let sent = self.now();
         let outcome = self.execute(number, ClientOperation::Set(StoredValue::Value(value), 0));
+        self.note_doubt(number, sent, matches!(outcome, Some(OperationOutcome::Acked(..))));
         let action = match outcome {
             Some(OperationOutcome::Acked(..)) => RegisterAction::Write,
             // A value that was refused must never be read.
@@ -171,6 +185,16 @@ impl RegisterClient {
         action == RegisterAction::Write
     }
 
+    fn note_doubt(&mut self, number: u32, sent: u64, is_acknowledged: bool) {
+        if !is_acknowledged {
+            return self.doubts.push((number, sent..u64::MAX));
+        }
+        let now = self.now();
+        for (_, time) in self.doubts.iter_mut().filter(|(doubted, _)| *doubted == number) {
+            time.end = time.end.min(now);
+        }
+    }
+
     fn read(&mut self, number: u32) {
         let sent = self.now();
         let Some(OperationOutcome::Acked(Reply::Read(state), _)) =
@@ -180,8 +204,7 @@ impl RegisterClient {
         };
         let value = match state {
             ModelState::Present { stored: StoredValue::Value(value), .. } => value,
-            // No client deletes keys or writes 0, so the checker reports this read.
-            _ => 0,
+            _ => MISS,
         };
         let (action, replied) = (RegisterAction::Read, self.now());
         self.operations.push((number, RegisterOperation { action, value, sent, replied }));
@@ -208,6 +231,8 @@ impl RegisterClient {
 
 /// Few enough that clients often use the same key, and enough to cover all groups.
 const KEYS: u32 = 12;
+/// The value of a read that finds none. No client writes it, so the checker reports such a read.
+const MISS: u64 = 0;
 const TRIES_MAX: u32 = 10;
 /// Longer than the cluster needs to replace a node.
 const REPLY_TIME_MAX: Duration = Duration::from_secs(2);
