@@ -100,6 +100,21 @@ fn lost_for(seconds: f64) -> impl Fn(f64) -> f64 {
 }
 
 #[test]
+fn a_job_just_before_the_outage_hides_no_lost_invalidations() {
+    for tenths in 2..20 {
+        let job_end = OUTAGE.start - f64::from(tenths) / 10.0;
+        let steady = scaled(30.0, lost_for(10.0));
+        let rates = |second| {
+            let job = |at| if (job_end - 0.3..job_end).contains(&at) { 10_000.0 } else { 0.0 };
+            // The counts of the other groups arrive later.
+            let [own, other, _] = steady(second);
+            [own + job(second + 0.3), other + job(second), other + job(second)]
+        };
+        assert!(evicts(0.05, rates), "the job ends at {job_end}");
+    }
+}
+
+#[test]
 fn lost_invalidations_evict_the_group() {
     for rate in [30.0, 300.0, 300_000.0] {
         assert!(evicts(0.05, scaled(rate, lost_for(10.0))), "{rate}");

@@ -27,7 +27,7 @@ const ARRIVAL: Duration = Duration::from_millis(600);
 /// The counts of other nodes are up to this much older than those of this one.
 const LAG: Duration = Duration::from_millis(500);
 /// Fewer missing commands are no evidence.
-const MISSING_MIN: f64 = 40.0;
+const MISSING_MIN: f64 = 30.0;
 
 /// The listed node of the group is away, or has just returned.
 #[derive(Debug)]
@@ -203,7 +203,7 @@ impl GroupWatch {
     fn review(&mut self, is_heard: impl Fn(GroupId) -> bool, now: Time) {
         let (Some(shares), Some(outage)) = (&self.shares, &mut self.outage) else { return };
         let is_young = outage.back_at.is_none_or(|at| now < at + AFTERMATH);
-        if outage.evidence.is_none() && is_young {
+        if is_young && outage.evidence.as_ref().is_none_or(|it| it.holds_since.is_none()) {
             let traffic = sum(&self.samples, Duration::ZERO..WINDOW, now);
             // Otherwise more traffic at the other groups would look the same.
             let usual = self.usual.rate().max(outage.steady_rate) * WINDOW.as_secs_f64();
@@ -212,7 +212,9 @@ impl GroupWatch {
                 let earliest = sum(&self.samples, WINDOW - LAG..WINDOW, now);
                 let lagging = shares.predict(&earliest, &self.usual, &is_heard);
                 let missing_min = MISSING_MIN.max(outage.steady_rate).max(2.0 * lagging);
-                outage.evidence = Some(Evidence { traffic, missing_min, holds_since: None });
+                // Evidence that began at the end of a job would need too many missing commands.
+                outage.evidence.take_if(|earlier| missing_min < earlier.missing_min / 2.0);
+                outage.evidence.get_or_insert(Evidence { traffic, missing_min, holds_since: None });
             }
         }
         if let Some(evidence) = &mut outage.evidence {
