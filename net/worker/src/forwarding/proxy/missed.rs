@@ -144,7 +144,7 @@ impl MissedWrites {
             self.queue.push_back(hash);
         }
         if let Some(overflow) = &mut self.overflow {
-            (0..SLOTS as u16).for_each(|slot| _ = overflow.slots.insert(Slot(slot)));
+            (0..SLOTS as u16).for_each(|slot| overflow.slots.insert(Slot(slot)));
         }
     }
 
