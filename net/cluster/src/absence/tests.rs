@@ -28,17 +28,29 @@ fn cluster() -> Topology {
 /// Whether the replica of the first group evicts it. `rates` has the commands per second of that
 /// group and of each other one, of which `share` are invalidations.
 fn evicts(share: f64, rates: impl Fn(f64) -> [f64; 3]) -> bool {
-    evicts_with(None, share, rates)
+    let after_restart = evicts_with(Sequel::Restart, share, &rates);
+    assert_eq!(evicts_with(Sequel::Return, share, &rates), after_restart);
+    after_restart
 }
 
-/// With `interim_fails_at`, that replica fails at this second, and the result is for the listed
-/// node, which takes over again.
-fn evicts_with(interim_fails_at: Option<f64>, share: f64, rates: impl Fn(f64) -> [f64; 3]) -> bool {
+/// How the outage ends.
+#[derive(Clone, Copy, PartialEq)]
+enum Sequel {
+    /// A new process has the listed address.
+    Restart,
+    /// The same process returns.
+    Return,
+    /// It returns, and the replica fails at this second. The result is then for the listed node,
+    /// which takes over again.
+    InterimFails(f64),
+}
+
+fn evicts_with(sequel: Sequel, share: f64, rates: impl Fn(f64) -> [f64; 3]) -> bool {
     let mut topology = cluster();
     let listing = ServerListing::of(&topology.settings.fields);
-    let listed = topology.groups[0].primary;
+    let mut listed = topology.groups[0].primary;
     let interim = *topology.groups[0].replicas.first().unwrap();
-    let me = if interim_fails_at.is_some() { listed } else { interim };
+    let me = if matches!(sequel, Sequel::InterimFails(_)) { listed } else { interim };
     let mut absence = Absence::default();
     let mut executed = BTreeMap::<NodeId, f64>::new();
     let mut heard = BTreeMap::<NodeId, f64>::new();
@@ -49,12 +61,20 @@ fn evicts_with(interim_fails_at: Option<f64>, share: f64, rates: impl Fn(f64) ->
         // The failure is noticed after half a second.
         let is_up = !(OUTAGE.start + 0.5..OUTAGE.end).contains(&second);
         if is_up != topology.is_up(listed) {
-            topology.nodes.iter_mut().find(|node| node.id == listed).unwrap().is_up = is_up;
+            let node = topology.nodes.iter_mut().find(|node| node.id == listed).unwrap();
+            node.is_up = is_up;
+            if is_up && sequel == Sequel::Restart {
+                listed = NodeId(7);
+                node.id = listed;
+                topology.nodes.sort_by_key(|node| node.id);
+            }
             topology.groups[0].primary = interim;
             topology.groups[0].replicas = [listed].into();
             absence.learn(me, &topology, listing.as_ref(), now);
         }
-        if interim_fails_at.is_some_and(|at| second >= at + 0.5) && topology.is_up(interim) {
+        if matches!(sequel, Sequel::InterimFails(at) if second >= at + 0.5)
+            && topology.is_up(interim)
+        {
             topology.nodes.iter_mut().find(|node| node.id == interim).unwrap().is_up = false;
             topology.groups[0].primary = listed;
             topology.groups[0].replicas = [interim].into();
@@ -119,7 +139,9 @@ fn lost_invalidations_evict_the_group() {
     for rate in [30.0, 300.0, 300_000.0] {
         assert!(evicts(0.05, scaled(rate, lost_for(10.0))), "{rate}");
     }
-    assert!(evicts(0.05, scaled(300.0, |since| if since < 10.0 { 0.3 } else { 1.0 })));
+    for left in [0.3, 0.4] {
+        assert!(evicts(0.05, scaled(300.0, |since| if since < 10.0 { left } else { 1.0 })));
+    }
 }
 
 #[test]
@@ -136,11 +158,24 @@ fn clients_that_turn_to_another_node_do_not() {
 }
 
 #[test]
+fn a_burst_that_reached_the_group_earlier_is_no_evidence() {
+    for tenths in 6..30 {
+        let start = OUTAGE.start + f64::from(tenths) / 10.0;
+        let rates = |second| match second {
+            ..55.0 => [9000.0; 3],
+            _ if (start..start + 0.2).contains(&second) => [6000.0, 11_000.0, 11_000.0],
+            _ => [0.0; 3],
+        };
+        assert!(!evicts(0.05, rates), "a burst at {start}");
+    }
+}
+
+#[test]
 fn a_second_failover_is_no_evidence_but_keeps_that_of_the_first() {
-    let fails_at = OUTAGE.end + 1.0;
+    let sequel = Sequel::InterimFails(OUTAGE.end + 1.0);
     let waits = |since| if (9.0..10.5).contains(&since) { 0.0 } else { 1.0 };
-    assert!(!evicts_with(Some(fails_at), 0.05, scaled(300.0, waits)));
-    assert!(evicts_with(Some(fails_at), 0.05, scaled(300.0, lost_for(10.0))));
+    assert!(!evicts_with(sequel, 0.05, scaled(300.0, waits)));
+    assert!(evicts_with(sequel, 0.05, scaled(300.0, lost_for(10.0))));
 }
 
 #[test]

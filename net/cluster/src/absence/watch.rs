@@ -44,6 +44,10 @@ struct Outage {
 }
 
 impl Outage {
+    fn has_evidence(&self) -> bool {
+        self.evidence.as_ref().is_some_and(|evidence| evidence.holds_since.is_some())
+    }
+
     fn has_lost_invalidations(&self) -> bool {
         self.evidence.as_ref().is_some_and(|evidence| {
             evidence.holds_since.is_some() && evidence.traffic.invalidations > 0
@@ -57,6 +61,8 @@ struct Evidence {
     traffic: Traffic,
     /// The number of missing commands that counts as enough.
     missing_min: f64,
+    /// The predicted commands that may belong to the time before, because their counts came late.
+    lagging: f64,
     /// Since when enough of them are missing.
     holds_since: Option<Time>,
 }
@@ -105,7 +111,7 @@ impl GroupWatch {
         self.counted.retain(|node, _| topology.node(*node).is_some());
         self.primary_since = (group.primary == me).then(|| self.primary_since.unwrap_or(now));
         self.is_handing_over =
-            topology.handovers.iter().any(|it| takes_from(group.id, &it.transfer));
+            topology.handovers.iter().any(|handover| takes_from(group.id, &handover.transfer));
         let nodes = listing.nodes(topology);
         self.shares = Some(Shares::of(group.id, topology, &nodes));
         let Some(entry) = listing.main_entry(topology, group.id) else { return };
@@ -153,14 +159,15 @@ impl GroupWatch {
     ) {
         let last_at = self.samples.back().map(|(at, _)| *at);
         let is_due = last_at.is_none_or(|at| now >= at + SAMPLE_INTERVAL);
-        let Some(own) = self.shares.as_ref().map(|it| it.group).filter(|_| is_due) else { return };
+        let Some(shares) = self.shares.as_ref().filter(|_| is_due) else { return };
+        let own = shares.group;
         let mut traffic = Traffic::default();
         let is_unattended = self.outage.as_ref().is_some_and(|outage| outage.is_unattended);
         for (node, counts) in counts.filter(|(node, _)| topology.node(*node).is_some()) {
             let before = self.counted.insert(node, counts).unwrap_or(counts);
             // A listed node that was cut off may have served its clients, and lost its group.
             let group = topology.group_of(node).map(|group| group.id);
-            let is_former = self.outage.as_ref().is_some_and(|it| it.former == Some(node));
+            let is_former = self.outage.as_ref().and_then(|outage| outage.former) == Some(node);
             match group {
                 _ if is_former || group == Some(own) => traffic.add_own(counts, before),
                 Some(other) if is_unattended => traffic.add_witness(other, counts, before),
@@ -188,7 +195,7 @@ impl GroupWatch {
         {
             self.excuse_failure(failed);
         }
-        self.review(|group| topology.group(group).is_some_and(|it| is_heard(it.primary)), now);
+        self.review(|id| topology.group(id).is_some_and(|group| is_heard(group.primary)), now);
     }
 
     /// Ends an aftermath in which the interim primary fails. Commands then wait at the listed node,
@@ -203,7 +210,7 @@ impl GroupWatch {
     fn review(&mut self, is_heard: impl Fn(GroupId) -> bool, now: Time) {
         let (Some(shares), Some(outage)) = (&self.shares, &mut self.outage) else { return };
         let is_young = outage.back_at.is_none_or(|at| now < at + AFTERMATH);
-        if is_young && outage.evidence.as_ref().is_none_or(|it| it.holds_since.is_none()) {
+        if is_young && !outage.has_evidence() {
             let traffic = sum(&self.samples, Duration::ZERO..WINDOW, now);
             // Otherwise more traffic at the other groups would look the same.
             let usual = self.usual.rate().max(outage.steady_rate) * WINDOW.as_secs_f64();
@@ -214,23 +221,26 @@ impl GroupWatch {
                 let missing_min = MISSING_MIN.max(outage.steady_rate).max(2.0 * lagging);
                 // Evidence that began at the end of a job would need too many missing commands.
                 outage.evidence.take_if(|earlier| missing_min < earlier.missing_min / 2.0);
-                outage.evidence.get_or_insert(Evidence { traffic, missing_min, holds_since: None });
+                let new = Evidence { traffic, missing_min, lagging, holds_since: None };
+                outage.evidence.get_or_insert(new);
             }
         }
         if let Some(evidence) = &mut outage.evidence {
             let got = evidence.traffic.own as f64;
             let expected = shares.predict(&evidence.traffic, &self.usual, is_heard);
             let is_enough = expected - got >= evidence.missing_min;
-            let is_final = evidence.is_final(now);
+            // A burst can reach the groups at different times, so a smaller gap begins nothing.
+            let is_scarce = got < (expected - evidence.lagging) / 2.0;
+            if !evidence.is_final(now) {
+                let since = evidence.holds_since.or(is_scarce.then_some(now));
+                evidence.holds_since = since.filter(|_| is_enough);
+            }
             let has_returned = outage.former.is_some() && outage.former == self.listed;
-            if got >= expected / 2.0 && (has_returned || !is_final && !is_enough) {
+            if got >= expected / 2.0 && (has_returned || evidence.holds_since.is_none()) {
                 outage.evidence = None;
-            } else if !is_final {
-                evidence.holds_since = is_enough.then(|| evidence.holds_since.unwrap_or(now));
             }
         }
-        let holds = outage.evidence.as_ref().is_some_and(|it| it.holds_since.is_some());
-        let is_needed = is_young || holds && self.primary_since.is_some();
+        let is_needed = is_young || outage.has_evidence() && self.primary_since.is_some();
         if !is_needed {
             self.outage = None;
         }
