@@ -355,7 +355,11 @@ impl Cluster {
     /// Waits until the cluster is healthy and no role is about to change.
     pub fn await_calm(&self) {
         or_panic(self.await_healthy());
-        self.await_that("a node may stop", |it| it["verdict"]["restart_waits_for"].is_null());
+        self.await_that("a node may stop", |status| {
+            // This reason is the last one. It depends on the test's clients, and on no role.
+            let reason = status["verdict"]["restart_waits_for"].as_str();
+            reason.is_none_or(|reason| reason.ends_with("clients probably still skip it"))
+        });
     }
 
     /// Waits until the slots are evenly divided among the nodes. The cluster must have no replicas.
