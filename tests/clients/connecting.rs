@@ -13,7 +13,7 @@ use crate::scripts::{go, python_with, succeeds};
 use crate::server::{Directory, run, skip};
 use crate::wait::{await_that, holds_within};
 use crate::{peers, script};
-use application::WebApplication;
+use application::{WebApplication, WebProcess};
 use machines::{MachineFault, Machines};
 
 const PAGE: &str = include_str!("../../docs/connecting.md");
@@ -87,6 +87,9 @@ fn suffer_faults(machines: &mut Machines, processes: usize, app: &Command) -> [F
 /// Runs `processes` of `app` on the path that the page names for the section `title`.
 fn check(title: &str, processes: usize, app: &Command) {
     let Some(mut machines) = start_ringcache(title) else { return };
+    if ["Rails", "Java", "Django under WSGI", "Other PHP"].contains(&title) {
+        assert_uncompressed(&machines, app);
+    }
     if hashing_of(title).is_none() {
         for outcome in suffer_faults(&mut machines, processes, app) {
             println!("{title}: {outcome:?}");
@@ -96,7 +99,7 @@ fn check(title: &str, processes: usize, app: &Command) {
         return;
     }
     WebApplication::start("hashing", 1, || machines.on_application_machine(app));
-    assert_eq!(machines.forwarded(), 0, "the hashing differs");
+    assert_eq!(machines.sum_of_stat("ringcache_forwarded"), 0, "the hashing differs");
     let mut control = Machines::new().expect("there is a network already");
     let Some(()) = control.start_memcached() else { return };
     let (outcomes, controls) = std::thread::scope(|scope| {
@@ -111,6 +114,15 @@ fn check(title: &str, processes: usize, app: &Command) {
             assert_eq!(outcome.lost, 0, "{outcome:?}");
         }
     }
+}
+
+/// The nodes compress values of this size better than a client.
+fn assert_uncompressed(machines: &Machines, app: &Command) {
+    let value = "x".repeat(3_000);
+    let mut process = WebProcess::start(machines.on_application_machine(app));
+    process.request("set", "long", &value);
+    await_that("the value is stored", || machines.sum_of_stat("curr_items") > 0);
+    assert!(machines.sum_of_stat("bytes") >= value.len() as u64, "the client has compressed");
 }
 
 fn assert_hits(outcome: &FaultOutcome) {

@@ -120,10 +120,9 @@ impl Machines {
         }
     }
 
-    /// The commands that the listed nodes have forwarded.
-    pub fn forwarded(&self) -> u64 {
-        let count =
-            |at| self.connect(at)?.stat("stats", "ringcache_forwarded")?.parse::<u64>().ok();
+    /// The sum over the listed nodes.
+    pub fn sum_of_stat(&self, name: &str) -> u64 {
+        let count = |at| self.connect(at)?.stat("stats", name)?.parse::<u64>().ok();
         (0..APPLICATION).map(|at| count(at).expect("a node answers")).sum()
     }
 
