@@ -168,6 +168,15 @@ fn too_many_failed_writes_evict_the_group_and_need_no_more_memory() {
     };
     let held = fail(0..100);
     assert!(held > 10_000 && fail(100..120) <= held + 100, "{held} keys are held");
+    // A write to the other group fails too, while no further key fits.
+    nodes.proxies[0].set_refusing(true);
+    nodes.proxies[0].cut();
+    let (failed, spared) = spared.split_first().unwrap();
+    let long = (0..).map(|attempt| format!("{attempt:0240}"));
+    for key in [failed, &or_panic(nodes.first_key_of(0, long)).1] {
+        assert!(proxy.ask(&format!("delete {key}")).starts_with("SERVER_ERROR"));
+    }
+    nodes.proxies[0].set_refusing(false);
     nodes.proxies[1].set_refusing(false);
     await_value(|| count(nodes.node(1), &evicted, "old"), |old| *old == 0);
     await_that("the status says so", || {
@@ -177,7 +186,8 @@ fn too_many_failed_writes_evict_the_group_and_need_no_more_memory() {
         proxy.ask(&format!("set {} 0 0 3\r\nnew", evicted[0])) == "STORED"
             && count(&proxy, &evicted, "new") == 1
     });
-    assert_eq!(count(&proxy, &spared, "old"), spared.len());
+    await_value(|| count(nodes.node(0), std::slice::from_ref(failed), "old"), |old| *old == 0);
+    assert_eq!(count(&proxy, spared, "old"), spared.len());
 }
 
 #[test]

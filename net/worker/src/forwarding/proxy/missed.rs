@@ -14,6 +14,9 @@ use rustc_hash::FxHashMap;
 use crate::limits::{EVICTION_PAUSE, EVICTIONS_MAX, MISSED_BYTES_MIN, MISSED_ENTRY_BYTES};
 use crate::routes::{Destination, Routes};
 
+/// The held keys from which the group with the most is estimated.
+const SAMPLED_KEYS: usize = 16;
+
 /// A write that may not have taken effect.
 pub(super) struct MissedWrite {
     pub hash: KeyHash,
@@ -169,13 +172,10 @@ impl MissedWrites {
         }
         let bytes = MISSED_ENTRY_BYTES + write.key.len();
         let is_served = routes.served.has(hash.slot());
-        if self.bytes + bytes > self.bytes_max.max(MISSED_BYTES_MIN) {
-            // Nearly all such writes were replicated, so they do not justify evicting a group.
-            if doubt != Doubt::Unreplicated {
-                self.add_slot(hash.slot(), since);
-                self.here.1 |= is_served;
+        while self.bytes + bytes > self.bytes_max.max(MISSED_BYTES_MIN) {
+            if doubt == Doubt::Unreplicated || !self.displace_for(hash.slot(), routes) {
+                return self.add_slot(hash.slot(), since, doubt, routes);
             }
-            return;
         }
         let held = HeldKey {
             key: write.key,
@@ -193,7 +193,31 @@ impl MissedWrites {
         self.here.0 += usize::from(is_served);
     }
 
-    fn add_slot(&mut self, slot: Slot, since: Duration) {
+    /// Replaces a key with its slot, if its group has more keys here than that of `slot`. So a
+    /// group that cannot be reached causes no eviction of another one with a few failed writes.
+    fn displace_for(&mut self, slot: Slot, routes: &Routes) -> bool {
+        let step = self.queue.len().div_ceil(SAMPLED_KEYS).max(1);
+        let sample = || (0..self.queue.len()).step_by(step);
+        let owner_at = |at: usize| routes.owner_index(self.queue[at].slot());
+        let count = |owner| sample().filter(|at| owner_at(*at) == owner).count();
+        let commonest = sample().max_by_key(|at| count(owner_at(*at)));
+        let victim = commonest.filter(|at| count(owner_at(*at)) > count(routes.owner_index(slot)));
+        let Some(hash) = victim.and_then(|at| self.queue.swap_remove_back(at)) else {
+            return false;
+        };
+        if let Some(&HeldKey { since, doubt, .. }) = self.keys.get(&hash.0) {
+            self.add_slot(hash.slot(), since, doubt, routes);
+            self.remove(hash, routes);
+        }
+        true
+    }
+
+    fn add_slot(&mut self, slot: Slot, since: Duration, doubt: Doubt, routes: &Routes) {
+        // Nearly all such writes were replicated, so they do not justify evicting a group.
+        if doubt == Doubt::Unreplicated {
+            return;
+        }
+        self.here.1 |= routes.served.has(slot);
         let overflow = self.overflow.get_or_insert_with(|| Overflow {
             slots: SlotSet::default(),
             since,
