@@ -120,9 +120,11 @@ fn check(title: &str, processes: usize, app: &Command) {
 fn assert_uncompressed(machines: &Machines, app: &Command) {
     let value = "x".repeat(3_000);
     let mut process = WebProcess::start(machines.on_application_machine(app));
+    let before = machines.sum_of_stat("bytes_read");
     process.request("set", "long", &value);
-    await_that("the value is stored", || machines.sum_of_stat("curr_items") > 0);
-    assert!(machines.sum_of_stat("bytes") >= value.len() as u64, "the client has compressed");
+    assert_eq!(process.request("get", "long", "-").as_ref(), Some(&value));
+    let sent = machines.sum_of_stat("bytes_read") - before;
+    assert!(sent >= value.len() as u64, "the client has compressed the value to {sent} bytes");
 }
 
 fn assert_hits(outcome: &FaultOutcome) {

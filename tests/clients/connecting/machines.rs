@@ -120,10 +120,11 @@ impl Machines {
         }
     }
 
-    /// The sum over the listed nodes.
+    /// The sum over the servers that clients may list, including a proxy.
     pub fn sum_of_stat(&self, name: &str) -> u64 {
         let count = |at| self.connect(at)?.stat("stats", name)?.parse::<u64>().ok();
-        (0..APPLICATION).map(|at| count(at).expect("a node answers")).sum()
+        let of_nodes = (0..APPLICATION).map(|at| count(at).expect("a node answers"));
+        of_nodes.chain(count(APPLICATION)).sum()
     }
 
     pub fn inflict(&mut self, at: usize, fault: MachineFault) {
