@@ -8,7 +8,7 @@ use crate::heartbeat::Intent;
 use crate::ids::{NodeId, Time};
 use crate::node::ClusterNode;
 use crate::topology::{Group, Member, Topology, Transfer};
-use crate::verdict::Sight;
+use crate::verdict::{Sight, awaits_turn};
 
 /// A node that is about to be stopped.
 ///
@@ -149,6 +149,10 @@ impl Departure {
         let topology = node.topology().filter(|known| !self.is_last(known))?;
         if self.is_for_good(topology) {
             return self.obstacle_to_removal(topology);
+        }
+        // A StatefulSet restarts one pod at a time by itself.
+        if self.stateful_set.is_none() && awaits_turn(&Sight::new(node, topology, now)) {
+            return Some("clients may be skipping another listed node, and must not skip all");
         }
         let group = topology.group_of(self.node)?;
         let is_receiving = topology.handovers.iter().any(|handover| match handover.transfer {

@@ -34,7 +34,9 @@
 //! | 66 | heartbeats | the ids of the nodes to which the commands of proxies fail |
 //! | 67 | heartbeats | see `fields/site.rs` |
 //! | 68 to 70 | settings, heartbeats | see `fields/clients.rs` |
-//! | 71 to 76 | settings, heartbeats | see `fields/staleness.rs` |
+//! | 71 to 78 | settings, heartbeats | see `fields/staleness.rs` |
+//! | 79 | members | empty: the member's saved records are presumed lost |
+//! | 80 | settings | see `fields/operation.rs` |
 
 mod clients;
 mod locks;

@@ -47,6 +47,11 @@ impl Location {
         (lack(self, primary), lack(primary, self))
     }
 
+    /// The host name counts too, because the id of a machine changes when it reboots.
+    pub fn shares_machine(self, other: Self) -> bool {
+        self.machine == other.machine || self.host == other.host
+    }
+
     /// The closeness to each of `others`, summed up.
     pub fn closeness(self, others: impl IntoIterator<Item = Self>) -> Closeness {
         let shared = |other: Self| {

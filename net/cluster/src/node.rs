@@ -777,6 +777,11 @@ impl ClusterNode {
         self.joining.note_reached(address, node);
     }
 
+    /// Reports a failed connection to an address. `refusal` is the reason if the handshake failed.
+    pub fn note_unreached(&mut self, address: &Address, refusal: Option<String>) {
+        self.joining.note_unreached(address, refusal);
+    }
+
     /// The format of this node's messages: that of its topology. Without one, it is the oldest
     /// format that can hold the settings of this node. A cluster without `--client-hashing` must be
     /// able to answer, so that the node learns of the difference.

@@ -55,7 +55,7 @@ enum Applies {
 }
 
 /// The most urgent changes come first. Each rule terminates: it makes its own precondition false.
-const RULES: [(Rule, Applies); 28] = [
+const RULES: [(Rule, Applies); 29] = [
     (failures::change_states, Always),
     (failures::promote, Always),
     (groups::change_in_sync, Always),
@@ -63,6 +63,7 @@ const RULES: [(Rule, Applies); 28] = [
     (handovers::cancel, Always),
     (change_settings, Always),
     (restarts::mark_suspended, Always),
+    (restarts::mark_emptied, Always),
     (restarts::stop, Always),
     (restarts::resume, Always),
     (failures::give_up, Always),
@@ -88,7 +89,7 @@ const RULES: [(Rule, Applies); 28] = [
 
 /// A large cluster changes when most nodes have the present topology, so that a series of changes
 /// cannot outrun slow nodes. The rules up to `voters::change` wait less for that than the others.
-const URGENT_RULES: usize = 14;
+const URGENT_RULES: usize = 15;
 
 /// The topology that `leader` should propose now, if any. It names `leader` as the leader.
 pub fn plan(

@@ -11,7 +11,7 @@ use serde_json::Value;
 pub use self::values::WARM_SERVERS_MAX;
 use self::values::{
     BALANCING, MODES, READ_LAGS, READ_WAITS, SWITCH, WITHOUT_MAJORITY, choose, list, millis,
-    parse_client_servers, parse_lock_floor, parse_lock_prefixes, parse_lock_ttl_max,
+    parse_client_servers, parse_hosts, parse_lock_floor, parse_lock_prefixes, parse_lock_ttl_max,
     parse_move_rate, parse_replicas, parse_servers, parse_site, parse_time, parse_wait, unless_off,
     word,
 };
@@ -45,7 +45,7 @@ fn text_of(value: &Value) -> String {
 }
 
 /// All settings. Topologies name them by their positions, so a new one goes last.
-pub static ALL: [Setting; 19] = [
+pub static ALL: [Setting; 20] = [
     Setting {
         name: "replicas",
         value: "num",
@@ -195,6 +195,15 @@ pub static ALL: [Setting; 19] = [
             choose(text, SWITCH, "on or off").map(|new| it.fields.set_evicts_stale_groups(new))
         },
         read: |it| word(it.fields.evicts_stale_groups(), SWITCH),
+    },
+    Setting {
+        name: "retired-machines",
+        value: "hosts",
+        help: "nodes at these hosts are drained when they join, and forgotten when they are down",
+        write: |settings, text| {
+            unless_off(text, parse_hosts).map(|new| settings.fields.set_retired_machines(&new))
+        },
+        read: |settings| list(settings.fields.retired_machines().to_owned()),
     },
 ];
 

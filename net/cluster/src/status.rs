@@ -198,6 +198,7 @@ fn describe_member(
         lag_ms: lag.filter(|_| role == MemberRole::Replica && is_up),
         is_drained: topology.is_drained(member.id),
         restart: RestartStage::of(sight, member.id).map(|stage| stage.name().to_owned()),
+        has_successor: !is_up && sight.newcomers().any(|address| *address == member.address),
         load: (is_up && load.memory_bytes > 0).then_some(LoadStatus {
             requests_per_second: load.rate.requests,
             bytes_per_second: load.rate.bytes,

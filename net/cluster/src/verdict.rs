@@ -7,6 +7,7 @@ mod hops;
 mod keys;
 mod local;
 mod locks;
+mod machines;
 mod moves;
 mod nodes;
 mod pending;
@@ -22,7 +23,7 @@ mod traffic;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use control::refusal;
-pub(crate) use hops::forwarded_share;
+pub(crate) use hops::{awaits_turn, forwarded_share};
 pub use local::LocalVerdict;
 pub use repair::RepairState;
 pub(crate) use restarts::RestartStage;
@@ -108,6 +109,8 @@ pub struct ClusterVerdict {
     pub next_failures: Vec<FailureCost>,
     /// The worst first. A missing majority precedes all, because nothing heals without it.
     pub problems: Vec<ClusterProblem>,
+    /// Names the machines whose nodes are all down, and sums up the problems that this causes.
+    pub machines_down: Option<ClusterProblem>,
     /// Why the next node should not be restarted yet. A node that has just been killed may go
     /// unnoticed for [`NOTICE_TIME`].
     pub restart_waits_for: Option<String>,
@@ -144,6 +147,11 @@ impl ClusterProblem {
 
     /// The kinds of problems that one of the kind `node_down` explains.
     pub const EFFECTS_OF_NODE_DOWN: [&str; 2] = ["voter_missing", "replica_missing"];
+
+    /// Whether [`ClusterVerdict::machines_down`] sums up the problems of this kind.
+    pub fn is_effect_of_machine(kind: &str) -> bool {
+        kind == "node_down" || Self::EFFECTS_OF_NODE_DOWN.contains(&kind)
+    }
 
     /// Whether this is a note on something that an operator has to decide.
     pub fn awaits_operator(&self) -> bool {
@@ -201,8 +209,15 @@ impl ClusterVerdict {
         });
         let worst = problems.iter().map(|it| it.health).max().unwrap_or(ClusterHealth::Healthy);
         let health = if failing.anywhere > 0 { ClusterHealth::Failing } else { worst };
+        let machines_down = machines::problem(&sight, &problems);
         let restart_waits_for = main_problem(&problems)
-            .map(|problem| problem.text.clone())
+            .map(|problem| match &machines_down {
+                Some(machines) if ClusterProblem::is_effect_of_machine(problem.kind) => {
+                    machines.text.clone()
+                }
+                Some(machines) => format!("{}; {}", machines.text, problem.text),
+                None => problem.text.clone(),
+            })
             .or_else(|| unfinished_work(node, topology, now).map(str::to_owned))
             .or_else(|| hops::is_node_skipped(&sight).then(|| hops::SKIPPING.to_owned()));
         Self {
@@ -213,6 +228,7 @@ impl ClusterVerdict {
             has_majority: sight.has_majority(),
             next_failures,
             problems,
+            machines_down,
             restart_waits_for,
             nodes: topology.nodes.iter().map(|node| NodeVerdict::of(&sight, node)).collect(),
             groups: topology.groups.iter().map(|group| GroupVerdict::of(&sight, group)).collect(),
@@ -236,6 +252,7 @@ impl ClusterVerdict {
                 &text,
                 advice,
             )],
+            machines_down: None,
             restart_waits_for: Some(text),
             nodes: vec![],
             groups: vec![],
@@ -250,6 +267,11 @@ impl ClusterVerdict {
     /// The problems for people: a dead node and its effects are one, in the place of the first.
     pub fn grouped_problems(&self) -> Vec<ClusterProblem> {
         let mut problems = self.problems.clone();
+        if let Some(machines) = &self.machines_down {
+            problems.retain(|problem| !ClusterProblem::is_effect_of_machine(problem.kind));
+            problems.insert(0, machines.clone());
+            return problems;
+        }
         let Some(down) = self.problems.iter().find(|it| it.kind == "node_down") else {
             return problems;
         };

@@ -8,13 +8,14 @@
 //! | 63 | heartbeats | empty: an operator has ordered the format to rise |
 //! | 64 | members | the group whose primary the member was when it went down |
 //! | 65 | members | empty: the member is down because it has announced its exit |
+//! | 80 | settings | `retired-machines`, as text |
 
 use std::collections::BTreeSet;
 
 use crate::format::{
     DescribesNode, HeartbeatFields, MemberFields, OptionalFields, SettingFields, TopologyFields,
 };
-use crate::ids::Epoch;
+use crate::ids::{Epoch, host};
 
 const DECLARED: u16 = 60;
 const OVERRULED: u16 = 61;
@@ -22,6 +23,7 @@ const AUTHOR: u16 = 62;
 const ORDERS_RISE: u16 = 63;
 const FAILED_GROUP: u16 = 64;
 const HAS_EXITED: u16 = 65;
+const RETIRED: u16 = 80;
 /// Bounds the flags of a member, so that those of all members fit in a topology.
 pub(crate) const DECLARED_BYTES_MAX: usize = 200;
 const OVERRULED_MAX: usize = 4096;
@@ -70,6 +72,21 @@ impl TopologyFields {
 }
 
 impl SettingFields {
+    /// The hosts of `retired-machines`, with commas between them.
+    pub(crate) fn retired_machines(&self) -> &str {
+        self.get(RETIRED).and_then(|text| str::from_utf8(text).ok()).unwrap_or_default()
+    }
+
+    pub(crate) fn set_retired_machines(&mut self, hosts: &[String]) {
+        let text = hosts.join(",");
+        self.set(RETIRED, (!text.is_empty()).then_some(text.as_bytes()));
+    }
+
+    /// Whether the node at this address is on one of these hosts.
+    pub(crate) fn is_retired(&self, address: &str) -> bool {
+        self.retired_machines().split(',').any(|name| name.eq_ignore_ascii_case(host(address)))
+    }
+
     /// The term of the former settings, and who has changed them. An older node that changes the
     /// settings keeps the field, so compare the term.
     pub fn author(&self) -> Option<(Epoch, &str)> {

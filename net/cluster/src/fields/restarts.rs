@@ -13,6 +13,7 @@ const STOP_MARK: u16 = 26;
 const RESUMED: u16 = 27;
 const RESTART_WAIT: u16 = 28;
 const CRASH_WAIT: u16 = 47;
+const EMPTIED: u16 = 79;
 
 /// The part of a heartbeat that concerns restarts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -110,6 +111,15 @@ impl MemberFields {
     /// Whether a member is expected to return with its records if it is down.
     pub fn keeps_records(&self) -> bool {
         self.stop_mark() != StopMark::None || self.survives_crashes()
+    }
+
+    /// Whether the member's records are presumed lost, because all other nodes have lost theirs.
+    pub(crate) fn is_emptied(&self) -> bool {
+        self.get(EMPTIED).is_some()
+    }
+
+    pub(crate) fn set_emptied(&mut self, is_emptied: bool) {
+        self.set(EMPTIED, is_emptied.then_some(&[]));
     }
 
     /// Whether `ringctl cluster stop` has ordered a member to save its records and exit.

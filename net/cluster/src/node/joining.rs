@@ -40,6 +40,9 @@ pub enum WaitReason {
     /// No node answers at this address.
     #[error("no response from {0}")]
     Silent(Address),
+    /// A node answers at this address, but a certificate or the secret does not fit.
+    #[error("the handshake with {0} fails: {1}")]
+    Refused(Address, String),
     /// The node at this address was started with another list.
     #[error("the node at {0} was started with another --cluster: {list}", list = describe_list(.1))]
     DifferentList(Address, Vec<Address>),
@@ -90,6 +93,8 @@ pub(crate) struct Joining {
     shared: Option<(SharedName, Time)>,
     /// The process that accepted the last connection to each address.
     reached: BTreeMap<Address, NodeId>,
+    /// Why the last handshake with each entry of the list has failed, if it has.
+    refusals: BTreeMap<Address, String>,
     /// Nodes that have answered this process that they have no cluster either.
     answers: BTreeMap<Address, (Introduction, Time)>,
     /// The last node that was told that this one has no cluster, and when. It may be about to form
@@ -109,6 +114,7 @@ impl Joining {
             me,
             shared: shared.map(|shared| (shared, Time::MAX)),
             reached: BTreeMap::new(),
+            refusals: BTreeMap::new(),
             answers: BTreeMap::new(),
             promised_to: None,
             inviter: None,
@@ -143,6 +149,20 @@ impl Joining {
             self.reached.retain(|address, _| self.me.listed.contains(address));
         }
         self.reached.insert(address.clone(), node);
+        self.refusals.remove(address);
+    }
+
+    pub(crate) fn note_unreached(&mut self, address: &Address, refusal: Option<String>) {
+        self.refusals.retain(|other, _| other != address && self.me.listed.contains(other));
+        self.refusals.extend(refusal.map(|reason| (address.clone(), reason)));
+    }
+
+    /// A refusal comes first, because it needs an operator.
+    fn reason_for_silence(&self, address: &Address) -> WaitReason {
+        match self.refusals.first_key_value() {
+            Some((address, reason)) => WaitReason::Refused(address.clone(), reason.clone()),
+            None => WaitReason::Silent(address.clone()),
+        }
     }
 
     /// Whether an entry of the list leads to this node. A node may know itself by another name.
@@ -203,7 +223,7 @@ impl Joining {
             let answers = self.answers.values().filter(|(_, at)| is_recent(*at, now));
             let mut all = [&self.me].into_iter().chain(answers.map(|(answer, _)| answer));
             let answer = all.find(|answer| self.leads_to(address, &answer.founder));
-            let answer = answer.ok_or_else(|| WaitReason::Silent(address.clone()))?;
+            let answer = answer.ok_or_else(|| self.reason_for_silence(address))?;
             if answer.listed != self.me.listed {
                 let (address, listed) = (address.clone(), answer.listed.clone());
                 return Err(match self.shared {

@@ -51,6 +51,9 @@ pub(super) fn add(view: &View<'_>, next: &mut Topology) -> bool {
         let Some(number) = free.pop_first().filter(|_| bytes <= MEMBER_BYTES_MAX) else { break };
         let member = new_member(heartbeat, number, next);
         (bytes, has_changed) = (bytes + bytes_of(&member), true);
+        if next.settings.fields.is_retired(&member.address) {
+            next.placement.drained.insert(member.id);
+        }
         next.nodes.push(member);
     }
     has_changed
@@ -108,10 +111,18 @@ fn adopt(member: &mut Member, heartbeat: &Heartbeat, format: u16) -> bool {
 /// stopped.
 pub(super) fn remove(view: &View<'_>, next: &mut Topology) -> bool {
     let count = next.nodes.len();
+    // Only its entry tells the machine of such a voter.
+    let holds_vote = |node: &Member| {
+        node.fields.keeps_records() && next.voters.iter().any(|voter| voter.address == node.address)
+    };
     let is_gone = |node: &Member| {
-        let is_old = !node.is_up && view.time_in_state(node.id) >= next.settings.removal_timeout;
+        let is_old = !node.is_up
+            && view.time_in_state(node.id) >= next.settings.removal_timeout
+            && !holds_vote(node);
         let has_left = next.is_drained(node.id) && view.intent(node.id) == Intent::Exit;
-        (is_old || has_left || view.was_restarted(node)) && next.group_of(node.id).is_none()
+        let is_retired = !node.is_up && next.settings.fields.is_retired(&node.address);
+        (is_old || has_left || is_retired || view.was_restarted(node))
+            && next.group_of(node.id).is_none()
     };
     let gone: BTreeSet<NodeId> =
         next.nodes.iter().filter(|node| is_gone(node)).map(|node| node.id).collect();

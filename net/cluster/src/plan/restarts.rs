@@ -32,6 +32,28 @@ pub(super) fn mark_suspended(view: &View<'_>, next: &mut Topology) -> bool {
     has_changed
 }
 
+/// Ends the wait for saved records if no member runs, and all nodes that have returned lack
+/// theirs. Then all machines have rebooted or lost power, and the other files are gone too.
+pub(super) fn mark_emptied(view: &View<'_>, next: &mut Topology) -> bool {
+    let holders = || view.live().filter(|heard| !heard.is_witness);
+    let is_empty =
+        |heard: &Heartbeat| heard.fields.survives_crashes() && heard.fields.claimed().is_none();
+    let is_cold_start = !view.live().any(|heard| view.topology.node(heard.node).is_some())
+        && holders().count() > 1
+        && holders().all(is_empty);
+    let mut has_changed = false;
+    for member in &mut next.nodes {
+        let was_emptied = member.fields.is_emptied();
+        let is_new = is_cold_start && member.fields.keeps_records() && !member.fields.is_stopped();
+        let is_emptied = is_new || was_emptied && !view.is_live(member.id);
+        if is_emptied != was_emptied {
+            member.fields.set_emptied(is_emptied);
+            has_changed = true;
+        }
+    }
+    has_changed
+}
+
 /// Orders all members that are up to save their records and exit, and cancels all hand-overs. One
 /// that is down may learn of the order only when the others run again, so it gets none.
 pub(super) fn stop(view: &View<'_>, next: &mut Topology) -> bool {
@@ -89,7 +111,9 @@ fn is_expected(view: &View<'_>, member: &Member) -> bool {
         }),
     };
     let waited = view.time_in_state(member.id).min(view.observations.time_as_judge(view.now));
-    waited < view.topology.settings.fields.restart_wait() && !has_successor
+    waited < view.topology.settings.fields.restart_wait()
+        && !has_successor
+        && !member.fields.is_emptied()
 }
 
 /// Whether a node has the records of an unknown process, while a group waits for those of its

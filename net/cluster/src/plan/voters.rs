@@ -10,7 +10,7 @@ use crate::ids::VoterId;
 use crate::location::Location;
 use crate::timing;
 use crate::topology::limits::WITNESSES_ADVISED_FROM;
-use crate::topology::{Member, Topology, VoterEntry};
+use crate::topology::{ControlPlane, Member, Topology, VoterEntry};
 
 /// Why a node should vote or not, best first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -79,6 +79,7 @@ pub(super) fn change(view: &View<'_>, next: &mut Topology) -> bool {
     if is_same(&chosen) {
         spread(&mut chosen, pool, next.leader);
     }
+    let chosen = with_absent_machines(view, &chosen).unwrap_or(chosen);
     // A node that has failed together with the former voters still seems to be live for a moment.
     if !chosen.iter().all(|choice| choice.has_answered) {
         return false;
@@ -91,6 +92,67 @@ pub(super) fn change(view: &View<'_>, next: &mut Topology) -> bool {
     (next.leader, next.voters_term) = (leader, next.epoch);
     next.voters = chosen.into_iter().map(|choice| choice.entry).collect();
     true
+}
+
+/// Replaces voters of which one machine would have half, if that is only because nodes are away
+/// that return with their records. Otherwise machines that shut down one after the other would
+/// leave all votes on the last one, and the others could not start without it.
+fn with_absent_machines(view: &View<'_>, usual: &[Choice]) -> Option<Vec<Choice>> {
+    if view.topology.control_plane == ControlPlane::Store || survives_any_machine(usual) {
+        return None;
+    }
+    let mut pool = Vec::from_iter(view.topology.voters.iter().filter_map(|voter| {
+        let present = incumbent(view, voter).filter(|choice| choice.is_live);
+        present.or_else(|| awaited(view, voter))
+    }));
+    if pool.iter().all(|choice| choice.is_live) {
+        return None;
+    }
+    add_candidates(view, &mut pool);
+    let count = voter_count(pool.len());
+    let mut chosen: Vec<Choice> = vec![];
+    while chosen.len() < count {
+        let rank = |choice: &Choice| {
+            let closeness = choice.location.closeness(chosen.iter().map(|other| other.location));
+            (closeness, choice.fitness)
+        };
+        let best = (0..pool.len()).min_by_key(|at| rank(&pool[*at]))?;
+        chosen.push(pool.remove(best));
+    }
+    survives_any_machine(&chosen).then_some(chosen)
+}
+
+fn survives_any_machine(voters: &[Choice]) -> bool {
+    voters.iter().all(|voter| {
+        let neighbours =
+            voters.iter().filter(|other| other.location.shares_machine(voter.location));
+        2 * neighbours.count() < voters.len()
+    })
+}
+
+/// A voter that is stopping or down, and is expected back with its records.
+fn awaited(view: &View<'_>, voter: &VoterEntry) -> Option<Choice> {
+    let node = view.topology.nodes.iter().rfind(|node| node.address == voter.address)?;
+    let is_expected = node.fields.keeps_records()
+        && !view.topology.is_drained(node.id)
+        && !view.topology.settings.fields.is_retired(&node.address)
+        && !has_other_file(view, voter);
+    is_expected.then(|| Choice {
+        entry: voter.clone(),
+        fitness: Fitness::Silent,
+        location: view.location(node.id),
+        is_live: false,
+        is_primary: false,
+        is_burdened: false,
+        has_settled: true,
+        has_answered: true,
+    })
+}
+
+/// Whether the node at the address of a voter has another voter file.
+fn has_other_file(view: &View<'_>, voter: &VoterEntry) -> bool {
+    let mut at_address = view.live().filter(|heard| heard.address == voter.address);
+    at_address.any(|heard| heard.voter.is_some_and(|id| id != voter.id))
 }
 
 /// Exchanges one voter for a candidate that shares less with the other voters, or that shares as
@@ -141,9 +203,8 @@ fn incumbent(view: &View<'_>, voter: &VoterEntry) -> Option<Choice> {
     let live = view.observations.of_voter(voter.id, view.now).filter(is_newest);
     let newest = view.topology.nodes.iter().rfind(|node| node.address == voter.address);
     let node = live.map(|heartbeat| heartbeat.node).or(newest.map(|node| node.id));
-    let has_other_file = |it: &Heartbeat| it.address == voter.address && it.voter.is_some();
     if node.is_some_and(|node| !view.is_staying(node))
-        || live.is_none() && view.live().any(has_other_file)
+        || live.is_none() && has_other_file(view, voter)
     {
         return None;
     }

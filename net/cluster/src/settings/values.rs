@@ -77,6 +77,17 @@ pub(super) fn parse_move_rate(value: &str) -> Result<u64, String> {
     })
 }
 
+pub(super) fn parse_hosts(text: &str) -> Result<Vec<String>, String> {
+    const BYTES_MAX: usize = 2000;
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.:[]".contains(&byte);
+    let has_port = |host: &str| host.contains(':') && !host.ends_with(']');
+    let is_host = |host: &str| !host.is_empty() && host.bytes().all(is_plain) && !has_port(host);
+    if text.len() > BYTES_MAX || !text.split(',').all(is_host) {
+        return Err(format!("takes off, or up to {BYTES_MAX} bytes of HOST,... without ports"));
+    }
+    Ok(text.split(',').map(str::to_owned).collect())
+}
+
 pub(super) fn parse_site(value: &str, present: Option<u8>) -> Result<Option<u8>, String> {
     let site = value.parse().ok().filter(|site| (1..=SITE_MAX).contains(site));
     match present {

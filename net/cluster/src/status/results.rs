@@ -184,6 +184,9 @@ pub struct MemberStatus {
     pub is_drained: bool,
     /// How far it has come in a restart that keeps its records, in one word.
     pub restart: Option<String>,
+    /// Whether a new process runs at its address, and has not joined yet.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_successor: bool,
     /// `None` if it is down, or has not reported to the node that has answered.
     pub load: Option<LoadStatus>,
     /// Whether it votes.

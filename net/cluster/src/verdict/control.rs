@@ -72,7 +72,15 @@ fn voters(sight: &Sight<'_>) -> Option<ClusterProblem> {
         let text = "no majority of voters answers this node, so it may have been replaced";
         Some(ClusterProblem::new(Degraded, "no_majority", text, "repair its network"))
     } else {
-        let wait = "start these nodes again. Otherwise others take their votes after 10 s";
+        let is_kept = |voter: &&VoterEntry| {
+            sight.member_of(voter).is_some_and(|member| member.fields.keeps_records())
+        };
+        let wait = if missing.iter().any(is_kept) {
+            "start these nodes again. If they are gone for good, add others, or run `ringctl \
+             cluster drain NODE` for each"
+        } else {
+            "start these nodes again. Otherwise others take their votes after 10 s"
+        };
         let advice = if has_disk_fault { advice } else { wait };
         (!missing.is_empty()).then(|| ClusterProblem::new(Degraded, "voter_missing", text, advice))
     }

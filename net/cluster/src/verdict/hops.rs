@@ -3,15 +3,20 @@
 use std::time::Duration;
 
 use super::ClusterHealth::Healthy;
-use super::{ClusterProblem, Sight, list};
+use super::{ClusterProblem, NOTICE_TIME, Sight, list};
+use crate::heartbeat::Intent;
+use crate::ids::NodeId;
 use crate::listing::ServerListing;
 use crate::timing::{LOAD_WINDOW, REPORT_AGE_MAX};
+use crate::topology::Member;
 
 /// Fewer commands per second say little, and cost little.
 const RATE_MIN: f64 = 20.0;
 const SHARE_HIGH: f64 = 0.1;
 /// A rate is measured over one window, and reported during the next.
 const RATES_AGE_MAX: Duration = LOAD_WINDOW.saturating_mul(2).saturating_add(REPORT_AGE_MAX);
+/// A listed node that is away for longer is not just restarting.
+const AWAY_WAIT_MAX: Duration = Duration::from_secs(60);
 
 pub(super) const SKIPPING: &str = "more commands are forwarded than before a listed node was away, \
                                    so clients probably still skip it";
@@ -91,4 +96,25 @@ fn advise_on_hops(sight: &Sight<'_>, listing: &ServerListing, name: &str) -> Opt
 pub(super) fn is_node_skipped(sight: &Sight<'_>) -> bool {
     let mut heard = sight.node.observations().recent_heartbeats(sight.now);
     heard.any(|heartbeat| heartbeat.fields.sees_skipping())
+}
+
+/// Whether this node is listed, and must not stop yet because clients may skip another listed one.
+/// If they skipped all, they would lose their deletes unnoticed. Earlier entries stop first.
+pub(crate) fn awaits_turn(sight: &Sight<'_>) -> bool {
+    let (topology, heard) = (sight.topology, sight.node.observations());
+    let listed = heard.listing.as_ref().map(|listing| listing.nodes(topology)).unwrap_or_default();
+    let me = sight.node.id();
+    let Some(own) = listed.iter().position(|node| *node == Some(me)) else { return false };
+    let is_leaving =
+        |node: &NodeId| heard.report(*node).is_some_and(|report| report.intent != Intent::Stay);
+    // The other nodes need some time to notice skipping clients.
+    let is_new = |node: &NodeId| {
+        *node != me && heard.time_in_state(*node, sight.now) < RATES_AGE_MAX + NOTICE_TIME
+    };
+    let has_just_left =
+        |node: &Member| !node.is_up && heard.time_in_state(node.id, sight.now) < AWAY_WAIT_MAX;
+    listed[..own].iter().flatten().any(is_leaving)
+        || listed.iter().flatten().any(is_new)
+        || listed.contains(&None) && topology.nodes.iter().any(has_just_left)
+        || is_node_skipped(sight)
 }

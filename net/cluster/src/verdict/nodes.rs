@@ -64,8 +64,9 @@ fn outage(sight: &Sight<'_>, group: &Group) -> Option<ClusterProblem> {
     let wait = if sight.has_majority() { "wait a moment" } else { restore };
     let restart = restarts::outage(sight, group);
     let (settings, member) = (&sight.topology.settings.fields, sight.topology.node(group.primary));
-    let restart_wait =
-        member.filter(|it| it.fields.keeps_records()).map(|_| settings.restart_wait());
+    let restart_wait = member
+        .filter(|member| member.fields.keeps_records() && !member.fields.is_emptied())
+        .map(|_| settings.restart_wait());
     let seconds = settings.crash_wait().max(restart_wait.unwrap_or_default()).as_secs();
     let loss =
         format!("unless it returns within {seconds} s, other nodes take its keys over, empty");
@@ -124,8 +125,8 @@ fn missing_replicas(sight: &Sight<'_>) -> Option<ClusterProblem> {
         None if short.iter().any(is_cut_off) => "repair the link, or start a spare".to_owned(),
         None => "wait until the replicas have caught up: `ringctl cluster wait`".to_owned(),
         Some(_) if topology.settings.fields.slot_rule().is_some() => {
-            "start the missing node, or another one that is not in client-servers: listed nodes \
-             are primaries"
+            "start the missing node, or add one that clients do not list: a node of \
+             client-servers cannot be a replica"
                 .to_owned()
         }
         Some(group) if topology.groups.len() > 1 && topology.up_count() == topology.nodes.len() => {
@@ -170,23 +171,29 @@ fn outvoted(sight: &Sight<'_>) -> Option<ClusterProblem> {
 
 /// Nodes that do not run. Once marked as down, they do not lower the health.
 fn absent(sight: &Sight<'_>) -> Option<ClusterProblem> {
-    let nodes = &sight.topology.nodes;
-    let alive = nodes.iter().filter(|node| sight.is_alive(node.id));
-    let in_use: BTreeSet<_> = alive.map(|node| &node.address).collect();
-    let absent = nodes.iter().filter(|node| {
-        !sight.is_alive(node.id)
-            && !sight.is_blocked(node.id)
-            && !is_outvoted(sight, node)
-            && (node.is_up || !restarts::RestartStage::has_returned(sight, node.id))
-            && (node.is_up || !in_use.contains(&node.address))
-            && node.address != *sight.node.address()
-    });
-    let health = if absent.clone().any(|node| node.is_up) { Degraded } else { Healthy };
-    let names = list(absent.map(|node| match node.fields.failed_group() {
+    let absent = absent_nodes(sight);
+    let health = if absent.iter().any(|node| node.is_up) { Degraded } else { Healthy };
+    let names = list(absent.iter().map(|node| match node.fields.failed_group() {
         Some(group) => format!("{} (it was the primary of group {group})", node.address),
         None => node.address.to_string(),
     }));
     let advice = "start them again, unless they were stopped for good";
     let text = format!("these nodes do not answer: {names}");
     (!names.is_empty()).then(|| ClusterProblem::new(health, "node_down", text, advice))
+}
+
+pub(super) fn absent_nodes<'a>(sight: &Sight<'a>) -> Vec<&'a Member> {
+    let nodes = &sight.topology.nodes;
+    let alive = nodes.iter().filter(|node| sight.is_alive(node.id));
+    let mut in_use: BTreeSet<_> = alive.map(|node| &node.address).collect();
+    in_use.extend(sight.newcomers());
+    let absent = nodes.iter().filter(|node| {
+        !sight.is_alive(node.id)
+            && !sight.is_blocked(node.id)
+            && !is_outvoted(sight, node)
+            && (node.is_up || !restarts::RestartStage::has_returned(sight, node.id))
+            && (node.is_up && sight.has_majority() || !in_use.contains(&node.address))
+            && node.address != *sight.node.address()
+    });
+    absent.collect()
 }

@@ -110,6 +110,9 @@ pub(super) fn outage(sight: &Sight<'_>, group: &Group) -> Option<(String, String
     let (state, advice) = match stage? {
         RestartStage::Stopped => ("was stopped", start()),
         _ if has_successor || sight.is_working(group.primary) => return None,
+        RestartStage::Suspended if sight.topology.node(group.primary)?.fields.is_emptied() => {
+            return None;
+        }
         RestartStage::Suspended => ("is suspended", start()),
         RestartStage::Loading => ("is loading its saved records", wait()),
         RestartStage::Loaded => ("is about to serve its saved records", wait()),

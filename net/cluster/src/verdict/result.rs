@@ -21,6 +21,9 @@ pub struct VerdictStatus {
     pub next_failures: Vec<FailureStatus>,
     /// The worst first.
     pub problems: Vec<ProblemStatus>,
+    /// Names the machines whose nodes are all down, and sums up the problems that this causes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub machines_down: Option<ProblemStatus>,
     /// Why the next node should not be restarted yet.
     pub restart_waits_for: Option<String>,
 }
@@ -74,6 +77,7 @@ impl From<&ClusterVerdict> for VerdictStatus {
             failing_slots_here: verdict.failing_slots_here,
             next_failures: verdict.next_failures.iter().cloned().map(cost).collect(),
             problems: verdict.problems.iter().cloned().map(problem).collect(),
+            machines_down: verdict.machines_down.clone().map(problem),
             restart_waits_for: verdict.restart_waits_for.clone(),
         }
     }

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::fields::{Condition, RELEASE};
 use crate::heartbeat::Heartbeat;
-use crate::ids::{NodeId, Time, VoterId};
+use crate::ids::{Address, NodeId, Time, VoterId};
 use crate::location::Location;
 use crate::node::ClusterNode;
 use crate::timing;
@@ -96,6 +96,13 @@ impl<'a> Sight<'a> {
                 // No voter can tell, so the topology holds until a probe fails.
                 None => !self.misses(self.node.id(), node),
             }
+    }
+
+    /// The addresses of the processes that run, but are no members yet.
+    pub fn newcomers(&self) -> impl Iterator<Item = &'a Address> {
+        let heard = self.heard.values().map(|heard| (heard.node, &heard.address));
+        let all = heard.chain([(self.node.id(), self.node.address())]);
+        all.filter(|(node, _)| self.topology.node(*node).is_none()).map(|(_, address)| address)
     }
 
     /// Like [`Self::is_alive`], but without the nodes of which nothing is known.

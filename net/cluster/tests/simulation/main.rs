@@ -5,6 +5,7 @@
 //! - `scenarios`: single faults, each with its expected outcome.
 //! - `operations` and `zones`: the same for restarts, addresses, links, placement and the status.
 //! - `restarts`: the same for nodes that keep their records, which `saving` models.
+//! - `reboots`: the same for machines that lose these records.
 //! - `listed`: clusters with `--client-hashing`, whose list changes during random faults.
 //! - `races`: faults at moments that random runs rarely hit.
 //! - `validation`: moves whose copies lose a record.
@@ -64,6 +65,7 @@ mod races;
 #[path = "../../../../tests/support/src/random.rs"]
 mod random;
 mod reads;
+mod reboots;
 mod records;
 mod register;
 mod restart_faults;
