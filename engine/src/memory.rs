@@ -168,7 +168,10 @@ impl Arena {
     #[inline]
     pub(crate) fn commit(&self, offset: u64, bytes: u64) -> bool {
         match &self.file {
-            Some(file) => file.take(offset..offset + bytes, PREPARED_BYTES).is_ok(),
+            Some(file) => {
+                let range = offset..offset + bytes;
+                file.has_room_for(range.clone()) && file.take(range, PREPARED_BYTES).is_ok()
+            }
             None => self.map.extend(self.in_map(offset + bytes) as usize),
         }
     }

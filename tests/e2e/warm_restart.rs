@@ -378,6 +378,30 @@ fn a_daemon_keeps_its_records_too() {
     assert!(holds_within(REPLY_TIMEOUT, || !pid_file.exists()), "the daemon ends");
 }
 
+/// Goal: nodes whose memory files share `/run` leave the 16 MiB that systemd needs there.
+#[test]
+fn records_leave_a_reserve_in_a_tmpfs_that_others_use() {
+    let folder = Directory::create();
+    let path = folder.path().join("run").display().to_string();
+    let setup = format!("mkdir -p {path}; mount -t tmpfs -o size=150m,mode=700 none {path}");
+    let Some(wrapper) = crate::server::in_namespace("--mount", &setup) else { return };
+    let launch = crate::server::Launch::ringcached(&["-m", "100", "-e", &format!("{path}/memory")]);
+    let words = [wrapper.get_program()].into_iter().chain(wrapper.get_args());
+    let wrapper = words.map(Into::into).collect();
+    let server = Server::start(crate::server::Launch { wrapper, ..launch });
+    let other = format!("/proc/{}/root{path}/other", server.pid());
+    fs::write(&other, vec![1; 100 << 20]).unwrap();
+    let mut connection = server.connect();
+    let value = "v".repeat(10_000);
+    for key in 0..8_000 {
+        connection.send(format!("set key{key} 0 0 10000 noreply\r\n{value}\r\n"));
+    }
+    assert_eq!(connection.ask("mn"), "MN");
+    assert!(server.stat_number("curr_items") > 1_000);
+    assert!(server.stat_number("ringcache_unusable_bytes") > 50 << 20);
+    fs::write(other + "2", vec![1; 16 << 20]).expect("the reserve is free");
+}
+
 /// Skipped unless the tests may mount a small file system, which needs root and is forbidden in
 /// most containers.
 #[test]

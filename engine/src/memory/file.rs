@@ -1,6 +1,7 @@
 //! The descriptor of a memory file, which the caller has opened. The engine knows no paths.
 
 use std::io;
+use std::mem::MaybeUninit;
 use std::ops::Range;
 use std::os::fd::{AsRawFd, OwnedFd};
 
@@ -47,6 +48,16 @@ impl BackingFile {
             // SAFETY: `rest` is writable for its length.
             unsafe { libc::pread(self.0.as_raw_fd(), rest.as_mut_ptr().cast(), rest.len(), at) }
         })
+    }
+
+    /// The free bytes of its file system.
+    pub(super) fn free_bytes(&self) -> io::Result<u64> {
+        let mut sizes = MaybeUninit::<libc::statvfs>::uninit();
+        // SAFETY: `sizes` is writable for its size.
+        checked(unsafe { libc::fstatvfs(self.0.as_raw_fd(), sizes.as_mut_ptr()) }.into())?;
+        // SAFETY: the call has succeeded, so it has filled `sizes`.
+        let sizes = unsafe { sizes.assume_init() };
+        Ok(sizes.f_bavail.saturating_mul(sizes.f_frsize))
     }
 
     pub(super) fn allocate(&self, bytes: Range<u64>) -> io::Result<()> {

@@ -30,6 +30,8 @@ pub(crate) struct FileSpace {
     pub(crate) file: BackingFile,
     unused: Mutex<UnusedPages>,
     jobs: OnceLock<SyncSender<SpaceJob>>,
+    /// The bytes of the file system that records must leave to other programs.
+    pub(crate) reserve: OnceLock<u64>,
 }
 
 fn pages_of(bytes: Range<u64>) -> Range<u32> {
@@ -46,11 +48,19 @@ impl FileSpace {
     pub(crate) fn new(file: BackingFile, used: u64) -> Self {
         let mut unused = UnusedPages::default();
         unused.add_hole(pages_of(0..used).end..u32::MAX);
-        Self { file, unused: Mutex::new(unused), jobs: OnceLock::new() }
+        Self { file, unused: Mutex::new(unused), jobs: OnceLock::new(), reserve: OnceLock::new() }
     }
 
     fn unused(&self) -> MutexGuard<'_, UnusedPages> {
         self.unused.lock().expect("a panic ends the process")
+    }
+
+    /// Whether the file system keeps its reserve if this range gets blocks.
+    pub(super) fn has_room_for(&self, bytes: Range<u64>) -> bool {
+        let Some(reserve) = self.reserve.get() else { return true };
+        let needed = reserve + (bytes.end - bytes.start);
+        self.unused().last_hole(&pages_of(bytes)).is_none()
+            || self.file.free_bytes().ok().is_none_or(|free| free >= needed)
     }
 
     /// Makes a range writable without a signal. The caller may soon need `ahead` further bytes.

@@ -39,6 +39,14 @@ impl FileAllocator {
         space.serve(jobs, || useful().min(free_bytes()), touch);
     }
 
+    /// Makes the records of this engine leave `bytes` of the file system free. The engine treats
+    /// that limit like a full file system. Only the first call has an effect.
+    pub fn leave_free(engine: &Engine, bytes: u64) {
+        if let Some(space) = &engine.shared.arena.file {
+            space.reserve.get_or_init(|| bytes);
+        }
+    }
+
     /// Makes the allocator of this engine free all unused blocks, and return.
     pub fn stop(engine: &Engine) {
         engine.shared.arena.file.iter().for_each(|space| space.stop());

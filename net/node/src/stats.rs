@@ -111,6 +111,8 @@ struct Snapshot<'n> {
     flash: Option<FlashSnapshot>,
     compression: CompressionStats,
     memory_limit: u64,
+    /// Set while the file system of `-e` or the address space holds less than that.
+    restricted_limit: Option<u64>,
     verbosity: u8,
     tuning: Tuning,
     crawl_running: bool,
@@ -151,6 +153,7 @@ impl<'n> Snapshot<'n> {
                 .flash_stats()
                 .map(|latest| FlashSnapshot { latest, baseline: flash }),
             memory_limit: stats.shared.engine.memory_limit(),
+            restricted_limit: stats.shared.engine.restricted_limit(),
             verbosity: stats.verbosity.load(Ordering::Relaxed),
             tuning,
             crawl_running: stats.shared.sessions.crawls.is_running(),

@@ -28,7 +28,8 @@ pub use events::{Poller, await_input, drain_event, event, signal_event};
 pub use files::{
     check_holes, check_writable, exit_if_mapping_fails, file_system, free_bytes, has_writer,
     ignore_file_size_signal, lock_contents, map_file, overwrite_in_place, reserve_files,
-    reserve_space, set_umask, unique_mount_id, use_direct_io, use_page_cache, writeback_error,
+    reserve_space, set_umask, total_bytes, unique_mount_id, use_direct_io, use_page_cache,
+    writeback_error,
 };
 pub use liveness::{has_hung_up, reset_on_close, set_acknowledge_timeout, set_keepalive};
 pub(crate) use machine::kernel_version;

@@ -39,6 +39,10 @@ statistics! {
     /// Lines of the log that were dropped, because stderr was read too slowly.
     log_lines_dropped: Total, Node, |_| queued_stderr::dropped_lines()
         => "ringcache_log_lines_dropped_total";
+    /// The part of -m that is unusable, because the file system of -e or the address space is full.
+    unusable_bytes: Bytes, Node,
+        |node| node.restricted_limit.map_or(0, |usable| node.memory_limit.saturating_sub(usable))
+        => "ringcache_memory_unusable_bytes";
     /// Slabs that hold records, plus the memory of extents counted in slabs.
     slabs_used: Number, Node, |node| node.records.slabs_used;
     /// Slabs that were freed by copying their live records.

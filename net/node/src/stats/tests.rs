@@ -63,6 +63,7 @@ fn snapshot(config: &Config) -> Snapshot<'_> {
         compression: Default::default(),
         locks: LockUsage::default(),
         memory_limit: config.memory.bytes,
+        restricted_limit: None,
         verbosity: 0,
         tuning: config.tuning.clone(),
         crawl_running: false,

@@ -29,6 +29,12 @@ pub fn free_bytes(file: BorrowedFd<'_>) -> io::Result<Option<u64>> {
     Ok((sizes.f_blocks != 0).then(|| sizes.f_bavail.saturating_mul(sizes.f_frsize)))
 }
 
+/// The size of the file system of `file`; 0 if it has no limit.
+pub fn total_bytes(file: BorrowedFd<'_>) -> io::Result<u64> {
+    let sizes = rustix::fs::fstatvfs(file)?;
+    Ok(sizes.f_blocks.saturating_mul(sizes.f_frsize))
+}
+
 /// The type of a file's file system, if it is known to be local. statfs(2) lists the numbers.
 pub fn file_system(file: &File) -> Option<&'static str> {
     Some(match rustix::fs::fstatfs(file).ok()?.f_type as u32 {

@@ -89,7 +89,8 @@ pub fn user_id() -> u32 {
 pub struct User {
     /// The user ID.
     pub id: u32,
-    group: libc::gid_t,
+    /// The ID of its primary group.
+    pub group: libc::gid_t,
 }
 
 /// Looks a user up by name.
