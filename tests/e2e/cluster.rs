@@ -47,6 +47,18 @@ fn a_node_with_another_list_is_named() {
     .unwrap();
 }
 
+#[test]
+fn a_node_with_another_secret_is_named() {
+    let mut nodes = Cluster::new(2, &[]);
+    let folder = crate::server::Directory::create();
+    let secret = folder.write("secret", "the secret of another cluster");
+    nodes.start(0);
+    nodes.flags.extend(["--replication-secret".to_owned(), secret.display().to_string()]);
+    nodes.start(1);
+    let waits_for = || status(nodes.node(0))["waits_for"].to_string();
+    poll(CHANGE_TIMEOUT, waits_for, |text| text.contains("the handshake with")).unwrap();
+}
+
 /// Goal: for a client, three nodes are one cache, whichever it is connected to.
 #[test]
 fn any_node_serves_any_key() {

@@ -125,6 +125,24 @@ fn certificates_are_asked_for() {
 }
 
 #[test]
+fn a_password_takes_the_place_of_a_client_certificate() {
+    let authority = Authority::create();
+    let folder = crate::server::Directory::create();
+    let password = folder.write("password", "swordfish");
+    let own = ["--http", "-1", "--replication-port", "-1", "--http-password"];
+    let links = authority.link_flags();
+    let links = links.each_ref().map(String::as_str);
+    let server = Server::ringcached(&[&own[..], &[password.to_str().unwrap()], &links].concat());
+    let login = format!("Authorization: Basic {}", STANDARD.encode("me:swordfish"));
+    assert_eq!(statuses(&server, &login), [200; 4]);
+    for (header, status) in [(&login[..], "200 OK"), ("Accept: */*", "401 Unauthorized")] {
+        let request = format!("GET /api/overview HTTP/1.1\r\n{header}\r\n");
+        let line = authority.client().connect(http_port(&server)).try_ask(&request).unwrap();
+        assert!(line.ends_with(status), "{line}");
+    }
+}
+
+#[test]
 fn other_sites_and_foreign_names_are_refused() {
     let server = Server::ringcached(&["--http", "-1", "--http-name", "cache.example"]);
     for header in ["Host: localhost:1", "Host: [::1]:1", "Host: Cache.Example:1"] {

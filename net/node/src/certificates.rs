@@ -27,6 +27,7 @@ use validity::{CertificateUse, OutOfDate, Validity};
 
 mod ciphers;
 pub mod files;
+pub mod hosts;
 pub mod key_pair;
 pub mod options;
 pub mod validity;

@@ -164,7 +164,7 @@ pub enum PrivateFileError {
     #[error("it is a symbolic link: name the file itself")]
     Link,
     /// The file belongs to another user, who could read and change it.
-    #[error("it belongs to user {0}: remove it, or run the server as that user")]
+    #[error("it belongs to user {0}: run the server or its --check as that user, as with -u")]
     Foreign(u32),
     /// Another process holds the lock.
     #[error("another process uses it, or two flags name it")]

@@ -16,6 +16,7 @@ use super::network::{KernelNetwork, is_loopback_host};
 use super::own_address::{AddressOrigin, AddressRules, ListKind};
 use super::peers::{self, Dial};
 use super::{Cluster, ClusterError, ClusterOptions, ClusterStopped};
+use crate::certificates::hosts::CertifiedHosts;
 use crate::peer::{PeerStream, names};
 
 /// Time between two checks of this node's address, and between lookups while it lacks a majority.
@@ -45,6 +46,7 @@ impl Addressing {
         options: &ClusterOptions,
         listening: &[SocketAddr],
         saved: Option<&VoterState>,
+        certified: CertifiedHosts,
     ) -> Result<Self, ClusterError> {
         let topology = saved.and_then(|saved| saved.committed.as_deref());
         let (kind, listed) = match &options.etcd {
@@ -66,9 +68,11 @@ impl Addressing {
             port: listening.first().map_or(0, SocketAddr::port),
             listening: listening.iter().map(SocketAddr::ip).collect(),
             host_name: sys::host_name(),
+            certified,
             network: Box::new(KernelNetwork),
         });
-        let lookups = Lookups::new(listed);
+        let names = listed.iter().cloned().chain(rules.certified_addresses());
+        let lookups = Lookups::new(&Vec::from_iter(names));
         let (origin, address) = rules.choose(lookups.resolved());
         Ok(Self { rules, lookups, origin, address, has_cluster: topology.is_some() })
     }
@@ -181,7 +185,14 @@ pub(super) fn reporting(dial: DialMember, rules: Arc<AddressRules>, cluster: Arc
         };
         let other = match &dialled {
             Ok((_, hello)) => Some(NodeId(hello.node as u64)),
-            Err(error) if !peers::is_itself(error) => return dialled.map(|(stream, _)| stream),
+            Err(error) if !peers::is_itself(error) => {
+                if rules.listed.contains(&entry) {
+                    let refusal = peers::is_refusal(error).then(|| error.to_string());
+                    // Fails only if the node stops.
+                    let _ = cluster.call(move |node, _| node.note_unreached(&entry, refusal));
+                }
+                return dialled.map(|(stream, _)| stream);
+            }
             Err(_) if owns(&rules, &entry) => None,
             Err(_) => {
                 return Err(io::Error::other(

@@ -1,7 +1,6 @@
 //! The task of the cluster thread that runs a [`ClusterNode`] with the real clock, and executes its
 //! effects.
 
-use crate::log::EVENTS;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -29,6 +28,7 @@ use super::peers::Peers;
 use super::refusal::ClientRefusal;
 use super::roles::RoleTask;
 use super::{Cluster, ClusterError, Event, claim};
+use crate::log::EVENTS;
 
 /// How often a node logs what it waits for, or that it has found another cluster.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
@@ -64,6 +64,7 @@ pub(super) struct Member {
     next_report: Time,
     has_warned_of_format: bool,
     expects_stop: bool,
+    has_joined: bool,
     stored_claim: Option<Claim>,
     health_log: HealthLog,
 }
@@ -94,6 +95,7 @@ impl Member {
             next_report: now + REPORT_INTERVAL,
             has_warned_of_format: false,
             expects_stop: false,
+            has_joined: false,
             stored_claim: None,
             health_log: HealthLog::default(),
         }
@@ -254,6 +256,12 @@ impl Member {
     fn apply(&mut self, topology: &Arc<Topology>) {
         self.cluster.event_log.review(topology);
         log_topology(topology);
+        if topology.node(self.node.id()).is_some() && !std::mem::replace(&mut self.has_joined, true)
+        {
+            let cluster = format!("{:016x}", topology.cluster.0);
+            let text = format!("This node is {} in the cluster {cluster}.", self.node.address());
+            tracing::info!(target: EVENTS, event = "joined", epoch = topology.epoch, "{text}");
+        }
         self.cluster.size.store(topology.nodes.len(), Ordering::Relaxed);
         self.check_open_files(topology.up_count());
         self.cluster.holdings.review(topology);

@@ -6,6 +6,7 @@ use ringcache_cluster::{Address, host};
 
 use super::lookups::ResolvedNames;
 use super::network::{MachineNetwork, is_loopback_host, is_same_host, literal_ip};
+use crate::certificates::hosts::CertifiedHosts;
 
 /// Where an address of this node comes from. Later ones are better.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -18,6 +19,8 @@ pub enum AddressOrigin {
     Routed,
     /// The host of `-l`.
     Bound,
+    /// A name of this machine in the node's certificate.
+    Certified,
     /// An entry of `--cluster`, or an address of its shared name.
     Listed,
     /// `--advertise`.
@@ -42,12 +45,37 @@ pub struct AddressRules {
     pub port: u16,
     pub listening: Vec<IpAddr>,
     pub host_name: String,
+    pub certified: CertifiedHosts,
     pub network: Box<dyn MachineNetwork>,
 }
 
 impl AddressRules {
     /// The best address, given the names of the list that have resolved so far.
     pub fn choose(&self, resolved: &ResolvedNames) -> (AddressOrigin, Address) {
+        let (origin, address) = self.choose_without_certificate(resolved);
+        if origin >= AddressOrigin::Listed || self.certified.covers(host(&address)) {
+            return (origin, address);
+        }
+        // Other nodes would refuse the certificate at that address.
+        let is_own = |found: &SocketAddr| self.is_listener(found) || self.is_own_name(found);
+        let certified = self.certified_addresses().find(|name| {
+            let found = resolved.get(name).map_or(&[][..], Vec::as_slice);
+            found.iter().any(is_own) && !self.is_ambiguous(name, found)
+        });
+        certified.map_or((origin, address), |name| (AddressOrigin::Certified, name))
+    }
+
+    /// The names of the certificate, with this node's port. A shared name needs none of them.
+    pub fn certified_addresses(&self) -> impl Iterator<Item = Address> {
+        let names = self.certified.names(&self.host_name).into_iter();
+        let usable = |name: &String| {
+            self.kind != ListKind::SharedName
+                && (self.stays_on_machine() || !is_loopback_host(name))
+        };
+        names.filter(usable).map(|name| format!("{name}:{}", self.port).into())
+    }
+
+    fn choose_without_certificate(&self, resolved: &ResolvedNames) -> (AddressOrigin, Address) {
         let at = |ip: IpAddr| Address::from(SocketAddr::new(ip, self.port).to_string());
         let others = || self.addresses(resolved).map(|address| address.ip());
         if let Some(address) = &self.advertise {
@@ -127,13 +155,15 @@ impl AddressRules {
                     && !self.is_ambiguous(entry, found)
             })
         };
-        // Debian maps a machine's own name to 127.0.1.1. Other machines get its real address.
-        let is_own_name = |it: &SocketAddr| {
-            it.port() == self.port && it.ip().is_loopback() && !self.stays_on_machine()
-        };
+        let is_own_name = |found: &SocketAddr| self.is_own_name(found);
         let own = usable().find(|(_, found)| found.iter().any(is_own));
         let own = own.or_else(|| usable().find(|(_, found)| found.iter().any(is_own_name)));
         own.map(|(entry, _)| entry.clone())
+    }
+
+    /// Debian maps a machine's own name to 127.0.1.1. Other machines get its real address.
+    fn is_own_name(&self, found: &SocketAddr) -> bool {
+        found.port() == self.port && found.ip().is_loopback() && !self.stays_on_machine()
     }
 
     /// Whether a name has addresses of this machine and of others, in one family.

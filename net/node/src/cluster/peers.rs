@@ -134,6 +134,12 @@ pub(super) fn is_itself(error: &io::Error) -> bool {
     error.get_ref().and_then(|cause| cause.downcast_ref()) == Some(&GreetingError::Itself)
 }
 
+/// Whether a connection has failed on a secret, a certificate or a version, which needs an
+/// operator.
+pub(super) fn is_refusal(error: &io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::InvalidData | ErrorKind::Other)
+}
+
 /// Sends the messages of a mailbox until it has been empty for [`IDLE_TIME_MAX`]. Connects when
 /// necessary.
 async fn deliver(mailbox: Arc<Mailbox>, address: Address, dials: Arc<DialQueues>) {
@@ -153,11 +159,7 @@ async fn deliver(mailbox: Arc<Mailbox>, address: Address, dials: Arc<DialQueues>
             Err(error) if is_itself(&error) => _ = mailbox.pause(PAUSE_MAX).await,
             Err(error) => {
                 is_refused = error.get_ref().is_some_and(|cause| cause.is::<FormatConflict>());
-                // A wrong secret, certificate or version needs an operator.
-                let is_refusal = matches!(
-                    error.kind(),
-                    ErrorKind::PermissionDenied | ErrorKind::InvalidData | ErrorKind::Other
-                );
+                let is_refusal = is_refusal(&error);
                 let error = error.to_string();
                 if failure != error && is_refusal {
                     tracing::warn!(

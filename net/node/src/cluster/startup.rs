@@ -28,6 +28,7 @@ use super::peers::{self, Peers};
 use super::roles::{RoleManager, RoleTask};
 use super::voter_disk::VoterDisk;
 use super::{Cluster, ClusterError, ClusterOptions, Event, Events, claim, group, load, node_list};
+use crate::certificates::hosts::CertifiedHosts;
 use crate::threads;
 
 /// The resources of a cluster member that are opened before the process becomes a daemon, so that
@@ -69,6 +70,7 @@ impl OpenedCluster {
         node: NodeId,
         (listening, for_clients): (&[SocketAddr], &[SocketAddr]),
         nodes_max: usize,
+        certified: CertifiedHosts,
     ) -> Result<Self, ClusterError> {
         let hashes = cluster.settings.fields.slot_rule().is_some();
         let readable = if hashes { FormatRange::KNOWN } else { FormatRange::RELEASED };
@@ -79,7 +81,7 @@ impl OpenedCluster {
                 (Storage::Disk(disk), saved)
             }
         };
-        let addressing = Addressing::new(cluster, listening, saved.as_ref())?;
+        let addressing = Addressing::new(cluster, listening, saved.as_ref(), certified)?;
         let (address, rules) = (addressing.address.clone(), &addressing.rules);
         let client_port = node_list::client_port(for_clients, &address);
         let mut settings = cluster.settings.clone();

@@ -32,7 +32,7 @@ pub(super) enum Content {
 pub struct HttpAccess {
     /// `--http-password`.
     pub password: Option<Arc<PasswordFile>>,
-    /// The secrets and the certificates between nodes, unless there is such a password.
+    /// The secrets between nodes, unless there is such a password.
     secret: Option<Arc<SecretFile>>,
     node_tls: Option<Arc<Certificates>>,
     /// The users of the cache.
@@ -57,7 +57,7 @@ impl HttpAccess {
         let password = options.password_file.as_deref().map(PasswordFile::read).transpose()?;
         Ok(Self {
             secret: node_credentials.secret.clone().filter(|_| password.is_none()),
-            node_tls: node_credentials.tls.clone().filter(|_| password.is_none()),
+            node_tls: node_credentials.tls.clone(),
             password: password.map(Arc::new),
             auth,
             client_tls,
@@ -79,7 +79,14 @@ impl HttpAccess {
     /// Returns the TLS configuration for HTTPS. One that requires client certificates takes
     /// precedence.
     pub(super) fn tls(&self) -> Option<Arc<rustls::ServerConfig>> {
-        match (self.client_tls.mutual_encryption(), &self.node_tls) {
+        self.required_tls().or_else(|| Some(self.node_tls.as_ref()?.for_browsers()))
+    }
+
+    /// The configuration that the dashboard requires. With a password, the certificates between
+    /// nodes only offer HTTPS.
+    fn required_tls(&self) -> Option<Arc<rustls::ServerConfig>> {
+        let node_tls = self.node_tls.as_ref().filter(|_| self.password.is_none());
+        match (self.client_tls.mutual_encryption(), node_tls) {
             (Some(encryption), _) => self.client_tls.config(encryption),
             (None, Some(certificates)) => Some(certificates.accepting()),
             (None, None) => self.client_tls.config(Encryption::ServerOnly),
@@ -97,17 +104,20 @@ impl HttpAccess {
         let needs_login =
             self.auth.has_file() || self.password.is_some() || is_page && self.secret.is_some();
         let needs_tls = match is_page {
-            true => self.tls().is_some(),
+            true => self.required_tls().is_some(),
             false => {
                 self.client_tls.mutual_encryption().is_some()
                     || needs_login && self.client_tls.is_enabled()
             }
         };
         if needs_tls && !request.is_encrypted {
-            return Err(HttpResponse::text(
-                StatusCode::FORBIDDEN,
-                "this node has certificates: use https:// with the same port",
-            ));
+            let mut advice =
+                "this node has certificates: use https:// with the same port".to_owned();
+            if self.node_tls.is_some() && !self.client_tls.is_enabled() {
+                advice += ", and a client certificate of --replication-tls-ca. To log in with a \
+                           password instead, start the node with --http-password FILE";
+            }
+            return Err(HttpResponse::text(StatusCode::FORBIDDEN, &advice));
         }
         // Passwords and TLS both defeat DNS rebinding: for an attacker's host name, a browser
         // neither sends the password nor accepts the certificate.

@@ -21,6 +21,7 @@ use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::{ClientConfig, ServerConfig, version};
 
 use crate::certificates::files::{TlsFileError, read_authorities, read_chain, read_key};
+use crate::certificates::hosts::CertifiedHosts;
 use crate::certificates::options::KeyFormat;
 use crate::certificates::validity::{self, CertificateUse, Validity};
 use crate::files::ReloadCause;
@@ -108,6 +109,8 @@ pub struct Certificates {
 struct TlsConfigs {
     dialling: Arc<ClientConfig>,
     accepting: Arc<ServerConfig>,
+    for_browsers: Arc<ServerConfig>,
+    hosts: CertifiedHosts,
 }
 
 impl Certificates {
@@ -159,6 +162,16 @@ impl Certificates {
     pub fn accepting(&self) -> Arc<ServerConfig> {
         Arc::clone(&self.current.read().unwrap_or_else(PoisonError::into_inner).accepting)
     }
+
+    /// The configuration for HTTPS, where a password takes the place of a client certificate.
+    pub fn for_browsers(&self) -> Arc<ServerConfig> {
+        Arc::clone(&self.current.read().unwrap_or_else(PoisonError::into_inner).for_browsers)
+    }
+
+    /// The hosts at which other nodes accept this one's certificate.
+    pub fn hosts(&self) -> CertifiedHosts {
+        self.current.read().unwrap_or_else(PoisonError::into_inner).hosts.clone()
+    }
 }
 
 impl TlsConfigs {
@@ -192,6 +205,11 @@ impl TlsConfigs {
             WebPkiClientVerifier::builder_with_provider(authorities, Arc::clone(&provider))
                 .build()
                 .expect("there is a CA certificate and no revocation list");
+        let hosts = chain.first().map(CertifiedHosts::of).unwrap_or_default();
+        let for_browsers = ServerConfig::builder_with_provider(Arc::clone(&provider))
+            .with_protocol_versions(&[&version::TLS13])?
+            .with_no_client_auth()
+            .with_single_cert(chain.clone(), key.clone_key())?;
         let mut accepting = ServerConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&version::TLS13])?
             .with_client_cert_verifier(verifier)
@@ -199,6 +217,11 @@ impl TlsConfigs {
         accepting.session_storage = Arc::new(NoServerSessionStorage {});
         accepting.send_tls13_tickets = 0;
         validity::replace(CertificateUse::Nodes, validity, cause)?;
-        Ok(Self { dialling: Arc::new(dialling), accepting: Arc::new(accepting) })
+        Ok(Self {
+            dialling: Arc::new(dialling),
+            accepting: Arc::new(accepting),
+            for_browsers: Arc::new(for_browsers),
+            hosts,
+        })
     }
 }

@@ -140,7 +140,8 @@ pub(super) fn open(
         }
         let listening: Vec<_> = listeners.iter().flat_map(TcpListener::local_addr).collect();
         let (id, ports) = (NodeId(node as u64), (&listening[..], for_clients));
-        cluster::OpenedCluster::open(cluster, id, ports, descriptors.nodes)
+        let certified = credentials.tls.as_ref().map(|tls| tls.hosts()).unwrap_or_default();
+        cluster::OpenedCluster::open(cluster, id, ports, descriptors.nodes, certified)
     });
     let opened_cluster = cluster.transpose()?;
     let acceptor = Arc::new(PortAcceptor {

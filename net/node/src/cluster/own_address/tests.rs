@@ -42,6 +42,7 @@ fn node(list: &str, hosts: &[(&str, &str)]) -> (AddressRules, ResolvedNames) {
         port: 7,
         listening: ips("0.0.0.0 ::"),
         host_name: "own".to_owned(),
+        certified: CertifiedHosts::default(),
         network: Box::new(Interfaces(ips("10.0.0.2 fd00::2"))),
     };
     (rules, resolved)
@@ -109,4 +110,30 @@ fn no_node_owns_an_entry_that_also_leads_to_others() {
     assert_eq!(owned.collect::<Vec<_>>(), [false, false, true]);
     let proxy = &rules.listed[1];
     assert!(rules.owns(proxy, &resolved[proxy], &resolved[proxy]), "it is advertised");
+}
+
+#[test]
+fn an_unlisted_node_announces_an_address_that_its_certificate_has() {
+    let hosts = [
+        ("a:7", "10.0.0.1"),
+        ("d:7", "10.0.0.2"),
+        ("own:7", "127.0.1.1"),
+        ("own.example.org:7", "10.0.0.2"),
+        ("all:7", "10.0.0.1 10.0.0.2"),
+        ("localhost:7", "127.0.0.1"),
+    ];
+    for (names, expected) in [
+        ("d", "d:7"),
+        ("localhost a all d", "d:7"),
+        ("own", "own:7"),
+        ("*.example.org", "own.example.org:7"),
+        ("d 10.0.0.2", "10.0.0.2:7"),
+        ("a", "10.0.0.2:7"),
+    ] {
+        let (mut rules, resolved) = node("a:7", &hosts);
+        let signed =
+            rcgen::generate_simple_self_signed(Vec::from_iter(names.split(' ').map(String::from)));
+        rules.certified = CertifiedHosts::of(signed.expect("valid names").cert.der());
+        assert_eq!(&*rules.choose(&resolved).1, expected, "{names}");
+    }
 }
