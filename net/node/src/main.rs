@@ -31,6 +31,7 @@ fn main() {
     if !config.ignored_options.is_empty() {
         tracing::info!("accepted without effect: {}", config.ignored_options.join(" "));
     }
+    let is_service = config.process.service.notify_socket.is_some();
     let result = match config.process.only_checks {
         true => server::check(config).map(|report| _ = io::stdout().write_all(report.as_bytes())),
         false => server::serve(config),
@@ -41,7 +42,11 @@ fn main() {
         Ok(()) => {}
     }
     queued_stderr::flush();
-    process::exit(result.map_or_else(|error| error.exit_code(), |()| 0));
+    process::exit(match result {
+        Ok(()) => 0,
+        Err(error) if is_service => error.exit_code_of_service(),
+        Err(error) => error.exit_code(),
+    });
 }
 
 /// Aborts the process when any thread panics: a supervisor restarts a process only when it has

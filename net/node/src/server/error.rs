@@ -118,8 +118,21 @@ pub enum ServeError {
 
 /// `EX_NOUSER` of sysexits.h.
 const EXIT_NO_USER: i32 = 67;
+/// `EX_CONFIG` of sysexits.h, after which the systemd unit does not restart the node.
+const EXIT_CONFIG: i32 = 78;
 
 impl ServeError {
+    /// The exit code in a unit of systemd. A node that waited for a taken port would take it from
+    /// its server during that one's next restart.
+    pub fn exit_code_of_service(&self) -> i32 {
+        match self {
+            ServeError::Listen { source, .. } if source.kind() == io::ErrorKind::AddrInUse => {
+                EXIT_CONFIG
+            }
+            _ => self.exit_code(),
+        }
+    }
+
     /// Returns the exit code of the process, the same as memcached's for this error.
     pub fn exit_code(&self) -> i32 {
         match self {
