@@ -185,6 +185,38 @@ fn every_panel_has_data_and_failures_raise_alerts() {
     }
 }
 
+#[test]
+fn a_total_outage_pages_within_two_minutes_and_a_dead_machine_pages_nobody() {
+    let Some(promtool) = peer_program("promtool") else { return };
+    let directory = Directory::create();
+    directory.write("rules.yml", RULES);
+    // The first `lost` nodes fail after five minutes, and `up` then has these values.
+    let case = |lost: usize, up: &str, pages: Value| {
+        let names = ["up", "ringcache_ready", "ringcache_cluster_has_majority"];
+        let series = (0..6).flat_map(|node| {
+            names.map(|name| {
+                let later = if name == "up" { up } else { "stale" };
+                let values = format!("1x5 {}", if node < lost { later } else { "1x90" });
+                let series = format!("{name}{{job='cache',instance='{node}'}}");
+                json!({ "series": series, "values": values })
+            })
+        });
+        let expr = "count(ALERTS{alertstate='firing',severity='critical'})";
+        let at = |time| json!({ "expr": expr, "eval_time": time, "exp_samples": pages });
+        json!({ "input_series": Vec::from_iter(series), "promql_expr_test": [at("7m"), at("50m")] })
+    };
+    let one = json!([{ "labels": "{}", "value": 1 }]);
+    let tests = [case(6, "0x90", one.clone()), case(6, "stale", one), case(2, "0x90", json!([]))];
+    let tests = tests.map(|mut test| {
+        test["interval"] = json!("1m");
+        test
+    });
+    let file = json!({ "rule_files": ["rules.yml"], "evaluation_interval": "15s", "tests": tests });
+    let file = directory.write("tests.yml", file.to_string());
+    let output = Command::new(promtool).args(["test", "rules"]).arg(file).output().unwrap();
+    assert!(output.status.success(), "{}{}", text(&output.stdout), text(&output.stderr));
+}
+
 /// Prometheus itself asks for OpenMetrics, so this covers the other format.
 #[test]
 fn promtool_finds_no_fault() {

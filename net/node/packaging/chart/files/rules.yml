@@ -1,5 +1,21 @@
 # Prometheus rules for Ringcache: add this file to `rule_files`. They expect one job for each cluster.
+# Send the alerts with `severity: critical` to a pager, and the others to a ticket queue.
 groups:
+  - name: ringcache-outages
+    interval: 15s
+    rules:
+      # The second term covers targets that have vanished from service discovery.
+      - alert: RingcacheOutage
+        expr: >-
+          count by (job) (up and on (job, instance) max_over_time(ringcache_ready[1d])
+          or max_over_time(ringcache_ready[1h]))
+          unless on (job) ringcache_ready
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: "No node of {{ $labels.job }} answers."
+          description: Read the log of one node. A wrong flag or file may keep all of them from starting.
+
   - name: ringcache-nodes
     rules:
       # memcached_exporter reports memcached_up 0 for a server that is down. A node cannot do that for
@@ -8,12 +24,31 @@ groups:
         expr: up == 0 and on (job, instance) max_over_time(ringcache_ready[1d])
         labels: { source: rule }
       - alert: RingcacheDown
-        expr: memcached_up{source="rule"} == 0
+        expr: >-
+          memcached_up{source="rule"} == 0
+          unless on (job, instance) max_over_time(ringcache_cluster_has_majority[1d])
         for: 1m
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} does not answer."
           description: Read its log, and start it again.
+      # Other alerts are critical if a cluster cannot replace this node.
+      - alert: RingcacheDown
+        expr: >-
+          memcached_up{source="rule"} == 0
+          and on (job, instance) max_over_time(ringcache_cluster_has_majority[1d])
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} does not answer."
+          description: Read its log, and start it again.
+      - alert: RingcacheFileSystemFull
+        expr: ringcache_memory_unusable_bytes > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} cannot use {{ $value | humanize1024 }}B of its -m."
+          description: The file system of -e is full, or the address space. Enlarge it, or lower -m.
       - alert: RingcacheNotReady
         expr: ringcache_node_ready == 0
         for: 10m
