@@ -76,6 +76,8 @@ mod replication;
 mod restarts;
 /// Corrupted memory is detected, and only costs the corrupted record.
 mod scrubbing;
+/// The directory and the bundles of `ringctl setup`.
+mod setup;
 /// SIGTERM, SIGINT and `shutdown`: pending replies are sent, and the exit code is 0.
 mod shutdown;
 /// Flags, exit codes, pid file, port file, socket mode.

@@ -142,7 +142,7 @@ fn bytes(count: u64) -> String {
 }
 
 /// Turns a clause of the node into a sentence.
-fn sentence(clause: &str) -> String {
+pub fn sentence(clause: &str) -> String {
     // An address or a flag at the start keeps its case.
     let is_word = clause.split(' ').next().is_some_and(|it| it.chars().all(char::is_alphabetic));
     let mut sentence = format!("{}.", clause.trim_end_matches('.'));

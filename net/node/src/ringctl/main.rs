@@ -2,11 +2,14 @@
 //! progress and prints the result.
 
 mod answer;
+mod bundle;
 mod cluster;
 mod completions;
 mod connection;
 mod error;
+mod help;
 mod inspect;
+mod join;
 mod keys;
 mod lock;
 mod locks;
@@ -19,6 +22,7 @@ mod remote;
 mod result;
 mod search;
 mod secret;
+mod setup;
 mod top;
 
 use std::fmt;
@@ -29,7 +33,7 @@ use std::str::FromStr;
 use std::thread;
 use std::time::Duration;
 
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use ringcache_cluster::verdict::ClusterHealth;
 use ringcache_engine::limits::SLOTS;
 use ringcache_monitor::admin::AdminRequest;
@@ -167,6 +171,10 @@ enum Command {
     /// Show and change the cluster that the node belongs to
     #[command(subcommand)]
     Cluster(ClusterCommand),
+    /// Write the files of a cluster for production, in a bundle for each machine
+    Setup(setup::SetupArgs),
+    /// Install such a bundle on this machine, and start its nodes or its proxy
+    Join(join::JoinArgs),
     /// Write the files with which a secret is replaced, and those for proxies
     #[command(subcommand)]
     Secret(secret::SecretCommand),
@@ -184,10 +192,12 @@ impl Command {
             Command::Top(top) => top.request(),
             Command::Inspect(command) => command.request(),
             Command::Completions { .. }
+            | Command::Join(_)
             | Command::Lock(_)
             | Command::Locks(_)
             | Command::Record(_)
-            | Command::Secret(_) => {
+            | Command::Secret(_)
+            | Command::Setup(_) => {
                 unreachable!("these commands have modules of their own")
             }
             Command::Promote { force, mode } => {
@@ -273,7 +283,8 @@ const EXIT_FAILING: u8 = 5;
 const EXIT_MISSING: u8 = 6;
 
 fn main() -> ExitCode {
-    let cli = match Cli::try_parse() {
+    let matches = help::grouped(Cli::command()).try_get_matches();
+    let cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,
         Err(error) => return refuse_arguments(&error),
     };
@@ -314,6 +325,12 @@ fn run(cli: Cli, printer: &Printer) -> Result<ExitCode, RequestError> {
         Command::Locks(args) => return args.run(&mut connect(&cli)?, cli.json, printer),
         Command::Record(ref command) => command.run(|| connect(&cli), printer, cli.json)?,
         Command::Secret(command) => command.run(printer)?,
+        Command::Setup(_) | Command::Join(_) if cli.remote.has_host() || cli.socket.is_some() => {
+            let text = "this command works on this machine's files, without --host or --socket";
+            return Err(RequestError::Usage(text.to_owned()));
+        }
+        Command::Setup(args) => args.run(cli.port, printer)?,
+        Command::Join(args) => args.run(printer)?,
         Command::Top(top) => top.run(cli.json, move || connect(&cli))?,
         Command::Cluster(ClusterCommand::Wait { timeout }) => {
             let (timeout, connect) = (Duration::from_secs(timeout.into()), move || connect(&cli));

@@ -59,6 +59,14 @@ impl Printer {
         io::stdout().write_all(text.as_bytes())
     }
 
+    /// Says what a command is about to do, unless the output is JSON.
+    pub fn announce(&self, text: &str) {
+        if !self.json {
+            // The command must continue if nobody reads this.
+            _ = self.answer(text);
+        }
+    }
+
     /// Says on stderr what a command waits for, if that has changed.
     pub fn waiting(&self, reason: &str) {
         if self.json || self.waits_for.replace(reason.to_owned()) == reason {

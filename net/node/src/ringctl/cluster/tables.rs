@@ -1,6 +1,7 @@
 //! The results of `ringctl cluster` as text for people.
 
 use std::collections::BTreeMap;
+use std::io::{self, IsTerminal};
 use std::iter::once;
 
 use console::{Alignment, measure_text_width, pad_str};
@@ -16,20 +17,25 @@ use ringcache_monitor::layout::MoveProgress;
 use ringcache_monitor::overview::{SELECTED_NODES_MAX, SHOWN_NODES_MAX};
 use ringcache_monitor::report::ReadOrigins;
 
+use crate::answer::sentence;
 use crate::keys;
 use crate::result::TypedResult;
 
 /// The hand-overs that the status of a large cluster describes.
 const HANDOVERS_MAX: usize = 8;
+const COLUMNS_MAX: usize = 100;
 
 /// Formats a status, a plan or a list of hot keys. Returns `None` for other results.
 pub fn table(result: &TypedResult) -> Option<String> {
     Some(join(match result {
         TypedResult::Cluster(ClusterStatus::Formed(cluster)) => status(cluster),
         TypedResult::Cluster(ClusterStatus::Unformed(node)) => {
-            let waits_for =
-                node.waits_for.iter().map(|it| text(format!("{:<24} {it}", "waits_for")));
-            verdict(Some(node.verdict.as_ref()?)).into_iter().chain(waits_for).collect()
+            let mut paragraphs = verdict(Some(node.verdict.as_ref()?));
+            // The verdict has the same reason, but scripts read this line.
+            let waits_for = node.waits_for.iter().filter(|_| !io::stdout().is_terminal());
+            paragraphs
+                .extend(waits_for.map(|reason| text(format!("{:<24} {reason}", "waits_for"))));
+            paragraphs
         }
         TypedResult::Preview(preview) => <[_; 2]>::from(plan(preview)).concat(),
         TypedResult::ClusterHot(report) => hot(report),
@@ -95,16 +101,22 @@ pub fn columns<const N: usize>(
 
 /// The health with the keys that fail, the cost of the next failure, and each problem with advice.
 fn verdict(verdict: Option<&VerdictStatus>) -> Vec<String> {
-    let Some(VerdictStatus { health, summary, risk, problems, .. }) = verdict else {
+    let Some(VerdictStatus { health, summary, risk, problems, machines_down, .. }) = verdict else {
         return vec!["This node's version does not judge the health: ask an upgraded one.".into()];
     };
+    let mut problems = Vec::from_iter(problems);
+    if let Some(machines) = machines_down {
+        problems.retain(|problem| !ClusterProblem::is_effect_of_machine(&problem.kind));
+        problems.insert(0, machines);
+    }
+    let problems = problems.iter().copied();
     // One dead node is one problem: the missing voter and replica are its effects.
-    let down = problems.iter().find(|problem| problem.kind == "node_down");
+    let down = problems.clone().find(|problem| problem.kind == "node_down");
     let is_effect = |it: &&ProblemStatus| {
         down.is_some() && ClusterProblem::EFFECTS_OF_NODE_DOWN.contains(&&it.kind[..])
     };
-    let effects: Vec<_> = problems.iter().filter(is_effect).collect();
-    let problems = problems.iter().filter(|it| !is_effect(it)).map(|problem| {
+    let effects: Vec<_> = problems.clone().filter(is_effect).collect();
+    let problems = problems.filter(|it| !is_effect(it)).map(|problem| {
         if Some(problem) == down
             && let Some(last) = effects.last()
         {
@@ -114,6 +126,13 @@ fn verdict(verdict: Option<&VerdictStatus>) -> Vec<String> {
                 text(&problem.text),
                 String::from_iter(lines),
                 text(&last.advice)
+            );
+        }
+        if Some(problem) == machines_down.as_ref() {
+            return format!(
+                "{}\n  Advice: {}.",
+                sentence(&text(&problem.text)),
+                text(&problem.advice)
             );
         }
         let label = if problem.health == ClusterHealth::Healthy { "Note" } else { "Problem" };
@@ -135,18 +154,23 @@ fn status(status: &FormedCluster) -> Vec<String> {
     let mut paragraphs: Vec<_> = status.repair.iter().map(text).collect();
     paragraphs.extend(verdict(status.verdict.as_ref()));
     paragraphs.extend([
-        format!("cluster {cluster}, epoch {epoch}, leader {leader}\n{}", settings.join(", ")),
+        format!("cluster {cluster}, epoch {epoch}, leader {leader}"),
         if status.nodes.len() > SHOWN_NODES_MAX {
             summary(&status.nodes)
         } else {
-            node_table(&status.nodes)
+            let mut nodes = status.nodes.clone();
+            nodes.sort_by(|one, other| one.address.cmp(&other.address));
+            node_table(&nodes)
         },
         releases(&status.nodes),
         forwarding(status),
         columns(["PINNED SLOTS", "GROUP", "REASON", "STATE"], pins),
     ]);
+    // The summary of a large cluster must fit on one screen.
+    let is_large = status.nodes.len() > SHOWN_NODES_MAX;
+    paragraphs.push(if is_large { settings.join(", ") } else { wrapped(&settings) });
     paragraphs.extend(status.warming.iter().map(warming));
-    let shown = if status.nodes.len() > SHOWN_NODES_MAX { HANDOVERS_MAX } else { usize::MAX };
+    let shown = if is_large { HANDOVERS_MAX } else { usize::MAX };
     paragraphs.extend(status.handovers.iter().take(shown).map(|handover| match handover {
         HandoverStatus::Slots(handover) => describe_move(handover),
         HandoverStatus::Role { role_of_group: group, .. } => {
@@ -157,6 +181,20 @@ fn status(status: &FormedCluster) -> Vec<String> {
     let more = status.handovers.len().saturating_sub(shown);
     paragraphs.extend((more > 0).then(|| format!("{more} more hand-overs are in progress.")));
     paragraphs
+}
+
+/// Separates the items with commas, in lines of at most [`COLUMNS_MAX`] if they fit.
+fn wrapped(items: &[String]) -> String {
+    let mut lines: Vec<String> = vec![];
+    for item in items {
+        match lines.last_mut() {
+            Some(line) if line.len() + item.len() + 3 <= COLUMNS_MAX => {
+                *line += &format!(", {item}")
+            }
+            _ => lines.push(item.clone()),
+        }
+    }
+    lines.join(",\n")
 }
 
 fn forwarding(status: &FormedCluster) -> String {
@@ -250,6 +288,15 @@ fn summary(nodes: &[MemberStatus]) -> String {
 
 fn node_table(nodes: &[MemberStatus]) -> String {
     let titles = ["NODE", "ROLE", "GROUP", "SLOTS", "MB", "REQUESTS/S", "CPU %", "STATE"];
+    // A restarted node comes after its predecessor, which matters only while that has a role.
+    let is_replaced = |at: usize| {
+        let node = &nodes[at];
+        !node.is_up
+            && node.group.is_none()
+            && nodes[at + 1..].iter().any(|later| later.address == node.address)
+    };
+    let nodes =
+        Vec::from_iter((0..nodes.len()).filter(|at| !is_replaced(*at)).map(|at| nodes[at].clone()));
     if nodes.iter().all(|node| node.zone.is_none()) {
         return columns(titles, nodes.iter().map(node_row));
     }
@@ -266,7 +313,11 @@ fn with_zone<T>(cells: [T; 8], zone: T) -> [T; 9] {
 fn node_row(node: &MemberStatus) -> [String; 8] {
     let is_free = node.group.is_none() && !node.is_voter;
     let states = [
-        (!node.is_up, if node.is_blocked == Some(true) { "blocked" } else { "down" }),
+        (
+            !node.is_up && !node.has_successor,
+            if node.is_blocked == Some(true) { "blocked" } else { "down" },
+        ),
+        (node.has_successor, "restarted, waits to join"),
         (node.is_up, "up"),
         (node.is_up && node.is_reachable == Some(false), "no link from here"),
         (node.is_in_sync == Some(false), "not in sync"),
@@ -276,7 +327,8 @@ fn node_row(node: &MemberStatus) -> [String; 8] {
     ];
     let mut states: Vec<String> =
         states.iter().filter(|(holds, _)| *holds).map(|(_, name)| (*name).to_owned()).collect();
-    states.extend(node.lag_ms.map(|lag| format!("{lag} ms behind")));
+    // Only a replica and its primary know its lag, so a zero would appear in some rows only.
+    states.extend(node.lag_ms.filter(|lag| *lag > 0).map(|lag| format!("{lag} ms behind")));
     [
         text(&node.address),
         node.role.name(),
