@@ -101,7 +101,8 @@ pub(super) fn is_node_skipped(sight: &Sight<'_>) -> bool {
 /// Whether this node is listed, and must not stop yet because clients may skip another listed one.
 /// If they skipped all, they would lose their deletes unnoticed. Earlier entries stop first.
 pub(crate) fn awaits_turn(sight: &Sight<'_>) -> bool {
-    let (topology, heard) = (sight.topology, sight.node.observations());
+    let topology = sight.topology;
+    let heard = sight.node.observations();
     let listed = heard.listing.as_ref().map(|listing| listing.nodes(topology)).unwrap_or_default();
     let me = sight.node.id();
     let Some(own) = listed.iter().position(|node| *node == Some(me)) else { return false };

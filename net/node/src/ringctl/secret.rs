@@ -17,6 +17,17 @@ use serde_json::json;
 use crate::error::RequestError;
 use crate::printer::Printer;
 
+pub fn random_bytes<const COUNT: usize>() -> [u8; COUNT] {
+    let mut bytes = [0; COUNT];
+    SystemRandom::new().fill(&mut bytes).expect("the kernel provides random bytes");
+    bytes
+}
+
+/// Returns `COUNT` random bytes in Base64, for a secret or a password.
+pub fn random_text<const COUNT: usize>() -> String {
+    URL_SAFE_NO_PAD.encode(random_bytes::<COUNT>())
+}
+
 /// A step in the replacement of a secret.
 #[derive(Subcommand)]
 pub enum SecretCommand {
@@ -42,15 +53,11 @@ impl SecretCommand {
     fn change(&self, old: &Secrets) -> Result<(Secrets, &'static str), &'static str> {
         Ok(match (self, old.keys()) {
             _ if old.is_for_proxies() => return Err(FOR_PROXIES),
-            (Self::Add(_), [present]) => {
-                let mut random = [0; 32];
-                SystemRandom::new().fill(&mut random).expect("the kernel provides random bytes");
-                (
-                    old.with_keys(vec![present.clone(), URL_SAFE_NO_PAD.encode(random).into()]),
-                    "copy it over the secret of each node and bridge. Proxies get a file of their \
+            (Self::Add(_), [present]) => (
+                old.with_keys(vec![present.clone(), random_text::<32>().into()]),
+                "copy it over the secret of each node and bridge. Proxies get a file of their \
                      own: make that from this one with `ringctl secret proxy`",
-                )
-            }
+            ),
             (Self::Add(_), _) => return Err("it has two secrets already: retire the older one"),
             (Self::Retire(_), [_, newer]) => (
                 old.with_keys(vec![newer.clone()]),

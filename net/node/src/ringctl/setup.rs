@@ -17,7 +17,8 @@ use crate::answer::quoted;
 use crate::bundle::{self, PlannedMachine};
 use crate::error::RequestError;
 use crate::printer::Printer;
-use credentials::{ClusterSecrets, random_bytes};
+use crate::secret::random_bytes;
+use credentials::ClusterSecrets;
 use directory::SetupDirectory;
 use plan::{APPLICATION, ClusterPlan, NodeSizes};
 
@@ -161,16 +162,14 @@ impl SetupArgs {
         let count = plan.holders().count();
         let mut text = format!(
             "Wrote the bundles to {}. Keep that directory: it has the key of the cluster's CA.\n\
-             Each of the {count} machines runs two nodes with -m {}.\n\n",
+             Each of the {count} machines runs two nodes with -m {}.\n",
             quoted(&self.directory.to_string_lossy()),
             sizes.memory_mib,
         );
         if !plan.flags.is_empty() {
-            text.insert_str(
-                text.len() - 1,
-                &format!("Their further flags: {}\n", plan.flags.join(" ")),
-            );
+            text += &format!("Their further flags: {}\n", plan.flags.join(" "));
         }
+        text += "\n";
         let new = self.add.as_ref().or(self.replace.last());
         text += &match (new, &self.remove) {
             (Some(name), _) => format!("Install the new machine:\n{}", self.installation(name)),

@@ -109,14 +109,13 @@ fn verdict(verdict: Option<&VerdictStatus>) -> Vec<String> {
         problems.retain(|problem| !ClusterProblem::is_effect_of_machine(&problem.kind));
         problems.insert(0, machines);
     }
-    let problems = problems.iter().copied();
     // One dead node is one problem: the missing voter and replica are its effects.
-    let down = problems.clone().find(|problem| problem.kind == "node_down");
-    let is_effect = |it: &&ProblemStatus| {
-        down.is_some() && ClusterProblem::EFFECTS_OF_NODE_DOWN.contains(&&it.kind[..])
+    let down = problems.iter().copied().find(|problem| problem.kind == "node_down");
+    let is_effect = |problem: &&ProblemStatus| {
+        down.is_some() && ClusterProblem::EFFECTS_OF_NODE_DOWN.contains(&&problem.kind[..])
     };
-    let effects: Vec<_> = problems.clone().filter(is_effect).collect();
-    let problems = problems.filter(|it| !is_effect(it)).map(|problem| {
+    let (effects, causes): (Vec<_>, Vec<_>) = problems.into_iter().partition(is_effect);
+    let problems = causes.into_iter().map(|problem| {
         if Some(problem) == down
             && let Some(last) = effects.last()
         {
@@ -153,9 +152,10 @@ fn status(status: &FormedCluster) -> Vec<String> {
     });
     let mut paragraphs: Vec<_> = status.repair.iter().map(text).collect();
     paragraphs.extend(verdict(status.verdict.as_ref()));
+    let is_large = status.nodes.len() > SHOWN_NODES_MAX;
     paragraphs.extend([
         format!("cluster {cluster}, epoch {epoch}, leader {leader}"),
-        if status.nodes.len() > SHOWN_NODES_MAX {
+        if is_large {
             summary(&status.nodes)
         } else {
             let mut nodes = status.nodes.clone();
@@ -167,7 +167,6 @@ fn status(status: &FormedCluster) -> Vec<String> {
         columns(["PINNED SLOTS", "GROUP", "REASON", "STATE"], pins),
     ]);
     // The summary of a large cluster must fit on one screen.
-    let is_large = status.nodes.len() > SHOWN_NODES_MAX;
     paragraphs.push(if is_large { settings.join(", ") } else { wrapped(&settings) });
     paragraphs.extend(status.warming.iter().map(warming));
     let shown = if is_large { HANDOVERS_MAX } else { usize::MAX };

@@ -2,13 +2,12 @@
 
 use std::time::Duration;
 
-use base64::Engine;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
     Issuer, KeyPair, KeyUsagePurpose,
 };
-use ring::rand::{SecureRandom, SystemRandom};
+
+use crate::secret::random_text;
 
 const DAY: u64 = 24 * 3600;
 const AUTHORITY_LIFETIME: u64 = 30 * 365 * DAY;
@@ -35,12 +34,6 @@ pub struct SignedKey {
     pub valid_until: u64,
 }
 
-pub fn random_bytes<const COUNT: usize>() -> [u8; COUNT] {
-    let mut bytes = [0; COUNT];
-    SystemRandom::new().fill(&mut bytes).expect("the kernel provides random bytes");
-    bytes
-}
-
 impl ClusterSecrets {
     /// `setup` is the ID of the plan, and `now` the Unix time.
     pub fn generate(setup: &str, now: u64) -> Result<Self, rcgen::Error> {
@@ -49,8 +42,8 @@ impl ClusterSecrets {
         // A later run on a machine with a correct clock must be able to use the CA.
         set_validity(&mut authority, now.saturating_sub(365 * DAY), now + AUTHORITY_LIFETIME);
         Ok(Self {
-            secret: URL_SAFE_NO_PAD.encode(random_bytes::<32>()) + "\n",
-            password: URL_SAFE_NO_PAD.encode(random_bytes::<18>()) + "\n",
+            secret: random_text::<32>() + "\n",
+            password: random_text::<18>() + "\n",
             authority: authority.self_signed(&key)?.pem(),
             authority_key: key.serialize_pem(),
         })
