@@ -111,7 +111,7 @@ fn adopt(member: &mut Member, heartbeat: &Heartbeat, format: u16) -> bool {
 /// stopped.
 pub(super) fn remove(view: &View<'_>, next: &mut Topology) -> bool {
     let count = next.nodes.len();
-    // Only its entry tells the machine of such a voter.
+    // The planner finds the machine of an absent voter only in its member entry.
     let holds_vote = |node: &Member| {
         node.fields.keeps_records() && next.voters.iter().any(|voter| voter.address == node.address)
     };

@@ -94,9 +94,9 @@ pub(super) fn change(view: &View<'_>, next: &mut Topology) -> bool {
     true
 }
 
-/// Replaces voters of which one machine would have half, if that is only because nodes are away
-/// that return with their records. Otherwise machines that shut down one after the other would
-/// leave all votes on the last one, and the others could not start without it.
+/// Returns other voters if one machine would have half of the `usual` ones. They include absent
+/// voters that are expected back with their records. Without this rule, machines that shut down in
+/// turn would leave all votes on the last machine, and the others could not start without it.
 fn with_absent_machines(view: &View<'_>, usual: &[Choice]) -> Option<Vec<Choice>> {
     if view.topology.control_plane == ControlPlane::Store || survives_any_machine(usual) {
         return None;

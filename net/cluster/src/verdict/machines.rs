@@ -6,7 +6,7 @@ use super::{ClusterProblem, GroupVerdict, Sight, list, nodes};
 use crate::ids::host;
 use crate::topology::Member;
 
-/// `None` unless such machines explain all nodes that are down. `problems` are the other ones.
+/// Returns `None` unless every absent node is on a machine whose nodes are all down.
 pub(super) fn problem(sight: &Sight<'_>, problems: &[ClusterProblem]) -> Option<ClusterProblem> {
     let absent = nodes::absent_nodes(sight);
     let mut machines = BTreeMap::<&str, Vec<&Member>>::new();

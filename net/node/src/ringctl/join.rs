@@ -20,8 +20,8 @@ use changes::FileChanges;
 use entering::{EntryOutcome, NewMachine};
 use system::{SERVICE, systemctl};
 
-/// Has the generation in which the machine was added, once a run has succeeded. Later runs then
-/// move no records.
+/// A successful run writes this file, so that later runs drain no nodes. It contains the generation
+/// in which the machine was added.
 const JOINED_MARK: &str = "/etc/ringcache/joined";
 
 /// The arguments of the command.
@@ -119,7 +119,7 @@ fn install(bundle: &Bundle, changes: &FileChanges) -> Result<(), String> {
     }
     systemctl(&["daemon-reload"])?;
     if changes.written.contains(&bundle::MOUNT_UNIT) {
-        // A smaller size may fit only after the nodes have restarted, and then needs no limit.
+        // The kernel refuses to shrink a tmpfs below its contents. The old size then stays.
         _ = system::succeeds(&["try-reload-or-restart", "run-ringcache.mount"]);
     }
     systemctl(&["enable", SERVICE])

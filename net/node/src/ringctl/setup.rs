@@ -189,7 +189,7 @@ impl SetupArgs {
             plan.client.as_ref().filter(|_| new.or(self.remove.as_ref()).is_some())
         {
             text +=
-                "The list of the clients changes, so then join the other machines' bundles too.\n";
+                "The clients' list changes. Afterwards, run `join` on the other machines too.\n";
             if client.starts_with("pymemcache") {
                 text += "With another list, some commands of pymemcache take a hop for good. A \
                          machine that keeps its name avoids that.\n";
