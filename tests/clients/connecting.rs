@@ -22,7 +22,7 @@ const GRACE: Duration = Duration::from_secs(5);
 /// The reads from which the hits during a failure are judged.
 const READS: u64 = 300;
 /// Direct clients may wait for every command to a node that hangs, and make only a few reads.
-const READS_TIME_MAX: Duration = Duration::from_secs(6);
+const HANG_TIME_MAX: Duration = Duration::from_secs(6);
 
 /// The first block of code in a section.
 fn snippet(title: &str) -> &'static str {
@@ -73,7 +73,14 @@ fn suffer_faults(machines: &mut Machines, processes: usize, app: &Command) -> [F
             machines.inflict(victim, fault);
             std::thread::sleep(GRACE);
             let (reads_before, misses_before) = counts();
-            _ = holds_within(READS_TIME_MAX, || counts().0 >= reads_before + READS);
+            // Each direct process loses a command when it tries the dead server again. Among fewer
+            // reads, those few would decide the result.
+            let has_read = || counts().0 >= reads_before + READS;
+            if fault == MachineFault::Hang {
+                _ = holds_within(HANG_TIME_MAX, has_read);
+            } else {
+                await_that("the application reads during the failure", has_read);
+            }
             let (reads, misses) = counts();
             machines.repair(victim);
             machines.await_ready();
