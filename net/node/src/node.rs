@@ -113,6 +113,7 @@ impl Node {
             saves_records: AtomicBool::new(false),
             draining: AtomicU16::new(workers),
             clients: Clients::new(workers),
+            kept_connections: config.keeps_connections().then(Default::default),
             socket_share: machine::cgroup_statistics().map(|statistics| SocketShare {
                 statistics,
                 bytes: 0.into(),
@@ -132,10 +133,7 @@ impl Node {
                 None => (!config.upstream.servers.is_empty()).then(Arc::default),
             },
             routing,
-            flash: (!config.flash.files.is_empty()).then(|| WorkerFlashOptions {
-                paths: config.flash.files.iter().map(|(path, _)| path.clone()).collect(),
-                demotes_everything: config.flash.demotes_everything,
-            }),
+            flash: flash_options(&config),
         });
         let node = Self {
             memory_bytes_max: 0.into(),
@@ -175,4 +173,11 @@ impl Node {
             share.limit.store(limit, Ordering::Relaxed);
         }
     }
+}
+
+fn flash_options(config: &Config) -> Option<WorkerFlashOptions> {
+    (!config.flash.files.is_empty()).then(|| WorkerFlashOptions {
+        paths: config.flash.files.iter().map(|(path, _)| path.clone()).collect(),
+        demotes_everything: config.flash.demotes_everything,
+    })
 }

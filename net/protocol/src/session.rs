@@ -191,6 +191,12 @@ impl Session {
         !is_receiving && !self.is_streaming() && self.writes_waiting() == 0
     }
 
+    /// The least number of bytes that an unfinished command still lacks.
+    pub fn missing_bytes_min(&self) -> usize {
+        let discarded = usize::try_from(self.discard_left).unwrap_or(usize::MAX);
+        self.needed.saturating_sub(self.unread_bytes()).max(discarded).max(1)
+    }
+
     /// Whether a dump or a stream of events occupies the connection.
     pub fn is_streaming(&self) -> bool {
         self.stream.is_some()

@@ -12,6 +12,7 @@ mod files;
 mod liveness;
 mod machine;
 mod packet_info;
+mod passing;
 mod process;
 mod resources;
 mod sockets;
@@ -35,6 +36,9 @@ pub use liveness::{has_hung_up, reset_on_close, set_acknowledge_timeout, set_kee
 pub(crate) use machine::kernel_version;
 pub use machine::{host_name, interface_addresses, kernel_release};
 pub use packet_info::PacketInfo;
+pub use passing::{
+    PASSED_DESCRIPTORS_MAX, receive_descriptors, send_with_descriptors, take_inherited,
+};
 pub use process::{
     Daemon, Signal, User, become_user, block_signals, daemonize, find_user, fork, is_root,
     kill_with_parent, leave_session, request_by_signal, user_id, wait_for_signal,
@@ -44,9 +48,9 @@ pub use resources::{
     run_in_background, use_short_slices,
 };
 pub use sockets::{
-    SocketEnd, acknowledge_now, arrived_bytes, bind_tcp, bind_udp, limit_unsent, listen,
-    listen_again, listen_tcp, peer_user, receive_now, send_buffer_bytes, send_now, set_low_water,
-    socket_address, socket_path, stop_listening, stop_sending, time_since_data,
+    SocketEnd, acknowledge_now, arrived_bytes, bind_tcp, bind_udp, is_listening, limit_unsent,
+    listen, listen_again, listen_tcp, peer_user, receive_now, send_buffer_bytes, send_now,
+    set_low_water, socket_address, socket_path, stop_listening, stop_sending, time_since_data,
     unacknowledged_bytes,
 };
 

@@ -255,6 +255,9 @@ pub const COARSE_CLOCK_TICK: Duration = Duration::from_millis(10);
 pub const TURN_GAP_MAX: Duration = Duration::from_millis(1500);
 /// A connection that is accepted within this time after a pause may be from before it.
 pub const BACKLOG_TIME: Duration = Duration::from_secs(1);
+/// A proxy that restarts waits for this time for clients that are within a command or a reply. All
+/// other clients wait meanwhile.
+pub const LEAVING_TIME: Duration = Duration::from_millis(300);
 /// A listed node that stops waits for this time for the last commands of its clients.
 pub const PARTING_TIME: Duration = Duration::from_secs(1);
 /// It does not wait for a client that has been silent for longer than this.

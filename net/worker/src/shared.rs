@@ -1,7 +1,8 @@
 //! [`WorkerShared`]: everything of the node that a worker can access.
 
-use std::sync::Arc;
+use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicUsize};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
 use ringcache_engine::{Engine, OncePerSecond, Seconds};
@@ -44,6 +45,8 @@ pub struct WorkerShared {
     pub draining: AtomicU16,
     /// Connected clients.
     pub clients: Clients,
+    /// Set if the next process continues the connections of clients.
+    pub kept_connections: Option<KeptConnections>,
     /// The memory of their connections.
     pub client_usage: NodeUsage,
     /// In a cgroup that counts the buffers of sockets towards a limit.
@@ -73,4 +76,28 @@ pub struct WorkerShared {
     pub routing: Option<Arc<Routing>>,
     /// With `-o ext_path`.
     pub flash: Option<WorkerFlashOptions>,
+}
+
+impl WorkerShared {
+    /// Passes a connection of this stopping node to the next process, or closes it.
+    pub(crate) fn decline(&self, socket: OwnedFd) {
+        if let Some(kept) = &self.kept_connections {
+            kept.add(socket);
+        }
+    }
+}
+
+/// The connections that a stopping node leaves open. The next byte of each begins a command.
+#[derive(Default)]
+pub struct KeptConnections(Mutex<Vec<OwnedFd>>);
+
+impl KeptConnections {
+    pub(crate) fn add(&self, socket: OwnedFd) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).push(socket);
+    }
+
+    /// Call this when all workers have ended.
+    pub fn take(&self) -> Vec<OwnedFd> {
+        std::mem::take(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+    }
 }

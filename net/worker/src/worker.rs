@@ -117,6 +117,10 @@ impl Worker {
         accepting::count_cores(&shared.clients);
         let spin_time = Duration::from_micros(u64::from(options.spin_us));
         let local = Local::new(shared, init.control, init.shard, init.reader, mesh.outbox);
+        let mut clients = ClientServer::default();
+        if init.has_predecessor {
+            clients.suspect_all(local.elapsed());
+        }
         Self {
             driver,
             completions: VecDeque::new(),
@@ -124,7 +128,7 @@ impl Worker {
             queues: init.queues,
             sleeper: Sleeper::new(init.wakers, spin_time, lends.then_some(mesh.lender)),
             packing: PackingPace::default(),
-            clients: ClientServer::default(),
+            clients,
             acceptor: (!listeners.is_empty())
                 .then(|| Acceptor::new(listeners, options, init.handshake_queue)),
             datagrams,
@@ -405,10 +409,12 @@ impl Worker {
         // Setting `stopping` does not always wake the other workers.
         self.sleeper.wakers.wake_all();
         let Self { local, driver, acceptor, datagrams, links, .. } = self;
-        acceptor.iter_mut().for_each(|acceptor| acceptor.close(driver, &local.shared.clients));
+        acceptor.iter_mut().for_each(|acceptor| acceptor.close(driver, &local.shared));
         datagrams.iter().for_each(|datagrams| datagrams.stop(driver));
         links.iter_mut().for_each(|links| links.start_shutdown(local, driver));
-        if self.forwarding.as_ref().is_some_and(|part| part.cluster.may_await_clients()) {
+        if self.local.shared.kept_connections.is_some() {
+            self.clients.leave_all(host!(self));
+        } else if self.forwarding.as_ref().is_some_and(|part| part.cluster.may_await_clients()) {
             self.clients.begin_parting(host!(self));
         } else {
             self.clients.end_all(host!(self));
@@ -418,7 +424,9 @@ impl Worker {
     fn has_stopped(&mut self) -> bool {
         let Some(shutdown) = &mut self.shutdown else { return false };
         self.clients.continue_parting(host!(self));
+        self.clients.limit_leaving(host!(self));
         let is_drained = self.clients.is_empty()
+            && self.acceptor.as_ref().is_none_or(Acceptor::is_drained)
             && self.forwarding.as_ref().is_none_or(|part| part.held_keys().is_none())
             && self.datagrams.as_ref().is_none_or(|datagrams| datagrams.is_drained())
             && self.local.outbox.is_idle();

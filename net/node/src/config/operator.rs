@@ -41,6 +41,19 @@ impl Config {
         self.memory.log_changes || self.replication.is_enabled()
     }
 
+    /// The address of the service manager, if it is to keep the sockets of clients during a
+    /// restart. Clients of other nodes should rather turn to another server.
+    pub fn socket_store(&self) -> Option<&str> {
+        self.process.service.notify_socket.as_deref().filter(|_| self.proxy.is_some())
+    }
+
+    /// Whether the next process continues the connections of clients. It would know neither the
+    /// keys of TLS nor who has logged in.
+    pub fn keeps_connections(&self) -> bool {
+        let has_logins = self.auth_file.is_some() || self.sasl_file.is_some();
+        self.socket_store().is_some() && !self.tls.enabled && !has_logins
+    }
+
     pub(super) fn read_operator(
         &mut self,
         flags: &Flags,

@@ -73,6 +73,10 @@ impl AddressGroup {
         groups
     }
 
+    pub(super) fn contains(&self, address: &SocketAddr) -> bool {
+        self.addresses.contains(address)
+    }
+
     /// Returns the first address that other machines can reach.
     pub(super) fn reachable_address(&self) -> Option<SocketAddr> {
         self.addresses.iter().copied().find(|address| !address.ip().to_canonical().is_loopback())

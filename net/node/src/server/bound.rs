@@ -20,6 +20,7 @@ use super::restoring::VerifiedBackups;
 use super::signals::StopRequest;
 use super::sockets::Sockets;
 use super::start_report::StartReport;
+use super::supervisor::{self, InheritedSockets};
 use super::warming::WarmingNote;
 use crate::config::{Config, EXIT_SYSTEM};
 use crate::files::ReloadCause;
@@ -293,11 +294,13 @@ fn open_sockets(config: &Config) -> Result<(Sockets, Option<AdminListener>), Ser
         config.workers,
         config.tls.enabled,
         process.user.as_deref(),
+        InheritedSockets::take(config),
     )?;
     // A member refuses clients while it loads its records, because other nodes can answer them.
     if config.cluster.is_none() || config.memory.file.is_none() {
         sockets::listen(&sockets.listeners)?;
     }
+    supervisor::store(config, sockets.listeners.iter().map(|listener| &listener.socket));
     let admin_listener = admin_socket::listen(
         &config.admin_socket,
         &sockets,

@@ -44,6 +44,7 @@ mod serving;
 mod signals;
 mod sockets;
 mod start_report;
+mod supervisor;
 mod upstream;
 mod warming;
 mod watchdog;

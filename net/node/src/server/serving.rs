@@ -30,7 +30,8 @@ use crate::socket_file::SocketFile;
 use super::start_report::PidFile;
 use super::worker_parts::{RunningWorkers, WorkerParts, start_workers};
 use super::{
-    compression, http, records, reload, replication, scrubbing, signals, upstream, watchdog,
+    compression, http, records, reload, replication, scrubbing, signals, supervisor, upstream,
+    watchdog,
 };
 
 /// How a node is connected to others.
@@ -152,9 +153,12 @@ impl Serving {
         for worker in self.workers {
             shards.extend(worker.join()?);
         }
+        let node = &self.held.node;
+        if let Some(kept) = &node.shared.kept_connections {
+            supervisor::store(&node.config, kept.take().iter());
+        }
         // A running backup fails without workers. It needs a moment to remove its temporary file.
-        let _ =
-            retry::until_released(|| self.held.node.shared.backups.begin().ok_or(()), |()| true);
+        let _ = retry::until_released(|| node.shared.backups.begin().ok_or(()), |()| true);
         stop_step("removing the socket files", || drop(self.socket_files));
         Ok(Stopped { shards, held: self.held })
     }

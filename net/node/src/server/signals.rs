@@ -14,7 +14,7 @@ use ringcache_worker::shared::WorkerShared;
 use super::ServeError;
 use super::error::start_thread;
 use super::keeper::{self, Keeper};
-use super::start_report::notify;
+use super::supervisor::notify;
 use crate::cluster::Cluster;
 use crate::config::EXIT_SYSTEM;
 use crate::node::reload::Reload;

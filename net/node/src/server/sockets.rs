@@ -13,6 +13,7 @@ use ringcache_worker::worker::Listener;
 use super::ServeError;
 use super::addresses::AddressGroup;
 use super::restart::trace::AddressState;
+use super::supervisor::InheritedSockets;
 use crate::config::{Config, HttpOptions, SocketOptions};
 use crate::socket_file::{self, SocketFile};
 
@@ -40,11 +41,12 @@ impl Sockets {
         workers: u16,
         has_tls: bool,
         user: Option<&str>,
+        inherited: InheritedSockets,
     ) -> Result<Self, ServeError> {
         let http = super::http::listen(http, options.backlog)?;
         let Some(path) = &options.socket_path else {
             let sockets = Self {
-                listeners: bind_tcp(options)?,
+                listeners: bind_tcp(options, inherited)?,
                 datagrams: bind_udp(options, workers, has_tls)?,
                 file: None,
                 http,
@@ -56,7 +58,8 @@ impl Sockets {
         let settings =
             ListenerSettings { encryption: Encryption::Off, ..ListenerSettings::default() };
         let (socket, file) = listen_unix(path, options)?;
-        let listeners = vec![Listener { socket, settings, backlog: options.backlog }];
+        let listeners =
+            vec![Listener { socket, settings, backlog: options.backlog, inherited: None }];
         Ok(Self {
             listeners,
             datagrams: bind_udp(options, workers, has_tls)?,
@@ -89,13 +92,27 @@ pub(super) fn listen(listeners: &[Listener]) -> Result<(), ServeError> {
 }
 
 /// Binds the TCP sockets. On a machine without IPv6, the default and host names use IPv4 only.
-fn bind_tcp(options: &SocketOptions) -> Result<Vec<Listener>, ServeError> {
+fn bind_tcp(
+    options: &SocketOptions,
+    mut inherited: InheritedSockets,
+) -> Result<Vec<Listener>, ServeError> {
     let Some(port) = options.port else { return Ok(Vec::new()) };
+    let groups = AddressGroup::all(&options.listen, port)?;
+    inherited.retain(|address| groups.iter().any(|group| group.contains(address)));
     let mut listeners = Vec::new();
-    for group in AddressGroup::all(&options.listen, port)? {
-        let sockets = group.open("TCP", sys::bind_tcp)?;
-        let (settings, backlog) = (group.settings, options.backlog);
-        listeners.extend(sockets.into_iter().map(|socket| Listener { socket, settings, backlog }));
+    for group in groups {
+        listeners.extend(group.open("TCP", |address| {
+            let former = inherited.listener(address);
+            let is_inherited = former.is_some();
+            let socket = former.map_or_else(|| sys::bind_tcp(address), Ok)?;
+            let connections = inherited.connections(address);
+            Ok(Listener {
+                socket,
+                settings: group.settings,
+                backlog: options.backlog,
+                inherited: (is_inherited || !connections.is_empty()).then_some(connections),
+            })
+        })?);
     }
     Ok(listeners)
 }

@@ -5,14 +5,13 @@ use std::fmt::Write as _;
 use std::fs;
 use std::io;
 use std::os::fd::AsRawFd;
-use std::os::linux::net::SocketAddrExt;
-use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::path::{Path, PathBuf};
 
 use ringcache_uring::sys::{self, Daemon, SocketEnd};
 
 use super::ServeError;
 use super::sockets::Sockets;
+use super::supervisor::notify;
 use crate::config::ProcessOptions;
 use crate::{files, retry};
 
@@ -132,13 +131,4 @@ impl StartReport {
         }
         Ok(pid_file)
     }
-}
-
-/// Tells the service manager about a change, as described in sd_notify(3).
-pub(super) fn notify(socket: &str, message: &str) -> io::Result<()> {
-    let address = match socket.strip_prefix('@') {
-        Some(name) => SocketAddr::from_abstract_name(name)?,
-        None => SocketAddr::from_pathname(socket)?,
-    };
-    UnixDatagram::unbound()?.send_to_addr(message.as_bytes(), &address).map(drop)
 }

@@ -79,6 +79,7 @@ pub(super) fn start_workers(
     let (mut handshake_queue, mut accepted_queues) = start_handshakes(node, &wakers)?;
     let (tasks, task_queues) = tasks::queues(node.config.workers, Arc::clone(&wakers));
     let (requests, request_queues) = tasks::queues(node.config.workers, Arc::clone(&wakers));
+    let has_predecessor = listeners.iter().any(|listener| listener.inherited.is_some());
     let mut listeners = Some(listeners);
     let parts = shards
         .into_iter()
@@ -94,6 +95,7 @@ pub(super) fn start_workers(
             control: node.clone(),
             wakers: Arc::clone(&wakers),
             listeners: listeners.take().unwrap_or_default(),
+            has_predecessor,
             handshake_queue: handshake_queue.take(),
             queues: ThreadQueues { tasks, requests, tls_connections: accepted_queues.next() },
         })

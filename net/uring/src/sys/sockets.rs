@@ -76,6 +76,11 @@ pub fn listen(socket: &OwnedFd, backlog: u32) -> io::Result<()> {
     Ok(net::listen(socket, i32::try_from(backlog).unwrap_or(i32::MAX))?)
 }
 
+/// Whether a socket accepts connections.
+pub fn is_listening(socket: BorrowedFd<'_>) -> bool {
+    sockopt::socket_acceptconn(socket).unwrap_or(false)
+}
+
 /// Makes a listening TCP socket refuse connections, and resets those that wait. Returns its address
 /// for [`listen_again`].
 ///

@@ -17,6 +17,7 @@ use crate::counters::Counters;
 use crate::limits::ACCEPTS_PER_TURN;
 use crate::options::Encryption;
 use crate::options::{ClientOptions, ListenerSettings};
+use crate::shared::WorkerShared;
 
 /// The reply to a client over the connection limit.
 const TOO_MANY: &[u8] = b"ERROR Too many open connections\r\n";
@@ -31,6 +32,8 @@ pub struct Listener {
     pub settings: ListenerSettings,
     /// The argument of `listen`.
     pub backlog: u32,
+    /// If an earlier process has served this address: the connections that it has left open.
+    pub inherited: Option<Vec<OwnedFd>>,
 }
 
 /// Accepts connections on the node's listeners, and enforces the limit on connections. Owned by one
@@ -45,6 +48,8 @@ pub struct Acceptor {
     /// When `waiting` became non-empty.
     waiting_since: Option<Instant>,
     paused_until: Option<Instant>,
+    /// The accept requests that have not completed since [`Acceptor::close`].
+    canceled: usize,
     /// Whether [`Acceptor::poll`] has nothing to do until the next completion.
     pub is_settled: bool,
 }
@@ -72,10 +77,15 @@ pub struct AdmittedClient {
 impl Acceptor {
     /// Creates an acceptor for `listeners`. Accepting starts at the first [`Acceptor::poll`].
     pub fn new(
-        listeners: Vec<Listener>,
+        mut listeners: Vec<Listener>,
         options: ClientOptions,
         handshake_queue: Option<HandshakeQueue>,
     ) -> Self {
+        let mut waiting = VecDeque::new();
+        for Listener { inherited, settings, .. } in &mut listeners {
+            waiting
+                .extend(inherited.take().into_iter().flatten().map(|socket| (socket, *settings)));
+        }
         let listeners = listeners
             .into_iter()
             .map(|listener| ArmedListener { listener, active: 0, wanted: 0, suspended: None })
@@ -84,9 +94,10 @@ impl Acceptor {
             listeners,
             options,
             handshake_queue,
-            waiting: VecDeque::new(),
+            waiting,
             waiting_since: None,
             paused_until: None,
+            canceled: 0,
             is_settled: false,
         }
     }
@@ -97,17 +108,21 @@ impl Acceptor {
         &mut self,
         listener: u32,
         accepted: io::Result<OwnedFd>,
-        clients: &Clients,
+        shared: &WorkerShared,
         counters: &Counters,
     ) -> Option<AdmittedClient> {
         self.is_settled = false;
         // Completions can arrive after the listeners were closed.
-        let listener = self.listeners.get_mut(listener as usize)?;
+        let Some(listener) = self.listeners.get_mut(listener as usize) else {
+            self.canceled -= 1;
+            shared.decline(accepted.ok()?);
+            return None;
+        };
         listener.active -= 1;
         let settings = listener.listener.settings;
         match accepted {
             _ if listener.suspended.is_some() => None,
-            Ok(socket) => self.admit(socket, settings, clients, counters),
+            Ok(socket) => self.admit(socket, settings, &shared.clients, counters),
             Err(error) => {
                 self.handle_error(&error, counters);
                 None
@@ -250,13 +265,19 @@ impl Acceptor {
         self.paused_until.is_some() || !self.waiting.is_empty()
     }
 
-    /// Closes the listeners and all waiting connections.
-    pub fn close(&mut self, driver: &mut Driver, clients: &Clients) {
-        clients.remove_listeners();
-        self.waiting.clear();
+    /// Whether no further connection can arrive after [`Acceptor::close`].
+    pub fn is_drained(&self) -> bool {
+        self.canceled == 0
+    }
+
+    /// Closes the listeners, and declines all waiting connections.
+    pub fn close(&mut self, driver: &mut Driver, shared: &WorkerShared) {
+        shared.clients.remove_listeners();
+        self.waiting.drain(..).for_each(|(socket, _)| shared.decline(socket));
         for (number, ArmedListener { listener, active, .. }) in (0..).zip(self.listeners.drain(..))
         {
             tracing::debug!(socket = listener.socket.as_raw_fd(), "listener closed");
+            self.canceled += active;
             if active > 0 {
                 driver.stop_accepting(number);
             }

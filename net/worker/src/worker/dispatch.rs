@@ -46,9 +46,10 @@ impl Worker {
                 datagrams.handle_sent(datagram, result, &self.local, &mut self.driver);
             }
             Completion::Accepted { listener, socket } => {
-                let (clients, counters) = (&self.local.shared.clients, self.local.counters());
                 let acceptor = self.acceptor.as_mut().expect(PART);
-                let admitted = acceptor.handle_accepted(listener, socket, clients, counters);
+                let counters = self.local.counters();
+                let admitted =
+                    acceptor.handle_accepted(listener, socket, &self.local.shared, counters);
                 admitted.into_iter().for_each(|client| self.assign(client));
             }
         }

@@ -34,8 +34,8 @@ use super::handshakes::TlsConnection;
 use super::{Earliest, Host, Local, observing};
 use crate::forwarding::room::{AwaitedReply, ReplyRoom};
 use crate::limits::{
-    BACKLOG_TIME, PACKING_PAUSE, RESUME_WORK_MIN, REVIEW_PAUSE, SHORTENED_PER_TURN, STARVING_MANY,
-    STARVING_PER_TURN, WATCH_PAUSE_MILLIS,
+    BACKLOG_TIME, LEAVING_TIME, PACKING_PAUSE, RESUME_WORK_MIN, REVIEW_PAUSE, SHORTENED_PER_TURN,
+    STARVING_MANY, STARVING_PER_TURN, WATCH_PAUSE_MILLIS,
 };
 use crate::options::ListenerSettings;
 use crate::socket_memory::SocketShare;
@@ -58,6 +58,8 @@ pub(super) struct ClientServer {
     /// Until this time, new connections may have waited in the backlog during a lapse.
     suspects_until: Duration,
     parting: Option<Parting>,
+    /// Set by [`ClientServer::leave_all`].
+    leaving_until: Option<Duration>,
 }
 
 impl ClientServer {
@@ -111,17 +113,17 @@ impl ClientServer {
         });
     }
 
-    /// Registers a new connection. Returns `None` and closes it if the node is shutting down.
+    /// Registers a new connection. Returns `None` and declines it if the node is shutting down.
     fn register(
         &mut self,
         socket: OwnedFd,
         settings: ListenerSettings,
-        Host { local, driver, .. }: &mut Host<'_>,
+        Host { local, .. }: &mut Host<'_>,
     ) -> Option<ConnectionId> {
         let (clients, worker) = (&local.shared.clients, local.number);
         if local.is_stopping {
             clients.unassign(worker);
-            driver.close(socket);
+            local.shared.decline(socket);
             return None;
         }
         let id = self.connections.reserve();
@@ -444,6 +446,41 @@ impl ClientServer {
     pub fn end_all(&mut self, host: &mut Host<'_>) {
         for connection_id in self.connections.connection_ids(|one| one.phase == Phase::Open) {
             self.serve(connection_id, host, |_, connection, _| connection.end_input());
+        }
+    }
+
+    /// Like [`ClientServer::end_all`], but leaves the connections to the next process.
+    pub fn leave_all(&mut self, host: &mut Host<'_>) {
+        for connection_id in self.connections.connection_ids(|one| one.phase == Phase::Open) {
+            self.serve(connection_id, host, |_, connection, host| {
+                if connection.session.is_watching() {
+                    return connection.end_input();
+                }
+                connection.phase = Phase::Leaving;
+                // The next receives end with the command.
+                if connection.receiving == Receiving::On {
+                    host.driver.stop_receiving(connection.id, connection.replies.as_fd());
+                    connection.receiving = Receiving::Stopping;
+                }
+            });
+        }
+        self.leaving_until = Some(host.local.at + LEAVING_TIME);
+    }
+
+    /// Closes the connections whose clients delay the next process for too long.
+    pub fn limit_leaving(&mut self, host: &mut Host<'_>) {
+        if self.leaving_until.is_none_or(|until| host.local.at < until) {
+            return;
+        }
+        let is_late = |one: &Connection| {
+            one.phase == Phase::Leaving && (one.replies.is_blocked() || one.takes_input())
+        };
+        for connection_id in self.connections.connection_ids(is_late) {
+            tracing::warn!(
+                connection = connection_id.connection,
+                "closing a client that is still within a command or a reply: it may lose commands"
+            );
+            self.close(connection_id, CloseReason::Shutdown, host);
         }
     }
 

@@ -30,6 +30,8 @@ pub struct WorkerInit {
     pub wakers: Arc<Wakers>,
     /// Sockets to accept connections on; only worker 0 has any.
     pub listeners: Vec<Listener>,
+    /// Whether the listeners of the node are those of an earlier process.
+    pub has_predecessor: bool,
     /// Queue to the handshake thread, for accepted connections with TLS.
     pub handshake_queue: Option<HandshakeQueue>,
     /// Work from other threads.

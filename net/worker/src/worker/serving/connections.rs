@@ -95,6 +95,8 @@ pub enum InputTrust {
 pub enum Phase {
     /// Requests are received.
     Open,
+    /// The next process will continue it. Only the rest of a request is still received.
+    Leaving,
     /// No more input arrives, because the client has closed its side or the node is shutting down.
     /// Buffered commands are still executed.
     Ended,
@@ -256,6 +258,22 @@ impl Connection {
         }
         let undecrypted = if self.tls.is_some() { TLS_INCOMPLETE_BYTES_MAX } else { 0 };
         Some(self.session.upload_missing().saturating_sub(undecrypted))
+    }
+
+    /// Whether more input is to be received, if the session accepts it.
+    #[inline]
+    pub fn takes_input(&self) -> bool {
+        self.phase == Phase::Open
+            || self.phase == Phase::Leaving && self.awaits_request() && !self.session.is_idle()
+    }
+
+    /// Whether the next process can continue it now.
+    #[inline]
+    pub fn can_leave(&self) -> bool {
+        self.phase == Phase::Leaving
+            && self.is_quiescent()
+            && self.awaits_request()
+            && self.session.is_idle()
     }
 
     /// Whether no send or receive is in flight.

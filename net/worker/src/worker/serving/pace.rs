@@ -48,6 +48,11 @@ impl ReceivePace {
         self.limit
     }
 
+    /// Chooses a limit for the next receive that takes at most `bytes`.
+    pub fn limit_to(&mut self, bytes: usize) -> u32 {
+        *self.limit.insert(bytes.min(FAST_RECEIVE_BYTES as usize) as u32)
+    }
+
     /// Call it after each receive. Only a client whose input piles up keeps short receives.
     #[inline]
     pub fn note_executed(&mut self, bytes: usize, piles_up: bool) {

@@ -73,7 +73,7 @@ impl Service {
                 host.local.note_request_bytes(bytes);
                 connection.memory.transferred += bytes;
                 match (connection.phase, &connection.tls) {
-                    (Phase::Open, None) => self.execute(connection, &chunk, host),
+                    (Phase::Open | Phase::Leaving, None) => self.execute(connection, &chunk, host),
                     (Phase::Open, Some(_)) => self.decrypt_and_execute(connection, &chunk, host),
                     _ => {}
                 }
@@ -290,9 +290,20 @@ impl Service {
             let end =
                 if host.local.is_stopping { CloseReason::Shutdown } else { CloseReason::Normal };
             self.start_closing(connection, connection.close_reason().unwrap_or(end), host);
+        } else if connection.can_leave() {
+            self.leave(connection, host);
         }
         self.adjust_receiving(connection, host.driver);
         connection.phase == Phase::Closing && connection.is_quiescent()
+    }
+
+    /// Closes a connection in this process only.
+    #[cold]
+    fn leave(&mut self, connection: &mut Connection, host: &mut Host<'_>) {
+        if let Ok(socket) = connection.replies.as_fd().try_clone_to_owned() {
+            host.local.shared.decline(socket);
+        }
+        self.start_closing(connection, CloseReason::Shutdown, host);
     }
 
     /// Whether a paused session still receives. Most pauses are short, and stopping costs two
@@ -315,7 +326,7 @@ impl Service {
     #[inline]
     fn adjust_receiving(&mut self, connection: &mut Connection, driver: &mut Driver) {
         let lacks_buffers = self.memory.budget().is_short();
-        let is_wanted = connection.phase == Phase::Open
+        let is_wanted = connection.takes_input()
             && !connection.waits_for_memory()
             && (!connection.is_paused || self.receives_ahead(connection));
         match connection.receiving {
@@ -488,7 +499,11 @@ fn start_receiving(connection: &mut Connection, lacks_buffers: bool, driver: &mu
         connection.receiving = Receiving::Value(driver.receive_value(id, socket, record));
         return;
     }
-    match connection.pace.next_limit(lacks_buffers) {
+    let mut limit = connection.pace.next_limit(lacks_buffers);
+    if connection.phase == Phase::Leaving {
+        limit = Some(connection.pace.limit_to(connection.session.missing_bytes_min()));
+    }
+    match limit {
         Some(bytes) => driver.receive_once(id, socket, bytes),
         None => driver.receive(id, socket),
     }
