@@ -90,6 +90,17 @@ fn a_change_keeps_the_secrets_and_renews_the_bundles() {
 }
 
 #[test]
+fn the_removal_of_a_witness_changes_no_list() {
+    let folder = Directory::create();
+    setup(&folder, "a b c d --witness w --memory 1g --client dalli");
+    for (name, is_listed) in [("w", false), ("d", true)] {
+        let (code, output) = setup(&folder, &format!("--remove {name}"));
+        assert!(code == Some(0) && output.contains(&format!("retire {name}")), "{output}");
+        assert_eq!(output.contains("list changes"), is_listed, "{output}");
+    }
+}
+
+#[test]
 fn bad_input_is_named_and_changes_nothing() {
     let folder = Directory::create();
     let refuses = |arguments: &str, reason: &str| {
@@ -111,6 +122,7 @@ fn bad_input_is_named_and_changes_nothing() {
         ("a b c --memory much", "such as 16g"),
         ("a b c --memory 1g --client rails", "dalli"),
         ("a b c --memory 1g --port 65000", "--port"),
+        ("a b c --memory 1g --interim-port 12211", "--interim-port"),
         ("a b c --memory 1g -- -m 5", "--memory-limit"),
         ("a b c --memory 1g -- --no-such-flag", "no-such-flag"),
         ("a b c --memory 1g -- --compress-except $HOME", "cannot hold"),

@@ -4,8 +4,10 @@ import json
 import re
 import shutil
 import socket
+import ssl
 import subprocess
 import sys
+import textwrap
 import threading
 import time
 import urllib.request
@@ -13,7 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from machines import ADDRESSES, HOSTS, WORK, Machine, await_that, shell
-from pymemcache.client.hash import HashClient
+from pymemcache import Client, HashClient
 
 DOCS = Path(__file__).resolve().parents[3] / "docs"
 PAGE = (DOCS / "production.md").read_text()
@@ -21,14 +23,25 @@ OLDER, NEWER, BRIDGE = (Path(path).resolve() for path in sys.argv[1:4])
 # The operator's computer.
 DESK = WORK / "desk"
 KEYS = 3000
+# Their values exceed the memory of the cluster.
+USED_KEYS = 120_000
 # The page's values do not fit into a test.
 SMALLER = {"--memory 16g": "--memory 400m"}
 machines = {}
 
 
+def blocks(page, title):
+    """The commands of a section, and of those after it."""
+    section = re.split(rf"\n#+ {title}\n", page)[1]
+    return [textwrap.dedent(rest.split("```")[0]) for rest in section.split("```console\n")[1:]]
+
+
 def follow(title, replacements=None):
-    """Runs the commands of a section's first block, and compares the lines that the page shows of their outputs."""
-    block = re.split(rf"\n#+ {title}\n", PAGE)[1].split("```console\n")[1].split("```")[0]
+    run_block(blocks(PAGE, title)[0], replacements)
+
+
+def run_block(block, replacements=None):
+    """Runs the commands of a block, and compares the lines that the page shows of their outputs."""
     for old, new in {**SMALLER, **(replacements or {})}.items():
         block = block.replace(old, new)
     for step in re.split(r"^\$ ", block, flags=re.MULTILINE)[1:]:
@@ -65,6 +78,16 @@ def status(name="a"):
     return json.loads(machines[name].run("ringctl --json cluster status", None))
 
 
+def await_shares(groups):
+    """Waits until the cluster has this number of groups, each with its share and a replica."""
+
+    def is_settled():
+        shares = [round(16384 / max(group["slots"], 1)) for group in status()["groups"] if group["in_sync"]]
+        return shares == [groups] * groups and not status()["handovers"]
+
+    await_that("the slots are spread", is_settled)
+
+
 def is_drained(name):
     return [node["is_drained"] for node in status()["nodes"] if node["address"].startswith(f"{name}:") and node["is_up"]]
 
@@ -82,6 +105,12 @@ def store(value):
 
 def count(value):
     return int(through_proxy(f"list(cache.get_many(keys).values()).count(b'{value}')"))
+
+
+def run_application(arguments):
+    """Returns the numbers that a function of application.py prints."""
+    machines["app"].receive(Path(__file__).with_name("application.py"))
+    return [int(number) for number in machines["app"].run(f"/usr/bin/python3 application.py {arguments}").split()]
 
 
 def accepts_writes(name):
@@ -125,6 +154,42 @@ def first_day():
         secret = (DESK / "cluster" / name).read_text().strip()
         assert secret not in machines["a"].run("journalctl; find /etc/ringcache* -type f -perm -o=r | xargs cat")
         assert secret not in machines["app"].run("cat /etc/ringcache/*")
+
+
+def stale_after(command):
+    """The deleted values that remain if a command runs on the application's machine, while that deletes keys."""
+    app = machines["app"]
+    app.run("rm -f started stop")
+    with ThreadPoolExecutor() as pool:
+        counts = pool.submit(run_application, "invalidate 30000")
+        try:
+            await_that("the application runs", (app.root / "root/started").exists)
+            app.run(f"sleep 1; old=$(pidof ringcached); {command}; sleep 4; test $(pidof ringcached) != $old")
+        finally:
+            app.run("touch stop")
+    deleted, stale = counts.result()
+    print(f"  {command}: {stale} of {deleted} deleted values are read")
+    return stale
+
+
+def proxy_restarts():
+    app = machines["app"]
+    app.receive(DESK / "newer.deb")
+    assert stale_after("apt install -y ./newer.deb") == 0
+    for interface in ["epoll", "uring"]:
+        app.run(f"sed -i -E 's/--proxy( --io [a-z]+)?/--proxy --io {interface}/' /etc/ringcached.conf")
+        assert stale_after("for round in 1 2; do systemctl restart ringcached; sleep 0.3; done") == 0
+        app.run("systemctl reset-failed")
+    # Each of the four connections can lose the command under way, and the one with which it notices the crash.
+    assert stale_after("systemctl kill --signal KILL ringcached") <= 8
+    # A stream of commands, thousands of idle connections, and one that never ends its command.
+    stale, closed, millis = run_application("crowd 3000")
+    print(f"  in a crowd: {stale} stale values, {closed} closed connections, a wait of {millis} ms")
+    assert (stale, closed) == (0, 0)
+    app.run("sed -i 's/--proxy/--proxy -l 0.0.0.0/' /etc/ringcached.conf; systemctl restart ringcached")
+    assert accepts_writes("app")
+    app.run("systemctl stop ringcached; ! ss -Htan state established state listening sport 11211 | grep .")
+    app.run("systemctl start ringcached")
 
 
 def restarts():
@@ -201,13 +266,22 @@ def growth():
 
 def maintenance():
     follow("Renew the certificates")
+    execute("ringctl setup --renew --memory 500m")
+    execute("scp cluster/b.tar b:")
+    machines["b"].run("echo >>/etc/ringcache/node.pem; cp /etc/ringcache/node.key own.key")
+    assert "certificate is not in use" in machines["b"].run("ringctl join b.tar", check=False)
+    machines["b"].run("cmp /etc/ringcache/node.key own.key")
+    assert machines["b"].run("findmnt -no SIZE /run/ringcache").strip() == "500M"
+    assert "is in use" in machines["b"].run("rm /etc/ringcache/node.key; ringctl join b.tar")
     follow("Back up every night")
     machines["a"].run("systemctl start ringcache-backup")
     through_proxy("cache.flush_all(noreply=False)")
     assert count("first") == 0
     follow("Restore a backup", {"DATE": time.strftime("%Y-%m-%d", time.gmtime())})
     assert count("first") == KEYS
-    follow("Remove a machine", {"e,c": "e,d"})
+    await_shares(4)
+    follow("Remove a machine")
+    await_shares(3)
     assert count("first") == KEYS
     assert machines["e"].run("find /etc /run /var/lib -maxdepth 4 -name '*ringcache*' ! -path '/run/systemd/*'") == ""
     machines["a"].run("apt remove -y ringcached")
@@ -235,22 +309,75 @@ def refusals():
     refuses("ringctl join usual/application.tar", "use a.tar")
     refuses("ringctl join unknown/a.tar", "nowhere does not resolve")
     refuses("ringctl join large/a.tar", "MiB of memory")
+    for error in ["-1d", "+3y"]:
+        refuses(f"faketime -f {error} ringctl join usual/a.tar", "clock of this machine")
     refuses("ringctl join cut.tar", "damaged")
     refuses("ringctl join --dry-run usual/a.tar && false", "All checks have passed")
     machine.run("systemd-run --unit old memcached -u nobody -p 12212; sleep 1")
     refuses("ringctl join usual/a.tar", "another server has the port 12212")
     machine.run("systemctl stop old; umask 077; ringctl join usual/a.tar")
+    assert "waits for b, c" in machine.run("ringctl join usual/a.tar")
     refuses("ringctl join other/a.tar", "another cluster")
 
 
 def witness():
+    """The nodes also have epoll, TLS for clients, and later flash."""
     add_machines("a", "b", "c")
-    execute("ringctl setup a b --witness c --memory 400m")
+    tls = "-Z -o ssl_chain_cert=/etc/ringcache/node.pem,ssl_key=/etc/ringcache/node.key"
+    execute(f"ringctl setup a b --witness c --memory 400m -- --io epoll {tls}")
     for name, machine in machines.items():
         machine.receive(DESK / "ringcached.deb", DESK / f"cluster/{name}.tar")
     in_parallel("abc", lambda machine: machine.run(f"apt install -y ./ringcached.deb; ringctl join {machine.name}.tar"))
     await_ready()
     assert status()["verdict"]["risk"] == "The cluster survives the loss of any machine."
+    context = ssl.create_default_context(cafile=DESK / "cluster/nodes-ca.pem")
+    rows = {f"row:{number}": b"value" for number in range(KEYS)}
+    assert Client("a", tls_context=context).set_many(rows, noreply=False) == []
+    execute("ringctl setup --renew")
+    for name in "ab":
+        for node in "12":
+            flash = f"-o ext_path=/var/lib/ringcache/flash-{node}:128m"
+            machines[name].run(f"sed -i 's|--keep always|& {flash}|' /etc/ringcached-{node}.conf")
+        execute(f"scp cluster/{name}.tar {name}:")
+        assert "The new certificate is in use" in machines[name].run(f"ringctl join {name}.tar")
+        machines[name].run("systemctl restart ringcached; ls /var/lib/ringcache/flash-{1,2}")
+        await_ready()
+    assert Client("b", tls_context=context).get_many(list(rows)) == rows
+
+
+def full_cache():
+    """A cache that evicts keeps its hits through the second day."""
+    add_machines("a", "b", "c", "d", "e", "app")
+    follow("Seven commands")
+    follow("Connect the application")
+    run_application(f"use {USED_KEYS}")
+    before, _ = run_application(f"census {USED_KEYS}")
+    assert Client("a").stats()[b"evictions"] > 0
+
+    def check(step):
+        await_ready()
+        hits, stale = run_application(f"census {USED_KEYS}")
+        print(f"  {step}: {hits} of {before} hits, {stale} stale")
+        assert hits >= 0.97 * before and stale == 0
+
+    in_parallel("abc", lambda machine: machine.run("systemctl restart ringcached"))
+    check("restart everywhere")
+    machines["b"].shut_down()
+    machines["b"].boot()
+    check("reboot")
+    follow("Replace a machine")
+    check("replace")
+    follow("Add a machine")
+    await_shares(4)
+    check("add")
+    run_application(f"use {USED_KEYS}")
+    assert "--evict" in machines["a"].run("ringctl cluster retire e", check=False)
+    await_shares(4)
+    machines["a"].run("ringctl cluster set move-rate 20; timeout -s INT 2 ringctl cluster retire e --evict || test $? = 124")
+    follow("Remove a machine", {"retire e": "retire e --evict"})
+    await_shares(3)
+    assert "too few machines" in machines["a"].run("ringctl cluster retire b", check=False)
+    assert run_application(f"census {USED_KEYS}")[1] == 0
 
 
 def direct_clients():
@@ -284,13 +411,42 @@ def direct_clients():
     assert stale <= 6
     assert len(cache.get_many(keys)) == len(keys)
     assert status()["settings"]["client-servers"] == "a:11211,b:11211,d:11211"
+    add_machines("e")
+    follow("Add a machine")
+    follow("Remove a machine")
+    assert (status()["verdict"]["health"], len(status()["groups"])) == ("healthy", 3)
+    assert len(cache.get_many(keys)) == len(keys)
+
+
+def same_machines():
+    """Direct clients keep their list, while the cluster takes the place of memcached."""
+    add_machines("a", "b", "c")
+    in_parallel("abc", lambda machine: machine.run("sed -i '/^-l/d' /etc/memcached.conf; systemctl enable --now memcached"))
+    rows = {f"row:{number}": b"%d" % number for number in range(20_000)}
+    time.sleep(1)
+    assert HashClient(["a", "b", "c"]).set_many(rows, noreply=False) == []
+    setup, copying, switch = blocks((DOCS / "migrating-from-memcached.md").read_text(), "On the same machines and ports")[:3]
+    follow("Seven commands", {"$ ringctl setup a b c --memory 400m\n": setup.replace("16g", "400m")})
+    run_block(copying, {"migrate": "migrate --once"})
+    final, on_machine = switch.split("\n", 1)
+    run_block(final)
+    execute("scp cluster/a.tar a:")
+    assert "another server has the port 11211" in machines["a"].run("ringctl join a.tar", check=False)
+    for name in "abc":
+        run_block(on_machine, {"a.tar": f"{name}.tar", " a:": f" {name}:", "ssh a": f"ssh {name}"})
+    await_shares(3)
+    cache = HashClient(["a", "b", "c"])
+    assert cache.get_many(list(rows)) == rows
+    assert [Client(name).stats()[b"ringcache_forwarded"] for name in "abc"] == [0, 0, 0]
 
 
 SCENARIOS = {
-    "proxies": [first_day, restarts, shutdowns, growth, maintenance],
+    "proxies": [first_day, proxy_restarts, restarts, shutdowns, growth, maintenance],
     "refusals": [refusals],
     "witness": [witness],
+    "full": [full_cache],
     "direct": [direct_clients],
+    "migration": [same_machines],
 }
 
 

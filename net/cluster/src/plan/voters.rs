@@ -60,19 +60,14 @@ pub(super) fn change(view: &View<'_>, next: &mut Topology) -> bool {
     add_candidates(view, &mut pool);
     // An even number needs as large a majority as the next odd one.
     let count = wanted_count(view).min(pool.len().saturating_sub(1) | 1).min(pool.len());
-    let mut chosen: Vec<Choice> = vec![];
-    while chosen.len() < count {
-        let is_shrinking = count < next.voters.len();
-        let rank = |choice: &Choice| {
-            let closeness = choice.location.closeness(chosen.iter().map(|it| it.location));
-            let is_unfit = is_shrinking && !choice.is_live || choice.fitness == Fitness::Silent;
-            let is_exposed = count == 1 && choice.is_primary && choice.is_live;
-            let (is_leader, is_primary) = (choice.entry.id == next.leader, choice.is_primary);
-            (is_unfit, is_exposed, choice.fitness, closeness, !is_leader, is_primary)
-        };
-        let Some(best) = (0..pool.len()).min_by_key(|at| rank(&pool[*at])) else { break };
-        chosen.push(pool.remove(best));
-    }
+    let is_shrinking = count < next.voters.len();
+    let mut chosen = take_best(&mut pool, count, |choice, chosen| {
+        let closeness = choice.location.closeness(chosen.iter().map(|other| other.location));
+        let is_unfit = is_shrinking && !choice.is_live || choice.fitness == Fitness::Silent;
+        let is_exposed = count == 1 && choice.is_primary && choice.is_live;
+        let is_leader = choice.entry.id == next.leader;
+        (is_unfit, is_exposed, choice.fitness, closeness, !is_leader, choice.is_primary)
+    });
     let is_same = |chosen: &[Choice]| {
         chosen.len() == next.voters.len() && chosen.iter().all(|it| next.voters.contains(&it.entry))
     };
@@ -110,16 +105,27 @@ fn with_absent_machines(view: &View<'_>, usual: &[Choice]) -> Option<Vec<Choice>
     }
     add_candidates(view, &mut pool);
     let count = voter_count(pool.len());
-    let mut chosen: Vec<Choice> = vec![];
-    while chosen.len() < count {
-        let rank = |choice: &Choice| {
-            let closeness = choice.location.closeness(chosen.iter().map(|other| other.location));
-            (closeness, choice.fitness)
-        };
-        let best = (0..pool.len()).min_by_key(|at| rank(&pool[*at]))?;
+    let chosen = take_best(&mut pool, count, |choice, chosen| {
+        let closeness = choice.location.closeness(chosen.iter().map(|other| other.location));
+        (closeness, choice.fitness)
+    });
+    (chosen.len() == count && survives_any_machine(&chosen)).then_some(chosen)
+}
+
+/// Removes up to `count` choices from the pool: each time the one with the lowest `rank`, which
+/// also gets those that were taken before.
+fn take_best<R: Ord>(
+    pool: &mut Vec<Choice>,
+    count: usize,
+    rank: impl Fn(&Choice, &[Choice]) -> R,
+) -> Vec<Choice> {
+    let mut chosen = vec![];
+    while chosen.len() < count
+        && let Some(best) = (0..pool.len()).min_by_key(|at| rank(&pool[*at], &chosen))
+    {
         chosen.push(pool.remove(best));
     }
-    survives_any_machine(&chosen).then_some(chosen)
+    chosen
 }
 
 fn survives_any_machine(voters: &[Choice]) -> bool {

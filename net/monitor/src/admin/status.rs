@@ -54,6 +54,9 @@ pub struct NodeStatus {
     pub flash: Option<FlashStatus>,
     /// The first of the node's own certificates to expire, if it has any.
     pub certificate: Option<CertificateStatus>,
+    /// The Unix time at which its certificate for other nodes expires, if it has one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub replication_certificate_end: Option<u64>,
     /// The last backup since the start.
     pub last_backup: Option<BackupResult>,
     /// Whether the log keeps what an incremental backup needs.

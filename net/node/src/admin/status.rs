@@ -59,6 +59,7 @@ pub fn report(
         memory_allowed_bytes: Some(machine::memory_bytes()).filter(|it| *it != u64::MAX),
         memory_usable_bytes: shared.engine.restricted_limit(),
         flash,
+        replication_certificate_end: validity::end_of(validity::CertificateUse::Nodes),
         certificate: validity::first_to_expire().map(|it| CertificateStatus {
             seconds_left: it.seconds_left(shared.clock.now().wall.0),
             lifetime_seconds: it.lifetime_seconds(),

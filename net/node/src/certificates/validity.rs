@@ -95,6 +95,11 @@ pub fn replace(
     Ok(())
 }
 
+/// The Unix time at which the loaded chain for a purpose expires.
+pub fn end_of(purpose: CertificateUse) -> Option<u64> {
+    LOADED.lock().unwrap_or_else(PoisonError::into_inner)[purpose as usize].map(|chain| chain.end)
+}
+
 /// The loaded certificate that expires first, if there is one.
 pub fn first_to_expire() -> Option<Validity> {
     LOADED.lock().unwrap_or_else(PoisonError::into_inner).iter().flatten().copied().min()

@@ -70,6 +70,8 @@ pub struct PlannedMachine {
     /// The machine whose records it takes over, and the predecessors of that one, in case it has
     /// never joined.
     pub replaces: Vec<String>,
+    /// The port for clients of its first node, while memcached has the final one.
+    pub interim_port: Option<u16>,
 }
 
 /// The ports of one node.
@@ -80,12 +82,30 @@ pub struct NodePorts {
     pub http: u16,
 }
 
+impl NodePorts {
+    /// The node's `--cluster-dir`. By default, it is named after the final port for clients.
+    pub fn state_directory(self) -> String {
+        format!("/var/lib/ringcache/{}", self.replication - PORT_OFFSET)
+    }
+}
+
 impl PlannedMachine {
+    /// A machine that holds records, and is added in the generation `since`.
+    pub fn new(name: &str, since: u64) -> Self {
+        Self {
+            name: name.to_owned(),
+            is_witness: false,
+            since,
+            replaces: vec![],
+            interim_port: None,
+        }
+    }
+
     /// The ports of its nodes, if the first one has `port` for clients.
     pub fn nodes(&self, port: u16) -> Vec<NodePorts> {
         let count = if self.is_witness { 1 } else { 2 };
         let ports = |at| NodePorts {
-            clients: port + at,
+            clients: self.interim_port.filter(|_| at == 0).unwrap_or(port + at),
             replication: port + at + PORT_OFFSET,
             http: FIRST_HTTP_PORT + at,
         };
@@ -235,15 +255,13 @@ pub mod tests {
 
     /// A bundle for the machine `a`.
     pub fn sample(generation: u64, files: &[(&'static str, &str)]) -> Bundle {
-        let machine =
-            PlannedMachine { name: "a".into(), is_witness: false, since: 1, replaces: vec![] };
         let manifest = BundleManifest {
             format: FORMAT,
             setup: "1234".into(),
             generation,
             valid_from: 1_000_000,
             valid_until: 2_000_000,
-            machine: Some(machine),
+            machine: Some(PlannedMachine::new("a", 1)),
             machines: vec!["a".into(), "b".into(), "c".into()],
             port: 11211,
             memory_mib: 1024,

@@ -2,6 +2,8 @@
 
 pub mod consent;
 mod leave;
+pub mod operator;
+mod retire;
 mod stateful_set;
 mod tables;
 pub mod wait;
@@ -64,6 +66,8 @@ pub enum ClusterCommand {
         #[command(flatten)]
         options: MoveOptions,
     },
+    /// Move the records and roles of all nodes of a machine to others, and give it none again
+    Retire(retire::RetireArgs),
     /// Move slots to a node, where they stay until they are unpinned
     Move {
         /// Slots and ranges, such as 7,100-199
@@ -98,7 +102,9 @@ impl ClusterCommand {
         let pairs = |slots: &[Slots]| slots.iter().map(|range| (range.0, range.1)).collect();
         match self {
             ClusterCommand::Status | ClusterCommand::Wait { .. } => AdminRequest::ClusterStatus {},
-            ClusterCommand::Leave(_) => unreachable!("this command sends several requests"),
+            ClusterCommand::Leave(_) | ClusterCommand::Retire(_) => {
+                unreachable!("this command sends several requests")
+            }
             ClusterCommand::Explain { key } => {
                 AdminRequest::ClusterExplain { key: keys::without_escapes(key) }
             }

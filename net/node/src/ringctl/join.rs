@@ -17,7 +17,7 @@ use crate::bundle::{self, Bundle, BundleManifest};
 use crate::error::RequestError;
 use crate::printer::Printer;
 use changes::FileChanges;
-use entering::{EntryOutcome, NewMachine};
+use entering::EntryOutcome;
 use system::{SERVICE, systemctl};
 
 /// A successful run writes this file, so that later runs drain no nodes. It contains the generation
@@ -42,25 +42,28 @@ impl JoinArgs {
         printer.announce(&describe(&changes));
         let mark = format!("{}\n", manifest.machine.as_ref().map_or(0, |machine| machine.since));
         let is_marked = fs::read_to_string(JOINED_MARK).is_ok_and(|found| found == mark);
+        let has_joined = is_marked && !changes.is_first;
         let mut entry = EntryOutcome::Ready;
-        let mut outcome = if self.dry_run {
-            "All checks have passed. Nothing was changed.".to_owned()
-        } else if is_marked && !changes.is_first {
+        if !self.dry_run {
             install(&bundle, &changes).map_err(RequestError::Failed)?;
-            entering::start(SERVICE)?;
-            outcome_of_update(&changes)
-        } else {
-            install(&bundle, &changes).map_err(RequestError::Failed)?;
-            match &manifest.machine {
-                Some(machine) => entry = NewMachine { manifest, machine, printer }.enter()?,
-                None => entering::start_proxy(manifest.port)?,
-            }
+            entry = entering::start_all(manifest, has_joined, printer)?;
+            apply_to_running_nodes(manifest, &changes)?;
             let marked = fs::write(JOINED_MARK, mark);
             marked.map_err(|error| RequestError::Failed(format!("{JOINED_MARK}: {error}")))?;
-            outcome_of_entry(manifest, &entry)
+        }
+        let mut outcome = match entry {
+            _ if self.dry_run => "All checks have passed. Nothing was changed.".to_owned(),
+            EntryOutcome::Ready if has_joined => outcome_of_update(&changes).to_owned(),
+            _ => outcome_of_entry(manifest, &entry),
         };
         if changes.has_new_flags() && !self.dry_run {
             outcome += "\nThe new flags apply after `systemctl restart ringcached`.";
+        }
+        let is_flags =
+            |path: &&&str| bundle::NODE_FLAGS.contains(path) || **path == bundle::PROXY_FLAGS;
+        for path in changes.kept.iter().filter(is_flags) {
+            outcome +=
+                &format!("\n/{path} was edited, so it has not got the bundle's flags and memory.");
         }
         let absolute = |paths: &[&str]| Vec::from_iter(paths.iter().map(|path| format!("/{path}")));
         let missing = if let EntryOutcome::WaitsFor(names) = &entry { &names[..] } else { &[] };
@@ -72,8 +75,7 @@ impl JoinArgs {
             "needs_restart": changes.has_new_flags(),
             "is_dry_run": self.dry_run,
         });
-        let lines = outcome.lines().map(|line| ringcache_monitor::key_text::printable(line) + "\n");
-        printer.text_or_result(Some(lines.collect()), &result);
+        printer.lines_or_result(&outcome, &result);
         Ok(())
     }
 
@@ -91,6 +93,8 @@ impl JoinArgs {
         if changes.is_first {
             checks::check_names(&bundle.manifest)?;
             checks::check_ports(&bundle.manifest)?;
+        } else if changes.has_new_port {
+            checks::check_port(bundle.manifest.port)?;
         }
         Ok((bundle, changes))
     }
@@ -100,6 +104,10 @@ fn describe(changes: &FileChanges) -> String {
     let mut text = String::new();
     if changes.is_first && system::succeeds(&["is-active", SERVICE]) {
         text += "stop   the package's single node, whose records are lost\n";
+    }
+    if changes.has_new_port {
+        text +=
+            "stop   the nodes, which keep their records, and start them with their final port\n";
     }
     text.extend(changes.written.iter().map(|path| format!("write  /{path}\n")));
     text.extend(changes.kept.iter().map(|path| format!("keep   /{path}, which was edited\n")));
@@ -113,23 +121,41 @@ fn install(bundle: &Bundle, changes: &FileChanges) -> Result<(), String> {
     if changes.is_first {
         systemctl(&["disable", "--now", SERVICE])?;
         files::remove(JOINED_MARK.as_ref()).map_err(|error| format!("{JOINED_MARK}: {error}"))?;
+    } else if changes.has_new_port {
+        systemctl(&["stop", SERVICE, "ringcached@*.service"])?;
     }
     for path in &changes.written {
         system::install(path, &bundle.files[path])?;
     }
     systemctl(&["daemon-reload"])?;
-    if changes.written.contains(&bundle::MOUNT_UNIT) {
-        // The kernel refuses to shrink a tmpfs below its contents. The old size then stays.
-        _ = system::succeeds(&["try-reload-or-restart", "run-ringcache.mount"]);
-    }
     systemctl(&["enable", SERVICE])
 }
 
-fn outcome_of_update(changes: &FileChanges) -> String {
-    if changes.written.is_empty() {
-        "This machine has joined already, with this bundle. Nothing was changed.".to_owned()
+/// Makes the size of the tmpfs and the certificate take effect.
+fn apply_to_running_nodes(
+    manifest: &BundleManifest,
+    changes: &FileChanges,
+) -> Result<(), RequestError> {
+    if manifest.machine.is_some() && !changes.kept.contains(&bundle::MOUNT_UNIT) {
+        system::resize_tmpfs(manifest.memory_mib << 20).map_err(RequestError::Failed)?;
+    }
+    if changes.kept.iter().any(|path| [bundle::CERTIFICATE, bundle::KEY].contains(path)) {
+        return Err(RequestError::Failed(
+            "the other files are installed, but the bundle's certificate is not in use, because \
+             node.pem or node.key was edited. To replace both, delete one, and run this again"
+                .to_owned(),
+        ));
+    }
+    entering::await_certificate(manifest)
+}
+
+fn outcome_of_update(changes: &FileChanges) -> &'static str {
+    if changes.has_new_port {
+        "This machine serves clients on its final port."
+    } else if changes.written.is_empty() {
+        "This machine has joined already, with this bundle. Nothing was changed."
     } else {
-        "The new certificate is in use.".to_owned()
+        "The new certificate is in use."
     }
 }
 

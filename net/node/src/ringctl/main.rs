@@ -341,6 +341,10 @@ fn run(cli: Cli, printer: &Printer) -> Result<ExitCode, RequestError> {
         Command::Cluster(ClusterCommand::Leave(ref args)) => {
             args.run(&mut connect(&cli)?, printer)?
         }
+        Command::Cluster(ClusterCommand::Retire(ref args)) => {
+            let args = args.clone();
+            args.run(move || connect(&cli), printer)?
+        }
         Command::Watch { .. } if printer.is_for_people() => watch(&cli, printer)?,
         _ => {
             if let Command::Cluster(ClusterCommand::Set { name, value, yes: false, .. }) =

@@ -165,6 +165,12 @@ impl Printer {
         }
     }
 
+    /// Prints a result as JSON, or else these lines, which may have control characters.
+    pub fn lines_or_result(&self, text: &str, result: &Value) {
+        let lines = text.lines().map(|line| printable(line) + "\n");
+        self.text_or_result(Some(lines.collect()), result);
+    }
+
     /// Prints an error: on stderr as text, or on stdout as JSON.
     pub fn error(&self, error: &RequestError) {
         self.clear();

@@ -9,7 +9,6 @@ mod plan;
 use std::path::PathBuf;
 
 use clap::ArgGroup;
-use ringcache_monitor::key_text::printable;
 use ringcache_uring::sys;
 use serde_json::json;
 
@@ -38,6 +37,9 @@ pub struct SetupArgs {
     /// A third machine for a cluster of two, which only votes
     #[arg(long, value_name = "MACHINE", conflicts_with_all = CHANGES, value_parser = lower_case)]
     witness: Option<String>,
+    /// Serve clients on this port at first, because memcached still has the final one
+    #[arg(long, value_name = "PORT", conflicts_with_all = CHANGES)]
+    interim_port: Option<u16>,
     /// The directory for the bundles and the secrets
     #[arg(long, default_value = "cluster", value_name = "PATH")]
     directory: PathBuf,
@@ -54,13 +56,16 @@ pub struct SetupArgs {
     /// Write all bundles again, with new certificates, and with a new --memory or flags if given
     #[arg(long, group = "action")]
     renew: bool,
+    /// Write all bundles again, without the --interim-port
+    #[arg(long, group = "action")]
+    final_port: bool,
     /// Further flags for all nodes, such as -t 8
     #[arg(last = true, value_name = "FLAG")]
     flags: Vec<String>,
 }
 
 /// The arguments that change an existing cluster.
-const CHANGES: [&str; 4] = ["add", "replace", "remove", "renew"];
+const CHANGES: [&str; 5] = ["add", "replace", "remove", "renew", "final_port"];
 
 fn lower_case(name: &str) -> Result<String, String> {
     Ok(name.to_ascii_lowercase())
@@ -74,9 +79,11 @@ impl SetupArgs {
         let is_new = !self.machines.is_empty();
         let existing = (!is_new).then(|| SetupDirectory::open(&self.directory));
         let existing = existing.transpose().map_err(Failed)?;
+        let mut removed = None;
         let (plan, secrets) = match &existing {
             Some(directory) => {
                 let (plan, secrets) = directory.load().map_err(Failed)?;
+                removed = self.remove.as_ref().and_then(|name| plan.machine(name)).cloned();
                 (self.change(plan, port).map_err(Usage)?, secrets)
             }
             None => {
@@ -102,9 +109,7 @@ impl SetupArgs {
             "node_memory_mib": sizes.memory_mib,
             "client_servers": plan.client.as_ref().map(|_| plan.client_servers()),
         });
-        let text = self.next_steps(&plan, sizes);
-        let lines = text.lines().map(|line| printable(line) + "\n");
-        printer.text_or_result(Some(lines.collect()), &result);
+        printer.lines_or_result(&self.next_steps(&plan, removed.as_ref(), sizes), &result);
         Ok(())
     }
 
@@ -114,15 +119,17 @@ impl SetupArgs {
             setup: bundle::hexadecimal(&random_bytes::<8>()),
             generation: 1,
             machines: vec![],
-            retired: vec![],
             memory_mib: self.memory.expect("clap requires it"),
             port: port.unwrap_or(crate::DEFAULT_PORT),
             client: self.client.clone(),
             flags: self.flags.clone(),
         };
-        let holders = self.machines.iter().map(|name| (name.clone(), false));
-        for (name, is_witness) in holders.chain(self.witness.clone().map(|name| (name, true))) {
-            plan.add(PlannedMachine { name, is_witness, since: 1, replaces: vec![] })?;
+        for name in self.machines.iter().chain(&self.witness) {
+            plan.add(PlannedMachine {
+                is_witness: self.witness.as_ref() == Some(name),
+                interim_port: self.interim_port,
+                ..PlannedMachine::new(name, 1)
+            })?;
         }
         Ok(plan)
     }
@@ -135,13 +142,10 @@ impl SetupArgs {
             return Err("all machines have the same memory and flags: use --renew".to_owned());
         }
         plan.generation += 1;
-        if let Some(name) = self.add.clone() {
-            plan.add(PlannedMachine {
-                name,
-                is_witness: false,
-                since: plan.generation,
-                replaces: vec![],
-            })?;
+        if let Some(name) = &self.add {
+            plan.add(PlannedMachine::new(name, plan.generation))?;
+        } else if self.final_port {
+            plan.machines.iter_mut().for_each(|machine| machine.interim_port = None);
         } else if let [old, new] = &self.replace[..] {
             plan.replace(old, new)?;
         } else if let Some(name) = &self.remove {
@@ -158,7 +162,12 @@ impl SetupArgs {
         quoted(&self.directory.join(name).to_string_lossy())
     }
 
-    fn next_steps(&self, plan: &ClusterPlan, sizes: NodeSizes) -> String {
+    fn next_steps(
+        &self,
+        plan: &ClusterPlan,
+        removed: Option<&PlannedMachine>,
+        sizes: NodeSizes,
+    ) -> String {
         let count = plan.holders().count();
         let mut text = format!(
             "Wrote the bundles to {}. Keep that directory: it has the key of the cluster's CA.\n\
@@ -171,9 +180,14 @@ impl SetupArgs {
         }
         text += "\n";
         let new = self.add.as_ref().or(self.replace.last());
-        text += &match (new, &self.remove) {
+        text += &match (new, removed) {
             (Some(name), _) => format!("Install the new machine:\n{}", self.installation(name)),
-            (None, Some(name)) => removal(plan, name),
+            (None, Some(machine)) => removal(plan, &machine.name),
+            (None, None) if self.final_port => {
+                "On one machine after the other, stop and disable memcached, and run `sudo ringctl \
+                 join` with the new bundle.\n"
+                    .to_owned()
+            }
             (None, None) if self.renew => {
                 "Copy each bundle to its machine, and run `sudo ringctl join` with it. Do the same \
                  for the application.\n"
@@ -185,9 +199,9 @@ impl SetupArgs {
                 self.installation(&plan.machines[0].name)
             ),
         };
-        if let Some(client) =
-            plan.client.as_ref().filter(|_| new.or(self.remove.as_ref()).is_some())
-        {
+        let changed = new.and_then(|name| plan.machine(name)).or(removed);
+        let changes_list = changed.is_some_and(|machine| !machine.is_witness);
+        if let Some(client) = plan.client.as_ref().filter(|_| changes_list) {
             text +=
                 "The clients' list changes. Afterwards, run `join` on the other machines too.\n";
             if client.starts_with("pymemcache") {
@@ -228,18 +242,9 @@ impl SetupArgs {
 fn removal(plan: &ClusterPlan, name: &str) -> String {
     let port =
         if plan.port == crate::DEFAULT_PORT { String::new() } else { format!(" -p {}", plan.port) };
-    let mut text = format!("On another machine, move the records off {name}:\n");
-    if plan.client.is_some() {
-        let servers = plan.client_servers();
-        text += &format!("  sudo ringctl{port} cluster set client-servers {servers}\n");
-    }
-    for clients in [plan.port, plan.port + 1] {
-        text += &format!("  sudo ringctl{port} cluster drain {name}:{clients}\n");
-    }
-    text +=
-        &format!("  sudo ringctl{port} cluster set retired-machines {}\n", plan.retired.join(","));
-    text += &format!("  sudo ringctl{port} cluster wait\n");
-    text + &format!(
-        "A full cache needs --evict for these steps. Then purge ringcached on {name}.\n"
+    format!(
+        "Run this on another machine, with --evict if the cache is full:\n  \
+         sudo ringctl{port} cluster retire {name}\n\
+         Then purge ringcached on {name}.\n"
     )
 }

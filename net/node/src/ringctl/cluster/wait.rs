@@ -15,6 +15,8 @@ use crate::connection::NodeConnection;
 use crate::error::RequestError;
 use crate::printer::Printer;
 
+/// The wait after a change of the machines. The replicas of a full cluster may need a full sync.
+pub const READY_TIME_MAX: Duration = Duration::from_secs(1800);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A longer silence of the node is an obstacle. A busy one answers operators late.
 const SILENCE_MAX: Duration = Duration::from_secs(3);

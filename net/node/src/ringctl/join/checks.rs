@@ -85,32 +85,38 @@ pub fn check_ports(manifest: &BundleManifest) -> Result<(), String> {
     let of_nodes =
         nodes.iter().flatten().flat_map(|ports| [ports.clients, ports.replication, ports.http]);
     let ports = Vec::from_iter(of_nodes.chain(nodes.is_none().then_some(manifest.port)));
-    for port in ports {
-        // The package's own node is stopped first.
-        if port == DEFAULT_PORT && is_packaged_node_running() {
-            continue;
-        }
-        let is_taken = |any: IpAddr| {
-            let bound = sys::bind_tcp(&SocketAddr::new(any, port));
-            bound.is_err_and(|error| error.kind() == std::io::ErrorKind::AddrInUse)
-        };
-        if is_taken(Ipv4Addr::UNSPECIFIED.into()) || is_taken(Ipv6Addr::UNSPECIFIED.into()) {
-            let is_fixed = [FIRST_HTTP_PORT, FIRST_HTTP_PORT + 1].contains(&port);
-            let other = if is_fixed { "" } else { ", or give `ringctl setup` another --port" };
-            return Err(format!("another server has the port {port}: stop it{other}"));
-        }
-        if port == DEFAULT_PORT && is_memcached_expected() {
-            return Err(format!(
-                "memcached would compete for the port {port} at the next boot: run `systemctl \
-                 disable memcached`"
-            ));
-        }
-    }
+    ports.into_iter().try_for_each(check_port)?;
     for ports in nodes.iter().flatten() {
-        let state = format!("/var/lib/ringcache/{}", ports.clients);
+        let state = ports.state_directory();
         if Path::new(&state).join("voter").exists() {
             return Err(format!("{state} belongs to another cluster: delete it if that is gone"));
         }
+    }
+    Ok(())
+}
+
+pub fn check_port(port: u16) -> Result<(), String> {
+    // The package's own node is stopped first.
+    if port == DEFAULT_PORT && is_packaged_node_running() {
+        return Ok(());
+    }
+    let is_taken = |any: IpAddr| {
+        let bound = sys::bind_tcp(&SocketAddr::new(any, port));
+        bound.is_err_and(|error| error.kind() == std::io::ErrorKind::AddrInUse)
+    };
+    if is_taken(Ipv4Addr::UNSPECIFIED.into()) || is_taken(Ipv6Addr::UNSPECIFIED.into()) {
+        let other = match port {
+            DEFAULT_PORT => ", or give `ringctl setup` an --interim-port or another --port",
+            _ if [FIRST_HTTP_PORT, FIRST_HTTP_PORT + 1].contains(&port) => "",
+            _ => ", or give `ringctl setup` another --port",
+        };
+        return Err(format!("another server has the port {port}: stop it{other}"));
+    }
+    if port == DEFAULT_PORT && is_memcached_expected() {
+        return Err(format!(
+            "memcached would compete for the port {port} at the next boot: run `systemctl \
+             disable memcached`"
+        ));
     }
     Ok(())
 }

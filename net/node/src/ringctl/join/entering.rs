@@ -5,14 +5,13 @@ use std::path::PathBuf;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use ringcache_cluster::status::{ClusterStatus, FormedCluster};
 use ringcache_cluster::verdict::ClusterHealth;
-use ringcache_monitor::admin::{AdminRequest, MoveOptions, StatusQuery};
-use serde::Deserialize;
+use ringcache_monitor::admin::StatusQuery;
 
 use super::system::{SERVICE, systemctl};
-use crate::bundle::{BundleManifest, NodePorts, PlannedMachine, RETIRED_MAX};
-use crate::cluster::wait::until_restart_is_safe;
+use crate::bundle::{BundleManifest, NodePorts, PlannedMachine};
+use crate::cluster::operator::ClusterOperator;
+use crate::cluster::wait::{READY_TIME_MAX, until_restart_is_safe};
 use crate::connection::NodeConnection;
 use crate::error::RequestError;
 use crate::printer::Printer;
@@ -21,14 +20,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The time in which a node finds its cluster, if the other machines answer.
 const CONTACT_TIME_MAX: Duration = Duration::from_secs(20);
 const CONNECT_TIME_MAX: Duration = Duration::from_secs(2);
-/// The replicas of a full cluster may need a full sync.
-const READY_TIME_MAX: Duration = Duration::from_secs(1800);
 
 /// A machine whose files are installed.
-pub struct NewMachine<'a> {
-    pub manifest: &'a BundleManifest,
-    pub machine: &'a PlannedMachine,
-    pub printer: &'a Printer,
+struct NewMachine<'a> {
+    manifest: &'a BundleManifest,
+    machine: &'a PlannedMachine,
+    printer: &'a Printer,
 }
 
 /// The state of the cluster after a machine has entered it.
@@ -40,20 +37,59 @@ pub enum EntryOutcome {
     OthersDown(String),
 }
 
-pub fn start(unit: &str) -> Result<(), RequestError> {
+/// Starts the nodes or the proxy of an installed bundle. `has_joined` says that an earlier run has
+/// done that, so that no roles must be taken over.
+pub fn start_all(
+    manifest: &BundleManifest,
+    has_joined: bool,
+    printer: &Printer,
+) -> Result<EntryOutcome, RequestError> {
+    let Some(machine) = &manifest.machine else { return start_proxy(manifest.port) };
+    let machine = NewMachine { manifest, machine, printer };
+    if has_joined { machine.resume() } else { machine.enter() }
+}
+
+fn start(unit: &str) -> Result<(), RequestError> {
     let advice = "`journalctl -u 'ringcached*'` has the reason. Then run this command again";
     systemctl(&["start", unit]).map_err(|error| RequestError::Failed(format!("{error} {advice}")))
 }
 
 /// Starts a proxy, and waits until it has found its cluster.
-pub fn start_proxy(port: u16) -> Result<(), RequestError> {
+fn start_proxy(port: u16) -> Result<EntryOutcome, RequestError> {
     start(SERVICE)?;
-    let socket = PathBuf::from(format!("/run/ringcached/{port}.sock"));
+    let socket = proxy_socket(port);
     await_contact("the proxy does not reach its cluster", || {
         let status = NodeConnection::open(Some(&socket), port)?.ask(&StatusQuery)?;
         let proxy = status.proxy.unwrap_or_default();
         Ok(proxy.trouble.or(proxy.cluster.is_none().then(|| "no node answers".to_owned())))
+    })?;
+    Ok(EntryOutcome::Ready)
+}
+
+/// Waits until the nodes of this machine, or its proxy, have loaded the bundle's certificate.
+pub fn await_certificate(manifest: &BundleManifest) -> Result<(), RequestError> {
+    let sockets = match &manifest.machine {
+        Some(machine) => {
+            machine.nodes(manifest.port).into_iter().enumerate().map(node_socket).collect()
+        }
+        None => vec![proxy_socket(manifest.port)],
+    };
+    sockets.iter().try_for_each(|socket| {
+        await_contact("the new certificate is not in use", || {
+            let status = NodeConnection::open(Some(socket), manifest.port)?.ask(&StatusQuery)?;
+            let is_loaded = status.replication_certificate_end == Some(manifest.valid_until);
+            Ok((!is_loaded)
+                .then(|| "the flags name another file, or the log has the reason".to_owned()))
+        })
     })
+}
+
+fn proxy_socket(port: u16) -> PathBuf {
+    format!("/run/ringcached/{port}.sock").into()
+}
+
+fn node_socket((at, ports): (usize, NodePorts)) -> PathBuf {
+    format!("/run/ringcached-{}/{}.sock", at + 1, ports.clients).into()
 }
 
 /// Polls until `obstacle` returns `None`.
@@ -74,19 +110,27 @@ fn await_contact(
 }
 
 impl NewMachine<'_> {
-    pub fn enter(&self) -> Result<EntryOutcome, RequestError> {
-        if self.machine.since == 1 {
-            start(SERVICE)?;
-            let missing = self.silent_machines();
-            if !missing.is_empty() && self.status()?.formed().is_none() {
-                return Ok(EntryOutcome::WaitsFor(missing));
-            }
-            self.await_member(self.nodes()[0])?;
-        } else {
+    /// Starts the nodes, and waits until they are members or the cluster lacks other machines.
+    fn resume(&self) -> Result<EntryOutcome, RequestError> {
+        start(SERVICE)?;
+        let missing = self.silent_machines();
+        if !missing.is_empty() && self.operator().status()?.formed().is_none() {
+            return Ok(EntryOutcome::WaitsFor(missing));
+        }
+        self.nodes().into_iter().try_for_each(|ports| self.await_member(ports))?;
+        Ok(EntryOutcome::Ready)
+    }
+
+    /// For the first start. It also waits until the cluster can lose a machine.
+    fn enter(&self) -> Result<EntryOutcome, RequestError> {
+        if self.machine.since > 1 {
             self.take_places()?;
         }
+        if let waiting @ EntryOutcome::WaitsFor(_) = self.resume()? {
+            return Ok(waiting);
+        }
         // The cluster cannot become ready then.
-        let status = self.status()?;
+        let status = self.operator().status()?;
         let down = status.verdict().and_then(|verdict| verdict.machines_down.as_ref());
         if let Some(down) = down.filter(|down| down.health >= ClusterHealth::Degraded) {
             return Ok(EntryOutcome::OthersDown(down.text.clone()));
@@ -100,82 +144,45 @@ impl NewMachine<'_> {
     /// Two spares would form a new group. So a replacement starts one node at a time, and each
     /// takes over from one node of the old machine.
     fn take_places(&self) -> Result<(), RequestError> {
+        let operator = self.operator();
+        let name = &self.machine.name;
         for (at, ports) in self.nodes().into_iter().enumerate() {
             start(&format!("ringcached@{}.service", at + 1))?;
             self.await_member(ports)?;
-            self.end_retirement(ports)?;
+            // This machine may have been replaced or removed earlier.
+            operator.change_retired(|retired| retired.retain(|other| other != name))?;
+            operator.cancel_drain(&format!("{name}:{}", ports.replication))?;
             if at == 0 && !self.machine.is_witness {
-                self.enter_list()?;
+                operator.change_client_servers(|servers| self.enter_list(servers))?;
             }
             for old in self.manifest.replaced_machines() {
-                self.drain(&format!("{old}:{}", ports.replication), false)?;
+                operator.drain(&format!("{old}:{}", ports.replication))?;
             }
         }
-        self.change_retired(|retired| {
+        operator.change_retired(|retired| {
             retired.retain(|name| !self.machine.replaces.contains(name));
             retired.splice(0..0, self.manifest.replaced_machines().cloned());
-        })?;
-        start(SERVICE)
+        })
     }
 
-    /// Lets a node of a machine that was replaced or removed earlier get roles again.
-    fn end_retirement(&self, ports: NodePorts) -> Result<(), RequestError> {
-        self.change_retired(|retired| retired.retain(|name| *name != self.machine.name))?;
-        let address = format!("{}:{}", self.machine.name, ports.replication);
-        if self.formed()?.nodes.iter().any(|node| node.address == address && node.is_drained) {
-            self.drain(&address, true)?;
-        }
-        Ok(())
-    }
-
-    fn change_retired(&self, change: impl Fn(&mut Vec<String>)) -> Result<(), RequestError> {
-        let Some(before) = self.formed()?.settings.get("retired-machines") else { return Ok(()) };
-        let mut retired =
-            Vec::from_iter(before.split(',').filter(|name| *name != "off").map(str::to_owned));
-        change(&mut retired);
-        retired.truncate(RETIRED_MAX);
-        let after = if retired.is_empty() { "off".to_owned() } else { retired.join(",") };
-        if after == before { Ok(()) } else { self.set("retired-machines", after) }
-    }
-
-    fn set(&self, name: &str, value: String) -> Result<(), RequestError> {
-        let request = AdminRequest::ClusterSet { name: name.to_owned(), value, evict: false };
-        self.connect()?.execute(&request, self.printer).map(drop)
-    }
-
-    /// Adds this machine to the list of direct clients, if the cluster has one.
-    fn enter_list(&self) -> Result<(), RequestError> {
-        let cluster = self.formed()?;
-        let listed = cluster.client_hashing.and(cluster.settings.get("client-servers"));
-        let Some(listed) = listed else { return Ok(()) };
+    /// Adds this machine to the list of direct clients.
+    fn enter_list(&self, servers: &mut Vec<String>) {
         let entry = |name: &String| format!("{name}:{}", self.manifest.port);
         let own = entry(&self.machine.name);
-        let mut servers = Vec::from_iter(listed.split(',').map(str::to_owned));
         if servers.contains(&own) {
-            return Ok(());
+            return;
         }
         let old = Vec::from_iter(self.manifest.replaced_machines().map(entry));
         match servers.iter().position(|server| old.contains(server)) {
             Some(at) => servers[at] = own,
             None => servers.push(own),
         }
-        self.set("client-servers", servers.join(","))
-    }
-
-    fn drain(&self, address: &str, cancel: bool) -> Result<(), RequestError> {
-        if self.formed()?.nodes.iter().any(|node| node.address == address) {
-            let node = Some(address.to_owned());
-            let request =
-                AdminRequest::ClusterDrain { node, cancel, options: MoveOptions::default() };
-            self.connect()?.execute(&request, self.printer)?;
-        }
-        Ok(())
     }
 
     fn await_member(&self, ports: NodePorts) -> Result<(), RequestError> {
         let address = format!("{}:{}", self.machine.name, ports.replication);
         await_contact(&format!("{address} has not joined the cluster"), || {
-            let status = self.status()?;
+            let status = self.operator().status()?;
             let mut nodes = status.formed().into_iter().flat_map(|cluster| &cluster.nodes);
             let reason = status.verdict().and_then(|verdict| verdict.restart_waits_for.clone());
             let is_member = nodes.any(|node| node.is_up && node.address == address);
@@ -198,20 +205,11 @@ impl NewMachine<'_> {
     }
 
     fn socket(&self) -> PathBuf {
-        format!("/run/ringcached-1/{}.sock", self.manifest.port).into()
+        node_socket((0, self.nodes()[0]))
     }
 
-    fn connect(&self) -> Result<NodeConnection, RequestError> {
-        NodeConnection::open(Some(&self.socket()), self.manifest.port)
-    }
-
-    fn status(&self) -> Result<ClusterStatus, RequestError> {
-        let status = self.connect()?.execute(&AdminRequest::ClusterStatus {}, self.printer)?;
-        Ok(ClusterStatus::deserialize(status)?)
-    }
-
-    fn formed(&self) -> Result<FormedCluster, RequestError> {
-        let formed = self.status()?.formed().cloned();
-        formed.ok_or_else(|| RequestError::Failed("the node has lost its cluster".to_owned()))
+    fn operator(&self) -> ClusterOperator<'_> {
+        let connect = || NodeConnection::open(Some(&self.socket()), self.manifest.port);
+        ClusterOperator { connect: Box::new(connect), evicts: false, printer: self.printer }
     }
 }

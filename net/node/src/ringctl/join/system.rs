@@ -2,6 +2,7 @@
 
 use std::fs::{self, DirBuilder, Permissions};
 use std::io::{self, ErrorKind, Write};
+use std::os::fd::AsFd;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt, fchown};
 use std::path::Path;
 use std::process::Command;
@@ -14,6 +15,9 @@ use crate::bundle::{self, Bundle};
 
 /// The unit of a proxy, or of all nodes of a machine.
 pub const SERVICE: &str = "ringcached.service";
+
+const TMPFS: &str = "/run/ringcache";
+const TMPFS_UNIT: &str = "run-ringcache.mount";
 
 /// Runs `systemctl`. The error has its output.
 pub fn systemctl(arguments: &[&str]) -> Result<(), String> {
@@ -29,6 +33,26 @@ pub fn systemctl(arguments: &[&str]) -> Result<(), String> {
 /// Asks `systemctl` a question.
 pub fn succeeds(arguments: &[&str]) -> bool {
     systemctl(arguments).is_ok()
+}
+
+/// Gives the mounted tmpfs of the memory files the size that its unit names, which is `bytes`.
+pub fn resize_tmpfs(bytes: u64) -> Result<(), String> {
+    let size = || {
+        let size = fs::File::open(TMPFS).and_then(|folder| sys::total_bytes(folder.as_fd()));
+        size.map_err(|error| format!("{TMPFS}: {error}"))
+    };
+    if size()? != bytes {
+        // The kernel refuses to shrink a tmpfs below its contents. The larger size does no harm.
+        _ = systemctl(&["reload", TMPFS_UNIT]);
+    }
+    if size()? < bytes {
+        return Err(format!(
+            "{TMPFS} has not grown to {} MiB, so the nodes would lack memory. `journalctl -u \
+             {TMPFS_UNIT}` has the reason. Then run this command again",
+            bytes >> 20
+        ));
+    }
+    Ok(())
 }
 
 pub fn read_present(bundle: &Bundle) -> Result<PresentFiles, String> {

@@ -52,8 +52,6 @@ pub struct ClusterPlan {
     /// Rises with each run of `ringctl setup`.
     pub generation: u64,
     pub machines: Vec<PlannedMachine>,
-    /// The machines that were replaced or removed, the latest first.
-    pub retired: Vec<String>,
     /// The memory that the nodes of one machine can take.
     pub memory_mib: u64,
     /// The port for clients of each machine's first node.
@@ -81,7 +79,6 @@ impl NodeSizes {
 impl ClusterPlan {
     pub fn add(&mut self, machine: PlannedMachine) -> Result<(), String> {
         self.check_new_name(&machine.name)?;
-        self.retired.retain(|name| *name != machine.name);
         self.machines.push(machine);
         Ok(())
     }
@@ -99,20 +96,16 @@ impl ClusterPlan {
         machine.replaces.insert(0, std::mem::replace(&mut machine.name, new.to_owned()));
         machine.replaces.truncate(RETIRED_MAX);
         machine.since = self.generation;
-        self.retired.retain(|name| name != new);
-        self.retire(old);
         Ok(())
     }
 
     pub fn remove(&mut self, name: &str) -> Result<(), String> {
         self.machines.remove(self.position(name)?);
-        self.retire(name);
         Ok(())
     }
 
-    fn retire(&mut self, name: &str) {
-        self.retired.insert(0, name.to_owned());
-        self.retired.truncate(RETIRED_MAX);
+    pub fn machine(&self, name: &str) -> Option<&PlannedMachine> {
+        self.position(name).ok().map(|at| &self.machines[at])
     }
 
     fn position(&self, name: &str) -> Result<usize, String> {
@@ -200,6 +193,13 @@ impl ClusterPlan {
         let is_port_free = (1024..64_535).contains(&self.port)
             && !http_ports.contains(&self.port)
             && !http_ports.contains(&(self.port + 1000));
+        let is_usable = |port: u16| {
+            let final_ports = PlannedMachine::new("", 0).nodes(self.port);
+            port >= 1024
+                && final_ports
+                    .iter()
+                    .all(|node| ![node.clients, node.replication, node.http].contains(&port))
+        };
         Err(match (self.holders().count(), self.machines.len()) {
             (..2, _) => "replicas need a second machine, and failovers a third one or --witness \
                          NAME. For one machine, the package's node is enough"
@@ -212,6 +212,14 @@ impl ClusterPlan {
             }
             _ if !is_port_free => {
                 "--port must be 1024 to 64534, and leave 9150 and 9151 to the dashboard".to_owned()
+            }
+            _ if !self
+                .machines
+                .iter()
+                .filter_map(|machine| machine.interim_port)
+                .all(is_usable) =>
+            {
+                "--interim-port must be 1024 or more, and none of the nodes' other ports".to_owned()
             }
             _ => return Ok(()),
         })
@@ -241,7 +249,7 @@ impl ClusterPlan {
 
     /// The flags of the node at position `at` of a machine, in lines.
     pub fn node_flags(&self, machine: &PlannedMachine, at: usize, sizes: NodeSizes) -> Vec<String> {
-        let NodePorts { clients, http, .. } = machine.nodes(self.port)[at];
+        let ports @ NodePorts { clients, replication, http } = machine.nodes(self.port)[at];
         let mut lines = vec![if machine.is_witness {
             format!("-p {clients} -m {} {DEFAULT_FLAGS} --witness", sizes.least_mib())
         } else {
@@ -249,6 +257,12 @@ impl ClusterPlan {
             format!("-p {clients} -m {} {DEFAULT_FLAGS} {file}", sizes.memory_mib)
         }];
         lines.push(format!("--cluster {}", self.addresses(|ports| ports.replication).join(",")));
+        if Some(clients) == machine.interim_port {
+            lines.push(format!(
+                "--replication-port {replication} --cluster-dir {}",
+                ports.state_directory()
+            ));
+        }
         if let Some(client) = &self.client {
             lines.push(format!(
                 "--client-hashing {client} --client-servers {}",
