@@ -17,6 +17,7 @@ mod login;
 mod pending;
 mod pgoutput;
 mod position;
+mod probes;
 mod queries;
 mod requirements;
 mod rules;

@@ -163,6 +163,14 @@ pub(super) async fn server(database: &mut PostgresConnection) -> Result<ServerFa
     read(database, SERVER).await?.pop().ok_or_else(malformed)
 }
 
+/// The oldest transaction that may still be running.
+pub(super) async fn horizon(database: &mut PostgresConnection) -> Result<u32> {
+    let rows =
+        database.query("SELECT txid_snapshot_xmin(txid_current_snapshot()) % 4294967296").await?;
+    let number = rows.first().and_then(|row| str::from_utf8(row.get(0)?).ok()?.parse().ok());
+    number.ok_or_else(malformed)
+}
+
 /// Returns the table `name` and then its partitions, or nothing if there is no such table.
 pub(super) async fn tables(
     database: &mut PostgresConnection,

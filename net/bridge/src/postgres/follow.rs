@@ -118,7 +118,17 @@ impl PostgresSourceConfig {
         let subscription = self.subscription(cx);
         let stream = WalStream::connect(&self.database, &subscription, cx).await?;
         let encoding = WalEncoding::new(&server.encoding, &subscription.publication);
-        Ok(Follower { cx: cx.clone(), subscription, server, encoding, database, stream, rules })
+        let config = self.database.clone();
+        Ok(Follower {
+            cx: cx.clone(),
+            config,
+            subscription,
+            server,
+            encoding,
+            database,
+            stream,
+            rules,
+        })
     }
 }
 

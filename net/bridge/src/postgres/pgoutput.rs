@@ -1,6 +1,6 @@
 //! Decodes the messages of the `pgoutput` plugin, in version 1 of its protocol. No I/O.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::rc::Rc;
 
 use super::framing::DISCARDED_CELL;
@@ -56,6 +56,8 @@ pub(super) struct WalDecoder {
     relations: HashMap<Oid, Rc<Relation>>,
     /// The table whose description directly precedes the next message.
     described: Option<Oid>,
+    /// All tables and partitions that were described, which precedes their first change.
+    pub(super) changed: HashSet<Oid>,
     /// For a partitioned table, its partitions whose identity lacks columns, with that identity.
     partitions: HashMap<Oid, HashMap<Oid, Vec<Vec<u8>>>>,
 }
@@ -88,6 +90,7 @@ impl WalDecoder {
             b'R' => {
                 let relation = Relation::decode(fields)?;
                 self.described = Some(relation.oid);
+                self.changed.insert(relation.oid);
                 self.insert(relation);
                 return Ok(None);
             }

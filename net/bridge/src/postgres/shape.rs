@@ -1,16 +1,18 @@
 //! Recognizes the changes of a table that alter its rows, but are missing in the log. No I/O.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use serde::{Deserialize, Serialize};
 
 use super::rules::Rule;
 use super::wire::Oid;
 
+/// The IDs of two types.
+const TEXT: &str = "25";
+const VARCHAR: &str = "1043";
+
 /// The shape of the relation `c` as JSON.
 ///
-/// `TRUNCATE` and `VACUUM FULL` both give a table a new file. Only the latter counts the rows, and
-/// creates a temporary table whose two types take the numbers before those of the indexes' files.
 /// `ATTACH PARTITION` updates all columns, which otherwise are as old as the system columns.
 pub(super) const SHAPE: &str = "json_build_object(
     'columns', (SELECT coalesce(json_object_agg(attname, json_build_object(
@@ -26,9 +28,7 @@ pub(super) const SHAPE: &str = "json_build_object(
             FROM used JOIN pg_type USING (oid))
         SELECT e.oid || '/' || enumlabel FROM used JOIN pg_enum e ON enumtypid = used.oid),
     'file', c.relfilenode::int8,
-    'is_compacted', (c.reltuples >= 0 AND c.relfilenode::int8 + 2 < (
-        SELECT min(relfilenode::int8) FROM pg_class WHERE oid = ANY (c.reltoastrelid
-            || ARRAY(SELECT indexrelid FROM pg_index WHERE indrelid = c.oid)))) IS TRUE,
+    'is_compacted', false,
     'link', (SELECT min(xmin::text) FROM pg_inherits WHERE inhrelid = c.oid),
     'is_attached', NOT EXISTS (
         SELECT FROM pg_attribute a JOIN pg_attribute s USING (attrelid)
@@ -42,12 +42,23 @@ pub(super) struct RelationShape {
     /// Those of all enums in the columns, each with its ID.
     labels: Vec<String>,
     file: Oid,
-    /// Whether the file looks like the result of `VACUUM FULL`, `CLUSTER` or pg_repack.
+    /// Unused. Releases up to 0.6.0 cannot read a shape without it.
     is_compacted: bool,
     /// Changes if a partition is detached and attached again.
     link: Option<String>,
     /// Whether it was a table of its own before, so that it may have brought rows.
     is_attached: bool,
+    /// Whether the partition had no rows when it was probed, and the log has shown none since.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_empty: bool,
+}
+
+/// What a look into partitions has shown.
+#[derive(Default)]
+pub(super) struct ProbeResults {
+    pub(super) empty: BTreeSet<Oid>,
+    /// Those that still have a row from before the earlier shape was read.
+    pub(super) with_old_rows: BTreeSet<Oid>,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -59,17 +70,32 @@ struct ColumnShape {
     version: String,
 }
 
+impl ColumnShape {
+    /// Its number and its type, without what a conversion can change while it keeps all values:
+    /// the limits of a length or a precision, and the choice between `varchar` and `text`.
+    fn family(&self) -> [Option<&str>; 2] {
+        let mut parts = self.kind.split('/');
+        let number = parts.next();
+        let kind = parts.next().map(|kind| if kind == VARCHAR { TEXT } else { kind });
+        [number, kind]
+    }
+}
+
 /// A table with its partitions.
 #[derive(Serialize, Deserialize)]
 pub(super) struct TableShape {
     root: RelationShape,
     partitions: BTreeMap<Oid, RelationShape>,
+    /// All transactions before this one had ended when the partitions were read.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    horizon: Option<u32>,
 }
 
 impl TableShape {
     pub(super) fn new<'s>(
         root: &RelationShape,
         partitions: impl Iterator<Item = (Oid, &'s RelationShape)>,
+        horizon: u32,
     ) -> Self {
         // A partition has the columns of its table.
         let short = |it: &RelationShape| RelationShape {
@@ -78,38 +104,82 @@ impl TableShape {
             link: it.link.clone(),
             ..*it
         };
-        Self {
-            root: root.clone(),
-            partitions: partitions.map(|(id, it)| (id, short(it))).collect(),
+        let partitions = BTreeMap::from_iter(partitions.map(|(id, shape)| (id, short(shape))));
+        let horizon = (!partitions.is_empty()).then_some(horizon);
+        Self { root: root.clone(), partitions, horizon }
+    }
+
+    /// Whether it has a partition with this ID and the file of `now`.
+    pub(super) fn has_file(&self, id: Oid, now: &RelationShape) -> bool {
+        self.partitions.get(&id).is_some_and(|partition| partition.file == now.file)
+    }
+
+    /// If a partition may have had rows: those of transactions before this one were among them.
+    pub(super) fn horizon_of_rows(&self, id: Oid) -> Option<u32> {
+        self.partitions.get(&id).filter(|partition| !partition.is_empty).and(self.horizon)
+    }
+
+    pub(super) fn filled_partitions(&self) -> impl Iterator<Item = Oid> {
+        self.partitions.iter().filter(|(_, partition)| !partition.is_empty).map(|(id, _)| *id)
+    }
+
+    /// Marks the partitions that the `probes` have found empty, or that were empty `before`.
+    pub(super) fn note_empty(&mut self, before: Option<&Self>, probes: &ProbeResults) {
+        for (id, partition) in &mut self.partitions {
+            let same = before.filter(|shape| shape.has_file(*id, partition));
+            let was_empty = same.is_some_and(|shape| shape.partitions[id].is_empty);
+            partition.is_empty = was_empty || probes.empty.contains(id);
+        }
+    }
+
+    /// A partition for which the log has changes counts as having rows. Changes that are read only
+    /// after their partition is gone do no harm: their keys are deleted afterwards.
+    pub(super) fn note_changes(&mut self, changed: &HashSet<Oid>) {
+        for (id, partition) in &mut self.partitions {
+            partition.is_empty &= !changed.contains(id);
         }
     }
 
     /// Says why the values of `rule` may differ from those `before`.
-    pub(super) fn change_since(&self, before: &Self, rule: &Rule) -> Option<&'static str> {
+    pub(super) fn change_since(
+        &self,
+        before: &Self,
+        rule: &Rule,
+        probes: &ProbeResults,
+    ) -> Option<&'static str> {
         let (old, new) = (&before.root, &self.root);
-        let kept = || before.partitions.iter().map(|(id, old)| (old, self.partitions.get(id)));
+        let added = || self.partitions.iter().filter(|(id, _)| !before.partitions.contains_key(id));
+        // The first file of a table has the table's ID, and a partitioned table has none.
         let is_rewritten = old.file != new.file
-            || kept().any(|(old, new)| new.is_some_and(|new| new.file != old.file));
+            || self
+                .partitions
+                .iter()
+                .any(|(id, now)| !before.has_file(*id, now) && ![0, *id].contains(&now.file));
         let is_converted = |(name, old): (&String, &ColumnShape)| {
             // Only a query can put the name into a value.
             let renamed =
                 || new.columns.values().find(|it| it.kind == old.kind && rule.refresh.is_none());
             new.columns.get(name).or_else(renamed).is_none_or(|new| {
-                new.kind != old.kind || is_rewritten && new.version != old.version
+                new.family() != old.family() || is_rewritten && new.version != old.version
             })
         };
-        let has_lost_rows = |(old, new): (&RelationShape, Option<&RelationShape>)| {
-            new.is_none_or(|new| new.link != old.link || new.file != old.file && !new.is_compacted)
+        let has_lost_rows = |(id, old): (&Oid, &RelationShape)| {
+            let Some(new) = self.partitions.get(id) else { return !old.is_empty };
+            let has_kept_rows =
+                new.file == old.file || old.is_empty || probes.with_old_rows.contains(id);
+            new.link != old.link || !has_kept_rows
         };
-        let mut added = self.partitions.iter().filter(|it| !before.partitions.contains_key(it.0));
+        // An attached table brings its own partitions.
+        let has_new_rows =
+            added().any(|(_, new)| new.is_attached) && added().any(|(_, new)| !new.is_empty);
         if old.columns.iter().any(is_converted) {
             Some("has a column that was converted, renamed or dropped")
         } else if rule.may_use_all_columns() && new.columns.len() > old.columns.len() {
             Some("has a new column")
         } else if old.labels.iter().any(|label| !new.labels.contains(label)) {
             Some("has an enum whose value was renamed")
-        } else if kept().any(has_lost_rows) || added.any(|(_, it)| it.is_attached) {
-            Some("has a partition that was attached, detached, dropped or truncated")
+        } else if before.partitions.iter().any(has_lost_rows) || has_new_rows {
+            Some("has a partition that was attached, detached, dropped, or perhaps truncated")
         } else {
             None
         }

@@ -4,7 +4,7 @@
 //! so replaying the log after a crash cannot restore an older row
 //! (docs/decisions/0050-bridge-ordering.md).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
@@ -21,11 +21,13 @@ use super::rules::Rule;
 use super::shape::TableShape;
 use super::stream::{self, WalStream};
 use super::subscription::{Subscription, find_tables};
-use super::{PostgresConnection, waits};
+use super::wire::Oid;
+use super::{PostgresConnection, probes, waits};
 use crate::cache::CacheConnection;
 use crate::change::{
     Action, BATCH_BYTES_MAX, BATCH_CHANGES_MAX, Batch, Change, Condition, Rejection, unix_time,
 };
+use crate::database::DatabaseConfig;
 use crate::error::{Error, Result, with_timeout};
 use crate::gap::Repair;
 use crate::pipeline::{PipelineContext, Source};
@@ -41,6 +43,7 @@ const REFRESH_TIME: Duration = Duration::from_millis(500);
 /// The connections and rules of a pipeline.
 pub(super) struct Follower {
     pub(super) cx: PipelineContext,
+    pub(super) config: DatabaseConfig,
     pub(super) subscription: Subscription,
     pub(super) server: ServerFacts,
     pub(super) encoding: WalEncoding,
@@ -72,6 +75,8 @@ pub(super) struct PostgresSource {
     reported: Lsn,
     cache: Option<CacheConnection>,
     catalog_checked_at: Instant,
+    /// The tables and partitions whose changes the position allows for.
+    expected_tables: HashSet<Oid>,
     /// The timestamp of the latest commit, or `None` while the log is idle.
     committed_at: Option<u64>,
     /// The version of the last refresh. Used only if the target is not a cache.
@@ -187,6 +192,7 @@ impl PostgresSource {
             reported: 0,
             cache,
             catalog_checked_at: Instant::now(),
+            expected_tables: HashSet::new(),
             committed_at: None,
             version: 0,
             refreshed: Default::default(),
@@ -264,7 +270,9 @@ impl PostgresSource {
     /// Checks the tables and the publication, and schedules the keys of tables whose changes may be
     /// missing in the log.
     async fn check_catalog(&mut self) -> Result<()> {
-        let Follower { cx, subscription, server, database, rules, .. } = &mut self.follower;
+        let Follower { cx, config, subscription, server, database, stream, rules, .. } =
+            &mut self.follower;
+        let horizon = catalog::horizon(database).await?;
         // The publication is read last: had it been dropped meanwhile, no table would be in it.
         let mut tables =
             find_tables(database, server, &subscription.publication, rules).await?.into_iter();
@@ -272,19 +280,28 @@ impl PostgresSource {
         let publication = catalog::publication(database, name).await?;
         let publication = publication.ok_or_else(|| subscription.publication_is_missing())?;
         let mut stamps = BTreeMap::new();
+        self.expected_tables.clone_from(stream.changed_tables());
         for rule in rules {
             for (at, table) in (0..rule.dependencies.len()).zip(&mut tables) {
                 let stamp = &table.check_published(name, &publication)?.stamp;
-                let partitions = table.partitions.iter().map(|it| (it.oid, &it.shape));
-                let shape = TableShape::new(&table.root.shape, partitions);
+                let partitions = &table.partitions;
+                let shapes = partitions.iter().map(|partition| (partition.oid, &partition.shape));
+                let mut shape = TableShape::new(&table.root.shape, shapes, horizon);
                 let table = rule.dependencies[at].table.clone();
                 let shape_name = format!("shape of {table}");
                 let saved = self.position.stamps.get(&shape_name);
-                let earlier = saved.and_then(|text| serde_json::from_str(text).ok());
+                let mut earlier: Option<TableShape> =
+                    saved.and_then(|text| serde_json::from_str(text).ok());
+                earlier.iter_mut().for_each(|shape| shape.note_changes(stream.changed_tables()));
+                let probes = probes::probe(config, partitions, earlier.as_ref()).await;
+                shape.note_empty(earlier.as_ref(), &probes);
+                shape.note_changes(stream.changed_tables());
+                self.expected_tables
+                    .extend(shape.filled_partitions().chain(rule.dependencies[at].oid));
                 let event = match self.position.stamps.get(&table) {
                     _ if self.position.has_gap => Some("has changes that the cache may lack"),
                     Some(old) if old != stamp => Some("or its publication was replaced or altered"),
-                    _ => earlier.and_then(|it| shape.change_since(&it, rule)),
+                    _ => earlier.and_then(|earlier| shape.change_since(&earlier, rule, &probes)),
                 };
                 if let Some(event) = event {
                     add_missed_keys(cx, rule, at, event);
@@ -301,7 +318,11 @@ impl PostgresSource {
     async fn next_batch(&mut self) -> Result<Batch> {
         // If the schema no longer fits, every further change would cause a clear.
         let has_clear = self.follower.rules.iter().any(|rule| rule.clear.is_some());
-        if has_clear || self.catalog_checked_at.elapsed() >= CATALOG_CHECK_INTERVAL {
+        // The position must have a partition before its first row can be cached, or its end would
+        // go unnoticed.
+        let has_first_row = !self.follower.stream.changed_tables().is_subset(&self.expected_tables);
+        if has_clear || has_first_row || self.catalog_checked_at.elapsed() >= CATALOG_CHECK_INTERVAL
+        {
             with_timeout(self.follower.cx.timeout, "PostgreSQL", self.check_catalog()).await?;
         }
         let Follower { cx, database, stream, rules, .. } = &mut self.follower;

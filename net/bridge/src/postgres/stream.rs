@@ -1,5 +1,6 @@
 //! A logical replication connection: receives committed changes, and confirms positions.
 
+use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
 use postgres_protocol::escape::{escape_identifier, escape_literal};
@@ -12,7 +13,7 @@ use super::pgoutput::{Lsn, WalDecoder, WalEvent};
 use super::position::LogMark;
 use super::subscription::Subscription;
 use super::waits::LongWait;
-use super::wire::{Fields, ServerError, malformed};
+use super::wire::{Fields, Oid, ServerError, malformed};
 use crate::change::unix_time;
 use crate::database::{Database, DatabaseConfig};
 use crate::error::{Error, Result, with_timeout};
@@ -213,6 +214,11 @@ impl WalStream {
         }
         batch.events.extend(event);
         Ok(())
+    }
+
+    /// The tables and partitions of which this connection has read a change.
+    pub(super) fn changed_tables(&self) -> &HashSet<Oid> {
+        &self.decoder.changed
     }
 
     /// The transaction of which only a part was returned, if any.

@@ -84,7 +84,8 @@ fn schema_changes_that_alter_rows_are_gaps_and_maintenance_is_not() {
     let Some(shop) = Database::postgres().map(Shop::new) else { return };
     let run = |statements: &str| shop.database.query(&format!("SET ROLE app; {statements}"));
     run("CREATE TYPE mood AS ENUM ('sad');
-         CREATE TABLE t (id int PRIMARY KEY, cost numeric, moods mood[]) PARTITION BY LIST (id);
+         CREATE TABLE t (id int PRIMARY KEY, cost numeric, moods mood[], note varchar(9),
+             seen timestamp) PARTITION BY LIST (id);
          CREATE TABLE a PARTITION OF t FOR VALUES IN (7); INSERT INTO t VALUES (7, 1)");
     let rule = "key = 'user:{id}'\ntables.t = {}\nquery = 'SELECT * FROM t WHERE id = {id}'";
     let mut bridge = shop.follow(rule).running();
@@ -102,6 +103,21 @@ fn schema_changes_that_alter_rows_are_gaps_and_maintenance_is_not() {
         ("ALTER TABLE t DETACH PARTITION a", true),
         ("ALTER TABLE t ATTACH PARTITION a FOR VALUES IN (7)", true),
         ("TRUNCATE a; ANALYZE a", true),
+        (
+            "CREATE TABLE c (LIKE t INCLUDING ALL);
+             ALTER TABLE t ATTACH PARTITION c FOR VALUES IN (9)",
+            false,
+        ),
+        ("TRUNCATE c", false),
+        ("DROP TABLE c", false),
+        ("INSERT INTO t VALUES (7, 1), (8, 1)", false),
+        ("DROP TABLE b", true),
+        ("ALTER TABLE t ALTER note TYPE varchar(99)", false),
+        ("ALTER TABLE t ALTER note TYPE text", false),
+        ("ALTER TABLE t ALTER note TYPE varchar(50) USING 'other'", true),
+        ("ALTER TABLE t ALTER seen TYPE timestamptz", true),
+        ("TRUNCATE a; INSERT INTO t VALUES (7, 2); CLUSTER a USING a_pkey; ANALYZE a", true),
+        ("CLUSTER a USING a_pkey", false),
     ] {
         // A start reads the catalog at once.
         bridge.stop();
@@ -114,4 +130,23 @@ fn schema_changes_that_alter_rows_are_gaps_and_maintenance_is_not() {
     }
     run("BEGIN; ALTER TABLE t RENAME TO former; CREATE TABLE t (id int PRIMARY KEY); COMMIT");
     bridge.fails_with("ADD TABLE t; then start again");
+}
+
+#[test]
+fn the_rows_of_a_partition_with_a_short_life_leave_the_cache() {
+    let Some(shop) = Database::postgres().map(Shop::new) else { return };
+    let run = |statements: &str| shop.database.query(&format!("SET ROLE app; {statements}"));
+    run("CREATE TABLE t (id int PRIMARY KEY) PARTITION BY LIST (id)");
+    let _bridge = shop.follow("key = 'user:{id}'\ntables.t = {}").running();
+    let mut cache = shop.node.connect();
+    for (name, end) in [("a", "DROP TABLE a"), ("b", "TRUNCATE b")] {
+        cache.set("user:7", "absent");
+        run(&format!(
+            "CREATE TABLE {name} PARTITION OF t FOR VALUES IN (7); INSERT INTO t VALUES (7)"
+        ));
+        wait_for("the insert", || cache.get("user:7").is_none());
+        cache.set("user:7", "present");
+        run(end);
+        wait_for("the prefix is deleted", || cache.get("user:7").is_none());
+    }
 }
