@@ -1,6 +1,7 @@
 //! The source that imports a file, or all files of a folder in parallel.
 
 use std::fs;
+use std::io::{self, BufRead};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -82,9 +83,16 @@ impl ImportConfig {
         match format {
             FileFormat::Csv => CsvFile::open(path, self).map(|_| Decoder::Csv),
             FileFormat::Jsonl | FileFormat::Json => {
-                let decoder = Decoder::Json { may_be_array: format == FileFormat::Json };
-                let input = input::open_text(path, self.encoding);
-                input.map(|_| decoder).or_stop(format_args!("{name}: cannot read"))
+                let may_be_array = format == FileFormat::Json;
+                let is_blank = input::open_text(path, self.encoding).and_then(is_blank);
+                if is_blank.or_stop(format_args!("{name}: cannot read"))? {
+                    // A folder can have empty parts, and the export of an empty cache has no line.
+                    if path == self.path && (may_be_array || self.key.is_some()) {
+                        return Err(Error::fatal(format!("{name}: the file is empty")));
+                    }
+                    tracing::warn!("{name}: the file is empty");
+                }
+                Ok(Decoder::Json { may_be_array })
             }
             _ if self.key.is_some() => Err(Error::fatal("`key` only applies to jsonl and csv")),
             FileFormat::Backup => input::open(path).map(|_| Decoder::Backup).or_stop(name),
@@ -96,6 +104,11 @@ impl ImportConfig {
             }
         }
     }
+}
+
+fn is_blank(text: impl BufRead) -> io::Result<bool> {
+    let is_space = |byte: &io::Result<u8>| byte.as_ref().is_ok_and(u8::is_ascii_whitespace);
+    Ok(text.bytes().find(|byte| !is_space(byte)).transpose()?.is_none())
 }
 
 enum Decoder {

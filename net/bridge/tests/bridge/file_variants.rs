@@ -202,6 +202,8 @@ fn broken_files_are_refused_with_the_line_that_an_editor_shows() {
         ("a.csv", b"\xff\xfe\0\0i\0\0\0", BY_ID, "UTF-32"),
         ("a.csv", b"PK\x03\x04", BY_ID, "save it as CSV"),
         ("a.csv", b"", BY_ID, "the file is empty"),
+        ("a.json", b"", "", "a.json: the file is empty"),
+        ("a.jsonl", b"\n", BY_ID, "a.jsonl: the file is empty"),
         ("a.csv", b"key,value\n,1\n", "", "a.csv:2: `key` is empty"),
         ("a.csv", b"key,value,expires\na,1,2030-01-01\n", "", "a.csv:2: `expires` must be a Unix"),
         ("a.json", b"[{\"id\":1},\n{\"id\":2}", BY_ID, "line 2: the file ends inside the array"),

@@ -43,6 +43,8 @@ pub(super) struct QueueState {
     pub counts: QueueCounts,
     /// Whether the queue has been missing since the last connection.
     pub was_deleted: bool,
+    /// Whether it was missing at this connection.
+    pub is_new: bool,
 }
 
 /// Opens the queue of a source or target, and remembers its type between connections.
@@ -82,7 +84,7 @@ impl QueueOpener {
         };
         *earlier_type() = Some(*queue_type.as_ref().unwrap_or(&QueueType::Unknown));
         let was_deleted = self.was_deleted.swap(false, Ordering::Relaxed);
-        Ok(QueueState { queue_type, counts, was_deleted })
+        Ok(QueueState { queue_type, counts, was_deleted, is_new: is_missing })
     }
 }
 

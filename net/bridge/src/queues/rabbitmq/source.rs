@@ -125,8 +125,12 @@ impl RabbitSourceConfig {
                 )));
             }
         };
+        let copy = position.and_then(|position| SavedCopy::deserialize(position).ok());
+        let has_read = position == Some(&self.plain_position())
+            || copy.is_some_and(|copy| copy.queue == self.queue);
+        let was_deleted = state.was_deleted || state.is_new && has_read;
         let gap = Gap::in_source(format!("the queue {} was deleted", self.queue));
-        let repair = state.was_deleted.then(|| cx.handle_gap(&gap, self.on_gap(gap.kind)));
+        let repair = was_deleted.then(|| cx.handle_gap(&gap, self.on_gap(gap.kind)));
         Ok(Box::new(RabbitSource {
             config: self.clone(),
             cx: cx.clone(),
@@ -134,7 +138,7 @@ impl RabbitSourceConfig {
             counts: state.counts,
             pace,
             consumer: None,
-            position: position.filter(|position| !position.is_null()).cloned(),
+            position: Some(position.cloned().unwrap_or_default()),
             repair: repair.transpose()?,
             written_copy: None,
             next: None,
@@ -154,6 +158,11 @@ impl RabbitSourceConfig {
 
     pub(crate) fn stores_values(&self) -> bool {
         self.format.stores_values(self.record.as_ref())
+    }
+
+    /// The position without a saved copy. It shows the next run that the queue has existed.
+    fn plain_position(&self) -> Value {
+        self.queue.clone().into()
     }
 
     fn prefix(&self) -> &str {
@@ -218,7 +227,7 @@ impl RabbitSource {
 
     /// Returns a batch that writes the saved copy, if it is still current, and then discards it.
     async fn replay(&mut self, position: &Value) -> Result<Batch> {
-        let mut batch = Batch { position: Some(Value::Null), ..Batch::default() };
+        let mut batch = Batch { position: Some(self.config.plain_position()), ..Batch::default() };
         let is_usable = |copy: &SavedCopy| {
             copy.queue == self.config.queue
                 && (copy.content.has_body() || copy.content.bytes > self.config.message_bytes_max())
@@ -264,7 +273,7 @@ impl RabbitSource {
             let queue = self.config.queue.clone();
             let copy = serde_json::to_value(SavedCopy { queue, ready_messages, content });
             batch.position = Some(copy.or_stop("cannot save a message")?);
-            self.next = Some((received, Some(Value::Null)));
+            self.next = Some((received, Some(self.config.plain_position())));
         } else if !is_redelivered && let Some(retraction) = self.retract_copy() {
             // In a batch of its own, because a bad message would prevent its write.
             batch.changes.push(retraction);

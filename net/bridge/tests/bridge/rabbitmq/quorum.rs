@@ -198,4 +198,14 @@ pub fn only_a_classic_queue_is_created_again(rabbit: &Rabbit) {
     bridge.process.wait_for_log("created the queue own");
     rabbit.delete("own");
     wait_for("the new queue", || bridge.process.log().matches("created the queue").count() == 2);
+    drop(bridge);
+
+    // A queue can also expire while the bridge is stopped.
+    let config = rabbit.consuming(&node, "queue = 'own', on_gap = 'stop'");
+    let bridge = Bridge::start(&folder, &config).running();
+    rabbit.publish("own", set(1, 1).as_bytes());
+    wait_for_keys(&node, 0..2);
+    bridge.stop();
+    rabbit.delete("own");
+    Bridge::start(&folder, &config).fails_with("the queue own was deleted, so changes were missed");
 }
