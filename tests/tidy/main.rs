@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 /// The files that may contain `unsafe`: the engine's memory and its views, the instructions for
 /// checksums, the drivers, the system calls, the queue and the loans of the mesh, and the model of
 /// memory reclamation.
-const UNSAFE_FILES: [&str; 27] = [
+const UNSAFE_FILES: [&str; 28] = [
     "engine/src/packing/sample.rs",
     "engine/src/checksum/x86.rs",
     "engine/src/memory.rs",
@@ -40,6 +40,7 @@ const UNSAFE_FILES: [&str; 27] = [
     "net/uring/src/sys/resources.rs",
     "net/uring/src/sys/sockets.rs",
     "net/uring/src/sys/machine.rs",
+    "net/uring/src/sys/passing.rs",
     "net/uring/src/sys/process.rs",
     "net/uring/src/queue.rs",
     "net/uring/src/client_ring.rs",
@@ -47,9 +48,10 @@ const UNSAFE_FILES: [&str; 27] = [
 ];
 
 /// The files that have ignored tests, and how many. CONTRIBUTING.md says which of them CI runs.
-const IGNORED_TESTS: [(&str, usize); 11] = [
+const IGNORED_TESTS: [(&str, usize); 12] = [
     ("net/bridge/tests/bridge/file_memory.rs", 1),
     ("net/bridge/tests/bridge/kafka/speed.rs", 1),
+    ("net/bridge/tests/bridge/migrate/trial.rs", 1),
     ("net/bridge/tests/bridge/postgres_input.rs", 1),
     ("net/bridge/tests/bridge/rabbitmq.rs", 1),
     ("net/bridge/tests/bridge/sql_speed.rs", 2),
@@ -368,6 +370,7 @@ fn is_target(name: &str) -> bool {
         "net/node/Cargo.toml",
         "net/replication/Cargo.toml",
         "net/worker/Cargo.toml",
+        "net/bridge/tools/Cargo.toml",
         "engine/Cargo.toml",
         "bench/Cargo.toml",
         "tests/fuzz/Cargo.toml",

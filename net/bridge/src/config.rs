@@ -14,6 +14,7 @@ use crate::error::{ErrorContext, Result};
 use crate::files::ImportConfig;
 use crate::gap::{GapKind, OnGap};
 use crate::pipeline::PipelineContext;
+use crate::variables::expand;
 
 const TIMEOUT_SECONDS: u32 = 30;
 const RETRY_SECONDS: u32 = 3600;
@@ -193,35 +194,12 @@ fn expand_strings(value: &mut Value) -> Result<(), String> {
     }
 }
 
-/// Replaces `${NAME}` with an environment variable, and `$${` with `${`.
-pub(crate) fn expand(mut text: &str) -> Result<String, String> {
-    let mut expanded = String::new();
-    while let Some((before, after)) = text.split_once("${") {
-        expanded += before;
-        if before.ends_with('$') {
-            expanded.push('{');
-            text = after;
-            continue;
-        }
-        let (name, rest) = after.split_once('}').ok_or("`${` without `}`")?;
-        expanded += &std::env::var(name).map_err(|_| format!("set the variable {name}"))?;
-        text = rest;
-    }
-    Ok(expanded + text)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     const FILE: &str = "[pipeline.p]\nfrom = { type = 'file', path = 'a.jsonl' }\n\
         to = { type = 'cache', servers = ['a:1'], user = 'u', password = 'secret' }";
-
-    #[test]
-    fn variables_are_expanded() {
-        assert_eq!(expand("$1 ${CARGO_PKG_NAME} $${a}").unwrap(), "$1 ringcache-bridge ${a}");
-        assert_eq!(expand("${NOT_SET}").unwrap_err(), "set the variable NOT_SET");
-    }
 
     #[test]
     fn mistakes_are_named() {

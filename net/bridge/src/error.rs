@@ -16,8 +16,11 @@ pub(crate) struct Error {
 #[derive(Debug, PartialEq)]
 enum FailureKind {
     Transient,
+    /// Transient too.
+    ConnectionRefused,
     Fatal,
     Denied,
+    Login,
 }
 
 impl Error {
@@ -36,6 +39,16 @@ impl Error {
         Self { message: message.to_string(), kind: FailureKind::Denied }
     }
 
+    /// The fatal error for a user or password that a server does not accept.
+    pub(crate) fn login(message: impl Display) -> Self {
+        Self { message: message.to_string(), kind: FailureKind::Login }
+    }
+
+    /// The transient error for a port on which nobody listens.
+    pub(crate) fn connection_refused(message: impl Display) -> Self {
+        Self { message: message.to_string(), kind: FailureKind::ConnectionRefused }
+    }
+
     /// The transient error for a peer that has not answered in time.
     pub(crate) fn timeout(peer: &str, timeout: Duration) -> Self {
         let advice = "check its load and the network, or raise `timeout`";
@@ -43,11 +56,24 @@ impl Error {
     }
 
     pub(crate) fn is_transient(&self) -> bool {
-        self.kind == FailureKind::Transient
+        matches!(self.kind, FailureKind::Transient | FailureKind::ConnectionRefused)
+    }
+
+    pub(crate) fn is_connection_refused(&self) -> bool {
+        self.kind == FailureKind::ConnectionRefused
+    }
+
+    pub(crate) fn is_about_login(&self) -> bool {
+        self.kind == FailureKind::Login
     }
 
     pub(crate) fn is_denied(&self) -> bool {
         self.kind == FailureKind::Denied
+    }
+
+    /// Appends text to the message.
+    pub(crate) fn followed_by(self, text: &str) -> Self {
+        Self { message: self.message + text, ..self }
     }
 
     /// Prefixes the message with `subject` and a colon.

@@ -1,4 +1,4 @@
-//! The HTTP server of the bridge: `/metrics` for Prometheus, and `/health`.
+//! Shows the counters of pipelines: in the log, at `/metrics` for Prometheus, and at `/health`.
 
 use std::net::TcpListener;
 use std::sync::Arc;
@@ -11,6 +11,7 @@ use crate::error::{ErrorContext, Result};
 use crate::pipeline::{PipelineContext, spawn_thread};
 use crate::progress::PipelineCounts;
 
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// A pipeline is down after a stall of this length, or of its `timeout`.
 const STALL_MAX: Duration = Duration::from_secs(10);
 
@@ -129,5 +130,21 @@ impl Site for MetricsSite {
 
     fn tls(&self) -> Option<Arc<rustls::ServerConfig>> {
         None
+    }
+}
+
+/// Logs the counters of each pipeline that has made progress, every 5 seconds. Never returns.
+pub(crate) async fn log_progress(contexts: Vec<PipelineContext>) {
+    let mut logged = vec![0; contexts.len()];
+    loop {
+        tokio::time::sleep(PROGRESS_INTERVAL).await;
+        for (cx, logged) in contexts.iter().zip(&mut logged) {
+            let counts = cx.progress.counts();
+            if counts.changes > *logged {
+                let rate = (counts.changes - *logged) / PROGRESS_INTERVAL.as_secs();
+                tracing::info!("{}: {counts}, {rate} changes/s", cx.name);
+                *logged = counts.changes;
+            }
+        }
     }
 }

@@ -24,6 +24,7 @@ mod pass_progress;
 mod plan;
 mod redis;
 mod session;
+mod strays;
 mod survey;
 mod totals;
 
@@ -41,7 +42,7 @@ use crate::fleet::KeyFilter;
 use crate::pipeline::PipelineContext;
 use crate::progress::PipelineCounts;
 use crate::server_url::{self, ServerUrl};
-use crate::supervisor::{StopSignals, log_progress};
+use crate::signals::StopSignals;
 use crate::{backup, metrics};
 use changed_keys::Reporter;
 use ledger::Ledger;
@@ -96,7 +97,7 @@ pub(crate) async fn run(options: MigrateOptions) -> Result<()> {
     if let Some(address) = &options.http {
         metrics::serve(address, contexts.clone())?;
     }
-    tokio::spawn(log_progress(contexts.clone()));
+    tokio::spawn(metrics::log_progress(contexts.clone()));
     let interruption = async {
         signals.next().await;
         if contexts.iter().all(|cx| !cx.progress.counts().is_incomplete) {
@@ -152,6 +153,13 @@ impl<'m> Migration<'m> {
     async fn run(&self) -> Result<()> {
         let Self { options, to, timeout, .. } = self;
         let cache = self.retry(async || NewCacheState::read(to, *timeout).await).await?;
+        for MigrationSource { url, .. } in
+            self.sources.iter().filter(|source| source.url.database.is_none())
+        {
+            let check =
+                async || with_timeout(*timeout, url.address(), cache.check_differs_from(url)).await;
+            self.retry(check).await?;
+        }
         let mut leftovers = Vec::new();
         if cache.forbids_dumps {
             let cause = "the new cache forbids dumps of its keys (--disable-admin or -X)";
@@ -247,6 +255,7 @@ impl<'m> Migration<'m> {
         if self.options.once {
             return Ok(totals);
         }
+        session.copier.old.warn_of_unreported_commands().await?;
         self.update_all(|counts| counts.is_incomplete = false);
         for (MigrationSource { cx, .. }, totals) in self.sources.iter().zip(totals) {
             let mut leftovers = totals.leftovers(&cx.name);

@@ -4,9 +4,9 @@ use percent_encoding::percent_decode_str;
 use url::Url;
 
 use crate::cache::CacheConfig;
-use crate::config::expand;
 use crate::error::{Error, ErrorContext, Result};
 use crate::tls::TlsConfig;
+use crate::variables::expand;
 
 /// A parsed argument of `--from` or `--to`.
 #[derive(Clone)]
@@ -73,10 +73,10 @@ impl ServerUrl {
 
     /// Adds advice to a refused login whose password may not have been meant as percent-encoded.
     pub fn explain(&self, error: Error) -> Error {
-        match self.has_escapes && !error.is_transient() && error.to_string().contains("login") {
-            true => Error::fatal(format!("{error}; a login is percent-encoded, so write % as %25")),
-            false => error,
+        if self.has_escapes && error.is_about_login() {
+            return error.followed_by("; a login is percent-encoded, so write % as %25");
         }
+        error
     }
 }
 

@@ -35,7 +35,7 @@ use crate::error::{Error, ErrorContext, Result};
 use crate::gap::{Gap, OnGap, Repair};
 use crate::pipeline::{LaterStep, PipelineContext, Source};
 
-pub(crate) use connection::{NodeConnection, NodeDialler};
+pub(crate) use connection::{NodeConnection, NodeDialler, SettingNames};
 pub(crate) use consumer::Consumer;
 use lag::LinkLag;
 use link::{GroupLinks, LinkEvent};
@@ -120,8 +120,11 @@ impl CacheSource {
                 "`prefixes` are no patterns: remove the * of {pattern:?}"
             )));
         }
-        let dialler =
-            Arc::new(NodeDialler::new(config.secret_file.as_deref(), config.tls.as_ref())?);
+        let dialler = Arc::new(NodeDialler::new(
+            config.secret_file.as_deref(),
+            config.tls.as_ref(),
+            SettingNames { secret: "`secret_file`", tls: "`tls`" },
+        )?);
         let (layout, rules) = site::discover(&dialler, &config.nodes, consumer).await?;
         let first = || Bookmark::new(config.copy, rules.is_some());
         let bookmarks = match position {

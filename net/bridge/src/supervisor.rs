@@ -1,22 +1,21 @@
-//! The commands `run` and `check`: starts a thread per pipeline, logs progress, and waits until the
-//! pipelines end or a signal arrives.
+//! The commands `run` and `check`: starts a thread per pipeline, and waits until the pipelines end
+//! or a signal arrives.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::JoinSet;
 
 use crate::checkpoint::{Checkpoint, CheckpointFile};
 use crate::config::{Config, ErrorPolicy, PipelineConfig};
 use crate::endpoints::{SourceConfig, TargetConfig};
 use crate::error::{Error, ErrorContext, Result};
-use crate::metrics;
+use crate::metrics::{self, log_progress};
 use crate::pipeline::{PipelineContext, block_on};
 use crate::postgres::FollowerPosition;
 use crate::runner::Runner;
+use crate::signals::StopSignals;
 
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 const START_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 type Threads = JoinSet<(ErrorPolicy, Result<()>)>;
@@ -33,24 +32,6 @@ pub(crate) struct RunOptions {
     /// Use the checkpoints although `from` or `to` has changed
     #[arg(long)]
     resume: bool,
-}
-
-/// Handlers for SIGTERM and SIGINT. Once they exist, these signals no longer end the process.
-pub(crate) struct StopSignals(Signal, Signal);
-
-impl StopSignals {
-    pub(crate) fn new() -> Result<Self> {
-        let handle = |kind| signal(kind).or_stop("cannot handle signals");
-        Ok(Self(handle(SignalKind::terminate())?, handle(SignalKind::interrupt())?))
-    }
-
-    /// Waits for either signal.
-    pub(crate) async fn next(&mut self) {
-        tokio::select! {
-            _ = self.0.recv() => {}
-            _ = self.1.recv() => {}
-        }
-    }
 }
 
 /// Opens both ends of every pipeline as for a dry run, and logs each result.
@@ -207,20 +188,4 @@ fn stop(contexts: &[PipelineContext]) -> Result<()> {
         }
     }
     result
-}
-
-/// Logs the counters of each pipeline that has made progress, every 5 seconds. Never returns.
-pub(crate) async fn log_progress(contexts: Vec<PipelineContext>) {
-    let mut logged = vec![0; contexts.len()];
-    loop {
-        tokio::time::sleep(PROGRESS_INTERVAL).await;
-        for (cx, logged) in contexts.iter().zip(&mut logged) {
-            let counts = cx.progress.counts();
-            if counts.changes > *logged {
-                let rate = (counts.changes - *logged) / PROGRESS_INTERVAL.as_secs();
-                tracing::info!("{}: {counts}, {rate} changes/s", cx.name);
-                *logged = counts.changes;
-            }
-        }
-    }
 }

@@ -97,7 +97,7 @@ async fn handshake(config: ClientConfig, address: &str, tcp: TcpStream) -> Resul
     match tokio_rustls::TlsConnector::from(Arc::new(config)).connect(name, tcp).await {
         Err(error) if error.kind() == ErrorKind::InvalidData => {
             let error = explained(&error);
-            Err(Error::fatal(format!("TLS with {address}: {error}: check `tls` and the name")))
+            Err(Error::fatal(format!("TLS with {address}: {error}: check the CA and the name")))
         }
         stream => Ok(Box::new(stream.or_retry(format!("TLS with {address}"))?)),
     }
@@ -178,6 +178,9 @@ pub(crate) async fn connect_tcp(address: &str) -> Result<TcpStream> {
     match TcpStream::connect(address).await.and_then(configure) {
         Err(error) if error.kind() == ErrorKind::InvalidInput => {
             Err(Error::fatal(format!("invalid address {address}: write HOST:PORT")))
+        }
+        Err(error) if error.kind() == ErrorKind::ConnectionRefused => {
+            Err(Error::connection_refused(format!("cannot connect to {address}: {error}")))
         }
         stream => stream.or_retry(format!("cannot connect to {address}")),
     }

@@ -8,6 +8,7 @@
 mod application;
 mod events;
 mod forecast;
+mod hits;
 mod nodes;
 mod replay;
 mod report;
@@ -28,7 +29,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::error::{Error, ErrorContext, Result};
 use crate::fleet::{KeyFilter, KeyOrder, KeySorter, PlacementOptions, dump_keys, run_listings};
 use crate::server_url::{self, ServerUrl};
-use crate::supervisor::StopSignals;
+use crate::signals::StopSignals;
 use crate::tls::TlsConfig;
 use forecast::{FleetCounts, History, Snapshot};
 use nodes::LocalNodes;
@@ -208,6 +209,10 @@ impl Trial {
 
     async fn count_fleet(&mut self) -> Result<FleetCounts> {
         let counts = try_join_all(self.servers.iter_mut().map(WatchedServer::count)).await?;
-        Ok(counts.iter().fold(FleetCounts::default(), |sum, counts| sum.plus(counts)))
+        let own = FleetCounts {
+            skipped_steps: self.replay.skipped_steps as f64,
+            ..FleetCounts::default()
+        };
+        Ok(counts.iter().fold(own, |sum, counts| sum.plus(counts)))
     }
 }

@@ -23,7 +23,7 @@ use tokio::sync::{Mutex, Semaphore};
 use self::handshakes::{HandshakeLimit, HandshakePermit};
 use crate::change::unix_time;
 use crate::error::{Error, ErrorContext, Result};
-use crate::supervisor::StopSignals;
+use crate::signals::StopSignals;
 use crate::tls::{TlsConfig, connect_tcp, explained};
 
 /// The maximum number of QUIC connections per `--accept`, including those in a handshake.

@@ -29,7 +29,7 @@ pub(super) enum PartEvent<'a> {
 
 impl AdminConnection {
     pub async fn open(dialler: &NodeDialler, address: &str, timeout: Duration) -> Result<Self> {
-        let node = dialler.dial(address, Purpose::Administration, 0).await.map_err(name_flags)?;
+        let node = dialler.dial(address, Purpose::Administration, 0).await?;
         Ok(Self { node, address: address.to_owned(), timeout, data: vec![0; DATA_BYTES_MAX] })
     }
 
@@ -96,10 +96,4 @@ fn refusal(failure: &AdminFailure) -> Error {
             Error::transient(reason)
         }
     }
-}
-
-/// The dialler's messages name the settings of a pipeline.
-fn name_flags(error: Error) -> Error {
-    let text = error.to_string().replace("`secret_file`", "--secret").replace("`tls`", "--tls");
-    if error.is_transient() { Error::transient(text) } else { Error::fatal(text) }
 }

@@ -24,7 +24,7 @@ use super::transfer::{Phase, Retries, mebibytes};
 use crate::change::unix_time;
 use crate::error::{Error, ErrorContext, Result};
 use crate::manifest::{BackupPlan, Coverage, FORMAT, Manifest, PIECES_MAX, PartEntry, SlotRange};
-use crate::subscription::NodeDialler;
+use crate::subscription::{NodeDialler, SettingNames};
 
 /// The usual size of a part before compression, and so the work that a failure wastes.
 const PART_BYTES: u64 = 64 << 20;
@@ -82,7 +82,8 @@ struct BackupRun<'r> {
 pub(crate) async fn take(options: &BackupOptions) -> Result<ExitCode> {
     let (started, transfer) = (Instant::now(), &options.transfer);
     let location = Location::parse(&with_time(&options.destination, unix_time()), &transfer.store)?;
-    let dialler = NodeDialler::new(options.secret.as_deref(), transfer.tls().as_ref())?;
+    let names = SettingNames { secret: "--secret", tls: "--tls" };
+    let dialler = NodeDialler::new(options.secret.as_deref(), transfer.tls().as_ref(), names)?;
     let store = location.connect(transfer.timeout())?;
     let run = BackupRun { options, location, dialler };
     let (mut retries, mut nodes) = (Retries::new("backup", transfer), options.nodes.clone());
@@ -127,13 +128,12 @@ impl BackupRun<'_> {
             let asked = nodes[0].clone();
             nodes.rotate_left(1);
             let layout = match async { self.connect(&asked).await?.layout().await }.await {
+                Err(error) if error.is_connection_refused() => {
+                    failure = error.followed_by(": is that its --replication-port?");
+                    continue;
+                }
                 Err(error) if error.is_transient() => {
-                    failure = match error.to_string().contains("Connection refused") {
-                        true => {
-                            Error::transient(format!("{error}: is that its --replication-port?"))
-                        }
-                        false => error,
-                    };
+                    failure = error;
                     continue;
                 }
                 layout => layout?,

@@ -87,7 +87,7 @@ impl BinaryConnection {
                 return Ok(());
             }
         }
-        Err(Error::denied("login refused: check USER:PASSWORD@ before the address")
+        Err(Error::login("login refused: check USER:PASSWORD@ before the address")
             .context(&self.socket.address))
     }
 

@@ -93,7 +93,7 @@ impl CacheConnection {
         let hint = "no greeting (is it a port for clients, and is `tls` right?)";
         let greeting = greeting.map_err(|error| error.context(hint))?;
         if greeting.starts_with(b"CLIENT_ERROR unauthenticated") {
-            let refused = Error::fatal("login refused: check `user` and `password`");
+            let refused = Error::login("login refused: check `user` and `password`");
             let (Some(user), Some(password)) = (&config.user, &config.password) else {
                 return Err(refused.context(self.address()));
             };

@@ -90,7 +90,7 @@ impl CacheConfig {
         let asking = async { BinaryConnection::connect(self).await?.stats("settings").await };
         match with_timeout(timeout.min(PROBE_TIME_MAX), "the cache", asking).await {
             Ok(settings) if settings.text("binding_protocol") == Some("binary") => Ok(()),
-            Err(error) if error.is_denied() => Err(error),
+            Err(error) if error.is_about_login() => Err(error),
             _ => Err(text_error),
         }
     }

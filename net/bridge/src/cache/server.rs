@@ -1,5 +1,7 @@
 //! Finds out what a server supports, without changing any record.
 
+use ringcache_protocol::client::ServerStats;
+
 use super::locks::LockPrefixes;
 use super::{CacheConfig, CacheConnection};
 use crate::error::Result;
@@ -12,6 +14,17 @@ const MEMCACHED_EXPIRES_MAX: u32 = i32::MAX as u32;
 const WRITE_PROBE: &[u8] = b"md ~bridge:probe C1 E1\r\n";
 /// There is no class 0, so a server that allows dumps replies `BADCLASS` instead of starting one.
 pub(crate) const DUMP_PROBE: &[u8] = b"lru_crawler metadump 0\r\n";
+
+const SMALL_CAS: &str = "--small-cas";
+
+/// The flag with which a server returns other CAS uniques than it stores, from `stats settings`.
+pub(crate) fn flag_that_hides_uniques(settings: &ServerStats) -> Option<&'static str> {
+    if settings.text("cas_enabled") == Some("no") {
+        Some("-C")
+    } else {
+        settings.text("ringcache_small_cas").map(|_| SMALL_CAS)
+    }
+}
 
 /// The properties of a server that matter to a target.
 pub(super) struct ServerTraits {
@@ -48,12 +61,14 @@ impl ServerTraits {
         } else if reply != "NF" && reply != "EX" {
             return Err(connection.unexpected(&reply).context("cannot write"));
         } else {
-            (settings.text("cas_enabled") == Some("no")).then(|| {
-                format!("{address} cannot store the versions of changes: start it without -C")
+            flag_that_hides_uniques(&settings).map(|flag| {
+                format!("{address} cannot store the versions of changes: start it without {flag}")
             })
         };
         connection.locks = LockPrefixes::of(&settings);
-        connection.stores_versions = no_versions.is_none();
+        // With `--small-cas`, a node stores whole versions, and only returns them cut.
+        connection.stores_versions =
+            no_versions.is_none() || flag_that_hides_uniques(&settings) == Some(SMALL_CAS);
         let is_ringcache = stats.text("ringcache_version").is_some();
         if !is_ringcache {
             connection.expires_max = MEMCACHED_EXPIRES_MAX;

@@ -29,6 +29,11 @@ impl PlacementOptions {
     /// The clients' list.
     pub fn list(&self, from: &[ServerUrl]) -> Result<ClientList> {
         let addresses = Vec::from_iter(from.iter().map(|url| url.address().to_owned()));
+        // A trial prints the list as a flag, which operators paste into a shell.
+        let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "-_.:/[]%".contains(letter);
+        if let Some(entry) = self.client_servers.iter().find(|entry| !entry.chars().all(is_plain)) {
+            return Err(Error::fatal(format!("--client-servers: {entry:.80?} is no HOST:PORT")));
+        }
         match self.client_servers.len() {
             0 => Ok(ClientList(addresses)),
             count if count == addresses.len() => Ok(ClientList(self.client_servers.clone())),
@@ -71,10 +76,13 @@ pub(crate) struct DetectedHashing {
     pub servers: Vec<String>,
     /// The part of the sample that it explains, from 0 to 1.
     pub share: f64,
-    /// Whether it explains nearly all keys of some server. The other keys are then leftovers,
-    /// because a second kind of client would have keys everywhere.
-    #[serde(skip)]
-    pub is_conclusive: bool,
+}
+
+impl DetectedHashing {
+    /// Whether the sample shows no other kind of client.
+    pub fn explains_all(&self) -> bool {
+        self.share > CONCLUSIVE_SHARE
+    }
 }
 
 impl PlacementSample {
@@ -111,7 +119,8 @@ impl PlacementSample {
             held[usize::from(*server)] += 1.0;
         }
         let (all, mut servers) = (self.0.len() as f64, Vec::new());
-        let (mut explained, mut by_chance, mut is_conclusive) = (0.0, 0.0, false);
+        let mut explained = 0.0;
+        let mut by_chance = 0.0;
         for row in keys {
             let expected = |at: usize| row.iter().sum::<f64>() * held[at] / all;
             let excess = |at: &usize| row[*at] - expected(*at);
@@ -120,16 +129,10 @@ impl PlacementSample {
                 return None;
             }
             (explained, by_chance) = (explained + row[best], by_chance + expected(best));
-            is_conclusive |= row[best] > CONCLUSIVE_SHARE * held[best];
             servers.push(list.0[best].clone());
         }
         let is_significant = explained - by_chance > SIGNIFICANCE * f64::sqrt(by_chance);
-        is_significant.then(|| DetectedHashing {
-            name,
-            servers,
-            share: explained / all,
-            is_conclusive,
-        })
+        is_significant.then(|| DetectedHashing { name, servers, share: explained / all })
     }
 }
 

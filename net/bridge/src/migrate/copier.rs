@@ -46,7 +46,7 @@ impl<'m> Copier<'m> {
     pub async fn connect(migration: &'m Migration<'m>, cache_bytes: u64) -> Result<Self> {
         let connecting = async { migration.to.access.connect().await?.with_lock_prefixes().await };
         let connection = with_timeout(migration.timeout, "the new cache", connecting).await?;
-        let copies = Copies { connection, marks: &migration.marks };
+        let copies = Copies { connection, marks: &migration.marks, backdated: 0 };
         let page_bytes = (cache_bytes / PAGES_PER_CACHE_MIN)
             .clamp(*PAGE_BYTES.start(), *PAGE_BYTES.end()) as usize;
         let old = OldFleet::connect(migration).await?;
@@ -163,16 +163,26 @@ impl<'m> Copier<'m> {
         probes: &[Probe],
     ) -> Result<Vec<Settlement>> {
         let migration @ Migration { options, ledger, timeout, .. } = self.migration;
-        let mut readings = self.old.read(probes).await?.into_iter();
+        let names = Vec::from_iter(keys.iter().map(|due| due.key.clone()));
+        // Each write has a condition, so the copies may be looked up before the originals are read.
+        let looking_up = with_timeout(
+            *timeout,
+            "the new cache",
+            self.copies.connection.uniques_and_sizes(&names),
+        );
+        let (readings, records) = tokio::try_join!(self.old.read(probes), looking_up)?;
+        let mut readings = readings.into_iter();
         let decide = |(due, probes): (&mut DueKey<'_>, &[Probe])| {
             let (votes, owner) =
                 (readings.by_ref().take(probes.len()), migration.owners.of(&due.key));
             let it = due.state.decide(votes.collect(), owner, |at| migration.source(at).is_vague);
-            ((due.key.clone(), it.digest), (it.server, it.original))
+            (it.digest, (it.server, it.original))
         };
-        let ((names, digests), originals): ((Vec<_>, Vec<_>), _) =
+        let (digests, originals): (Vec<_>, _) =
             keys.iter_mut().zip(probes.chunk_by(Probe::has_same_key)).map(decide).unzip();
-        let comparing = self.copies.compare(&names, originals);
+        let comparing = self
+            .copies
+            .compare(&names, &records, originals, |at| keys[at].state.was_deleted(now()));
         let mut comparisons = with_timeout(*timeout, "the new cache", comparing).await?;
         for ((due, it), digest) in keys.iter_mut().zip(&mut comparisons).zip(&digests) {
             match it.status {
@@ -213,7 +223,9 @@ impl<'m> Copier<'m> {
             }
             Ok(found)
         };
-        keys.iter_mut().zip(comparisons).zip(digests).map(record).collect()
+        let found = keys.iter_mut().zip(comparisons).zip(digests).map(record).collect();
+        with_timeout(*timeout, "the new cache", self.copies.await_backdating()).await?;
+        found
     }
 
     async fn correct(&mut self, keys: &[DueKey<'_>], comparisons: &mut [Comparison]) -> Result<()> {

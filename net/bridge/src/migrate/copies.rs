@@ -62,17 +62,21 @@ pub(super) struct Comparison {
 pub(super) struct Copies<'m> {
     pub connection: CacheConnection,
     pub marks: &'m CopyMarks,
+    /// The commands of [`Copies::backdate`] whose replies are unread.
+    pub backdated: usize,
 }
 
 impl Copies<'_> {
-    /// Compares each key's state in the new cache with the element of `originals` at the same
-    /// index. Reads only values that are as large as their originals.
+    /// Compares the `records` of keys in the new cache, given by CAS unique and size, with the
+    /// `originals` at the same index. Reads only values that are as large as their originals.
+    /// `was_deleted` says whether an original is absent because a client has deleted it.
     pub async fn compare(
         &mut self,
         keys: &[Bytes],
+        records: &[Option<(u64, usize)>],
         (servers, originals): (Vec<u16>, Vec<Original>),
+        was_deleted: impl Fn(usize) -> bool,
     ) -> Result<Vec<Comparison>> {
-        let records = self.connection.uniques_and_sizes(keys).await?;
         let may_be_same = |at: &usize| match (&originals[*at], records[*at]) {
             (Ok(Action::Set { value, .. }), Some((_, size))) => value.len() == size,
             _ => false,
@@ -90,9 +94,9 @@ impl Copies<'_> {
         let unique = |at: usize| records[at].map(|(unique, _)| unique);
         let mark = |at| unique(at).filter(|it| self.marks.server_of(&keys[at], *it).is_some());
         let mut marks = Vec::from_iter((0..keys.len()).map(mark));
-        // A new value on the old server still replaces a touched copy.
-        let is_at_risk =
-            |at: &usize| !is_equal[*at] && (has_value[*at] || originals[*at] == Ok(Action::Delete));
+        // A new value or a delete on the old server still applies to a touched copy.
+        let has_lapsed = |at: usize| originals[at] == Ok(Action::Delete) && !was_deleted(at);
+        let is_at_risk = |at: &usize| !is_equal[*at] && (has_value[*at] || has_lapsed(*at));
         let at_risk = (0..keys.len()).filter(is_at_risk).filter_map(|at| Some((at, marks[at]?)));
         for at in self.find_touched(keys, at_risk.collect()).await? {
             marks[at] = None;
@@ -161,7 +165,7 @@ impl Copies<'_> {
         Ok(())
     }
 
-    /// Gives new copies the ages of their originals.
+    /// Gives new copies the ages of their originals. Call [`Copies::await_backdating`] next.
     pub async fn backdate(&mut self, copies: &[(&Bytes, CopyAge)]) -> Result<()> {
         let mut requests = Vec::new();
         for (key, age) in copies {
@@ -169,8 +173,12 @@ impl Copies<'_> {
             age.append_to(&mut requests);
             requests.extend_from_slice(b"\r\n");
         }
-        self.connection.send(&requests).await?;
-        for _ in copies {
+        self.backdated = copies.len();
+        self.connection.send(&requests).await
+    }
+
+    pub async fn await_backdating(&mut self) -> Result<()> {
+        for _ in 0..std::mem::take(&mut self.backdated) {
             self.connection.parse_line(|_| ()).await?;
         }
         Ok(())

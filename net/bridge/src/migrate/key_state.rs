@@ -31,6 +31,8 @@ struct Claim {
     /// The CAS unique and the expiry in the last listing.
     listed: Option<(u64, u32)>,
     has_had_value: bool,
+    /// Whether the last report was that of an eviction.
+    is_evicted: bool,
 }
 
 /// The result of a key's last comparison and correction.
@@ -64,12 +66,16 @@ pub(super) struct KeyState {
 
 impl KeyState {
     pub fn note_write(&mut self, server: u16) {
-        self.claim(server).evidence = Evidence::Reported;
+        let claim = self.claim(server);
+        claim.evidence = Evidence::Reported;
+        claim.is_evicted = false;
     }
 
     /// An eviction explains why the next listing lacks the key.
     pub fn note_eviction(&mut self, server: u16) {
-        self.claim(server).listed = None;
+        let claim = self.claim(server);
+        claim.listed = None;
+        claim.is_evicted = true;
     }
 
     /// The new cache has a copy from `server`, perhaps from an earlier run.
@@ -96,6 +102,18 @@ impl KeyState {
             };
             self.is_due |= listed != before || is_unknown;
         }
+    }
+
+    /// Whether this run has seen the key on a server, or a client's change of it there.
+    pub fn was_on(&self, server: u16) -> bool {
+        self.claims.iter().any(|claim| claim.server == server)
+    }
+
+    /// For a key that the old servers lack: whether a client has deleted it since it was copied.
+    /// Otherwise it may have expired or been evicted.
+    pub fn was_deleted(&self, now: u32) -> bool {
+        let Settlement { digest, expires, .. } = self.settlement;
+        digest != 0 && !is_past(expires, now) && !self.claims.iter().any(|claim| claim.is_evicted)
     }
 
     /// Whether neither side has the key, so that nothing is left for a delete to outvote.

@@ -31,7 +31,7 @@ pub(super) enum LeftoverReason {
     OldCopies,
     /// Keys with a --lock-prefix of the old or the new cache
     Locks,
-    /// Keys on other servers than --client-hashing says, if the fleet does not confirm that rule
+    /// Keys on other servers than --client-hashing says, which another client may use there
     Misplaced,
 }
 

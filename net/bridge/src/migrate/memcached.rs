@@ -1,6 +1,8 @@
 //! A memcached as the old server: `lru_crawler` lists its keys, and `watch` reports changes.
 
 use std::num::NonZeroU32;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -24,6 +26,10 @@ pub(super) struct Memcached {
     watcher: JoinSet<()>,
     /// The numbers of reports that the server has dropped.
     drop_counters: [Option<u64>; 2],
+    /// The reports of deletes. `None` if the server sends none.
+    reported_deletes: Option<Arc<AtomicU64>>,
+    /// `delete_hits` when the reports began, and at the last look.
+    delete_hits: [u64; 2],
 }
 
 impl Memcached {
@@ -36,11 +42,20 @@ impl Memcached {
     ) -> Result<Self> {
         let config = url.access.clone();
         let connection = config.connect().await?.with_lock_prefixes().await?;
-        let mut server =
-            Self { config, connection, timeout, watcher: JoinSet::new(), drop_counters: [None; 2] };
+        let mut server = Self {
+            config,
+            connection,
+            timeout,
+            watcher: JoinSet::new(),
+            drop_counters: [None; 2],
+            reported_deletes: None,
+            delete_hits: [0; 2],
+        };
         if let Some(changed) = changed {
             server.watch(changed).await?;
             server.has_dropped_reports().await?;
+            let [deletes] = read_stats(&mut server.connection, ["delete_hits"]).await?;
+            server.delete_hits = [deletes.unwrap_or(0); 2];
         }
         Ok(server)
     }
@@ -53,10 +68,14 @@ impl Memcached {
             let effect = "copies of deleted keys stay until the next check";
             tracing::warn!("{}: this memcached does not report deletes: {effect}", log.address());
         }
+        let deletes = Arc::<AtomicU64>::default();
+        self.reported_deletes = has_deletes.then(|| Arc::clone(&deletes));
         self.watcher.spawn(async move {
             while let Ok(line) = log.line().await {
+                let kind = field(&line, "type=");
+                deletes.fetch_add((kind == Some(b"deleted")).into(), Ordering::Relaxed);
                 match key_field(&line) {
-                    Some(key) => changed.add(key, field(&line, "type=") == Some(b"eviction")),
+                    Some(key) => changed.add(key, kind == Some(b"eviction")),
                     // A line without a key reports that events were dropped.
                     None => changed.note_gap(),
                 }
@@ -100,6 +119,22 @@ impl OldServer for Memcached {
         let names = ["log_watchers", "log_watcher_sent"];
         let [watchers, sent] = read_stats(&mut self.connection, names).await?;
         Ok(watchers.or(sent) > Some(0))
+    }
+
+    async fn unreported_commands(&mut self) -> Result<Vec<&'static str>> {
+        let names = ["incr_hits", "decr_hits", "delete_hits"];
+        let counts = read_stats(&mut self.connection, names).await?;
+        let [increments, decrements, deletes] = counts.map(Option::unwrap_or_default);
+        // The reports of the latest deletes may be on their way. The binary protocol causes none.
+        let [first, earlier] = self.delete_hits;
+        self.delete_hits[1] = deletes;
+        let hides_deletes = match &self.reported_deletes {
+            Some(reported) => first + reported.load(Ordering::Relaxed) < earlier,
+            None => deletes > 0,
+        };
+        let all =
+            [(increments + decrements > 0, "counters (incr, decr)"), (hides_deletes, "deletes")];
+        Ok(all.into_iter().filter(|(is_used, _)| *is_used).map(|(_, name)| name).collect())
     }
 
     fn keys(&self, sink: KeySink, _: Option<NonZeroU32>) -> BoxFuture<'static, Result<()>> {

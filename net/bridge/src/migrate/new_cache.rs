@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use crate::cache::{CacheConfig, CacheConnection, DUMP_PROBE, Primaries};
-use crate::error::{Result, with_timeout};
+use crate::cache::{CacheConfig, CacheConnection, DUMP_PROBE, Primaries, flag_that_hides_uniques};
+use crate::error::{Error, Result, with_timeout};
 use crate::server_url::ServerUrl;
 
 /// The state of all primaries of the new cache together.
@@ -21,6 +21,9 @@ pub(super) struct NewCacheState {
     pub memory_bytes: u64,
     pub evictions: u64,
     flushes: u64,
+    /// The process ID of each primary.
+    pids: Vec<Option<u64>>,
+    cluster: Option<String>,
 }
 
 impl NewCacheState {
@@ -45,10 +48,38 @@ impl NewCacheState {
             && self.primaries == earlier.primaries
     }
 
+    /// Errors: the memcached or Ringcache at `old` is a part of this cache, under any name.
+    pub async fn check_differs_from(&self, old: &ServerUrl) -> Result<()> {
+        let mut source = old.access.connect().await.map_err(|error| old.explain(error))?;
+        let stats = source.stats("stats").await?;
+        let mut is_same = self.cluster.is_some() && self.cluster == stats.cluster_id();
+        for (address, pid) in self.primaries.addresses.iter().zip(&self.pids) {
+            if pid.is_some() && *pid == stats.number("pid") {
+                let mut target = CacheConnection::open(&self.access, address).await?;
+                is_same |= share_counters(&mut target, &mut source).await?;
+            }
+        }
+        if is_same {
+            return Err(Error::fatal(format!(
+                "{} is both an old server and the new cache: name the new cache with --to",
+                old.address()
+            )));
+        }
+        Ok(())
+    }
+
     async fn add_node(&mut self, address: &str) -> Result<()> {
         let mut node = CacheConnection::open(&self.access, address).await?;
         let (stats, settings) = (node.stats("stats").await?, node.stats("stats settings").await?);
         let number = |name| stats.number(name).unwrap_or(0);
+        if let Some(flag) = flag_that_hides_uniques(&settings) {
+            return Err(Error::fatal(format!(
+                "{address} has {flag}, but the migration recognizes its copies by their CAS \
+                 uniques: start the new cache without that flag, and add it afterwards"
+            )));
+        }
+        self.pids.push(stats.number("pid"));
+        self.cluster = stats.cluster_id();
         self.refuses_when_full |= settings.text("evictions") == Some("off");
         self.is_ringcache = stats.text("ringcache_version").is_some();
         self.has_records |= stats.number("curr_items") != Some(0);
@@ -59,4 +90,14 @@ impl NewCacheState {
         self.forbids_dumps |= reply.starts_with(b"CLIENT_ERROR") || reply.ends_with(b"not allowed");
         Ok(())
     }
+}
+
+/// Whether two connections lead to one process. In containers, many have the same ID and start.
+/// But only one process counts the requests of both connections, in the order of their sending.
+async fn share_counters(one: &mut CacheConnection, other: &mut CacheConnection) -> Result<bool> {
+    let read = async |connection: &mut CacheConnection| {
+        Ok::<_, Error>(connection.stats("stats").await?.number("bytes_read"))
+    };
+    let counts = [read(one).await?, read(other).await?, read(one).await?, read(other).await?];
+    Ok(counts.is_sorted_by(|earlier, later| earlier < later))
 }

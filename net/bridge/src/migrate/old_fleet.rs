@@ -1,5 +1,6 @@
 //! The connections to all old servers, which are asked at the same time.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -22,6 +23,8 @@ pub(super) struct OldFleet<'m> {
     migration: &'m Migration<'m>,
     pub servers: Vec<Box<dyn OldServer>>,
     pub changed: Arc<ChangedKeys>,
+    /// The commands of which the operator was warned.
+    unreported: BTreeSet<&'static str>,
 }
 
 /// A key on one server, before its value is read.
@@ -49,7 +52,12 @@ impl<'m> OldFleet<'m> {
             let connected = connect_old(&source.url, source.cx.timeout, reporter).await;
             connected.map_err(|error| error.context(&source.cx.name))
         });
-        Ok(Self { migration, servers: try_join_all(connecting).await?, changed })
+        Ok(Self {
+            migration,
+            servers: try_join_all(connecting).await?,
+            changed,
+            unreported: BTreeSet::new(),
+        })
     }
 
     /// Records a gap for each server that has silently dropped reports.
@@ -63,6 +71,21 @@ impl<'m> OldFleet<'m> {
 
     pub async fn has_lagging_follower(&mut self) -> Result<bool> {
         Ok(self.ask_all(async |_, it| it.has_lagging_follower().await).await?.contains(&true))
+    }
+
+    /// Warns once of each kind of command that makes a switch without a pause unsafe.
+    pub async fn warn_of_unreported_commands(&mut self) -> Result<()> {
+        let commands = self.ask_all(async |_, server| server.unreported_commands().await).await?;
+        for name in commands.concat() {
+            if self.unreported.insert(name) {
+                tracing::warn!(
+                    "a switch without a pause is not safe for this traffic: the old servers do not \
+                     report {name}, so the copies lag until the next check, and clients that move \
+                     would read older values. Stop the writes, and press Ctrl-C before clients move"
+                );
+            }
+        }
+        Ok(())
     }
 
     /// Looks each key up on its server.

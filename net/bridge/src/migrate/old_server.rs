@@ -34,6 +34,11 @@ pub(super) trait OldServer {
         Ok(false)
     }
 
+    /// The commands that clients use, and whose effects the server does not report.
+    async fn unreported_commands(&mut self) -> Result<Vec<&'static str>> {
+        Ok(Vec::new())
+    }
+
     /// Lists every key that exists during the whole listing, some perhaps twice. Where that takes
     /// commands for each key, it keeps to `rate`. The future has its own timeouts.
     fn keys(&self, sink: KeySink, rate: Option<NonZeroU32>) -> BoxFuture<'static, Result<()>>;

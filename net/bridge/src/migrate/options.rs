@@ -31,6 +31,9 @@ pub(crate) struct MigrateOptions {
     /// Copy only keys that begin with one of these
     #[arg(long, num_args = 1..)]
     prefix: Vec<String>,
+    /// Leave the keys that begin with one of these alone, for another command
+    #[arg(long, value_name = "PREFIX", num_args = 1..)]
+    exclude_prefix: Vec<String>,
     /// Copy and exit, instead of following changes until SIGINT or SIGTERM
     #[arg(long)]
     pub(super) once: bool,
@@ -116,8 +119,10 @@ impl MigrateOptions {
 
     pub(super) fn key_filter(&self) -> KeyFilter {
         let prefixes = self.prefix.clone();
+        let excluded = self.exclude_prefix.clone();
         Arc::new(move |key| {
-            prefixes.is_empty() || prefixes.iter().any(|it| key.starts_with(it.as_bytes()))
+            let begins = |prefix: &String| key.starts_with(prefix.as_bytes());
+            (prefixes.is_empty() || prefixes.iter().any(begins)) && !excluded.iter().any(begins)
         })
     }
 }

@@ -58,7 +58,7 @@ impl<'m> KeyOwners<'m> {
                 found.name,
                 found.servers.join(" ")
             );
-            if self.named.is_some() || !found.is_conclusive {
+            if self.named.is_some() {
                 tracing::warn!("{finding}; if the clients hash like that, use it");
                 return unconfirmed;
             }

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::ages::BytesByAge;
-use super::copies::KeyStatus;
 use super::key_state::KeyState;
 use super::ledger::successor;
 use super::leftovers::LeftoverReason;
+use super::strays::Strays;
 use super::totals::KeyTotals;
 use super::{Migration, now};
 use crate::error::Result;
@@ -32,7 +32,8 @@ pub(super) struct Plan<'m> {
     /// By server: the keys that need not be read.
     pub totals: Vec<KeyTotals>,
     pub ages: BytesByAge,
-    /// Why keys on other servers than their owners count as left behind.
+    strays: Strays,
+    /// Why all keys on other servers than their owners count as left behind.
     doubt: Option<LeftoverReason>,
 }
 
@@ -47,6 +48,7 @@ impl<'m> Plan<'m> {
             unversioned_keys: 0,
             totals: vec![KeyTotals::default(); migration.sources.len()],
             ages: BytesByAge::default(),
+            strays: Strays::default(),
             doubt: migration.owners.judge(),
         }
     }
@@ -63,7 +65,10 @@ impl<'m> Plan<'m> {
         for entries in listed[..count].chunk_by(|one, other| one.key == other.key) {
             keys.entry(entries[0].key.clone()).or_default().1 = entries;
         }
-        let Some((last, _)) = keys.last_key_value() else { return Ok(None) };
+        let Some((last, _)) = keys.last_key_value() else {
+            std::mem::take(&mut self.strays).count(self.doubt, &mut self.totals);
+            return Ok(None);
+        };
         self.next = successor(last);
         let mut due = Vec::new();
         for (key, (state, entries)) in keys {
@@ -72,6 +77,17 @@ impl<'m> Plan<'m> {
         listed.drain(..count);
         self.due_keys += due.len() as u64;
         Ok(Some(due))
+    }
+
+    fn note_strays(&mut self, records: &[&ListedKey], owner: u16, state: &KeyState) {
+        let successor = records.iter().copied().find(|record| record.server == owner);
+        for stray in records.iter().filter(|record| record.server != owner) {
+            if state.was_on(owner) {
+                self.strays.add_superseded(stray, successor);
+            } else {
+                self.strays.add_lone(stray);
+            }
+        }
     }
 
     fn merge_key(
@@ -85,14 +101,10 @@ impl<'m> Plan<'m> {
             entries.iter().partition(|it| it.server == NEW_CACHE);
         let (mut state, owner) = (before.clone(), self.migration.owners.of(&key));
         let latest = old.iter().min_by_key(|it| it.idle_seconds);
-        for misplaced in old.iter().filter(|it| owner.is_some_and(|owner| owner != it.server)) {
-            let totals = &mut self.totals[usize::from(misplaced.server)];
-            match self.doubt {
-                Some(reason) => totals.count(KeyStatus::Skipped(reason)),
-                None => totals.misplaced += 1,
-            }
-        }
         state.note_listing(&old, self.is_baseline, now());
+        if let Some(owner) = owner {
+            self.note_strays(&old, owner, &state);
+        }
         let unique = records.first().map(|record| record.unique);
         // During a move, two nodes list the key.
         if unique != state.settlement.unique || records.len() > 1 || !self.trusts_uniques {

@@ -239,7 +239,7 @@ fn original(replies: (Value, Value)) -> Result<Original> {
 fn classify(error: RedisError) -> Error {
     match (error.kind(), error.code()) {
         (ErrorKind::AuthenticationFailed, _) | (_, Some("NOAUTH" | "WRONGPASS" | "NOPERM")) => {
-            Error::fatal(format!("{error}: check the login in --from, and its rights"))
+            Error::login(format!("{error}: check the login in --from, and its rights"))
         }
         (ErrorKind::RESP3NotSupported, _) => Error::fatal("following needs Redis 6: use --once"),
         _ => Error::transient(error),

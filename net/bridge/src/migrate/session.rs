@@ -25,6 +25,8 @@ const REPORT_DELAY_MAX: Duration = Duration::from_millis(1200);
 const RECHECK_PAUSES: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
 /// A full node continues to evict for a moment after the last write.
 const EVICTION_DELAY: Duration = Duration::from_millis(1200);
+/// How often the kinds of commands at the old servers are looked at, between two checks.
+const TRAFFIC_INTERVAL: Duration = Duration::from_secs(3);
 /// How often the last pass is tried while reports of changes are being lost.
 const LAST_PASSES_MAX: u32 = 3;
 
@@ -120,15 +122,21 @@ impl<'m> Session<'m> {
         let changed = Arc::clone(&self.copier.old.changed);
         let mut is_switching_over = self.migration.is_switching_over.clone();
         let pause = sleep(seconds(self.migration.options.check_every.get()));
-        let due = async {
+        let mut due = std::pin::pin!(async {
             tokio::select! {
                 biased;
                 _ = is_switching_over.wait_for(|is_switching_over| *is_switching_over) => true,
                 () = changed.wait_for_gap() => false,
                 () = pause => false,
             }
-        };
-        self.copier.follow_until(due).await
+        });
+        loop {
+            let waiting = tokio::time::timeout(TRAFFIC_INTERVAL, &mut due);
+            if let Ok(is_switching_over) = self.copier.follow_until(waiting).await? {
+                return Ok(is_switching_over);
+            }
+            self.copier.old.warn_of_unreported_commands().await?;
+        }
     }
 
     /// Finds the changes that the old servers have not reported.
@@ -144,6 +152,7 @@ impl<'m> Session<'m> {
         self.migration.update_all(|counts| counts.blocked_since = None);
         let mut totals = result?;
         self.excuse_deletes(&mut totals).await?;
+        self.copier.old.warn_of_unreported_commands().await?;
         Ok(totals)
     }
 

@@ -1,9 +1,13 @@
 //! The results of a pass over the keys, as numbers.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use super::copies::KeyStatus;
 use super::leftovers::{Leftover, LeftoverReason};
+use super::owners::NO_HASHING;
+
+const SHOWN_PREFIXES_MAX: usize = 10;
 
 /// The number of keys with each [`KeyStatus`], as the comparison found them.
 #[derive(Clone, Default)]
@@ -17,8 +21,10 @@ pub(super) struct KeyTotals {
     gone: u64,
     /// For `--verify`: keys that keep changing, and whose copies follow.
     pub lagging: u64,
-    /// Keys that the clients hash to another server.
-    pub misplaced: u64,
+    /// Leftovers of keys that the clients hash to another server.
+    misplaced: u64,
+    /// The prefixes of the skipped keys that are hashed to another server, with their numbers.
+    stray_prefixes: BTreeMap<LeftoverReason, BTreeMap<String, u64>>,
     /// Whether reports were lost during the last pass of a switch-over.
     pub has_gap: bool,
 }
@@ -37,6 +43,14 @@ impl KeyTotals {
         }
     }
 
+    /// Counts keys that are hashed to another server. With a `doubt`, clients may still use them.
+    pub fn count_strays(&mut self, prefix: &[u8], keys: u64, doubt: Option<LeftoverReason>) {
+        let Some(reason) = doubt else { return self.misplaced += keys };
+        *self.skipped.entry(reason).or_default() += keys;
+        let name = format!("`{}*`", prefix.escape_ascii());
+        *self.stray_prefixes.entry(reason).or_default().entry(name).or_default() += keys;
+    }
+
     /// The new cache has lost nothing, so clients have deleted the records that are gone.
     pub fn excuse_gone(&mut self) {
         self.foreign += std::mem::take(&mut self.gone);
@@ -52,7 +66,26 @@ impl KeyTotals {
         counts.retain(|_, keys| *keys > 0);
         let counted = counts.into_iter().map(|(reason, keys)| (reason, Some(keys)));
         let all = counted.chain(self.has_gap.then_some((LeftoverReason::LostChanges, None)));
-        all.map(|(reason, keys)| Leftover::new(server, reason, keys)).collect()
+        let leftover =
+            |(reason, keys)| Leftover::new(server, reason, keys).with_advice(self.advice(reason));
+        all.map(leftover).collect()
+    }
+
+    fn advice(&self, reason: LeftoverReason) -> String {
+        let Some(prefixes) = self.stray_prefixes.get(&reason) else {
+            return reason.advice().to_owned();
+        };
+        let mut prefixes = Vec::from_iter(prefixes);
+        prefixes.sort_by_key(|(_, keys)| Reverse(**keys));
+        let shown = prefixes.iter().take(SHOWN_PREFIXES_MAX);
+        let shown = Vec::from_iter(shown.map(|(name, keys)| format!("{keys} {name}"))).join(", ");
+        format!(
+            "{}. The library sends these to another server: {shown}. If a second kind of client \
+             uses them, add --exclude-prefix, and copy them in a second command with --prefix and \
+             --client-hashing {NO_HASHING}. Otherwise they are leftovers, which may have deleted \
+             values: name the library with --client-hashing, and do not copy them",
+            reason.advice()
+        )
     }
 
     /// Describes the differences, or with `is_corrected` what was done about them.

@@ -28,6 +28,14 @@ pub(crate) struct NodeDialler {
     tls: Option<TlsConfig>,
     /// The ID of this subscriber. A node closes an older link with the same ID.
     id: u128,
+    names: SettingNames,
+}
+
+/// What messages call the settings of a [`NodeDialler`].
+#[derive(Clone, Copy)]
+pub(crate) struct SettingNames {
+    pub secret: &'static str,
+    pub tls: &'static str,
 }
 
 /// A connection whose handshake is complete.
@@ -39,18 +47,23 @@ pub(crate) struct NodeConnection {
 
 impl NodeDialler {
     /// Errors: the file with the secret cannot be read.
-    pub fn new(secret_file: Option<&Path>, tls: Option<&TlsConfig>) -> Result<Self> {
+    pub fn new(
+        secret_file: Option<&Path>,
+        tls: Option<&TlsConfig>,
+        names: SettingNames,
+    ) -> Result<Self> {
         let read = |path: &Path| -> Result<_> {
             let file = std::fs::read(path).or_stop(path.display())?;
             let secrets =
                 Secrets::parse(&file).map_err(|it| Error::fatal(it).context(path.display()))?;
-            secrets.warning().inspect(|warning| tracing::warn!("`secret_file`: {warning}"));
+            secrets.warning().inspect(|warning| tracing::warn!("{}: {warning}", names.secret));
             Ok((path.to_owned(), Mutex::new(secrets)))
         };
         Ok(Self {
             secrets: secret_file.map(read).transpose()?,
             tls: tls.cloned(),
             id: u128::from_le_bytes(random()?),
+            names,
         })
     }
 
@@ -63,7 +76,7 @@ impl NodeDialler {
                 .map_err(|it| it.to_string())
                 .and_then(|file| secrets.replace(&file))
         {
-            tracing::warn!("`secret_file`: {error}; the previous secret stays in use");
+            tracing::warn!("{}: {error}; the previous secret stays in use", self.names.secret);
         }
         secrets.clone()
     }
@@ -104,11 +117,13 @@ impl NodeDialler {
         {
             return Err(Error::transient(conflict));
         }
-        received.or_retry("no handshake (check `tls`, the port, and the log of the node)")?;
+        let SettingNames { secret, tls } = self.names;
+        received
+            .or_retry(format!("no handshake (check {tls}, the port, and the log of the node)"))?;
         match greeting.handle_bytes(&reply) {
             Ok(other) => node.shards = other.map_or(1, |other| other.shards.max(1)),
             Err(GreetingError::Secret) => {
-                return Err(Error::fatal("`secret_file` must match its --replication-secret"));
+                return Err(Error::fatal(format!("{secret} must match its --replication-secret")));
             }
             Err(error) => return Err(Error::transient(error)),
         }

@@ -11,6 +11,7 @@ use ringcache_uring::sys::kill_with_parent;
 use tokio::net::UnixStream;
 
 use super::forecast::SizeCounts;
+use super::hits::Differences;
 use super::{ROUND, TIMEOUT};
 use crate::cache::CacheConnection;
 use crate::error::{Error, ErrorContext, Result, with_timeout};
@@ -32,8 +33,8 @@ pub(super) struct LocalNode {
     connection: CacheConnection,
     /// The memory that it represents.
     bytes: u64,
-    /// Its hits minus those of the servers.
-    pub extra_hits: i64,
+    /// The lookups that it has answered differently than the servers.
+    pub differences: Differences,
     _process: NodeProcess,
 }
 
@@ -77,7 +78,13 @@ impl LocalNodes {
             let least =
                 if is_full { limit.saturating_sub(reserve(node.bytes)) } else { node.bytes };
             let size = held.min(limit as f64).max(least as f64) / whole;
-            Ok(SizeCounts { size, extra_hits: node.extra_hits, records, is_full })
+            Ok(SizeCounts {
+                size,
+                held: held / whole,
+                differences: node.differences,
+                records,
+                is_full,
+            })
         });
         try_join_all(counting).await
     }
@@ -106,7 +113,12 @@ impl LocalNode {
             if let Ok(stream) = UnixStream::connect(&socket).await {
                 let mut connection = CacheConnection::over(NAME, Box::new(stream));
                 if connection.request(b"mn\r\n").await.is_ok() {
-                    return Ok(Self { connection, bytes, extra_hits: 0, _process: process });
+                    return Ok(Self {
+                        connection,
+                        bytes,
+                        differences: Differences::default(),
+                        _process: process,
+                    });
                 }
             }
             tokio::time::sleep(ROUND).await;

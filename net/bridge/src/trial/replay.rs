@@ -7,6 +7,7 @@ use futures_util::future::try_join_all;
 use ringcache_protocol::client::MetaRequest;
 
 use super::application::{EvictedKeys, NodeCommand};
+use super::hits::Differences;
 use super::nodes::LocalNodes;
 use super::server::WatchedServer;
 use super::values::ValueModel;
@@ -25,6 +26,8 @@ const SUBSTITUTE_SECONDS: u32 = 5;
 pub(super) struct Replay {
     pub nodes: LocalNodes,
     pub placement: PlacementSample,
+    /// The steps whose keys no meta command can carry.
+    pub skipped_steps: usize,
     evicted: EvictedKeys,
     values: ValueModel,
 }
@@ -42,7 +45,7 @@ type Records = HashMap<Bytes, Action>;
 impl Replay {
     pub fn new(nodes: LocalNodes, node_bytes: usize) -> Self {
         let (placement, values) = Default::default();
-        Self { nodes, placement, evicted: EvictedKeys::new(node_bytes), values }
+        Self { nodes, placement, skipped_steps: 0, evicted: EvictedKeys::new(node_bytes), values }
     }
 
     /// The part of the bytes that does not shrink, as if the clients had compressed it.
@@ -90,7 +93,8 @@ impl Replay {
         servers: &mut [WatchedServer],
         mut steps: Vec<ReplayStep>,
     ) -> Result<()> {
-        steps.retain(|step| MetaRequest::is_valid_key(&step.key));
+        self.skipped_steps +=
+            steps.extract_if(.., |step| !MetaRequest::is_valid_key(&step.key)).count();
         let (mut start, mut bytes) = (0, 0);
         for end in 1..=steps.len() {
             bytes += steps[end - 1].value_bytes.unwrap_or(UNKNOWN_BYTES);
@@ -116,7 +120,7 @@ impl Replay {
         let commands = encode(steps, &records, &mut self.values);
         let executing = self.nodes.0.iter_mut().map(async |node| {
             let results = node.execute(&commands, steps.len()).await?;
-            Result::<_>::Ok(score(steps, results, &mut node.extra_hits))
+            Result::<_>::Ok(score(steps, results, &mut node.differences))
         });
         let repairs = try_join_all(executing).await?;
         let records = fetch(servers, &repairs.concat()).await?;
@@ -130,13 +134,17 @@ impl Replay {
 
 /// Counts the reads that a node has answered differently. Returns what the application would have
 /// sent after its additional misses: a store, which turns the next reads into hits.
-fn score(steps: &[ReplayStep], results: Vec<bool>, extra_hits: &mut i64) -> Vec<ReplayStep> {
+fn score(
+    steps: &[ReplayStep],
+    results: Vec<bool>,
+    differences: &mut Differences,
+) -> Vec<ReplayStep> {
     let (mut missed, mut repairs) = (HashSet::new(), Vec::new());
     for (step, is_hit) in steps.iter().zip(results) {
         match (step.command, is_hit) {
-            (NodeCommand::Read(false), true) => *extra_hits += 1,
+            (NodeCommand::Read(false), true) => differences.gained += 1.0,
             (NodeCommand::Read(true), false) if missed.insert(&step.key) => {
-                *extra_hits -= 1;
+                differences.lost += 1.0;
                 repairs.push(ReplayStep { command: NodeCommand::Refill, ..step.clone() });
             }
             (NodeCommand::Read(true), false) => repairs.push(step.clone()),

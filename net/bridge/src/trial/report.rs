@@ -6,7 +6,7 @@ use ringcache_cluster::SlotRule;
 use ringcache_monitor::units::{bytes, count, counted, percent};
 use serde::Serialize;
 
-use super::forecast::{FleetCounts, Forecast};
+use super::forecast::{FleetCounts, Forecast, describe_range, is_wide};
 use super::server::WatchedServer;
 use crate::fleet::DetectedHashing;
 
@@ -16,6 +16,8 @@ const MEMORY_SHARE_MAX: f64 = 0.9;
 const COMPRESSED_SHARE_MIN: f64 = 0.2;
 /// Commands with a smaller part of the reads cannot change a forecast noticeably.
 const NOTABLE_SHARE: f64 = 0.005;
+/// A smaller loss of records is within the error of the sample.
+const RECORDS_SHARE_MIN: f64 = 0.95;
 const MIB: u64 = 1 << 20;
 
 #[derive(Clone, Copy, Serialize)]
@@ -35,6 +37,7 @@ pub(super) struct TrialReport {
     reads: u64,
     share: f64,
     hit_ratio_today: f64,
+    hit_ratio_today_range: [f64; 2],
     with_replicas: SetupForecast,
     without_replicas: SetupForecast,
     clients_compress: bool,
@@ -42,6 +45,8 @@ pub(super) struct TrialReport {
     client_hashing: Option<DetectedHashing>,
     client_path: ClientPath,
     flags: Vec<String>,
+    /// The records that nodes with these flags hold, relative to those of the servers.
+    records_share: f64,
     /// The servers' CPU time per request, relative to that before the trial.
     cpu_ratio: Option<f64>,
     unseen: Vec<String>,
@@ -50,8 +55,12 @@ pub(super) struct TrialReport {
 #[derive(Serialize)]
 struct SetupForecast {
     hit_ratio: f64,
+    hit_ratio_range: [f64; 2],
     is_lower_bound: bool,
     least_memory_bytes: Option<u64>,
+    /// Whether the node for this setup had room for more.
+    #[serde(skip)]
+    is_filling: bool,
 }
 
 /// How the clients should connect, to keep their hits in a failure.
@@ -65,7 +74,7 @@ enum ClientPath {
 impl ClientPath {
     fn of(hashing: Option<&DetectedHashing>) -> Self {
         // Keys that one library does not explain may be those of a second kind of client.
-        let only = hashing.filter(|found| found.is_conclusive);
+        let only = hashing.filter(|found| found.explains_all());
         if only.is_some_and(|found| SlotRule::can_skip_servers(found.name)) {
             Self::Direct
         } else {
@@ -96,19 +105,26 @@ impl TrialReport {
         let (memory_bytes, least) =
             (servers.iter().map(|it| it.memory_bytes).sum(), forecast.least_share());
         let setup = |replicas: usize| {
-            let hit_ratio = forecast.hit_ratio_at(1.0 / (1 + replicas) as f64);
-            let is_lower_bound = forecast.points[replicas].is_filling;
+            let [least_hits, most_hits] = forecast.range_at(1.0 / (1 + replicas) as f64);
+            let is_filling = forecast.points[replicas].is_filling;
+            let range = [least_hits, if is_filling { 1.0 } else { most_hits }];
             let least_memory_bytes =
                 least.map(|it| (it * memory_bytes as f64) as u64 * (1 + replicas as u64));
-            SetupForecast { hit_ratio, is_lower_bound, least_memory_bytes }
+            SetupForecast {
+                hit_ratio: range[0],
+                hit_ratio_range: range,
+                is_lower_bound: is_filling || is_wide(range),
+                least_memory_bytes,
+                is_filling,
+            }
         };
         let cost = |counts: &FleetCounts| {
             let requests = counts.reads() + counts.stores;
             (requests >= 1000.0 && counts.cpu_seconds > 0.0).then(|| counts.cpu_seconds / requests)
         };
         // Each machine runs a primary and a replica, with today's memory unless that loses hits.
-        let node_bytes =
-            (least.unwrap_or(1.0).max(0.5) * memory_bytes as f64) as u64 / servers.len() as u64;
+        let size = least.unwrap_or(1.0).max(0.5);
+        let node_bytes = (size * memory_bytes as f64) as u64 / servers.len() as u64;
         let item_bytes = servers.iter().map(|it| it.item_bytes_max).max().filter(|it| *it > MIB);
         let mut flags = vec![format!("-m {}", node_bytes.div_ceil(MIB))];
         flags.extend(item_bytes.map(|it| format!("-I {}m", it.div_ceil(MIB))));
@@ -126,6 +142,8 @@ impl TrialReport {
             reads: watched.reads() as u64,
             share: forecast.share,
             hit_ratio_today: forecast.hit_ratio_today,
+            hit_ratio_today_range: forecast.range_today,
+            records_share: forecast.records_at(size),
             with_replicas: setup(1),
             without_replicas: setup(0),
             clients_compress: incompressible_share >= COMPRESSED_SHARE_MIN,
@@ -158,8 +176,20 @@ impl TrialReport {
             }
         }
         match &self.client_hashing {
-            Some(it) => {
-                writeln!(out, "They hash like {}, for {} of the keys.", it.name, percent(it.share))
+            Some(found) => {
+                writeln!(
+                    out,
+                    "They hash like {}, for {} of the keys.",
+                    found.name,
+                    percent(found.share)
+                )?;
+                if found.explains_all() {
+                    return Ok(());
+                }
+                writeln!(
+                    out,
+                    "The others need a hop, and `migrate --client-hashing none` to be copied."
+                )
             }
             None if self.servers == 1 => writeln!(out, "One server does not show how they hash."),
             None => writeln!(
@@ -176,6 +206,8 @@ fn unseen(counts: &FleetCounts, forecast: &Forecast) -> Vec<String> {
     let reaches_end = forecast.least_share() == forecast.points.last().map(|it| it.size);
     let dropped =
         format!("{} of the events, which the servers dropped", percent(counts.dropped_share()));
+    let skipped =
+        format!("{} requests for keys with spaces and over 186 bytes", counts.skipped_steps);
     let all = [
         (true, "the traffic of other hours, and Ringcache's CPU time and latency"),
         (true, "whether the application can rebuild every record that it misses"),
@@ -183,12 +215,16 @@ fn unseen(counts: &FleetCounts, forecast: &Forecast) -> Vec<String> {
         (reaches_end, "whether even less memory would do"),
         (counts.evictions == 0.0, "what memcached would lose with less memory: it evicted nothing"),
         (is_notable(counts.touches), "which touches were reads (gat)"),
-        (is_notable(counts.counter_updates), "incr and decr, which memcached reports as reads"),
+        (
+            is_notable(counts.counter_hits + counts.counter_misses),
+            "incr and decr, which memcached reports as reads",
+        ),
         (
             is_notable(counts.hidden_deletes),
             "deletes of missing keys, which memcached reports as reads",
         ),
         (counts.dropped_share() >= 0.001, &dropped),
+        (counts.skipped_steps > 0.0, &skipped),
     ];
     all.into_iter().filter(|(applies, _)| *applies).map(|(_, text)| text.to_owned()).collect()
 }
@@ -202,22 +238,28 @@ impl fmt::Display for TrialReport {
                 "A switch saves memory only without replicas. With them, it needs more."
             }
             TrialVerdict::NoGain => {
-                "A switch gains nothing in hits or memory, and replicas need twice as much."
+                "A switch gains nothing in hits or memory, and replicas double the memory."
             }
         };
         let title = format!("HITS WITH {memory}");
         writeln!(out, "{verdict}\n\n{title:>48}  LEAST MEMORY FOR TODAY'S HITS")?;
-        writeln!(out, "{:<28}{:>20}", "memcached today", percent(self.hit_ratio_today))?;
+        writeln!(
+            out,
+            "{:<28}{:>20}",
+            "memcached today",
+            describe_range(self.hit_ratio_today_range)
+        )?;
         for (name, setup, copies) in
             [("with", &self.with_replicas, 2), ("without", &self.without_replicas, 1)]
         {
-            let bound = if setup.is_lower_bound { "at least " } else { "" };
+            let hits = if setup.is_filling {
+                format!("at least {}", percent(setup.hit_ratio))
+            } else {
+                describe_range(setup.hit_ratio_range)
+            };
             let over = format!("over {}", bytes((self.memory_bytes * copies) as f64));
             let least = setup.least_memory_bytes.map_or(over, |it| bytes(it as f64));
-            let (name, hits) = (
-                format!("Ringcache {name} replicas"),
-                format!("{bound}{}", percent(setup.hit_ratio)),
-            );
+            let name = format!("Ringcache {name} replicas");
             writeln!(out, "{name:<28}{hits:>20}  {least}")?;
         }
         writeln!(out)?;
@@ -228,7 +270,23 @@ impl fmt::Display for TrialReport {
             "\nStart with {} nodes, a primary and a replica for each server:",
             2 * self.servers
         )?;
-        writeln!(out, "  {}\n\nThe trial could not see:", self.flags.join(" "))?;
+        writeln!(out, "  {}", self.flags.join(" "))?;
+        if self.records_share < RECORDS_SHARE_MIN {
+            let share = percent(self.records_share);
+            writeln!(out, "They hold only {share} as many records as memcached does.")?;
+        }
+        match self.servers {
+            1 => writeln!(
+                out,
+                "A failover needs the replica on a second machine, and a --witness on a third."
+            )?,
+            2 => writeln!(
+                out,
+                "To survive the loss of either machine, add a --witness on a third one."
+            )?,
+            _ => {}
+        }
+        writeln!(out, "\nThe trial could not see:")?;
         self.unseen.iter().try_for_each(|text| writeln!(out, "- {text}"))?;
         let (reads, servers) = (count(self.reads as f64), counted(self.servers, "server"));
         writeln!(

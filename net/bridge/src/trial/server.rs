@@ -136,10 +136,13 @@ impl WatchedServer {
             stores: sum(&["cmd_set"]),
             touches: sum(&["cmd_touch"]),
             touch_hits: sum(&["touch_hits"]),
-            counter_updates: sum(&["incr_hits", "incr_misses", "decr_hits", "decr_misses"]),
+            counter_hits: sum(&["incr_hits", "decr_hits"]),
+            counter_misses: sum(&["incr_misses", "decr_misses"]),
+            delete_hits: sum(&["delete_hits"]),
             hidden_deletes: sum(&["delete_misses"]),
             evictions: sum(&["evictions"]),
             bytes: sum(&["bytes"]),
+            records: sum(&["curr_items"]),
             cpu_seconds: sum(&["rusage_user", "rusage_system"]),
             events: sum(&["log_worker_written", "log_worker_dropped"]),
             dropped_events: sum(&["log_worker_dropped", "log_watcher_skipped"]),
@@ -147,6 +150,7 @@ impl WatchedServer {
             sampled_failed_lookups: events.sampled_failed_lookups as f64,
             sampled_reads: events.sampled_reads as f64,
             overflows: events.overflows as f64,
+            skipped_steps: 0.0,
         };
         self.last_stats = stats;
         Ok(counts)

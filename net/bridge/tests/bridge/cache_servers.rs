@@ -45,6 +45,8 @@ fn check_finds_a_replica_and_a_cache_without_cas() {
     let replica = Node::start(&folder, &["--replica-of", &primary.link_address()]);
     let check = |to: &str| Bridge::start_with(&folder, &mirror(&primary, to), &["check"]);
     check(&no_cas.as_target()).fails_with("start it without -C");
+    let small_cas = Node::start(&folder, &["--small-cas"]);
+    check(&small_cas.as_target()).fails_with("start it without --small-cas");
     check(&replica.as_target()).fails_with("this node is a replica");
     check(&replica.as_target().replace(']', &format!(", '{}']", primary.address()))).succeeds();
 }

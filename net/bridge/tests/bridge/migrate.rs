@@ -140,6 +140,34 @@ fn memcached_is_copied_followed_verified_and_switched_over() {
     assert_eq!(["later", "both", "own"].map(|key| target.get(key).unwrap()), ["2", "new", "new"]);
 }
 
+#[test]
+fn a_new_cache_that_hides_its_cas_uniques_is_refused() {
+    let folder = Directory::create();
+    let Some(old) = OldServer::memcached(&folder) else { return };
+    old.connect().set("key", "value");
+    for flag in ["--small-cas", "-C"] {
+        let node = Node::start(&folder, &[flag]);
+        migrate(&folder, &old.url, &node, "--once").fails_with(&format!("has {flag}"));
+        assert_eq!(node.connect().get("key"), None);
+    }
+}
+
+#[test]
+fn an_old_server_is_refused_as_the_new_cache_under_any_name() {
+    const REFUSAL: &str = "is both an old server and the new cache";
+    let folder = Directory::create();
+    let Some(old) = OldServer::fleet(&folder, 2, "-m 16") else { return };
+    old[0].connect().set("key", "value");
+    let mut command = Bridge::command();
+    let line = format!("migrate --once --from {} --to localhost:{}", urls(&old), old[1].port);
+    command.args(line.split(' '));
+    Bridge { process: Process::spawn(folder.path(), command) }.fails_with(REFUSAL);
+    assert_eq!(old[1].connect().get("key"), None);
+    let nodes = Node::cluster(&folder, &[]);
+    let member = format!("memcached://{}", nodes[1].address());
+    migrate(&folder, &member, &nodes[0], "--once").fails_with(REFUSAL);
+}
+
 /// The address that the cluster announces leads to another cache, as behind a forwarded port.
 #[test]
 fn the_keys_of_another_cache_are_not_taken_for_copies() {

@@ -69,6 +69,9 @@ fn write_limits(snapshot: &Snapshot, lines: &mut Lines) {
     lines.line("detail_enabled", yes_no(snapshot.counts_prefixes));
     lines.line("reqs_per_event", config.reported.requests_per_turn);
     lines.line("cas_enabled", yes_no(config.sessions.cas));
+    if config.sessions.small_cas {
+        lines.line("ringcache_small_cas", "yes");
+    }
     lines.line("tcp_backlog", config.sockets.backlog);
     let binding = match config.sessions.binding {
         Binding::Auto => "auto-negotiate",

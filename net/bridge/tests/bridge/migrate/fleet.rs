@@ -153,6 +153,53 @@ fn a_report_or_the_hashing_decides_between_servers() {
 }
 
 #[test]
+fn the_keys_of_a_second_client_are_copied_or_fail_the_migration() {
+    let folder = Directory::create();
+    let pages = keys("page:", 3000);
+    let Some(old) = OldServer::fleet(&folder, 3, "-m 64") else { return };
+    let mut sources = Vec::from_iter(old.iter().map(OldServer::connect));
+    pages.iter().for_each(|key| sources[home(key, 3)].set(key, "1"));
+    // One client lists only one server, and another has the prefix of the first.
+    let others = [keys("session:", 60), keys("page:x", 30)].concat();
+    store(&mut sources[1], &others, "1");
+    let node = Node::start(&folder, &[]);
+    let run = |flags: &str| migrate(&folder, &urls(&old), &node, flags);
+    let strays =
+        |prefix| others.iter().filter(|key| key.starts_with(prefix) && home(key, 3) != 1).count();
+    let advice =
+        format!("{} `session:*`, {} `page:*`. If a second", strays("session:"), strays("page:"));
+    for flags in
+        ["--once", "--once --client-hashing gomemcache", "--verify --client-hashing gomemcache"]
+    {
+        run(&format!("{flags} --leave-behind duplicates")).fails_with(&advice);
+    }
+    run("--once --client-hashing none --prefix session: page:x").succeeds();
+    run("--once --exclude-prefix session: page:x").succeeds();
+    assert_eq!(present(&mut node.connect(), &others), others.len());
+}
+
+#[test]
+fn a_switch_without_a_pause_follows_deletes_and_warns_of_counters() {
+    let folder = Directory::create();
+    let Some(old) = OldServer::memcached(&folder) else { return };
+    let node = Node::start(&folder, &[]);
+    let mut source = old.connect();
+    source.ask("ms session 1 T5000\r\n1");
+    source.set("version", "1");
+    let mut bridge = migrate(&folder, &old.url, &node, "--check-every 3600");
+    bridge.process.wait_for_log(READY);
+    assert!(!bridge.process.log().contains("not safe"));
+    assert_eq!(node.connect().ask("touch session 9000"), "TOUCHED");
+    source.ask("delete session");
+    source.ask("incr version 1");
+    bridge
+        .process
+        .wait_for_log("not safe for this traffic: the old servers do not report counters");
+    switch_over(bridge).succeeds();
+    assert_eq!(node.connect().get("session"), None);
+}
+
+#[test]
 fn copies_evict_neither_keys_in_use_nor_the_records_of_clients() {
     let (folder, value) = (Directory::create(), "x".repeat(4000));
     let Some(old) = OldServer::memcached(&folder) else { return };

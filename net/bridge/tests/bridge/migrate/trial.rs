@@ -9,7 +9,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use super::{OldServer, home, urls};
-use crate::harness::{Bridge, millis, wait_for};
+use crate::harness::{Bridge, Node, millis, wait_for};
 
 fn trial(folder: &Directory, servers: &[OldServer], flags: &str) -> Bridge {
     let (mut command, temporary) = (Bridge::command(), folder.path().join("tmp"));
@@ -121,4 +121,113 @@ fn a_doubt_gives_no_verdict_and_nothing_is_left_behind() {
     flushed.fails_with("was flushed");
     wait_for("the end of the nodes", || nodes() == 0);
     assert_eq!(fs::read_dir(folder.path().join("tmp")).unwrap().count(), 0);
+}
+
+/// An application that uses a random mix of commands. Each kind has keys of its own.
+struct MixedApplication {
+    random: Random,
+    /// How often each kind of request comes.
+    weights: [u64; 6],
+    /// The part of a value that does not shrink.
+    noise_words: usize,
+    reads: u32,
+    hits: u32,
+}
+
+impl MixedApplication {
+    fn new(seed: u64) -> Self {
+        let mut random = Random(seed);
+        let weights = [2, 0, 0, 0, 0, 0].map(|least| least + random.below(3));
+        Self {
+            random,
+            weights,
+            noise_words: if seed.is_multiple_of(2) { 10 } else { 400 },
+            reads: 0,
+            hits: 0,
+        }
+    }
+
+    fn serve(&mut self, cache: &mut Connection, requests: u32) {
+        let kinds = Vec::from_iter((0..6).flat_map(|kind| vec![kind; self.weights[kind] as usize]));
+        for _ in 0..requests {
+            let kind = *self.random.pick(&kinds);
+            let range = 1 + self.random.below(8000);
+            let key = format!("{kind}:{}", self.random.below(range));
+            let noise = (0..self.noise_words).flat_map(|_| self.random.next().to_le_bytes());
+            let mut value = Vec::from_iter(noise);
+            value.resize(4000, b' ');
+            let stores = match kind {
+                0 => !self.read(cache, &format!("get {key}")),
+                1 => !self.read(cache, &format!("gat 900 {key}")),
+                2 => {
+                    !self.read(cache, &format!("get {key}"))
+                        || cache.ask(&format!("touch {key} 900")) != "TOUCHED"
+                }
+                3 => !cache.ask(&format!("delete {key}")).is_empty(),
+                4 => {
+                    if cache.ask(&format!("incr {key} 1")) == "NOT_FOUND" {
+                        cache.ask(&format!("add {key} 0 0 1\r\n1"));
+                    }
+                    false
+                }
+                _ => true,
+            };
+            if stores {
+                cache.set(&key, value);
+            }
+        }
+    }
+
+    fn read(&mut self, cache: &mut Connection, command: &str) -> bool {
+        let is_hit = cache.ask(command) != "END";
+        if is_hit {
+            cache.receive(4000 + "\r\nEND\r\n".len());
+        }
+        self.reads += 1;
+        self.hits += u32::from(is_hit);
+        is_hit
+    }
+
+    /// The hit ratio of the second half of these requests.
+    fn measure(&mut self, cache: &mut Connection, requests: u32) -> f64 {
+        self.serve(cache, requests / 2);
+        self.reads = 0;
+        self.hits = 0;
+        self.serve(cache, requests / 2);
+        f64::from(self.hits) / f64::from(self.reads)
+    }
+}
+
+#[test]
+#[ignore = "takes minutes"]
+fn the_forecast_of_a_random_mix_contains_the_real_run() {
+    const WARMING: u32 = 20_000;
+    const WATCHED: u32 = 40_000;
+    for seed in 0..6 {
+        let folder = Directory::create();
+        let Some(old) = OldServer::fleet(&folder, 1, "-m 16") else { return };
+        let mut application = MixedApplication::new(seed);
+        let mut server = old[0].connect();
+        application.serve(&mut server, WARMING);
+        let mut bridge = trial(&folder, &old, "--json");
+        bridge.process.wait_for_log("watching");
+        let today = application.measure(&mut server, WATCHED);
+        let lines = bridge.process.log().matches(" left: ").count();
+        wait_for("the replay", || bridge.process.log().matches(" left: ").count() > lines + 1);
+        let report = conclude(bridge);
+
+        let node = Node::start(&folder, &["-t", "1", "-m", "8", "--compress"]);
+        let mut application = MixedApplication::new(seed);
+        application.serve(&mut node.connect(), WARMING);
+        let real = application.measure(&mut node.connect(), WATCHED);
+        println!("seed {seed}: {:?}, today {today}, real {real}: {report}", application.weights);
+        let setup = &report["with_replicas"];
+        for (range, ratio) in
+            [(&report["hit_ratio_today_range"], today), (&setup["hit_ratio_range"], real)]
+        {
+            let [least, most] = [0, 1].map(|end| range[end].as_f64().unwrap());
+            assert!((least - 0.03..=most + 0.03).contains(&ratio), "seed {seed}");
+        }
+        assert!(report["verdict"] != "gain" || 1.0 - real <= 1.2 * (1.0 - today), "seed {seed}");
+    }
 }
