@@ -34,7 +34,7 @@ async fn run(
     results: &mut ProbeResults,
 ) -> Result<()> {
     let is_known =
-        |table: &&TableFacts| earlier.is_some_and(|shape| shape.has_file(table.oid, &table.shape));
+        |table: &&TableFacts| earlier.is_some_and(|shape| shape.has_same(table.oid, &table.shape));
     let unknown = Vec::from_iter(partitions.iter().filter(|table| !is_known(table)));
     if unknown.is_empty() {
         return Ok(());

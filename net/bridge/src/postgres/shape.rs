@@ -109,9 +109,9 @@ impl TableShape {
         Self { root: root.clone(), partitions, horizon }
     }
 
-    /// Whether it has a partition with this ID and the file of `now`.
-    pub(super) fn has_file(&self, id: Oid, now: &RelationShape) -> bool {
-        self.partitions.get(&id).is_some_and(|partition| partition.file == now.file)
+    /// Whether it has a partition with this ID, which has kept its file and stayed attached.
+    pub(super) fn has_same(&self, id: Oid, now: &RelationShape) -> bool {
+        self.partitions.get(&id).is_some_and(|old| old.file == now.file && old.link == now.link)
     }
 
     /// If a partition may have had rows: those of transactions before this one were among them.
@@ -126,7 +126,7 @@ impl TableShape {
     /// Marks the partitions that the `probes` have found empty, or that were empty `before`.
     pub(super) fn note_empty(&mut self, before: Option<&Self>, probes: &ProbeResults) {
         for (id, partition) in &mut self.partitions {
-            let same = before.filter(|shape| shape.has_file(*id, partition));
+            let same = before.filter(|shape| shape.has_same(*id, partition));
             let was_empty = same.is_some_and(|shape| shape.partitions[id].is_empty);
             partition.is_empty = was_empty || probes.empty.contains(id);
         }
@@ -154,7 +154,7 @@ impl TableShape {
             || self
                 .partitions
                 .iter()
-                .any(|(id, now)| !before.has_file(*id, now) && ![0, *id].contains(&now.file));
+                .any(|(id, now)| !before.has_same(*id, now) && ![0, *id].contains(&now.file));
         let is_converted = |(name, old): (&String, &ColumnShape)| {
             // Only a query can put the name into a value.
             let renamed =

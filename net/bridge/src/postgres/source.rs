@@ -289,7 +289,13 @@ impl PostgresSource {
                 let mut shape = TableShape::new(&table.root.shape, shapes, horizon);
                 let table = rule.dependencies[at].table.clone();
                 let shape_name = format!("shape of {table}");
-                let saved = self.position.stamps.get(&shape_name);
+                let gap = match self.position.stamps.get(&table) {
+                    _ if self.position.has_gap => Some("has changes that the cache may lack"),
+                    Some(old) if old != stamp => Some("or its publication was replaced or altered"),
+                    _ => None,
+                };
+                // After a gap, an empty partition may have got rows.
+                let saved = self.position.stamps.get(&shape_name).filter(|_| gap.is_none());
                 let mut earlier: Option<TableShape> =
                     saved.and_then(|text| serde_json::from_str(text).ok());
                 earlier.iter_mut().for_each(|shape| shape.note_changes(stream.changed_tables()));
@@ -298,11 +304,7 @@ impl PostgresSource {
                 shape.note_changes(stream.changed_tables());
                 self.expected_tables
                     .extend(shape.filled_partitions().chain(rule.dependencies[at].oid));
-                let event = match self.position.stamps.get(&table) {
-                    _ if self.position.has_gap => Some("has changes that the cache may lack"),
-                    Some(old) if old != stamp => Some("or its publication was replaced or altered"),
-                    _ => earlier.and_then(|earlier| shape.change_since(&earlier, rule, &probes)),
-                };
+                let event = gap.or_else(|| shape.change_since(&earlier?, rule, &probes));
                 if let Some(event) = event {
                     add_missed_keys(cx, rule, at, event);
                 }

@@ -110,6 +110,13 @@ fn schema_changes_that_alter_rows_are_gaps_and_maintenance_is_not() {
         ),
         ("TRUNCATE c", false),
         ("DROP TABLE c", false),
+        ("CREATE TABLE c PARTITION OF t FOR VALUES IN (9)", false),
+        (
+            "ALTER TABLE t DETACH PARTITION c; INSERT INTO c VALUES (9);
+             ALTER TABLE t ATTACH PARTITION c FOR VALUES IN (9)",
+            true,
+        ),
+        ("DROP TABLE c", true),
         ("INSERT INTO t VALUES (7, 1), (8, 1)", false),
         ("DROP TABLE b", true),
         ("ALTER TABLE t ALTER note TYPE varchar(99)", false),
