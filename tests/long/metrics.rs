@@ -180,7 +180,10 @@ fn every_panel_has_data_and_failures_raise_alerts() {
     prometheus.await_data(r#"count(ALERTS{alertname=~"RingcacheDown|RingcacheDegraded"}) == 2"#);
     (1..3).for_each(|at| nodes.kill(at));
     prometheus.await_data(r#"ALERTS{alertname="RingcacheNoMajority"}"#);
-    for rule in list(&prometheus.api("rules")["groups"]).flat_map(|group| list(&group["rules"])) {
+    // One group has a longer interval, and may not have been evaluated yet.
+    let is_evaluated = |rules: &Value| !rules.to_string().contains(r#""health":"unknown""#);
+    let rules = await_value(|| prometheus.api("rules"), is_evaluated);
+    for rule in list(&rules["groups"]).flat_map(|group| list(&group["rules"])) {
         assert_eq!(rule["health"], "ok", "{rule}");
     }
 }
