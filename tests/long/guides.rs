@@ -89,8 +89,8 @@ guides! {
     backups: "docs/backups.md",
     cluster: "docs/cluster.md",
     flash: "docs/flash.md",
+    full_cache: "docs/full-cache.md",
     locks: "docs/locks.md",
-    memory: "docs/memory.md",
     migrating: "docs/migrating-from-memcached.md",
     monitoring: "docs/monitoring.md",
     operating: "docs/operating.md",
@@ -98,6 +98,7 @@ guides! {
     replication: "docs/replication.md",
     security: "docs/security.md",
     start: "docs/start.md",
+    warm_restarts: "docs/warm-restarts.md",
 }
 
 #[test]

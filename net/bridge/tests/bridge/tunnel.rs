@@ -102,7 +102,8 @@ fn kills_lose_nothing() {
 fn the_recipe_makes_certificates_and_ringctl_uses_the_route() {
     let (folder, (_, near, far)) = (Directory::create(), addresses());
     let Some(_) = installed("openssl") else { return };
-    let recipe = example("bridge/tunnel.md", "Certificates", "sh").replace("DNS:a", "IP:127.0.0.2");
+    let recipe =
+        example("security.md", "Creating certificates", "sh").replace("DNS:a", "IP:127.0.0.2");
     let mut shell = std::process::Command::new("sh");
     shell.args([
         "-ec",
