@@ -59,7 +59,8 @@ pub const EXIT_USAGE: i32 = 64;
 /// Exit code for errors of the operating system (`EX_OSERR`).
 pub const EXIT_SYSTEM: i32 = 71;
 
-/// The complete configuration of a node.
+/// What the flags of a node ask for. It never changes after it has been read: `StartDecisions` has
+/// what the start has granted.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Config {
     /// The addresses that clients connect to.
@@ -98,10 +99,6 @@ pub struct Config {
     pub copy_bytes: u64,
     /// `--warm-from` and `--warm-timeout-ms`.
     pub upstream: UpstreamOptions,
-    /// Whether the start has removed the servers of `--warm-from`, because old values could return.
-    pub ignores_upstream: bool,
-    /// What the start has left out, with the reasons, for the status.
-    pub omissions: Vec<String>,
     /// `--warm-anyway`.
     pub accepts_lost_note: bool,
     /// Other `-o` settings, for `stats settings`.
@@ -139,8 +136,6 @@ impl Default for Config {
             proxy: None,
             copy_bytes: 0,
             upstream: UpstreamOptions::default(),
-            ignores_upstream: false,
-            omissions: Vec::new(),
             accepts_lost_note: false,
             tuning: Tuning::default(),
             auth_file: None,
@@ -163,13 +158,6 @@ pub enum StartMode {
 }
 
 impl Config {
-    /// Says in the log and in the status that the node runs without something that its flags ask
-    /// for.
-    pub fn omit(&mut self, text: String) {
-        tracing::warn!("{text}");
-        self.omissions.push(text);
-    }
-
     /// The number of threads for the TLS handshakes of clients.
     pub fn handshake_threads(&self) -> usize {
         let threads = usize::from(self.workers).div_ceil(2).min(HANDSHAKE_THREADS_MAX);
@@ -281,7 +269,6 @@ impl Config {
             debug_clock: self.debug_clock.is_some(),
             // An empty dump would pass for that of an empty cache.
             dump_enabled: self.sessions.dump_enabled && self.proxy.is_none(),
-            has_upstream: !self.upstream.servers.is_empty() || self.cluster.is_some(),
             ..self.sessions.clone()
         }
     }

@@ -13,6 +13,7 @@
 //! backup                                backup files of a running node
 //! cluster proxy                         the threads of a member of a cluster, and of a proxy
 //! config                                the command line, as the options of the other modules
+//! decisions                             the options that the start has really granted
 //! stats health readings                 reports about a running node
 //! admin                                 the commands of operators
 //! http                                  metrics, probes and the live page
@@ -30,6 +31,7 @@ pub mod budget;
 pub mod certificates;
 pub mod cluster;
 pub mod config;
+pub mod decisions;
 pub mod files;
 pub mod health;
 pub mod http;

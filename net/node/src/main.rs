@@ -32,9 +32,10 @@ fn main() {
         tracing::info!("accepted without effect: {}", config.ignored_options.join(" "));
     }
     let is_service = config.process.service.notify_socket.is_some();
-    let result = match config.process.only_checks {
-        true => server::check(config).map(|report| _ = io::stdout().write_all(report.as_bytes())),
-        false => server::serve(config),
+    let result = if config.process.only_checks {
+        server::check(&config).map(|report| _ = io::stdout().write_all(report.as_bytes()))
+    } else {
+        server::serve(config)
     };
     match &result {
         Err(error) if logs_json => tracing::error!("{error}"),

@@ -22,6 +22,7 @@ use crate::budget::MemoryBudget;
 use crate::certificates::Tls;
 use crate::cluster::Cluster;
 use crate::config::Config;
+use crate::decisions::StartDecisions;
 use crate::health::NodeHealth;
 use crate::machine;
 use crate::omissions::Omissions;
@@ -37,6 +38,8 @@ pub mod reload;
 pub struct Node {
     /// The validated command line.
     pub config: Config,
+    /// The options that the start has granted.
+    pub decisions: StartDecisions,
     /// The records, counters and clocks that the workers share.
     pub shared: Arc<WorkerShared>,
     /// The largest limit that `cache_memlimit` may set.
@@ -88,12 +91,14 @@ impl NodeParts {
 impl Node {
     /// Creates a node without replication, for benchmarks and tests. Starts no threads.
     pub fn new(config: Config, engine: Engine, started: Seconds) -> Self {
-        Self::from_parts(NodeParts::new(&config), config, engine, started, 0)
+        let decisions = StartDecisions::as_requested(&config);
+        Self::from_parts(NodeParts::new(&config), config, decisions, engine, started, 0)
     }
 
     pub(crate) fn from_parts(
         parts: NodeParts,
         config: Config,
+        decisions: StartDecisions,
         engine: Engine,
         started: Seconds,
         emptied_at: u64,
@@ -102,7 +107,7 @@ impl Node {
         let of_proxy = parts.proxy.as_ref().map(|proxy| &proxy.routing);
         let routing = parts.cluster.as_ref().map(|cluster| &cluster.routing).or(of_proxy).cloned();
         let shared = Arc::new(WorkerShared {
-            options: config.worker_options(),
+            options: decisions.worker_options(&config),
             engine,
             workers: (0..workers).map(|_| WorkerStats::default()).collect(),
             started,
@@ -122,7 +127,11 @@ impl Node {
             spare_bytes: 0.into(),
             memory_warnings: OncePerSecond::default(),
             tls_warnings: OncePerSecond::default(),
-            sessions: SharedState::new(config.session_options(), workers, config.tuning.clone()),
+            sessions: SharedState::new(
+                decisions.session_options(&config),
+                workers,
+                config.tuning.clone(),
+            ),
             traffic: Traffic::new(workers, config.sessions.prefix_delimiter),
             clock: parts.clock,
             allowances: Allowances::new(config.sockets.udp_bytes_per_second),
@@ -130,16 +139,17 @@ impl Node {
             replication: parts.replication,
             upstream: match &parts.cluster {
                 Some(cluster) => Some(Arc::clone(&cluster.routing.upstream)),
-                None => (!config.upstream.servers.is_empty()).then(Arc::default),
+                None => (!decisions.upstream_servers(&config).is_empty()).then(Arc::default),
             },
             routing,
             flash: flash_options(&config),
         });
         let node = Self {
             memory_bytes_max: 0.into(),
-            omissions: Arc::new(Omissions::new(config.omissions.clone())),
+            omissions: Arc::new(Omissions::new(decisions.omissions.clone())),
             stats: Arc::new(NodeStats::new(
                 config.clone(),
+                decisions.clone(),
                 Arc::clone(&shared),
                 Arc::clone(&parts.tls),
             )),
@@ -155,15 +165,22 @@ impl Node {
             reload: parts.reload,
             shared,
             config,
+            decisions,
         };
         node.divide_memory(machine::memory_bytes());
         node
     }
 
+    /// What the node needs in addition to `-m`.
+    pub(crate) fn budget(&self) -> MemoryBudget {
+        self.decisions.budget(&self.config)
+    }
+
     /// Gives clients and their sockets the part of the process's `limit` that the budget and
     /// stalled clients leave.
     pub(crate) fn divide_memory(&self, limit: u64) {
-        let (budget, records) = (self.config.budget(), self.shared.engine.memory_limit());
+        let budget = self.budget();
+        let records = self.shared.engine.memory_limit();
         let spare = limit.saturating_sub(budget.total(records) + budget.stalled_bytes());
         let sockets = MemoryBudget::socket_bytes(records);
         self.memory_bytes_max.store(limit.max(records), Ordering::Relaxed);

@@ -30,6 +30,7 @@ use ringcache_worker::shared::WorkerShared;
 use crate::certificates::validity::{self, Validity};
 use crate::certificates::{Tls, TlsCounts};
 use crate::config::Config;
+use crate::decisions::StartDecisions;
 use flash::FlashSnapshot;
 pub use replication::lag_millis;
 
@@ -37,6 +38,7 @@ pub use replication::lag_millis;
 pub struct NodeStats {
     /// `stats settings` reports all of it.
     config: Config,
+    decisions: StartDecisions,
     shared: Arc<WorkerShared>,
     tls: Arc<Tls>,
     verbosity: AtomicU8,
@@ -47,10 +49,23 @@ pub struct NodeStats {
 
 impl NodeStats {
     /// Creates the statistics of a node that has just started.
-    pub fn new(config: Config, shared: Arc<WorkerShared>, tls: Arc<Tls>) -> Self {
+    pub fn new(
+        config: Config,
+        decisions: StartDecisions,
+        shared: Arc<WorkerShared>,
+        tls: Arc<Tls>,
+    ) -> Self {
         let verbosity = AtomicU8::new(config.process.verbosity);
         let started_unix_millis = sys::unix_millis();
-        Self { config, shared, tls, verbosity, started_unix_millis, baseline: Mutex::default() }
+        Self {
+            config,
+            decisions,
+            shared,
+            tls,
+            verbosity,
+            started_unix_millis,
+            baseline: Mutex::default(),
+        }
     }
 
     /// Appends the complete reply of `stats <what>` to `out`. `what` is the rest of the command
@@ -105,6 +120,7 @@ impl NodeStats {
 /// one.
 struct Snapshot<'n> {
     config: &'n Config,
+    decisions: &'n StartDecisions,
     counters: CounterSums,
     records: ShardStats,
     locks: LockUsage,
@@ -143,6 +159,7 @@ impl<'n> Snapshot<'n> {
         let routes = stats.shared.routing.as_ref().map(|routing| routing.routes());
         Self {
             config: &stats.config,
+            decisions: &stats.decisions,
             counters,
             records,
             locks: stats.shared.engine.lock_usage(),
@@ -168,7 +185,7 @@ impl<'n> Snapshot<'n> {
                 .fetchable
                 .as_ref()
                 .map(FetchableShards::count)
-                .or(stats.config.ignores_upstream.then_some(0)),
+                .or(stats.decisions.ignores_upstream.then_some(0)),
             losses: continuity::LossMarks::of(
                 &stats.shared,
                 routes.as_deref(),

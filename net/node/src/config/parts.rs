@@ -114,17 +114,10 @@ pub struct ProcessOptions {
     pub core_dumps: bool,
     /// `--pin-workers`: each worker is bound to its own core.
     pub pins_workers: bool,
-    /// `--io`; `None` for `auto`, until the node has chosen at its start.
+    /// `--io`; `None` for `auto`.
     pub io: Option<IoInterface>,
     /// The variables that systemd sets.
     pub service: ServiceManager,
-}
-
-impl ProcessOptions {
-    /// The interface that the workers use.
-    pub fn io_interface(&self) -> IoInterface {
-        self.io.unwrap_or(IoInterface::Uring)
-    }
 }
 
 /// The backups to load at the start.

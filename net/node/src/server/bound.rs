@@ -22,7 +22,8 @@ use super::sockets::Sockets;
 use super::start_report::StartReport;
 use super::supervisor::{self, InheritedSockets};
 use super::warming::WarmingNote;
-use crate::config::{Config, EXIT_SYSTEM};
+use crate::config::{Config, EXIT_SYSTEM, SocketOptions};
+use crate::decisions::StartDecisions;
 use crate::files::ReloadCause;
 use crate::http::HttpAccess;
 use crate::machine::Capacity;
@@ -40,6 +41,7 @@ use super::{
 /// A node with its sockets and locked files. It has changed no saved record yet.
 pub(super) struct Bound {
     config: Config,
+    decisions: StartDecisions,
     parts: NodeParts,
     membership: Membership,
     records: Records,
@@ -53,21 +55,21 @@ pub(super) struct Bound {
 }
 
 impl Bound {
-    pub fn open(mut config: Config) -> Result<Self, ServeError> {
-        let descriptors = prepare_process(&mut config)?;
+    pub fn open(config: Config) -> Result<Self, ServeError> {
+        let (mut decisions, descriptors) = prepare_process(&config)?;
         let mut parts = NodeParts::new(&config);
-        let (supervisor, keeps) =
-            (config.process.service.notify_socket.clone(), config.memory.keeps_always);
+        let supervisor = config.process.service.notify_socket.clone();
+        let keeps = config.memory.keeps_always;
         let start_signals = || signals::start(Arc::clone(&parts.reload), supervisor.clone(), keeps);
         let early_stop = (!config.process.daemonize).then(start_signals).transpose()?;
         let (credentials, http_access) = read_secrets(&config, &parts)?;
-        let (sockets, admin_listener) = open_sockets(&config)?;
+        let (sockets, admin_listener) = open_sockets(&config, &decisions)?;
         let trace = sockets.trace(&config);
-        let warming = WarmingNote::write(&mut config, &trace);
-        let exposed = ExposedFile::set_aside(&mut config);
+        let warming = WarmingNote::write(&config, &mut decisions, &trace);
+        let exposed = ExposedFile::set_aside(&mut decisions);
         // Request the seed before the replication port is open: two nodes that start at the same
         // time must not wait for each other.
-        config.replication.hash_seed = choose_seed(&config, &credentials);
+        decisions.hash_seed = choose_seed(&config, &credentials);
         let for_clients = sockets.client_addresses();
         let membership = match &config.proxy {
             Some(proxy) => Membership::Proxy(
@@ -75,8 +77,8 @@ impl Bound {
             ),
             None => replication::open(
                 &config.replication,
-                config.cluster.as_ref(),
-                &config.sockets,
+                decisions.cluster_options(&config).as_ref(),
+                &decisions.sockets,
                 config.workers,
                 credentials,
                 descriptors,
@@ -86,9 +88,10 @@ impl Bound {
         };
         parts.auth.load(ReloadCause::Requested)?;
         permissions::warn(&config.secret_files(), config.process.user.as_deref());
-        let (records, sources) = prepare_records(&config, trace, &parts.clock)?;
+        let (records, sources) = prepare_records(&config, &decisions, trace, &parts.clock)?;
         let start_report = StartReport::of(&sockets, become_daemon(&config)?);
-        let worker_parts = WorkerParts::new(&config, sockets, http_access, sources.flash.as_ref())?;
+        let worker_parts =
+            WorkerParts::new(&config, decisions.io, sockets, http_access, sources.flash.as_ref())?;
         let stop = early_stop.map_or_else(start_signals, Ok)?;
         match &membership {
             Membership::Alone => {}
@@ -100,6 +103,7 @@ impl Bound {
         }
         Ok(Self {
             config,
+            decisions,
             parts,
             membership,
             records,
@@ -115,7 +119,9 @@ impl Bound {
 
     /// Returns `None` if the node is stopped while it waits for its cluster.
     pub fn load(self) -> Result<Option<Loaded>, ServeError> {
-        let Self { mut config, parts, mut membership, records, mut sources, stop, .. } = self;
+        let Self {
+            config, mut decisions, parts, mut membership, records, mut sources, stop, ..
+        } = self;
         stop.has_records.store(true, Ordering::SeqCst);
         if let (Membership::Linked(opened), Some(cluster)) = (&mut membership, &parts.cluster) {
             // The other nodes may need this one's vote, and loading can take minutes.
@@ -135,18 +141,19 @@ impl Bound {
             records.open((&mut sources, &parts.clock), &config.tuning, has_replicas)?;
         let InitialState { engine, shards, replication_state, loaded, discarded, memory_file } =
             state;
-        config
+        decisions
             .omissions
             .extend(discarded.map(|why| format!("The saved records were not loaded: {why}")));
         let emptied_at = replication_state.emptied_at_start(continuity.lacks_records);
         if continuity.ends_warming {
-            warming::end_for_saved_records(&mut config);
+            warming::end_for_saved_records(&config, &mut decisions);
         }
         if let Membership::Linked(opened) = &mut membership {
             opened.begin(replication_state, loaded, continuity.lacks_records);
         }
         let started = parts.clock.now().seconds;
-        let node = Arc::new(Node::from_parts(parts, config, engine, started, emptied_at));
+        let node =
+            Arc::new(Node::from_parts(parts, config, decisions, engine, started, emptied_at));
         let Self { worker_parts, admin_listener, start_report, mut warming, .. } = self;
         memory_limit::follow(&node, memory_file.as_ref().is_some_and(|it| it.recoveries > 0))?;
         let files = SavingFiles::new(&node, memory_file, sources)?;
@@ -168,18 +175,18 @@ impl Bound {
 }
 
 /// Sets up the signals, the log and the limits of the process, and chooses its driver.
-fn prepare_process(config: &mut Config) -> Result<DescriptorShares, ServeError> {
+fn prepare_process(config: &Config) -> Result<(StartDecisions, DescriptorShares), ServeError> {
     sys::fit_allocator_to_address_space();
     sys::block_signals();
     sys::ignore_file_size_signal();
     sys::exit_if_mapping_fails::<EXIT_SYSTEM>();
     // A daemon loses its threads when it forks.
     _ = (!config.process.daemonize).then(queued_stderr::start);
-    let descriptors = fit_to_machine(config)?;
+    let fitted = fit_to_machine(config)?;
     if config.process.core_dumps {
         core_dumps::allow()?;
     }
-    Ok(descriptors)
+    Ok(fitted)
 }
 
 pub(super) fn choose_seed(config: &Config, credentials: &Credentials) -> Option<HashSeed> {
@@ -225,24 +232,26 @@ fn read_link_credentials(config: &Config) -> Result<Arc<Credentials>, ServeError
 /// errors.
 fn prepare_records(
     config: &Config,
+    decisions: &StartDecisions,
     trace: AddressState,
     clock: &Clock,
 ) -> Result<(Records, RecordSources), ServeError> {
-    let (options, seed) = (config.engine_options(), config.replication.hash_seed);
+    let options = config.engine_options();
+    let seed = decisions.hash_seed;
     let backups = VerifiedBackups::check(&config.restore)?;
     let cluster_seed = seed.filter(|_| config.cluster.is_some());
-    let file = config
+    let file = decisions
         .memory
         .file
         .as_ref()
         .map(|path| LockedMemoryFile::lock(path, config.memory.bytes, cluster_seed))
         .transpose()?;
     let flash = FlashFiles::lock(config, file.as_ref())?;
-    let memory = config.memory.clone();
+    let memory = decisions.memory.clone();
     let mut how = LoadOptions::default();
     how.loads_all = flash.is_some() || memory.compression.is_some();
     how.bytes_max =
-        config.budget().idle_room(Capacity::of_process().own_bytes().unwrap_or(u64::MAX));
+        decisions.budget(config).idle_room(Capacity::of_process().own_bytes().unwrap_or(u64::MAX));
     let sources = RecordSources { options, seed, backups, flash, trace, memory, how };
     let records = match file {
         Some(file) => Records::File(file.into()),
@@ -268,33 +277,39 @@ fn become_daemon(config: &Config) -> Result<Option<Daemon>, ServeError> {
     Ok(daemon)
 }
 
-/// Removes from the configuration what this machine cannot provide, and warns about what it may
-/// lack later.
+/// Decides to run without what this machine cannot provide, and warns about what it may lack later.
 ///
 /// Errors: two flags name one file, or the machine lacks something that is needed.
-pub(super) fn fit_to_machine(config: &mut Config) -> Result<DescriptorShares, ServeError> {
+pub(super) fn fit_to_machine(
+    config: &Config,
+) -> Result<(StartDecisions, DescriptorShares), ServeError> {
     super::distinct_files::check(config)?;
-    config.process.io = Some(worker_threads::choose_io(config.process.io)?);
-    addresses::skip_missing_ipv6(&mut config.sockets.listen);
-    let descriptors = open_files::raise_limit(&descriptor_needs(config))?;
-    config.clients.connections_max = descriptors.clients;
-    let memory = (config.memory.bytes, config.needed_bytes());
+    let mut decisions = StartDecisions::as_requested(config);
+    decisions.io = worker_threads::choose_io(config.process.io)?;
+    addresses::skip_missing_ipv6(&mut decisions.sockets.listen);
+    let descriptors = open_files::raise_limit(&descriptor_needs(config, &decisions.sockets))?;
+    decisions.connections_max = descriptors.clients;
+    let memory = (config.memory.bytes, decisions.needed_bytes(config));
     for warning in Capacity::of_process().warnings(memory, config.workers) {
         tracing::warn!("{warning}");
     }
-    Ok(descriptors)
+    Ok((decisions, descriptors))
 }
 
 /// Opens the sockets for clients and operators, and switches to the user of `-u`.
-fn open_sockets(config: &Config) -> Result<(Sockets, Option<AdminListener>), ServeError> {
-    let Config { sockets: options, process, .. } = config;
+fn open_sockets(
+    config: &Config,
+    decisions: &StartDecisions,
+) -> Result<(Sockets, Option<AdminListener>), ServeError> {
+    let options = &decisions.sockets;
+    let process = &config.process;
     let sockets = Sockets::open_as_user(
         options,
         config.http.as_ref(),
         config.workers,
         config.tls.enabled,
         process.user.as_deref(),
-        InheritedSockets::take(config),
+        InheritedSockets::take(config, decisions.connections_max),
     )?;
     // A member refuses clients while it loads its records, because other nodes can answer them.
     if config.cluster.is_none() || config.memory.file.is_none() {
@@ -310,9 +325,9 @@ fn open_sockets(config: &Config) -> Result<(Sockets, Option<AdminListener>), Ser
     Ok((sockets, admin_listener))
 }
 
-fn descriptor_needs(config: &Config) -> DescriptorNeeds<'_> {
+fn descriptor_needs<'s>(config: &Config, sockets: &'s SocketOptions) -> DescriptorNeeds<'s> {
     DescriptorNeeds {
-        sockets: &config.sockets,
+        sockets,
         connections_max: config.clients.connections_max,
         workers: config.workers,
         sources: config.replication.links.sources().len(),

@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use ringcache_engine::{Engine, HashSeed};
+use ringcache_uring::driver::IoInterface;
 use ringcache_uring::sys;
 use ringcache_worker::mesh;
 use ringcache_worker::worker::message::WorkerMeshEnd;
@@ -21,19 +22,19 @@ use super::worker_threads::WorkerThread;
 use super::{
     ServeError, bound, flash_files, http, permissions, replication, sockets, start_report,
 };
-use crate::config::{AdminSocket, Config};
+use crate::config::{AdminSocket, Config, Listen};
 use crate::files::{self, PrivateFileError, ReloadCause};
 use crate::node::NodeParts;
 use crate::socket_file;
 
 /// Returns the report, or the error with which a start would end.
-pub fn check(mut config: Config) -> Result<String, ServeError> {
+pub fn check(config: &Config) -> Result<String, ServeError> {
     sys::fit_allocator_to_address_space();
-    bound::fit_to_machine(&mut config)?;
-    let (config, parts) = (&config, NodeParts::new(&config));
+    let (decisions, _) = bound::fit_to_machine(config)?;
+    let parts = NodeParts::new(config);
     let (credentials, _) = bound::read_secrets(config, &parts)?;
     let mut in_use = InUse::default();
-    in_use.check_ports(config, credentials.requires_authentication())?;
+    in_use.check_ports(config, &decisions.sockets.listen, credentials.requires_authentication())?;
     sockets::drop_privileges(config.process.user.as_deref())?;
     in_use.check_sockets(config)?;
     parts.auth.load(ReloadCause::Requested)?;
@@ -43,9 +44,11 @@ pub fn check(mut config: Config) -> Result<String, ServeError> {
         config.cluster.as_ref().and_then(|_| bound::choose_seed(config, &credentials));
     in_use.check_records(config, cluster_seed)?;
     check_state(config)?;
-    check_workers(config)?;
-    let (memory, needed) = (config.memory.bytes >> 20, config.needed_bytes() >> 20);
-    let (workers, io) = (config.workers, config.process.io_interface().name());
+    check_workers(config, decisions.io)?;
+    let memory = config.memory.bytes >> 20;
+    let needed = decisions.needed_bytes(config) >> 20;
+    let workers = config.workers;
+    let io = decisions.io.name();
     let mut report = format!(
         "These flags work here: -m {memory} -t {workers} with {io}, in at most {needed} MiB.\n"
     );
@@ -70,8 +73,12 @@ impl InUse {
         Ok(())
     }
 
-    fn check_ports(&mut self, config: &Config, has_secret: bool) -> Result<(), ServeError> {
-        let listen = &config.sockets.listen;
+    fn check_ports(
+        &mut self,
+        config: &Config,
+        listen: &[Listen],
+        has_secret: bool,
+    ) -> Result<(), ServeError> {
         let for_clients = |port| AddressGroup::all(listen, port);
         let for_nodes = |port| {
             replication::groups(listen, port, has_secret).map(AddressGroup::without_overlaps)
@@ -177,10 +184,10 @@ fn check_state(config: &Config) -> Result<(), ServeError> {
 }
 
 /// Reserves the memory, and creates the threads and their drivers.
-fn check_workers(config: &Config) -> Result<(), ServeError> {
+fn check_workers(config: &Config, io: IoInterface) -> Result<(), ServeError> {
     Engine::open(&config.engine_options(), config.workers)?;
     let (ends, wakers): (Vec<WorkerMeshEnd>, _) = mesh::mesh(config.workers)
         .map_err(|source| ServeError::System { what: "cannot create an eventfd", source })?;
-    WorkerThread::spawn_all(ends.iter().map(|_| Vec::new()).collect(), &wakers, config, None)
+    WorkerThread::spawn_all(ends.iter().map(|_| Vec::new()).collect(), &wakers, config, io, None)
         .map(drop)
 }

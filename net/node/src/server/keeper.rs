@@ -59,7 +59,7 @@ impl Keeper {
         addresses: AddressState,
     ) -> Result<Arc<Self>, ServeError> {
         let note = RunNote { file: file_id(&file), ..note };
-        let keeps_always = node.config.memory.keeps_always;
+        let keeps_always = node.decisions.memory.keeps_always;
         crash_warning(&file).iter().for_each(|text| node.omissions.set(text, keeps_always));
         // A descriptor of its own, because each reports a lost write only once.
         let watched = File::open(&path).map_err(OpenError::File)?;

@@ -18,7 +18,8 @@ const TOO_LARGE: &str = "-m is lowered while the memory limit cannot hold it, be
 /// fit: its records would bring it back to the limit at once.
 pub(super) fn follow(node: &Arc<Node>, has_recovered: bool) -> Result<(), ServeError> {
     let Some(mut limit) = Capacity::of_process().own_bytes() else { return Ok(()) };
-    let (memory, budget) = (&node.config.memory, node.config.budget());
+    let memory = &node.config.memory;
+    let budget = node.budget();
     let is_too_large = memory.bytes > budget.idle_room(limit);
     if !(memory.is_auto || has_recovered && is_too_large) {
         return Ok(());
@@ -40,7 +41,9 @@ pub(super) fn follow(node: &Arc<Node>, has_recovered: bool) -> Result<(), ServeE
 }
 
 fn apply(node: &Node, limit: u64) {
-    let (memory, budget, engine) = (&node.config.memory, node.config.budget(), &node.shared.engine);
+    let memory = &node.config.memory;
+    let budget = node.budget();
+    let engine = &node.shared.engine;
     let (least, most) = engine.memory_limits().into_inner();
     let (least, most) = match node.proxy {
         // Its copies have their size from the start.

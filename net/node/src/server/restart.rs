@@ -1,5 +1,5 @@
 //! Decides which saved records a start may load: all that are still true, and nothing else. It
-//! makes no system calls. `docs/warm-restarts.md` has the same rules as a table.
+//! makes no system calls. `docs/reference/memory-files.md` has its rules as a table.
 //!
 //! A key is in memory or on flash, never in both, so each tier is right without the other. But its
 //! records are outdated once any later process has served the same clients.

@@ -115,7 +115,7 @@ impl Loaded {
             }
             Membership::Proxy(it) => it.start(&admin, &node.reload, requests.clone())?,
         }
-        upstream::start(&config.upstream.servers, shared, requests)?;
+        upstream::start(node.decisions.upstream_servers(config), shared, requests)?;
         scrubbing::start(Arc::clone(shared), config.memory.scrub_seconds, tasks, dial_sources)?;
         watchdog::start(node, Arc::clone(&wakers))?;
         compression::start(shared, &admin.tasks)?;
@@ -130,17 +130,13 @@ impl Loaded {
         }
         let admin_socket_file = admin_listener.map(|listener| listener.start(admin)).transpose()?;
         let pid_file = start_report.publish(&config.process)?;
-        tracing::info!(
-            workers = config.workers,
-            io = config.process.io_interface().name(),
-            "serving"
-        );
+        tracing::info!(workers = config.workers, io = node.decisions.io.name(), "serving");
         signals::stop_workers_at(
             Arc::clone(&stop),
             Arc::clone(shared),
             node.cluster.clone(),
             wakers,
-            files.keeper.clone().filter(|_| !config.memory.keeps_always),
+            files.keeper.clone().filter(|_| !node.decisions.memory.keeps_always),
         )?;
         let held = Held { node: Arc::clone(node), stop, files, warming, pid_file };
         Ok(Serving { workers, socket_files: [admin_socket_file, socket_file], held })
@@ -168,7 +164,8 @@ impl Stopped {
     /// Saves the records if that was requested, and releases the files.
     pub fn save(self) -> Result<(), ServeError> {
         let (Held { node, stop, mut files, warming, pid_file }, shards) = (self.held, self.shards);
-        let (config, shared, cluster) = (&node.config, &node.shared, node.cluster.as_deref());
+        let shared = &node.shared;
+        let cluster = node.cluster.as_deref();
         warming.remove_if_unused(&node);
         let saved_alone = records::save_flash_alone(&mut files, &stop, shared, &shards);
         let outcome = records::save(&mut files, &stop, shared, cluster, shards);
@@ -185,7 +182,7 @@ impl Stopped {
             };
         };
         cluster.saves.publish(outcome.clone());
-        records::result_in_cluster(cluster, outcome, config.memory.file.as_deref())
+        records::result_in_cluster(cluster, outcome, node.decisions.memory.file.as_deref())
     }
 }
 
@@ -231,9 +228,9 @@ fn admin_context(
         proxy: node.proxy.clone(),
         socket: config.admin_socket.clone(),
         logs_changes: config.logs_changes(),
-        budget: config.budget(),
+        budget: node.budget(),
         omissions: Arc::clone(&node.omissions),
-        io: config.process.io_interface(),
+        io: node.decisions.io,
         requests: requests.clone(),
         credentials: match membership {
             Membership::Alone => Arc::default(),

@@ -66,7 +66,7 @@ pub(super) struct InheritedSockets {
 
 impl InheritedSockets {
     /// Takes them from systemd. A process that is no proxy closes them.
-    pub fn take(config: &Config) -> Self {
+    pub fn take(config: &Config, connections_max: u32) -> Self {
         let parcels = sys::take_inherited(STORED_NAME);
         let supervisor = config.process.service.notify_socket.as_ref();
         if let Some(supervisor) = supervisor.filter(|_| !parcels.is_empty()) {
@@ -83,7 +83,7 @@ impl InheritedSockets {
                 inherited.connections.push((address, socket));
             }
         }
-        inherited.connections.truncate(config.clients.connections_max as usize);
+        inherited.connections.truncate(connections_max as usize);
         inherited
     }
 

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use super::restart::trace::AddressState;
 use crate::config::Config;
+use crate::decisions::StartDecisions;
 use crate::files;
 use crate::node::Node;
 
@@ -25,8 +26,8 @@ pub(super) struct WarmingNote {
 }
 
 impl WarmingNote {
-    /// Writes the note. If an earlier process has left one, removes the upstream from `config`.
-    pub fn write(config: &mut Config, trace: &AddressState) -> Self {
+    /// Writes the note. If an earlier process has left one, decides to ignore the upstream.
+    pub fn write(config: &Config, decisions: &mut StartDecisions, trace: &AddressState) -> Self {
         let servers = match &config.cluster {
             Some(cluster) => cluster.settings.fields.warm_from().join(","),
             None => config.upstream.servers.join(","),
@@ -43,7 +44,7 @@ impl WarmingNote {
             return Self::default();
         }
         if !config.accepts_lost_note && trace.may_lose_notes() {
-            return Self::without_place(config, trace, &servers, NO_PLACE);
+            return Self::without_place(decisions, trace, &servers, NO_PLACE);
         }
         let Some(path) = own.or_else(|| trace.note_path(KIND, true)) else {
             return Self::default();
@@ -51,23 +52,29 @@ impl WarmingNote {
         let is_noted = is_own && path.exists() || names(&path, &servers);
         if !is_noted && let Err(error) = files::replace(&path, &servers) {
             let reason = format!("cannot write {}: {error}", path.display());
-            return Self::without_place(config, trace, &servers, &reason);
+            return Self::without_place(decisions, trace, &servers, &reason);
         }
         let substitute = substitute.filter(|it| names(it, &servers));
         _ = substitute.as_deref().map(files::remove);
         if is_noted || substitute.is_some() && !config.accepts_lost_note {
             let path = path.display();
-            end(config, &format!("an earlier process has used it. To warm anyway, remove {path}"));
+            let reason = format!("an earlier process has used it. To warm anyway, remove {path}");
+            decisions.ignore_upstream(&reason);
             return Self::default();
         }
         Self { path: Some(path), is_kept: false }
     }
 
-    /// Removes the upstream from `config`. Clients can still write, so a substitute in shared
+    /// Decides to ignore the upstream. Clients can still write, so a substitute in shared
     /// memory keeps the next start from warming after the place was repaired.
-    fn without_place(config: &mut Config, trace: &AddressState, servers: &str, why: &str) -> Self {
+    fn without_place(
+        decisions: &mut StartDecisions,
+        trace: &AddressState,
+        servers: &str,
+        why: &str,
+    ) -> Self {
         let advice = "Once clients have written here, it is too late to warm: remove --warm-from";
-        end(config, &format!("{why}. {advice}"));
+        decisions.ignore_upstream(&format!("{why}. {advice}"));
         let path = trace.in_shared_memory().note_path(KIND, true);
         let path = path.filter(|it| !names(it, servers) && files::replace(it, servers).is_ok());
         Self { path, is_kept: false }
@@ -92,21 +99,14 @@ impl Drop for WarmingNote {
     }
 }
 
-/// Removes the upstream from `config`, because the records are those of an earlier process.
-pub(super) fn end_for_saved_records(config: &mut Config) {
-    if config.cluster.is_none() && !config.upstream.servers.is_empty() {
-        end(config, "the records are those of an earlier process");
+/// Decides to ignore the upstream, because the records are those of an earlier process.
+pub(super) fn end_for_saved_records(config: &Config, decisions: &mut StartDecisions) {
+    if config.cluster.is_none() && !decisions.upstream_servers(config).is_empty() {
+        decisions.ignore_upstream("the records are those of an earlier process");
     }
 }
 
 /// In a shared folder, a note with other servers belongs to an unrelated use of the address.
 fn names(note: &Path, servers: &str) -> bool {
     files::read(note, NOTE_BYTES_MAX).is_ok_and(|it| it == servers.as_bytes())
-}
-
-fn end(config: &mut Config, reason: &str) {
-    config.omit(format!("--warm-from is ignored, because old values could return: {reason}"));
-    config.upstream.servers = Default::default();
-    config.ignores_upstream = true;
-    config.cluster.iter_mut().for_each(|cluster| cluster.has_warmed = true);
 }

@@ -4,6 +4,7 @@ use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::sync::Arc;
 
 use ringcache_engine::Shard;
+use ringcache_uring::driver::IoInterface;
 use ringcache_uring::wakers::Wakers;
 use ringcache_worker::mesh;
 use ringcache_worker::tasks::{self, TaskSender};
@@ -38,6 +39,7 @@ pub(super) struct WorkerParts {
 impl WorkerParts {
     pub fn new(
         config: &Config,
+        io: IoInterface,
         sockets: Sockets,
         http_access: HttpAccess,
         flash: Option<&FlashFiles>,
@@ -46,8 +48,9 @@ impl WorkerParts {
             .map_err(|source| ServeError::System { what: "cannot create an eventfd", source })?;
         let raw_fds = |sockets: &Vec<OwnedFd>| sockets.iter().map(AsRawFd::as_raw_fd).collect();
         let datagram_sockets = sockets.datagrams.iter().map(raw_fds).collect();
+        let flash_files = flash.map(|flash| &flash.files);
         let worker_threads =
-            WorkerThread::spawn_all(sockets.datagrams, &wakers, config, flash.map(|it| &it.files))?;
+            WorkerThread::spawn_all(sockets.datagrams, &wakers, config, io, flash_files)?;
         let (listeners, socket_file) = (sockets.listeners, sockets.file);
         Ok(Self {
             worker_threads,

@@ -62,10 +62,11 @@ impl WorkerThread {
         datagram_sockets: Vec<Vec<OwnedFd>>,
         wakers: &Arc<Wakers>,
         config: &Config,
+        interface: IoInterface,
         flash_files: Option<&Arc<[File]>>,
     ) -> Result<Vec<WorkerThread>, ServeError> {
         let (cores, workers) = (sys::allowed_processors(), datagram_sockets.len());
-        let (is_pinned, interface) = (config.process.pins_workers, config.process.io_interface());
+        let is_pinned = config.process.pins_workers;
         if is_pinned && cores.len() < workers {
             return Err(ServeError::TooFewCores { cores: cores.len(), workers });
         }

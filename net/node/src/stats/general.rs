@@ -31,7 +31,7 @@ fn write_process(snapshot: &Snapshot, lines: &mut Lines) {
 }
 
 fn write_connections(snapshot: &Snapshot, lines: &mut Lines) {
-    lines.line("max_connections", snapshot.config.clients.connections_max);
+    lines.line("max_connections", snapshot.decisions.connections_max);
     lines.line("curr_connections", snapshot.counters.curr_connections);
     lines.line("total_connections", snapshot.counters.total_connections);
     if snapshot.config.clients.maxconns_fast {
@@ -169,7 +169,7 @@ fn write_encryption(snapshot: &Snapshot, lines: &mut Lines) {
 /// Writes the statistics that memcached does not have.
 fn write_extensions(snapshot: &Snapshot, lines: &mut Lines) {
     lines.line("ringcache_version", env!("CARGO_PKG_VERSION"));
-    lines.line("ringcache_io", snapshot.config.process.io_interface().name());
+    lines.line("ringcache_io", snapshot.decisions.io.name());
     if let Some(routes) = &snapshot.routes {
         let cluster = routes.cluster.map_or(0, |cluster| cluster.0);
         lines.line("ringcache_cluster_id", format_args!("{cluster:016x}"));

@@ -20,7 +20,7 @@ pub(super) fn write(snapshot: &Snapshot, lines: &mut Lines) {
     lines.line("proxy_enabled", "no");
     lines.line("proxy_uring_enabled", "no");
     lines.line("num_napi_ids", snapshot.config.reported.napi_ids);
-    match &snapshot.config.memory.file {
+    match &snapshot.decisions.memory.file {
         Some(path) => lines.line("memory_file", path.display()),
         None => lines.line("memory_file", "(null)"),
     }
@@ -44,7 +44,7 @@ fn write_locks(snapshot: &Snapshot, lines: &mut Lines) {
 fn write_addresses(snapshot: &Snapshot, lines: &mut Lines) {
     let config = snapshot.config;
     lines.line("maxbytes", snapshot.memory_limit);
-    lines.line("maxconns", config.clients.connections_max);
+    lines.line("maxconns", snapshot.decisions.connections_max);
     lines.line("tcpport", config.sockets.port.unwrap_or(0));
     lines.line("udpport", config.sockets.udp_port.unwrap_or(0));
     lines.line("inter", config.sockets.listen_text.as_deref().unwrap_or("NULL"));

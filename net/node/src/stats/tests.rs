@@ -9,6 +9,7 @@ use ringcache_worker::counters::CounterSums;
 use super::{Lines, Snapshot, classes, general, settings};
 use crate::certificates::TlsCounts;
 use crate::config::Config;
+use crate::decisions::StartDecisions;
 
 /// The names in `stats` of memcached 1.6.45 with default settings, in its order.
 const GENERAL: &str = "pid uptime time version libevent pointer_size rusage_user rusage_system \
@@ -57,6 +58,7 @@ const SLABS: &str = "chunk_size chunks_per_page total_pages total_chunks used_ch
 fn snapshot(config: &Config) -> Snapshot<'_> {
     Snapshot {
         config,
+        decisions: Box::leak(Box::new(StartDecisions::as_requested(config))),
         counters: CounterSums::default(),
         records: ShardStats::default(),
         flash: None,

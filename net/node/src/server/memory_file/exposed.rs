@@ -8,7 +8,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use super::formats;
-use crate::config::Config;
+use crate::decisions::StartDecisions;
 use crate::files::{self, with_suffix};
 use crate::server::ServeError;
 
@@ -55,22 +55,18 @@ impl ExposedFile {
         })
     }
 
-    /// Removes `-e` from `config` if it names a file with a [`warning`](Self::warning). The lock
+    /// Decides to ignore `-e` if it names a file with a [`warning`](Self::warning). The lock
     /// reports all other problems.
-    pub fn set_aside(config: &mut Config) -> Option<Self> {
+    pub fn set_aside(decisions: &mut StartDecisions) -> Option<Self> {
         let path =
-            std::path::absolute(config.memory.file.as_ref()?).ok().filter(|it| it.exists())?;
+            std::path::absolute(decisions.memory.file.as_ref()?).ok().filter(|it| it.exists())?;
         let file = files::open_private(&path).ok()?;
         let is_unrelated = formats::is_unrelated(&path, &file);
         if !is_unrelated {
             is_exposed(&path, &file).ok().filter(|it| *it)?;
             files::lock(&file).ok()?;
         }
-        config.omit(Self::warning(&path, &file)?);
-        (config.memory.file, config.memory.keeps_always) = (None, false);
-        if let Some(cluster) = &mut config.cluster {
-            cluster.location.survives_crashes = false;
-        }
+        decisions.ignore_memory_file(Self::warning(&path, &file)?);
         (!is_unrelated).then_some(Self(path))
     }
 
