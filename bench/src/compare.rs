@@ -13,6 +13,7 @@
 //! report                    text, JSON and Markdown
 //! ```
 
+mod capacity;
 mod cpu;
 pub mod fleet;
 mod latency;
@@ -92,6 +93,7 @@ const ROW_TABLES: &[&[Row]] = &[
     requests::ROWS,
     latency::ROWS,
     remote::ROWS,
+    capacity::ROWS,
     misses::ROWS,
     writes::ROWS,
     tls::ROWS,
