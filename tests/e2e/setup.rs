@@ -121,6 +121,7 @@ fn bad_input_is_named_and_changes_nothing() {
         ("a b c --memory 16", "too little"),
         ("a b c --memory much", "such as 16g"),
         ("a b c --memory 1g --client rails", "dalli"),
+        ("10.0.0.1 10.0.0.2 c --memory 1g --client spymemcached-ketama", "IPv4 address of c"),
         ("a b c --memory 1g --port 65000", "--port"),
         ("a b c --memory 1g --interim-port 12211", "--interim-port"),
         ("a b c --memory 1g -- -m 5", "--memory-limit"),

@@ -205,8 +205,8 @@ impl SetupArgs {
             text +=
                 "The clients' list changes. Afterwards, run `join` on the other machines too.\n";
             if client.starts_with("pymemcache") {
-                text += "With another list, some commands of pymemcache take a hop for good. A \
-                         machine that keeps its name avoids that.\n";
+                text += "With another list, the nodes will always forward some commands of \
+                         pymemcache. A machine that keeps its name avoids that.\n";
             }
         }
         text += "\n";

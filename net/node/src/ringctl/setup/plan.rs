@@ -160,6 +160,7 @@ impl ClusterPlan {
     pub fn check(&self) -> Result<NodeSizes, String> {
         self.check_machines()?;
         self.check_flags()?;
+        self.check_client()?;
         // Each node has at most this number of workers by default.
         let mut lines = vec!["-t 4".to_owned()];
         let half = NodeSizes { memory_mib: (self.memory_mib / 2).max(NODE_MIB_MIN), item_bytes: 0 };
@@ -223,6 +224,19 @@ impl ClusterPlan {
             }
             _ => return Ok(()),
         })
+    }
+
+    /// Java hashes the address behind each name, which only the application's machines may know.
+    fn check_client(&self) -> Result<(), String> {
+        let named = self.holders().find(|machine| machine.name.parse::<Ipv4Addr>().is_err());
+        match (self.client.as_deref(), named) {
+            (Some("spymemcached-ketama"), Some(machine)) => Err(format!(
+                "spymemcached hashes the address behind each name: give the IPv4 address of {}, \
+                 here and in the application",
+                machine.name
+            )),
+            _ => Ok(()),
+        }
     }
 
     fn check_flags(&self) -> Result<(), String> {
