@@ -122,3 +122,18 @@ async fn execute(command: Command) -> Result<ExitCode> {
     };
     result.map(|()| ExitCode::SUCCESS)
 }
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use clap::CommandFactory;
+    use ringcache_test_support::manual::{check_page, markdown};
+
+    #[test]
+    fn the_reference_has_every_flag_and_command() {
+        let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/bridge.md");
+        let commands = markdown::commands_reference(&super::Arguments::command());
+        check_page(&page, markdown::MARK, &commands);
+    }
+}

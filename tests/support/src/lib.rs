@@ -14,6 +14,7 @@
 //! careless                           clients that ignore errors, and count stale values
 //! cluster                            several nodes, and when they are ready
 //! fault                              the faults of a cluster, and their repair
+//! manual                             the pages that repeat `--help`
 //! records                            fixed records, and waits until nodes have them
 //! ```
 
@@ -32,6 +33,8 @@ pub mod etcd;
 pub mod fault;
 pub mod frames;
 pub mod http;
+#[cfg(feature = "manual")]
+pub mod manual;
 pub mod network;
 pub mod ports;
 pub mod process;

@@ -1,8 +1,7 @@
 //! The generated parts of the manual pages.
 
 use clap::Command;
-
-use super::{Entry, about, after_help, visible_arguments};
+use ringcache_test_support::manual::{ArgumentEntry, about, after_help, visible_arguments};
 
 pub fn ringcached(program: &Command, extended: &str) -> String {
     let (flags, notes, extended) = (arguments(program), notes(program), escape(extended));
@@ -29,10 +28,10 @@ fn commands(path: &str, parent: &Command) -> String {
 }
 
 fn arguments(command: &Command) -> String {
-    visible_arguments(command).map(Entry::of).map(argument).collect()
+    visible_arguments(command).map(ArgumentEntry::of).map(argument).collect()
 }
 
-fn argument(Entry { names, value, help }: Entry) -> String {
+fn argument(ArgumentEntry { names, value, help }: ArgumentEntry) -> String {
     let bold = |name: &String| format!("\\fB{}\\fR", escape(name));
     let mut head = names.iter().map(bold).collect::<Vec<_>>().join(", ");
     head.extend(value.map(|value| format!(" \\fI{}\\fR", escape(&value))));

@@ -2,11 +2,14 @@
 
 use clap::{Arg, Command};
 
-use super::{Entry, about, after_help, visible_arguments};
+use super::{ArgumentEntry, about, after_help, visible_arguments};
 
+/// The line before and after the generated part of a page.
+pub const MARK: &str = "<!-- Generated from --help between these lines. -->\n";
 const COLUMNS_MAX: usize = 100;
 
-pub fn ringcached(program: &Command, extended: &str) -> String {
+/// A table for each heading of the flags, and the help of the `extended` options.
+pub fn flags_reference(program: &Command, extended: &str) -> String {
     let flags: Vec<&Arg> = visible_arguments(program).collect();
     let section = |flags: &[&Arg]| {
         let heading = flags[0].get_help_heading().expect("every flag is in a section");
@@ -21,15 +24,20 @@ pub fn ringcached(program: &Command, extended: &str) -> String {
     )
 }
 
-pub fn ringctl(program: &Command) -> String {
+/// The global flags of a program, and a section for each of its commands.
+pub fn commands_reference(program: &Command) -> String {
     let (options, commands) = (table(visible_arguments(program)), commands("", program));
     format!("\n{options}\n{}\n{commands}\n", after_help(program))
 }
 
 fn table<'a>(flags: impl Iterator<Item = &'a Arg>) -> String {
     let cell = |text: &str| text.replace('|', "\\|");
-    let row = |entry: Entry| format!("| {} | {} |\n", cell(&syntax(&entry)), cell(&entry.help));
-    format!("| flag | meaning |\n|---|---|\n{}", flags.map(Entry::of).map(row).collect::<String>())
+    let row =
+        |entry: ArgumentEntry| format!("| {} | {} |\n", cell(&syntax(&entry)), cell(&entry.help));
+    format!(
+        "| flag | meaning |\n|---|---|\n{}",
+        flags.map(ArgumentEntry::of).map(row).collect::<String>()
+    )
 }
 
 /// A section for each command that has no subcommands.
@@ -40,7 +48,7 @@ fn commands(path: &str, parent: &Command) -> String {
             return commands(&path, command);
         }
         let item = |argument: &Arg| {
-            let entry = Entry::of(argument);
+            let entry = ArgumentEntry::of(argument);
             let is_optional = argument.is_positional() && !argument.is_required_set();
             let remark = if is_optional { " (optional)" } else { "" };
             wrap(&format!("- {}{remark}: {}", syntax(&entry), entry.help), "  ")
@@ -51,7 +59,7 @@ fn commands(path: &str, parent: &Command) -> String {
     parent.get_subcommands().map(describe).collect()
 }
 
-fn syntax(entry: &Entry) -> String {
+fn syntax(entry: &ArgumentEntry) -> String {
     let value = entry.value.as_deref().unwrap_or_default();
     format!("`{}`", format!("{} {value}", entry.names.join(", ")).trim())
 }
