@@ -1,4 +1,5 @@
-//! Runs the `sh` blocks of each guide as they are written, from the top of the page.
+//! Runs the `sh` blocks of each guide as they are written, from the top of the page, and
+//! compares the outputs that the page shows.
 
 use std::fs;
 use std::path::Path;
@@ -26,20 +27,25 @@ fn git(arguments: &[&str]) -> String {
 }
 
 /// `page` is a path, or `COMMIT:PATH`.
-fn blocks(page: &str, language: &str) -> Vec<String> {
-    let text = match page.contains(':') {
-        true => git(&["show", page]),
-        false => fs::read_to_string(repository().join(page)).expect("the page exists"),
-    };
-    let start = format!("\n```{language}\n");
-    text.split(&start)
-        .skip(1)
-        .map(|rest| rest.split_once("```").expect("the block ends").0.into())
-        .collect()
+fn text_of(page: &str) -> String {
+    if page.contains(':') {
+        git(&["show", page])
+    } else {
+        fs::read_to_string(repository().join(page)).expect("the page exists")
+    }
+}
+
+/// Each `sh` block, with the `text` block that directly follows it, or an empty one.
+fn steps(text: &str) -> impl Iterator<Item = (&str, &str)> {
+    text.split("\n```sh\n").skip(1).map(|rest| {
+        let (commands, after) = rest.split_once("```").expect("the block ends");
+        let output = after.strip_prefix("\n\n```text\n").and_then(|rest| rest.split_once("```"));
+        (commands, output.map_or("", |(output, _)| output))
+    })
 }
 
 fn script(page: &str) -> String {
-    blocks(page, "sh").concat()
+    steps(&text_of(page)).map(|(commands, _)| commands).collect()
 }
 
 /// Every command must succeed. Servers that remain end with their namespace of processes.
@@ -56,21 +62,23 @@ fn run_page(page: &str, prelude: &str) {
     shell.args(["bash", "-exo", "pipefail", "-c"]);
     let output = run_within(TIME_MAX, shell.arg(format!("{OWN_MACHINE}\n{prelude}\n{script}")));
     assert!(output.status.success(), "{page}:\n{}", String::from_utf8_lossy(&output.stderr));
-    if page == "docs/start.md" {
+    // The output of a released page is no promise.
+    if !page.contains(':') {
         check_outputs(page, &String::from_utf8_lossy(&output.stdout));
     }
 }
 
-/// The lines of the `text` blocks must be printed in their order. Of a node in a table, only the
-/// address and the role are compared, because its figures vary.
+/// The lines of the outputs must be printed in their order, and `...` stands for any text. Of a
+/// table, only the first column is compared, because its figures vary; of a node, also its role.
 fn check_outputs(page: &str, mut printed: &str) {
-    for line in blocks(page, "text").concat().lines().filter(|line| *line != "...") {
-        let fixed = if line.starts_with("127.") {
-            &line[.."127.0.0.1:12211  primary".len()]
-        } else {
-            line.split("  ").next().unwrap()
-        };
-        printed = printed.split_once(fixed).unwrap_or_else(|| panic!("no {line:?} in {printed}")).1;
+    let text = text_of(page);
+    for line in steps(&text).flat_map(|(_, output)| output.lines()) {
+        let is_node = line.starts_with("127.") && line.contains("  ");
+        let columns = Vec::from_iter(line.trim().split("  ").take(if is_node { 2 } else { 1 }));
+        for fixed in columns.join("  ").split("...") {
+            let found = printed.split_once(fixed);
+            printed = found.unwrap_or_else(|| panic!("{page}: no {line:?} in {printed}")).1;
+        }
     }
 }
 
@@ -110,7 +118,7 @@ fn every_guide_with_a_recipe_is_run() {
     }
 }
 
-/// Runs the guides of 0.4.0 and 0.5.0 with today's programs.
+/// Runs the guides of 0.4.0 to 0.6.0 with today's programs.
 fn run_released_pages(prelude: &str) {
     let pages = git(&[
         "grep",
@@ -118,6 +126,7 @@ fn run_released_pages(prelude: &str) {
         "^```sh$",
         "b9031d4c",
         "c07891a6",
+        "79c381c4",
         "--",
         "README.md",
         ":(glob)docs/*.md",

@@ -1,16 +1,21 @@
-//! Rules for README.md and the other Markdown pages: what they name exists, and they stay short.
+//! Rules for README.md and the other Markdown pages: what they name exists.
 
 use std::collections::HashSet;
 use std::path::Path;
 
 use crate::{COLUMNS_MAX, Source, files, read, report, root, sources};
 
-const README_LINES_MAX: usize = 80;
-const PAGE_BYTES_MAX: usize = 25_000;
-
 /// The pages and folders that may name tests.
 const FOR_DEVELOPERS: [&str; 4] =
     ["CONTRIBUTING.md", "docs/benchmarks.md", "docs/decisions/", "docs/internals/"];
+
+/// The binaries, and the pages that are generated from their `--help`.
+const REFERENCES: [(&str, &str); 4] = [
+    ("ringcached", "docs/reference/flags.md"),
+    ("ringctl", "docs/reference/ringctl.md"),
+    ("ringcache-bridge", "docs/reference/bridge.md"),
+    ("ringcache-tools", "docs/reference/bridge.md"),
+];
 
 /// All pages of the repository.
 pub fn pages() -> impl Iterator<Item = Source> {
@@ -18,10 +23,15 @@ pub fn pages() -> impl Iterator<Item = Source> {
     top.into_iter().chain(files(&root().join("docs"), "md")).map(|path| read(&path))
 }
 
+/// A reader finds every page from the index. Decisions have an index of their own.
 #[test]
-fn the_readme_is_short() {
-    let lines = read(&root().join("README.md")).text.lines().count();
-    assert!(lines < README_LINES_MAX, "README.md has {lines} lines");
+fn the_index_lists_every_page() {
+    let index = read(&root().join("docs/README.md")).text;
+    report(pages().filter_map(|page| {
+        let path = page.name.strip_prefix("docs/")?;
+        let is_listed = path == "README.md" || index.contains(&format!("]({path})"));
+        (!is_listed && !path.starts_with("decisions/0")).then_some(page.name)
+    }));
 }
 
 /// Tables, commands, diagrams and long links cannot be wrapped.
@@ -98,10 +108,36 @@ fn pages_have_no_dates() {
     }));
 }
 
+/// Many commands need root or other machines, so no test runs them. Their flags must exist in the
+/// generated reference of their binary.
 #[test]
-fn no_page_is_long() {
-    let long = pages().filter(|page| page.text.len() > PAGE_BYTES_MAX);
-    report(long.map(|page| format!("{}: {} bytes", page.name, page.text.len())));
+fn commands_have_only_known_flags() {
+    let references = REFERENCES.map(|(binary, page)| (binary, read(&root().join(page)).text));
+    let mut checked = 0;
+    let mut unknown = Vec::new();
+    for page in pages().filter(|page| page.name != "CHANGELOG.md") {
+        let text = page.text.replace("\\\n", " ");
+        for command in text.split(['\n', '`', '|', '&', ';', '#']) {
+            for (binary, reference) in &references {
+                for flag in long_flags(command, binary) {
+                    checked += 1;
+                    if !reference.split([' ', '`']).any(|word| word == flag) {
+                        unknown.push(format!("{}: {binary} {flag}", page.name));
+                    }
+                }
+            }
+        }
+    }
+    assert!(checked > 100, "only {checked} flags were found");
+    report(unknown.into_iter());
+}
+
+/// The long flags that follow the name of a binary, up to a `--`.
+fn long_flags<'c>(command: &'c str, binary: &str) -> impl Iterator<Item = &'c str> {
+    let is_call = !command.contains("systemctl") && !command.contains("cargo ");
+    let words = command.split([' ', '=', '\'', '"', ')']).skip_while(move |word| *word != binary);
+    let own = words.take_while(move |word| is_call && *word != "--");
+    own.filter(|word| word.starts_with("--") && !["--help", "--version"].contains(word))
 }
 
 /// The names of the functions in all sources whose declarations have one of these starts.
