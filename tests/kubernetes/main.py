@@ -72,7 +72,7 @@ def life_cycle():
         release.kubectl("delete statefulset ringcache --cascade=orphan")
         release.helm("--take-ownership --force-conflicts")
     assert "run as cluster" in release.try_helm("--set architecture=standalone,replicaCount=1")
-    assert "Release 0.6.0: all nodes." in release.ringctl("cluster status")
+    assert "Release 0.7.0: all nodes." in release.ringctl("cluster status")
     with client.writing("a flag and a setting change, and a pod is removed"):
         release.helm(connectionLimit=200, replicaCount=3, cluster={"settings": {"crash-wait": 9}})
     await_that("it is the setting", lambda: release.status()["settings"]["crash-wait"] == 9)
@@ -181,7 +181,7 @@ def single_node():
     copy = Release("copy", replicaCount=2)
     copy.helm()
     servers = "--from memcached://ringcache.single --to ringcache:11211"
-    image = "--image registry.example/bridge:0.6.0"
+    image = "--image registry.example/bridge:0.7.0"
     copy.kubectl(f"run migrate -i --rm --restart Never {image} -- migrate {servers} --once")
     client.address = copy.address()
     client.check("migrate")

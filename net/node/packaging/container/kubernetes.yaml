@@ -106,7 +106,7 @@ spec:
           labelSelector: { matchLabels: {"app.kubernetes.io/name":"ringcache"} }
       containers:
         - name: ringcached
-          image: registry.example/ringcache:0.6.0
+          image: registry.example/ringcache:0.7.0
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
