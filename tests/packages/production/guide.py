@@ -56,7 +56,7 @@ def execute(command):
     if copy := re.fullmatch(r"scp (.*) (\w+):", command):
         machines[copy[2]].receive(*(DESK / file for file in copy[1].split()))
         return ""
-    if remote := re.fullmatch(r"ssh (\w+) '(.*)'", command):
+    if remote := re.fullmatch(r"ssh (?:-t )?(\w+) '(.*)'", command):
         return machines[remote[1]].run(remote[2])
     return shell(f"PATH={WORK}/programs/usr/bin:$PATH; {command}", cwd=DESK)
 
