@@ -25,7 +25,7 @@ fn the_files_of_a_running_memcached_are_left_alone() {
         assert!(code == Some(71) && output.contains("another process uses it"), "{output}");
     }
     let (code, output) = run_in(&folder, &format!("--check -e memory -P pid -p {}", old.port()));
-    let in_use = format!("In use until its server stops: 127.0.0.1:{}, memory", old.port());
+    let in_use = format!("In use by a running server: 127.0.0.1:{}, memory", old.port());
     assert!(code == Some(0) && output.contains(&in_use), "{output}");
     drop(Server::ringcached(&["-P", &pid]));
     assert_eq!(fs::read_to_string(&pid).unwrap().trim(), old.pid().to_string());

@@ -38,7 +38,7 @@ fn a_node_serves_with_epoll_if_io_uring_is_refused() {
     for (call, error, cause) in [
         ("io_uring_setup", "EPERM", "io_uring is forbidden here"),
         ("io_uring_setup", "ENOSYS", "io_uring does not exist here"),
-        ("io_uring_setup", "ENOMEM", "no memory for a ring"),
+        ("io_uring_setup", "ENOMEM", "not enough locked memory for io_uring"),
         ("io_uring_enter", "EPERM", "io_uring_enter is refused"),
         ("io_uring_register", "EPERM", "io_uring_register is refused"),
     ] {

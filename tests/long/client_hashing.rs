@@ -91,7 +91,7 @@ fn a_wrong_client_costs_hops_and_the_status_says_so() {
     write(&nodes, 2, "v");
     let says = |words: &str| nodes.command("status").unwrap().contains(words);
     await_that("it advises", || hops(&nodes, 2, "v") > 200 && says("all clients hash as dalli"));
-    assert!(says("Keys are placed for dalli.") && !says("no member"));
+    assert!(says("Keys are placed to match the hashing of dalli.") && !says("no member"));
     let typo = nodes.command(&format!("set client-servers {};a:1", nodes.client_list(2)));
     assert!(typo.unwrap_err().contains("no member has the address a:1"));
     let refusal = nodes.command(&format!("move 5 {}", nodes.address(1))).unwrap_err();

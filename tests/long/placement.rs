@@ -189,7 +189,7 @@ fn hot_keys_are_separated_and_named() {
             }
         });
         nodes.await_that("the keys are named", |_| {
-            nodes.command("hot").expect("a list").matches("No move can help").count() == 2
+            nodes.command("hot").expect("a list").matches("Moving slots cannot help").count() == 2
         });
         nodes.await_that("a slot has the memory of its one record", |_| {
             matches!(nodes.json("hot")["slots"][0]["memory_bytes"].as_u64(), Some(20..=50))

@@ -48,9 +48,9 @@ fn all_views_agree_on_the_keys_that_fail() {
     await_value(|| node.stderr(), |log| log.contains("the cluster is failing"));
 
     let (code, _, reason) = ringctl(node, "wait --timeout 0");
-    assert!(code == 1 && reason.contains("there is no majority"), "{reason}");
+    assert!(code == 1 && reason.contains("there is no quorum"), "{reason}");
     let (code, _, reasons) = ringctl(node, "drain");
-    assert!(code == 1 && reasons.starts_with("waiting: there is no majority"), "{reasons}");
+    assert!(code == 1 && reasons.starts_with("waiting: there is no quorum"), "{reasons}");
 
     nodes.kill(1);
     await_value(|| get(nodes.node(0), "/readyz?scope=node", &[]).0, |code| *code == 503);

@@ -111,7 +111,7 @@ async function showsAMove(page) {
   console.log(`move: visible ${seenAt - beganAt} ms after it began`);
   await page.emulateMedia({ colorScheme: "light" });
   await see(page, "#moves", /iB\/s · \d+ s left/);
-  await screenshot(page, "page", { clip: OVERVIEW });
+  await screenshot(page, "move", { clip: OVERVIEW });
   // Enough records must be on two nodes for a wrong sum to stand out.
   await see(page, "#moves", /([4-9]|\d\d)\.\d MiB of/);
   repeating.abort();
@@ -201,6 +201,7 @@ async function main() {
   ]);
   await page.setViewportSize(DESKTOP);
   await opensQuicklyAndAlone(page);
+  await screenshot(page, "page", { clip: OVERVIEW });
   await showsAFailover(page);
   await showsAMove(page);
   await worksWithTheKeyboard(page);

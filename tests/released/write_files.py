@@ -234,6 +234,16 @@ def write_secrets() -> None:
         shutil.copyfile(name, folder / name)
 
 
+def write_setup() -> None:
+    """The directory of a cluster with a witness, in which one machine was replaced."""
+    first = "a b c --witness w --memory 1g --client jump -- -I 2m"
+    for arguments in (first, "--replace c d"):
+        assert spawn("ringctl", "setup", *arguments.split()).wait() == 0
+    (OUT / "setup").mkdir()
+    for file in Path("cluster").iterdir():
+        compress(OUT / f"setup/{file.name}.gz", file.read_bytes())
+
+
 def write_checkpoint(name: str, run: Callable[[], None] | None = None) -> None:
     """Runs a pipeline until its bad input stops it, or until `run` returns."""
     bridge = spawn("ringcache-bridge", "run", shutil.copy(OUT / f"bridge/{name}.toml", "."))
@@ -265,6 +275,7 @@ def write_others() -> None:
     write_full()
     write_compressed()
     write_secrets()
+    write_setup()
     if with_bridge:
         write_bridge()
 

@@ -40,10 +40,10 @@ pub(crate) struct CompareOptions {
     /// Compare only the sites of this pipeline
     #[arg(long, value_name = "NAME")]
     pipeline: Option<String>,
-    /// Replace or remove old values at the other site, and copy the missing ones
+    /// Replace or remove stale values at the other site, and copy the missing ones
     #[arg(long)]
     repair: bool,
-    /// Also remove its keys that this site lacks, whose deletes a gap may have lost
+    /// Also remove keys that only the other site has, because it may have missed their deletes
     #[arg(long, requires = "repair")]
     prune: bool,
 }

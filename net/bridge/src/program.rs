@@ -20,15 +20,16 @@ pub(crate) struct LogOptions {
 
 #[derive(clap::Subcommand)]
 pub(crate) enum ToolCommand {
-    /// Save the records of a cluster or a node to a folder or an object store, or resume that
+    /// Save the records of a cluster or a node to a directory or an object store, or resume a
+    /// backup
     Backup(backup::BackupOptions),
     /// Check that a backup is complete and undamaged, and compare it with a cache
     Verify(backup::VerifyOptions),
     /// Check a backup, and load it into a cluster of any size or into a node
     Restore(backup::RestoreOptions),
-    /// List the backups in a folder or below s3://BUCKET/PATH
+    /// List the backups in a directory or below s3://BUCKET/PATH
     List(backup::PlaceOptions),
-    /// Delete all but the newest backups in a folder or below s3://BUCKET/PATH
+    /// Delete all but the newest backups in a directory or below s3://BUCKET/PATH
     Prune(backup::PruneOptions),
     /// Forecast the hits and the memory of Ringcache from the traffic of running memcached servers
     Trial(trial::TrialOptions),

@@ -56,8 +56,8 @@ pub(crate) struct TrialOptions {
     /// How long to watch once the local nodes are filled. SIGINT or SIGTERM ends it earlier
     #[arg(long, value_name = "SECONDS", default_value = "600")]
     duration: NonZeroU32,
-    /// The part of the keys to try, up to 1. The local nodes take twice that part of the servers'
-    /// memory [default: 0.1, as far as that is 64 MiB to 1 GiB]
+    /// The fraction of the keys to sample, up to 1. The local nodes use twice that fraction of the
+    /// servers' memory [default: 0.1, adjusted to use between 64 MiB and 1 GiB]
     #[arg(long, value_name = "FRACTION", value_parser = fraction)]
     share: Option<f64>,
     /// Print the result as JSON
@@ -65,7 +65,7 @@ pub(crate) struct TrialOptions {
     json: bool,
     #[command(flatten)]
     placement: PlacementOptions,
-    /// The program for the local nodes [default: beside this one, or in PATH]
+    /// The ringcached binary for the local nodes [default: next to this binary, or in PATH]
     #[arg(long, value_name = "FILE")]
     ringcached: Option<PathBuf>,
     /// For TLS: the CA certificates to trust instead of the system's (PEM)
@@ -173,7 +173,10 @@ impl Trial {
                 logged = Instant::now();
             }
         }
-        tracing::info!("watching; the local nodes have got {}", units::counted(count, "record"));
+        tracing::info!(
+            "watching; the local nodes were filled with {}",
+            units::counted(count, "record")
+        );
         Ok(unwatched)
     }
 

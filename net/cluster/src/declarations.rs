@@ -76,7 +76,7 @@ impl<'a> DeclaredFlag<'a> {
             Some(sums) if sums.contains(&self.checksum()) => return Err(FlagObstacle::Overruled),
             None => return needs_command("needs all nodes on this release, and format 3"),
             Some(_) if setting.name == "warm-from" => {
-                return needs_command("could fetch old values");
+                return needs_command("could fetch stale values");
             }
             Some(_) if !topology.nodes.iter().all(agrees) => {
                 return Err(FlagObstacle::NotOnAllNodes);

@@ -73,7 +73,7 @@ pub static ALL: [Setting; 20] = [
     Setting {
         name: "without-majority",
         value: "mode",
-        help: "serve or stop while most voters do not answer",
+        help: "what a primary does without a quorum of voters: serve or stop",
         write: |it, text| {
             choose(text, WITHOUT_MAJORITY, "serve or stop").map(|new| it.without_majority = new)
         },
@@ -89,7 +89,7 @@ pub static ALL: [Setting; 20] = [
     Setting {
         name: "move-rate",
         value: "MB/s",
-        help: "limit for the records that a node takes over; 0: none",
+        help: "rate limit for the records that a node receives in moves; 0: no limit",
         write: |it, text| parse_move_rate(text).map(|new| it.move_rate = new),
         read: |it| it.move_rate.into(),
     },
@@ -112,28 +112,28 @@ pub static ALL: [Setting; 20] = [
     Setting {
         name: "lock-ttl-max",
         value: "seconds",
-        help: "longest time to live of a lock",
+        help: "maximum TTL of a lock",
         write: |it, text| parse_lock_ttl_max(text).map(|new| it.fields.set_lock_ttl_max(new)),
         read: |it| it.fields.lock_ttl_max().into(),
     },
     Setting {
         name: "restart-wait",
         value: "seconds",
-        help: "how long a group waits for a node that keeps its records",
+        help: "how long a group waits for a node in a warm restart",
         write: |it, text| parse_wait(text).map(|new| it.fields.set_restart_wait(new)),
         read: |it| it.fields.restart_wait().as_secs().into(),
     },
     Setting {
         name: "verify-moves",
         value: "mode",
-        help: "compare a copy with its source before a move ends: on or off",
+        help: "compare the moved records with the source before a move ends: on or off",
         write: |it, text| choose(text, SWITCH, "on or off").map(|new| it.set_verifies_moves(new)),
         read: |it| word(it.verifies_moves(), SWITCH),
     },
     Setting {
         name: "lock-floor",
         value: "token",
-        help: "new tokens of locks are higher than this one, and than one from the clock",
+        help: "new fencing tokens are higher than this one, and than one derived from the clock",
         write: |it, text| parse_lock_floor(text).map(|new| it.fields.set_lock_floor(new)),
         read: |it| it.fields.lock_floor().into(),
     },
@@ -147,7 +147,7 @@ pub static ALL: [Setting; 20] = [
     Setting {
         name: "read-lag",
         value: "time",
-        help: "how old a read from a copy or a replica may be",
+        help: "how stale a read from a hot-key cache or a replica may be",
         write: |it, text| parse_time(text, READ_LAGS).map(|new| it.fields.set_read_lag(new)),
         read: |it| millis(it.fields.read_lag()),
     },

@@ -21,9 +21,12 @@ impl StaleCause {
     fn reason(self) -> &'static str {
         match self {
             Self::AbsentClients => {
-                "its clients sent their commands to no other node while its listed node was away"
+                "its clients did not fail over while its listed node was down, so it missed their \
+                 writes"
             }
-            Self::FailedWrites => "more writes to it failed than a node or proxy could remember",
+            Self::FailedWrites => {
+                "so many writes to it failed that a node or proxy could not track their keys"
+            }
             Self::ForgottenWrites => {
                 "a replaced primary acknowledged more writes than its log could hold"
             }

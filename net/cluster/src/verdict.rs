@@ -324,11 +324,11 @@ fn unfinished_work(node: &ClusterNode, topology: &Topology, now: Time) -> Option
     let will_move = || future_transfers(topology, node.observations()).next().is_some();
     let is_role = |transfer: &Transfer| matches!(transfer, Transfer::Role { .. });
     if topology.handovers.iter().any(|handover| is_role(&handover.transfer)) {
-        Some("a primary hands its role over")
+        Some("a primary is handing over its role")
     } else if topology.groups.iter().any(|group| group.replicas.len() > wanted) {
-        Some("a group exchanges a replica")
+        Some("a group is replacing a replica")
     } else if !node.has_surveyed(SurveyScope::All, now) {
-        Some("no voter has passed on the state of all nodes")
+        Some("no voter has sent this node the state of all nodes yet")
     } else if topology.settings.fields.slot_rule().is_some() && will_move() {
         Some("slots or roles have yet to move to the listed nodes")
     } else if wanted == 0 && will_move() {

@@ -61,7 +61,7 @@ const describeNode = (node) => [
  * @param {Record<string, number>} totals
  */
 function readOrigins(totals) {
-  const origins = { copies: totals.copy_reads, replicas: totals.replica_reads, "other zones": totals.other_zone_reads };
+  const origins = { "hot-key caches": totals.copy_reads, replicas: totals.replica_reads, "other zones": totals.other_zone_reads };
   const used = Object.entries(origins).filter(([, reads]) => reads > 0 && totals.reads > 0);
   return Object.fromEntries(used.map(([name, reads]) => [`Reads from ${name}`, percent(Math.min(1, reads / totals.reads))]));
 }
@@ -73,7 +73,7 @@ function mainFigures(overview) {
     "Requests/s": count(requests(totals)),
     "Hit ratio": percent(totals.hit_ratio),
     "Latency, p99": micros(totals.p99_us),
-    [cluster?.replicas > 0 ? "Memory, all copies" : "Memory"]: memory(totals),
+    [cluster?.replicas > 0 ? "Memory incl. replicas" : "Memory"]: memory(totals),
     ...(flash(nodes) && { "Flash": flash(nodes) }),
     ...(cluster && requests(totals) > 0 && { "Forwarded": percent(Math.min(1, totals.forwarded / requests(totals))) }),
     ...readOrigins(totals),

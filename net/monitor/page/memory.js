@@ -85,7 +85,7 @@ function showReport(report) {
       hasRecords && [
         prefixTable(report),
         groupTable("Value size", report.value_sizes),
-        groupTable("Time left to live", report.times_to_live),
+        groupTable("Remaining TTL", report.times_to_live),
       ],
       report.sizing && sizingTable(report.sizing)),
     element("p", { class: "muted" }, recordSource(report), " ", sizingSource(report.sizing)));

@@ -102,7 +102,7 @@ pub enum MemberCondition {
 /// The role of a node, with or without a cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[expect(missing_docs, reason = "docs/cluster.md and docs/replication.md define the roles")]
+#[expect(missing_docs, reason = "docs/concepts.md and docs/replication.md define the roles")]
 pub enum ShownRole {
     #[default]
     Standalone,

@@ -140,8 +140,8 @@ impl ReadOrigins {
             .map(|part| crate::units::percent((part as f64 / self.all as f64).min(1.0)));
         (self.all > 0).then(|| {
             format!(
-                "Of {} reads a second, {copies} came from copies and {replicas} from replicas. \
-                 {other_zones} asked a node of another zone.",
+                "Of {} reads a second, {copies} came from hot-key caches and {replicas} from \
+                 replicas. {other_zones} asked a node of another zone.",
                 self.all
             )
         })

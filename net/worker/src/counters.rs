@@ -165,9 +165,9 @@ counters! {
         missed_keys: Number, Cluster => "ringcache_missed_keys";
         /// Commands executed for other nodes.
         relayed: Total, Cluster => "ringcache_relayed_total";
-        /// Checks of copies that this node has answered as their primary.
+        /// Validations of other nodes' hot-key caches that this node has answered as a primary.
         copy_checks: Total, Cluster => "ringcache_copy_checks_total";
-        /// Memory for copies of other nodes' hot keys, which is limited by --copy-memory.
+        /// Memory of the hot-key cache, which is limited by --copy-memory.
         copy_bytes: Bytes, Cluster => "ringcache_copy_bytes";
         /// Replies of other nodes that left out their value, because this node had the same bytes.
         reused_values: Total, Cluster => "ringcache_reused_values_total";
@@ -175,7 +175,7 @@ counters! {
         other_zone_reads: Total, Cluster => "ringcache_other_zone_reads_total";
         /// The length of these answers.
         other_zone_bytes: TotalBytes, Cluster => "ringcache_other_zone_bytes_total";
-        /// Reads from copies that proxies have reported to this node.
+        /// Reads from hot-key caches that proxies have reported to this node.
         proxy_copy_reads: Total, Cluster;
         /// Reads from other zones that proxies have reported to this node.
         proxy_other_zone_reads: Total, Cluster;
@@ -191,7 +191,7 @@ counters! {
         lock_quiet_refusals: Total, Cluster;
         /// Lock commands that failed for lack of a majority, or because of too many locks.
         lock_errors: Total, Cluster;
-        /// Writes to locks that were refused as invalid, most often for their time to live.
+        /// Writes to locks that were refused as invalid, most often for their TTL.
         lock_invalid: Total, Cluster;
         /// Reads that wait for a lock to become free.
         lock_waiters: Number, Cluster => "ringcache_lock_waiters";

@@ -16,7 +16,7 @@ use crate::manifest::{BackupPlan, MANIFEST, Manifest, UNFINISHED, decode_version
 
 #[derive(clap::Args)]
 pub(crate) struct PlaceOptions {
-    /// The folder or s3://BUCKET/PATH that contains the backups
+    /// The directory or s3://BUCKET/PATH that contains the backups
     place: String,
     /// Timeout of one request to the object store
     #[arg(long, value_name = "SECONDS", default_value = "30")]
@@ -30,7 +30,7 @@ pub(crate) struct PruneOptions {
     /// The number of complete backups to keep of each cluster
     #[arg(long, value_name = "COUNT")]
     keep: NonZeroUsize,
-    /// Only say what would be deleted
+    /// Only print what would be deleted
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]

@@ -27,7 +27,7 @@ pub(crate) struct RestoreOptions {
     /// Restore into a cache that has records. Newer values stay, and deleted keys return
     #[arg(long)]
     merge: bool,
-    /// Restore although the cache has to evict records for that
+    /// Restore even if the cache must evict records to make room
     #[arg(long)]
     allow_evictions: bool,
     #[command(flatten)]

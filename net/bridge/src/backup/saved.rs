@@ -19,7 +19,7 @@ const EXIT_INCOMPLETE: u8 = 4;
 /// What `verify` and `restore` read.
 #[derive(clap::Args)]
 pub(super) struct Selection {
-    /// A folder or s3://BUCKET/PATH of `backup`, or files of `ringctl backup`
+    /// A directory or s3://BUCKET/PATH written by `backup`, or files written by `ringctl backup`
     #[arg(required = true)]
     backup: Vec<String>,
     /// Only the keys that begin with this text. It can be repeated

@@ -37,10 +37,10 @@ const BUSY_PAUSE: Duration = Duration::from_millis(100);
 
 #[derive(clap::Args)]
 pub(crate) struct BackupOptions {
-    /// A new or empty folder, or s3://BUCKET/PATH. An unfinished backup there is resumed. `{date}`
-    /// and `{time}` become the present ones in UTC
+    /// A new or empty directory, or s3://BUCKET/PATH. An unfinished backup there is resumed.
+    /// `{date}` and `{time}` expand to the current date and time in UTC
     pub destination: String,
-    /// Replication ports, separated by commas: any nodes of the cluster, or the single node
+    /// Replication ports, separated by commas: any nodes of the cluster, or a standalone node
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', required = true)]
     pub nodes: Vec<String>,
     /// The --replication-secret of the nodes
@@ -49,7 +49,7 @@ pub(crate) struct BackupOptions {
     /// Do not compress the parts with LZ4
     #[arg(long)]
     pub no_compress: bool,
-    /// Refuse to resume a backup that began longer ago
+    /// Refuse to resume a backup that is older than this
     #[arg(long, value_name = "SECONDS", default_value_t = RESUME_WITHIN_DEFAULT)]
     pub resume_within: u64,
     #[command(flatten)]

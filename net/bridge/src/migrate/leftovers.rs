@@ -21,17 +21,18 @@ pub(super) enum LeftoverReason {
     LargeValues,
     /// Keys that are empty or too long for the new cache
     LongKeys,
-    /// Keys that have another value on another old server
+    /// Keys that have different values on two old servers
     Duplicates,
     /// Keys that the new cache has evicted or refused for lack of memory
     NoRoom,
     /// Changes that the old server has not received or not reported
     LostChanges,
-    /// Copies of deleted keys from an earlier run, if the new cache forbids dumps
+    /// Keys that an earlier run migrated and that were deleted since, if the new cache forbids
+    /// dumps
     OldCopies,
     /// Keys with a --lock-prefix of the old or the new cache
     Locks,
-    /// Keys on other servers than --client-hashing says, which another client may use there
+    /// Keys that are not on the server that --client-hashing selects; another client may use them
     Misplaced,
 }
 

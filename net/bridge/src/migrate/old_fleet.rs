@@ -79,9 +79,10 @@ impl<'m> OldFleet<'m> {
         for name in commands.concat() {
             if self.unreported.insert(name) {
                 tracing::warn!(
-                    "a switch without a pause is not safe for this traffic: the old servers do not \
-                     report {name}, so the copies lag until the next check, and clients that move \
-                     would read older values. Stop the writes, and press Ctrl-C before clients move"
+                    "a switch without a pause is not safe for this traffic: the old servers do \
+                     not report {name}, so migrated keys stay stale until the next check, and \
+                     clients that move would read older values. Stop the writes, and press Ctrl-C \
+                     before clients move"
                 );
             }
         }

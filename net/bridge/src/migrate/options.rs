@@ -22,7 +22,7 @@ pub(crate) struct MigrateOptions {
     #[arg(long, value_name = "NODE", num_args = 1.., default_value = "127.0.0.1:11211")]
     pub(super) to: Vec<String>,
     /// The library with which the clients choose among the servers of --from, in that order. A key
-    /// on another server is a leftover, and is not copied [default: one that explains the keys]
+    /// on another server is a leftover, and is not copied [default: detected from the keys]
     #[arg(long, value_name = "NAME")]
     #[arg(value_parser = [&SlotRule::names()[..], &[NO_HASHING]].concat())]
     pub(super) client_hashing: Option<String>,
@@ -31,7 +31,7 @@ pub(crate) struct MigrateOptions {
     /// Copy only keys that begin with one of these
     #[arg(long, num_args = 1..)]
     prefix: Vec<String>,
-    /// Leave the keys that begin with one of these alone, for another command
+    /// Ignore the keys that begin with one of these, such as those of another migration
     #[arg(long, value_name = "PREFIX", num_args = 1..)]
     exclude_prefix: Vec<String>,
     /// Copy and exit, instead of following changes until SIGINT or SIGTERM
@@ -43,7 +43,7 @@ pub(crate) struct MigrateOptions {
     /// Exit with 0 although keys are left behind for these reasons
     #[arg(long, value_name = "REASON", num_args = 1.., value_delimiter = ',')]
     pub(super) leave_behind: Vec<LeftoverReason>,
-    /// Pause between two checks of all copies, which find changes that a server does not report
+    /// Pause between checks of all migrated keys, which find changes that a server does not report
     #[arg(long, value_name = "SECONDS", default_value = "60")]
     pub(super) check_every: NonZeroU32,
     /// Copy or check at most this number of keys per second and server
@@ -58,7 +58,7 @@ pub(crate) struct MigrateOptions {
     /// Give up after failures have lasted this long
     #[arg(long, value_name = "SECONDS", default_value_t = 300)]
     pub(super) retry_for: u32,
-    /// First save the new cache to this folder or s3://BUCKET/PATH, as `backup` does
+    /// First save the new cache to this directory or s3://BUCKET/PATH, as `backup` does
     #[arg(long, value_name = "DESTINATION", requires = "backup_nodes", conflicts_with = "verify")]
     backup: Option<String>,
     /// For --backup: replication ports of the new cache

@@ -190,28 +190,28 @@ impl TrialWindow {
         let sampled_reads = fleet.sampled_reads.min(fleet.reads());
         Err(if fleet.dropped_share() > DROPPED_SHARE_MAX {
             format!(
-                "the servers have dropped {} of their events: watch fewer of them from one \
-                 machine, choose a quieter hour, or start them with \
-                 -o worker_logbuf_size=4096,watcher_logbuf_size=16384",
+                "the servers have dropped {} of their events: watch fewer servers from one \
+                 machine, choose a quieter hour, or start them with -o \
+                 worker_logbuf_size=4096,watcher_logbuf_size=16384",
                 percent(fleet.dropped_share())
             )
         } else if fleet.overflows > DROPPED_SHARE_MAX * fleet.sampled_reads {
             "this machine was too slow, and has dropped events: lower --share".to_owned()
         } else if fleet.skipped_steps > DROPPED_SHARE_MAX * fleet.sampled_reads {
             format!(
-                "{} sampled requests cannot be replayed, because their keys have spaces or line \
-                 ends, and over 186 bytes",
+                "{} sampled requests cannot be replayed, because their keys are longer than 186 \
+                 bytes and contain spaces or line breaks",
                 fleet.skipped_steps
             )
         } else if sampled_reads < SAMPLED_READS_MIN {
             format!(
                 "too little traffic: {sampled_reads} of {SAMPLED_READS_MIN} sampled reads in the \
-                 second half: raise --duration or --share"
+                 second half of the trial: raise --duration or --share"
             )
         } else if fleet.bytes > GROWTH_MAX * last.bytes {
             format!(
-                "the cache is not warm yet: {} of its bytes came in the second half; try again \
-                 when it has stopped growing",
+                "the cache is not warm yet: {} of its bytes came in the second half of the trial; \
+                 try again when it has stopped growing",
                 percent(fleet.bytes / last.bytes)
             )
         } else if sizes[0].records < RECORDS_MIN {

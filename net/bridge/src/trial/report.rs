@@ -19,6 +19,10 @@ const NOTABLE_SHARE: f64 = 0.005;
 /// A smaller loss of records is within the error of the sample.
 const RECORDS_SHARE_MIN: f64 = 0.95;
 const MIB: u64 = 1 << 20;
+const OTHER_HOURS: &str = "the traffic of other hours, and Ringcache's CPU time and latency";
+const REBUILDING: &str = "whether the application can rebuild every record that it misses";
+const STILL_FILLING: &str =
+    "the final hit ratio, because its caches were still filling: raise --duration";
 
 #[derive(Clone, Copy, Serialize)]
 #[serde(rename_all = "snake_case")]
@@ -85,10 +89,12 @@ impl ClientPath {
     fn advice(self) -> &'static str {
         match self {
             Self::Direct => {
-                "They can connect directly, if they skip a dead server (docs/connecting.md)."
+                "They can connect directly if you set them to skip a dead server \
+                 (docs/connecting.md)."
             }
             Self::Proxy => {
-                "Connect them through proxies, to keep the hits in a failure (docs/connecting.md)."
+                "Connect them through proxies, so that a failure costs no hits \
+                 (docs/connecting.md)."
             }
         }
     }
@@ -165,21 +171,19 @@ impl TrialReport {
 
     fn describe_clients(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let share = percent(self.incompressible_share);
-        match self.clients_compress {
-            true => writeln!(
+        writeln!(out, "{share} of the data is already compressed or encrypted.")?;
+        if self.clients_compress {
+            writeln!(
                 out,
-                "The clients compress or encrypt: {share} of the bytes do not shrink.\n\
-                 A threshold of 16 KB in the clients would leave more to gain."
-            )?,
-            false => {
-                writeln!(out, "The clients hardly compress: {share} of the bytes do not shrink.")?
-            }
+                "If the clients compress, raise their compression threshold to 16 KB to save more \
+                 memory."
+            )?;
         }
         match &self.client_hashing {
             Some(found) => {
                 writeln!(
                     out,
-                    "They hash like {}, for {} of the keys.",
+                    "The clients choose servers as {} does, for {} of the keys.",
                     found.name,
                     percent(found.share)
                 )?;
@@ -188,13 +192,17 @@ impl TrialReport {
                 }
                 writeln!(
                     out,
-                    "The others need a hop, and `migrate --client-hashing none` to be copied."
+                    "The other keys will be forwarded. To migrate them, add `--client-hashing \
+                     none`."
                 )
             }
-            None if self.servers == 1 => writeln!(out, "One server does not show how they hash."),
+            None if self.servers == 1 => {
+                writeln!(out, "With one server, the trial cannot tell how the clients hash keys.")
+            }
             None => writeln!(
                 out,
-                "Their hashing is unknown: name all servers, and spell them as the clients do."
+                "The clients' hashing is unknown: name all servers, and spell them as the clients \
+                 do."
             ),
         }
     }
@@ -209,10 +217,10 @@ fn unseen(counts: &FleetCounts, forecast: &Forecast) -> Vec<String> {
     let skipped =
         format!("{} requests for keys with spaces and over 186 bytes", counts.skipped_steps);
     let all = [
-        (true, "the traffic of other hours, and Ringcache's CPU time and latency"),
-        (true, "whether the application can rebuild every record that it misses"),
-        (is_filling, "all hits of the larger nodes, which were still filling: raise --duration"),
-        (reaches_end, "whether even less memory would do"),
+        (true, OTHER_HOURS),
+        (true, REBUILDING),
+        (is_filling, STILL_FILLING),
+        (reaches_end, "whether even less memory would keep today's hit ratio"),
         (counts.evictions == 0.0, "what memcached would lose with less memory: it evicted nothing"),
         (is_notable(counts.touches), "which touches were reads (gat)"),
         (
@@ -233,12 +241,16 @@ impl fmt::Display for TrialReport {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let memory = bytes(self.memory_bytes as f64);
         let verdict = match self.verdict {
-            TrialVerdict::Gain => "A cluster with replicas keeps today's hits in today's memory.",
+            TrialVerdict::Gain => {
+                "A cluster with replicas keeps today's hit ratio with today's memory."
+            }
             TrialVerdict::GainWithoutReplicas => {
-                "A switch saves memory only without replicas. With them, it needs more."
+                "Ringcache saves memory only without replicas. With replicas, it needs more than \
+                 today."
             }
             TrialVerdict::NoGain => {
-                "A switch gains nothing in hits or memory, and replicas double the memory."
+                "Ringcache gains neither hits nor memory here, and replicas would double the \
+                 memory."
             }
         };
         let title = format!("HITS WITH {memory}");
@@ -267,13 +279,14 @@ impl fmt::Display for TrialReport {
         writeln!(out, "{}", self.client_path.advice())?;
         writeln!(
             out,
-            "\nStart with {} nodes, a primary and a replica for each server:",
+            "\nStart with {} nodes, a primary and a replica for each server. Give each these \
+             flags:",
             2 * self.servers
         )?;
         writeln!(out, "  {}", self.flags.join(" "))?;
         if self.records_share < RECORDS_SHARE_MIN {
             let share = percent(self.records_share);
-            writeln!(out, "They hold only {share} as many records as memcached does.")?;
+            writeln!(out, "These nodes hold only {share} as many records as memcached does.")?;
         }
         match self.servers {
             1 => writeln!(
@@ -291,11 +304,56 @@ impl fmt::Display for TrialReport {
         let (reads, servers) = (count(self.reads as f64), counted(self.servers, "server"));
         writeln!(
             out,
-            "\nFrom {reads} reads at {servers}, with {} of the keys.",
+            "\nThe trial watched {reads} reads at {servers}, and sampled {} of the keys.",
             percent(self.share)
         )?;
         self.cpu_ratio.map_or(Ok(()), |it| {
-            writeln!(out, "A request took {it:.2} times the CPU time of before.")
+            writeln!(
+                out,
+                "While it watched, memcached needed {it:.2} times its usual CPU time per request."
+            )
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn filling(hit_ratio: f64, least_memory_bytes: u64) -> SetupForecast {
+        SetupForecast {
+            hit_ratio,
+            hit_ratio_range: [hit_ratio, 1.0],
+            is_lower_bound: true,
+            least_memory_bytes: Some(least_memory_bytes),
+            is_filling: true,
+        }
+    }
+
+    #[test]
+    fn the_manual_shows_the_text_of_a_report() {
+        let page = include_str!("../../../../docs/evaluating.md");
+        let servers = vec!["a:11211".to_owned(), "b:11211".to_owned()];
+        let flags = "-m 8 --replicas 1 --compress --client-hashing gomemcache --client-servers";
+        let report = TrialReport {
+            verdict: TrialVerdict::Gain,
+            servers: 2,
+            memory_bytes: 32 * MIB,
+            reads: 146_000,
+            share: 0.5,
+            hit_ratio_today: 0.601,
+            hit_ratio_today_range: [0.601; 2],
+            with_replicas: filling(0.932, 7_000_000),
+            without_replicas: filling(0.934, 3_500_000),
+            clients_compress: false,
+            incompressible_share: 0.0,
+            flags: vec![flags.to_owned(), servers.join(",")],
+            client_hashing: Some(DetectedHashing { name: "gomemcache", servers, share: 1.0 }),
+            client_path: ClientPath::Proxy,
+            records_share: 1.0,
+            cpu_ratio: Some(1.64),
+            unseen: [OTHER_HOURS, REBUILDING, STILL_FILLING].map(str::to_owned).into(),
+        };
+        assert!(page.contains(&format!("{report}```")), "docs/evaluating.md must show:\n{report}");
     }
 }

@@ -163,7 +163,7 @@ impl WatchedServer {
 
     fn interrupted(&self, error: &Error) -> Error {
         Error::fatal(format!(
-            "{} has restarted or is out of reach ({error})",
+            "{} has restarted or is unreachable ({error})",
             self.connection.address()
         ))
     }

@@ -121,7 +121,7 @@ pub struct FormedCluster {
 /// The role of a member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[expect(missing_docs, reason = "docs/cluster.md defines the roles")]
+#[expect(missing_docs, reason = "docs/concepts.md defines the roles")]
 pub enum MemberRole {
     Primary,
     Replica,

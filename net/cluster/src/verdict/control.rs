@@ -31,7 +31,7 @@ fn store(sight: &Sight<'_>) -> Option<ClusterProblem> {
         ("etcd_silent", "etcd does not answer", "check etcd with `etcdctl endpoint health`")
     } else if sight.is_store_read_only() {
         let advice = "the leader's log has etcd's message: check `etcdctl alarm list` and the \
-                      rights of the user";
+                      permissions of the etcd user";
         ("etcd_read_only", "etcd refuses writes", advice)
     } else {
         return None;
@@ -66,10 +66,10 @@ fn voters(sight: &Sight<'_>) -> Option<ClusterProblem> {
         (count, _) => format!("{} of {count} voters {cause} ({names})", missing.len()),
     };
     if 2 * missing.len() >= all.len() {
-        let text = format!("there is no majority, so no replica can take over: {text}");
+        let text = format!("there is no quorum, so no replica can take over: {text}");
         Some(ClusterProblem::new(Degraded, "no_majority", text, advice))
     } else if sight.node.lacks_majority(sight.now) {
-        let text = "no majority of voters answers this node, so it may have been replaced";
+        let text = "this node cannot reach a quorum of voters, so it may have been replaced";
         Some(ClusterProblem::new(Degraded, "no_majority", text, "repair its network"))
     } else {
         let is_kept = |voter: &&VoterEntry| {
@@ -79,7 +79,7 @@ fn voters(sight: &Sight<'_>) -> Option<ClusterProblem> {
             "start these nodes again. If they are gone for good, add others, or run `ringctl \
              cluster drain NODE` for each"
         } else {
-            "start these nodes again. Otherwise others take their votes after 10 s"
+            "start these nodes again. Otherwise other nodes replace them as voters after 10 s"
         };
         let advice = if has_disk_fault { advice } else { wait };
         (!missing.is_empty()).then(|| ClusterProblem::new(Degraded, "voter_missing", text, advice))
@@ -95,7 +95,7 @@ fn membership(sight: &Sight<'_>) -> Option<ClusterProblem> {
         (None, Some(refusal)) => refusal,
         (None, None) => (
             "this node has not joined yet".to_owned(),
-            "it joins when a majority of voters hears it".to_owned(),
+            "it joins as soon as it reaches a quorum of voters".to_owned(),
         ),
     };
     Some(ClusterProblem::new(Degraded, "not_member", text, advice))
@@ -129,9 +129,9 @@ pub(crate) fn refusal(
 
 /// Without a survey, a node of a large cluster knows only a few of the others.
 fn partial_view(sight: &Sight<'_>) -> Option<ClusterProblem> {
-    let text = "this node's view is partial, so more may fail than it shows: no voter has passed \
-                on all reports of problems";
-    let advice = "if this lasts, ask a voter that runs: it hears all nodes itself";
+    let text = "this node's view is partial, so this status may miss problems: no voter has sent \
+                it the problem reports of all nodes";
+    let advice = "if this lasts, ask a running voter, which monitors all nodes directly";
     let is_partial = !sight.node.has_surveyed(SurveyScope::Remarkable, sight.now);
     is_partial.then(|| ClusterProblem::new(Degraded, "partial_view", text, advice))
 }
@@ -142,8 +142,11 @@ fn busy_voters(sight: &Sight<'_>) -> Option<ClusterProblem> {
         topology.voters.iter().take_while(|_| topology.nodes.len() >= WITNESSES_ADVISED_FROM);
     let busy = voters.filter_map(|voter| sight.member_of(voter)).filter(|it| !it.is_witness);
     let names = list(busy.map(|member| &member.address));
-    let text = format!("these nodes hold records, and as voters also watch all others: {names}");
-    let advice = "start five nodes with --witness, spread over the zones: they take the votes over";
+    let text = format!(
+        "these nodes hold records, and have the extra load of voters, which monitor all nodes: \
+         {names}"
+    );
+    let advice = "start five nodes with --witness, spread over the zones: they become the voters";
     (!names.is_empty()).then(|| ClusterProblem::new(Healthy, "busy_voters", text, advice))
 }
 

@@ -12,7 +12,7 @@ pub(super) fn problems(sight: &Sight<'_>) -> Vec<ClusterProblem> {
             let [from, to] = [group.primary, node].map(|node| sight.address(node));
             match report {
                 FollowerReport::Cold(percent) => {
-                    cold.push(format!("{to} would keep about {percent} %"))
+                    cold.push(format!("{to} would keep about {percent} % of the hits"))
                 }
                 FollowerReport::EvictsAlone => cold
                     .push(format!("{to} runs 0.4.0 or older, and may lack the most read records")),
@@ -27,14 +27,17 @@ pub(super) fn problems(sight: &Sight<'_>) -> Vec<ClusterProblem> {
     }
     let mut problems = Vec::new();
     if !slow.is_empty() {
-        let text = format!("the writes are too fast for a copy to end: {}", list(slow.into_iter()));
+        let text = format!(
+            "writes arrive too fast for a full sync or move to finish: {}",
+            list(slow.into_iter())
+        );
         let advice = "write less for a while, or give these nodes more bandwidth";
         problems.push(ClusterProblem::new(Degraded, "slow_link", text, advice));
     }
     // The restart of such a replica is the remedy, so nothing may wait for this to end.
     if !cold.is_empty() {
         let text = format!("a failover would lose hits: {}", list(cold.into_iter()));
-        let advice = "give these replicas the release, the -m and the flash of their primaries";
+        let advice = "give these replicas the same release, -m and flash size as their primaries";
         problems.push(ClusterProblem::new(Healthy, "cold_replica", text, advice));
     }
     problems

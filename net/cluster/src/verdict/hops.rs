@@ -18,8 +18,8 @@ const RATES_AGE_MAX: Duration = LOAD_WINDOW.saturating_mul(2).saturating_add(REP
 /// A listed node that is away for longer is not just restarting.
 const AWAY_WAIT_MAX: Duration = Duration::from_secs(60);
 
-pub(super) const SKIPPING: &str = "more commands are forwarded than before a listed node was away, \
-                                   so clients probably still skip it";
+pub(super) const SKIPPING: &str = "more commands are forwarded than before a listed node went \
+                                   down, so clients probably still skip it";
 
 /// The share of the recent commands that one member has forwarded to another.
 pub(crate) fn forwarded_share(sight: &Sight<'_>) -> Option<f64> {
@@ -41,7 +41,7 @@ pub(super) fn problems(sight: &Sight<'_>) -> Vec<ClusterProblem> {
         note(
             "listed_server_missing",
             format!("client-servers has {missing}, but no member has such an address"),
-            "start that node, give it its entry as --advertise-client, or correct the list",
+            "start that node, set its --advertise-client to that address, or correct the list",
         );
     }
     let misfit_advice = listing.better_lengths.as_deref().map(advise_on_lengths);
@@ -75,8 +75,8 @@ fn advise_on_lengths(lengths: &[usize]) -> String {
 /// `None` if the rates may be those of a failure that has just ended.
 fn advise_on_hops(sight: &Sight<'_>, listing: &ServerListing, name: &str) -> Option<String> {
     if !listing.has_arrived(sight.topology) {
-        let advice = "wait until each listed node is a primary with its slots. Those of a new list \
-                      move only while balance is on";
+        let advice = "wait until each listed node is a primary with its slots. After a change of \
+                      client-servers, slots move only while balance is on";
         return Some(advice.to_owned());
     }
     if is_node_skipped(sight) {

@@ -35,7 +35,10 @@ pub(super) fn problems(sight: &Sight<'_>) -> Vec<ClusterProblem> {
     let primaries = topology.groups.iter().filter(is_unconfirmed);
     let names = list(primaries.filter_map(|it| topology.node(it.primary)).map(|it| &it.address));
     if !names.is_empty() {
-        let text = format!("lock commands fail at {names}, because no majority confirms the role");
+        let text = format!(
+            "lock commands fail at {names}, because no quorum confirms that they are still \
+             primaries"
+        );
         let advice = "repair the network, or start the missing voters or etcd";
         problems.push(ClusterProblem::new(Degraded, "locks_fail", text, advice));
     }

@@ -59,8 +59,7 @@ fn outage(sight: &Sight<'_>, group: &Group) -> Option<ClusterProblem> {
     let slots = sight.topology.slots.count(Some(group.id));
     let has_successor = group.in_sync.iter().any(|replica| sight.is_working(*replica));
     let is_store_at_fault = sight.node.lacks_store(sight.now) || sight.is_store_read_only();
-    let restore =
-        if is_store_at_fault { "repair etcd first" } else { "restore the majority first" };
+    let restore = if is_store_at_fault { "repair etcd first" } else { "restore the quorum first" };
     let wait = if sight.has_majority() { "wait a moment" } else { restore };
     let restart = restarts::outage(sight, group);
     let (settings, member) = (&sight.topology.settings.fields, sight.topology.node(group.primary));
@@ -68,8 +67,10 @@ fn outage(sight: &Sight<'_>, group: &Group) -> Option<ClusterProblem> {
         .filter(|member| member.fields.keeps_records() && !member.fields.is_emptied())
         .map(|_| settings.restart_wait());
     let seconds = settings.crash_wait().max(restart_wait.unwrap_or_default()).as_secs();
-    let loss =
-        format!("unless it returns within {seconds} s, other nodes take its keys over, empty");
+    let loss = format!(
+        "unless it returns within {seconds} s, other nodes take over its keys, without the \
+         records"
+    );
     let (kind, cause, advice) = if let Some((cause, advice)) = &restart {
         ("primary_restarts", cause.clone(), advice.as_str())
     } else if !sight.is_working(group.primary) {
@@ -86,9 +87,9 @@ fn outage(sight: &Sight<'_>, group: &Group) -> Option<ClusterProblem> {
         let advice = "start another node, or run `ringctl cluster set min-replicas 0`";
         ("writes_refused", "it refuses writes, because it has too few replicas".into(), advice)
     } else if !keys::is_serving(sight, group) {
-        ("writes_in_doubt", format!("a replica of {primary} confirms no writes"), wait)
+        ("writes_in_doubt", format!("a replica of {primary} does not acknowledge writes"), wait)
     } else if keys::fenced(sight, group) > 0 {
-        ("stalled_handover", format!("a hand-over of {primary} does not end"), wait)
+        ("stalled_handover", format!("a hand-over from {primary} is stuck"), wait)
     } else {
         return None;
     };
@@ -99,7 +100,7 @@ fn outage(sight: &Sight<'_>, group: &Group) -> Option<ClusterProblem> {
 fn free_slots(sight: &Sight<'_>) -> Option<ClusterProblem> {
     let slots = sight.topology.slots.count(None);
     let text = format!("{} belong to no group", share_of_keys(slots));
-    let advice = "wait a moment, or start a node that is no witness";
+    let advice = "wait a moment, or start a node without --witness";
     (slots > 0).then(|| ClusterProblem::new(Failing, "slots_without_group", text, advice))
 }
 
@@ -164,7 +165,10 @@ fn is_outvoted(sight: &Sight<'_>, node: &Member) -> bool {
 fn outvoted(sight: &Sight<'_>) -> Option<ClusterProblem> {
     let nodes = sight.topology.nodes.iter().filter(|node| is_outvoted(sight, node));
     let names = list(nodes.map(|node| &node.address));
-    let text = format!("these nodes run, but count as down without a link to most voters: {names}");
+    let text = format!(
+        "these nodes are running, but are marked as down because they cannot reach a quorum: \
+         {names}"
+    );
     let advice = "repair the network or the firewall of these nodes";
     (!names.is_empty()).then(|| ClusterProblem::new(Degraded, "broken_link", text, advice))
 }

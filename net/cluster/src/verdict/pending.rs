@@ -43,10 +43,13 @@ fn difference(sight: &Sight<'_>, flag: DeclaredFlag<'_>) -> Option<ClusterProble
                 .to_owned()
         }
         FlagObstacle::Overruled => {
-            format!("earlier commands have overruled it: correct the flag, or run {command}")
+            format!(
+                "an earlier `ringctl cluster set` has overruled the flag: correct the flag, or \
+                 run {command}"
+            )
         }
         FlagObstacle::NotOnAllNodes => {
-            format!("the flag counts when all members have it; {command} acts at once")
+            format!("the flag takes effect when all members have it; {command} applies it now")
         }
         FlagObstacle::NeedsCommand(reason) => {
             format!("a change by the flag {reason}: correct the flag, or run {command}")
@@ -63,8 +66,8 @@ fn rise(sight: &Sight<'_>) -> Option<ClusterProblem> {
         formats.chain([sight.node.accepted_format()]).min().filter(|next| *next > current)?;
     let hours = time_to_rise(sight.topology, observations, sight.now).as_secs().div_ceil(3600);
     let text = format!(
-        "the format rises from {current} to {next} in about {hours} h, and then no node can return \
-         to the former release"
+        "the format rises from {current} to {next} in about {hours} h, and after that you cannot \
+         roll back to the previous release"
     );
     let advice = format!(
         "`ringctl cluster upgrade` raises it now. To prevent it, restart a node with \

@@ -28,7 +28,7 @@ fn small_replicas(sight: &Sight<'_>) -> Option<ClusterProblem> {
     let names = list(small.map(|(_, replica)| sight.address(replica)));
     let text = format!("these replicas have no room for all records of their primaries: {names}");
     let advice = "give the nodes of a group the same -m, --compress and flash, \
-                  and free the disks of their -e";
+                  and free up space on the file systems of their memory files (-e)";
     (!names.is_empty()).then(|| ClusterProblem::new(Exposed, "small_replica", text, advice))
 }
 
@@ -40,7 +40,7 @@ fn overrun_nodes(sight: &Sight<'_>) -> Option<ClusterProblem> {
     let names = list(overrun.map(|node| &node.address));
     let text =
         format!("these nodes evict because writes are faster than their compression: {names}");
-    let advice = "give them more CPU, or load more slowly";
+    let advice = "give them more CPU, or lower the write rate";
     (!names.is_empty()).then(|| ClusterProblem::new(Healthy, "compression_behind", text, advice))
 }
 
@@ -72,7 +72,9 @@ fn confined(sight: &Sight<'_>, unit: FailureUnit) -> ClusterProblem {
         settings.balance != Balancing::Off && settings.replicas > settings.min_replicas;
     let advice = match (is_improvable, is_automatic) {
         (true, true) => {
-            "replicas are exchanged soon; `ringctl cluster repair` begins at once".into()
+            "the cluster will soon swap replicas between groups; `ringctl cluster repair` starts \
+             that now"
+                .into()
         }
         (true, false) => "run `ringctl cluster repair`".into(),
         (false, _) => format!("move some nodes to another {unit}, or add nodes there"),
@@ -93,8 +95,8 @@ fn concentrated_voters(sight: &Sight<'_>, failures: &[FailureCost]) -> Option<Cl
     let is_relevant = sight.topology.settings.replicas > 0 && is_whole && sight.has_majority();
     let failure = failures.iter().find(is_exposed).filter(|_| is_relevant)?;
     let unit = failure.unit.name();
-    let text = format!("there is no majority of voters without {}", failure.subject());
-    let advice = format!("three {unit}s must have running nodes; one may have only a --witness");
+    let text = format!("the voters would lose their quorum without {}", failure.subject());
+    let advice = format!("run nodes in three {unit}s; a --witness is enough in the third");
     Some(ClusterProblem::new(Exposed, "concentrated_voters", text, advice))
 }
 
@@ -103,7 +105,9 @@ fn missing_zones(sight: &Sight<'_>) -> Option<ClusterProblem> {
     let without =
         up(sight).filter(|it| it.fields.zone().is_none() && it.fields.machine().is_some());
     let names = list(without.map(|node| &node.address));
-    let text = format!("only some nodes have a --zone; these count as one zone: {names}");
+    let text = format!(
+        "only some nodes have a --zone; those without one are treated as one zone: {names}"
+    );
     let advice = "restart them one by one with --zone";
     (!names.is_empty()).then(|| ClusterProblem::new(Exposed, "zone_missing", text, advice))
 }
@@ -112,8 +116,8 @@ fn few_zones(sight: &Sight<'_>) -> Option<ClusterProblem> {
     let holders = sight.topology.nodes.iter().filter(|node| !node.is_witness);
     let zones = holders.map(|node| node.fields.zone()).collect::<BTreeSet<_>>();
     let (count, copies) = (zones.len(), usize::from(sight.topology.settings.replicas) + 1);
-    let text = format!("each record has {copies} copies, but the number of zones is {count}");
-    let advice = "some copies share a zone: add nodes in another one";
+    let text = format!("each group has {copies} nodes, but the number of zones is {count}");
+    let advice = "some nodes of a group share a zone: add nodes in another zone";
     (zones.iter().any(Option::is_some) && count < copies)
         .then(|| ClusterProblem::new(Healthy, "few_zones", text, advice))
 }

@@ -26,7 +26,7 @@ impl RepairState {
         let verdict = ClusterVerdict::of(node, now);
         let problem = verdict.main_problem().map(|problem| problem.text.clone());
         let Some(topology) = node.topology().filter(|_| verdict.has_majority) else {
-            return Self::Waiting(problem.unwrap_or_else(|| "there is no majority".to_owned()));
+            return Self::Waiting(problem.unwrap_or_else(|| "there is no quorum".to_owned()));
         };
         // The refusal of the order names the nodes that hold the format back.
         if topology.format < format::WIDE {
@@ -34,7 +34,7 @@ impl RepairState {
         }
         let sight = Sight::new(node, topology, now);
         if let Some(names) = copying(&sight) {
-            return Self::Copying(format!("replicas receive their records: {names}"));
+            return Self::Copying(format!("replicas are in a full sync or catching up: {names}"));
         }
         let wanted = usize::from(topology.settings.replicas);
         let confined = placement::confined_unit(&sight, &verdict.next_failures);

@@ -76,8 +76,8 @@ fn stopped(sight: &Sight<'_>) -> Option<ClusterProblem> {
 fn patience(sight: &Sight<'_>) -> String {
     let seconds = sight.topology.settings.fields.restart_wait().as_secs();
     format!(
-        "With a majority, the cluster waits for {seconds} s and then gives up the saved records; \
-         `ringctl cluster set restart-wait 0` ends the wait"
+        "Once it has a quorum, the cluster waits for {seconds} s and then discards the saved \
+         records; `ringctl cluster set restart-wait 0` ends the wait"
     )
 }
 
@@ -86,7 +86,7 @@ fn own_records(sight: &Sight<'_>) -> Option<ClusterProblem> {
         SavedRecords::None | SavedRecords::Kept => return None,
         SavedRecords::Claimed { is_loaded: false, .. } => "this node is loading its saved records",
         SavedRecords::Claimed { .. } => {
-            "this node has loaded its saved records, and waits for a majority and for its group"
+            "this node has loaded its saved records, and waits for a quorum and for its group"
         }
         SavedRecords::Dropping => "this node is dropping its saved records, which are outdated",
     };
@@ -125,8 +125,12 @@ fn returned_replica(sight: &Sight<'_>, group: &Group) -> Option<(String, String)
     let returned = group.replicas.iter().filter(|it| RestartStage::has_returned(sight, **it));
     let replica = *returned.max_by_key(|it| group.in_sync.contains(it))?;
     let advice = match sight.topology.settings.is_semi_sync && group.in_sync.contains(&replica) {
-        true => "wait: with a majority, the replica takes over when it has loaded them".to_owned(),
-        false => format!("start the primary, because these may be outdated. {}", patience(sight)),
+        true => "wait: if there is a quorum, the replica takes over when it has loaded its records"
+            .to_owned(),
+        false => format!(
+            "start the primary, because the replica's records may be stale. {}",
+            patience(sight)
+        ),
     };
     let [primary, replica] = [group.primary, replica].map(|node| sight.address(node));
     let cause =

@@ -15,7 +15,7 @@ fn absent_clients(sight: &Sight<'_>) -> Vec<ClusterProblem> {
     let groups = lacking.filter_map(|heartbeat| sight.topology.led_by(heartbeat.node));
     let notes = groups.map(|group| {
         let text = format!(
-            "the listed node of group {} is away, and its clients have not turned to another \
+            "the listed node of group {} is down, and its clients have not failed over to another \
              node, so they get no hits from the replica",
             group.id.0
         );

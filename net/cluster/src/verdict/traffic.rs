@@ -22,8 +22,8 @@ pub(super) fn problems(sight: &Sight<'_>) -> Vec<ClusterProblem> {
     });
     let connections = links(sight, LinkTrouble::Connections, |_| true).map(|links| {
         let text = format!("new connections fail, so the next failover may too: {links}");
-        let advice = "restart no node yet. The log of the first node has the cause, such as an \
-                      expired certificate or a firewall";
+        let advice = "restart no node yet. The log of the node before the arrow has the cause, \
+                      such as an expired certificate or a firewall";
         ClusterProblem::new(Degraded, "connections_fail", text, advice)
     });
     let alive = sight.topology.nodes.iter().filter(|node| sight.is_alive(node.id));

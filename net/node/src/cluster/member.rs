@@ -156,7 +156,8 @@ impl Member {
         let Some(topology) = self.node.topology() else { return };
         let group = topology.group_of(self.node.id()).map_or(0, |group| group.id.0);
         let kind = if stale.is_evicted { GROUP_EVICTED } else { MAYBE_STALE };
-        let text = format!("The {}. Advice: {}.", stale.describe(group), stale.cause.advice());
+        let mut text = format!("{}. Advice: {}.", stale.describe(group), stale.cause.advice());
+        text[..1].make_ascii_uppercase();
         self.cluster.event_log.add(topology.epoch, &kind.of_group(group, text));
     }
 

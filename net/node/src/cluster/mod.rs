@@ -187,7 +187,7 @@ pub enum ClusterError {
     Thread(#[from] io::Error),
     /// The node knows nodes of two clusters.
     #[error(
-        "this node belongs to cluster {ours:016x}, but it also knows cluster {theirs:016x} \
+        "this node belongs to cluster {ours:016x}, but it has also found cluster {theirs:016x} \
          {place}: correct --cluster, or, to join the other cluster, stop this node, delete the \
          files in --cluster-dir, and start it again"
     )]

@@ -153,14 +153,15 @@ fn address_flags() -> [Arg; 7] {
             "udp-port",
             'U',
             "num",
-            "UDP port; -1 lets the kernel choose; without -p, also the TCP port; not with logins \
-             or required client certificates; with -Z only on notls: addresses (default: 0, off)",
+            "UDP port; -1 lets the kernel choose; without -p, also the TCP port; not with \
+             authentication or required client certificates; with -Z only on notls: addresses \
+             (default: 0, off)",
         ),
         long_only(
             "udp-limit",
             "KiB",
-            "UDP replies per client and second, beyond 3 times what it sends; 0: no limit \
-             (default: 1024)",
+            "limit on the UDP replies to one client per second, on top of 3 times the bytes that \
+             it sends; 0: no limit (default: 1024)",
         ),
         path("unix-socket", 's', "Unix socket to listen on (turns TCP off)"),
         with_value(
@@ -232,7 +233,7 @@ fn memory_flags() -> [Arg; 10] {
             "size",
             "memory for records and their index, in megabytes or with a suffix: 512m, 2g; at \
              least 256 KiB per worker; auto: as much as the limit of the container or cgroup \
-             allows at each time (default: 64)",
+             currently allows (default: 64)",
         ),
         Arg::new("memory-needed")
             .long("memory-needed")
@@ -287,7 +288,7 @@ fn protocol_flags() -> [Arg; 12] {
         switch("disable-cas", 'C', "return 0 as every CAS unique"),
         Arg::new("small-cas")
             .long("small-cas")
-            .help("return CAS uniques of 31 bits, for clients that cut longer ones")
+            .help("return CAS uniques of 31 bits, for clients that truncate longer ones")
             .action(ArgAction::SetTrue),
         with_value(
             "protocol",
@@ -361,8 +362,9 @@ fn operator_flags() -> [Arg; 9] {
         long_only(
             "downtime-max",
             "time",
-            "drop saved records if this machine has run for longer since the stop; 0 is no limit; \
-             no effect in a cluster (default: 1h, and 1m after a crash)",
+            "drop saved records if the node was stopped for longer than this, counting only this \
+             machine's uptime; 0 is no limit; no effect in a cluster (default: 1h, and 1m after a \
+             crash)",
         ),
         Arg::new("check")
             .long("check")
@@ -415,7 +417,10 @@ fn upstream_flags() -> [Arg; 2] {
         long_only("warm-timeout-ms", "num", "how long a miss waits for --warm-from (default: 100)"),
         Arg::new("warm-anyway")
             .long("warm-anyway")
-            .help("warm even if a restart could forget that, and fetch deleted keys")
+            .help(
+                "allow --warm-from without a durable state file; deleted keys may return after a \
+                 restart",
+            )
             .action(ArgAction::SetTrue),
     ]
 }
@@ -436,12 +441,17 @@ fn flash_flags() -> [Arg; 3] {
         long_only(
             "flash-wait-ms",
             "num",
-            "writes wait for the disk of ext_path unless it is slower than this (default: 100)",
+            "writes wait for the flash disk (ext_path) unless its latency is above this (default: \
+             100)",
         ),
-        long_only("flash-write-limit", "size", "bytes per day to write to it (default: any)"),
+        long_only(
+            "flash-write-limit",
+            "size",
+            "maximum bytes written to flash per day (default: no limit)",
+        ),
         Arg::new("flash-buffered")
             .long("flash-buffered")
-            .help("use the page cache for it instead of direct I/O")
+            .help("use the page cache for flash instead of direct I/O")
             .action(ArgAction::SetTrue),
     ]
 }

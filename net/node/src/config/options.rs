@@ -144,7 +144,7 @@ pub fn help() -> String {
                         move evicted records to this file, such as /data/flash:64g; can be repeated
   ext_item_size=<bytes> the smallest value to move there (default: 512)
   ext_recache_rate=<n>  one in n hits on flash moves its record back (default: 100; 0: none)
-  ext_max_frag=<share>  clean a segment of which less is live (default: 0.8)
+  ext_max_frag=<share>  compact a segment whose share of live data is below this (default: 0.8)
   ext_page_size=<MiB>, ext_wbuf_size=<MiB>
                         the largest segment (64), and the write buffers of each worker (4)
 Accepted for compatibility, without effect; -v lists those that were given:",

@@ -60,7 +60,7 @@ pub enum ClusterCommand {
     Drain {
         /// The node; by default, the one that ringctl connects to
         node: Option<String>,
-        /// Keep the node after all
+        /// Cancel the drain, and keep the node
         #[arg(long, conflicts_with = "dry_run")]
         cancel: bool,
         #[command(flatten)]
@@ -86,11 +86,11 @@ pub enum ClusterCommand {
     },
     /// Exchange replicas until each group is spread over machines and zones
     Repair,
-    /// Stop all moves and repairs; this switches balance off if it would begin another one
+    /// Stop all moves and repairs; turns balance off if rebalancing would start another move
     Cancel,
-    /// Show the busiest keys of all nodes, and name those that no move can help
+    /// Show the busiest keys of all nodes, and name those that are too hot for one node
     Hot,
-    /// Raise the format of an upgraded cluster now, which ends the way back
+    /// Raise the format of an upgraded cluster now, after which a rollback is impossible
     Upgrade,
     /// Make the node the only voter, after most voters were lost for good
     Recover,
@@ -139,7 +139,7 @@ pub fn check_warming(effect: &WarmingStatus, printer: &Printer) -> Result<(), Re
     if effect.slots == 0 {
         return Err(RequestError::Failed(
             "warm-from is set, but no slot is warmed: each is down, or has failed over, restarted, \
-             moved after a write or been flushed, so old values could return. Set warm-from off, \
+             moved after a write or been flushed, so stale values could return. Set warm-from off, \
              and copy the records with `ringcache-bridge migrate`"
                 .to_owned(),
         ));

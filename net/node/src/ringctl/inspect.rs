@@ -97,10 +97,16 @@ impl InspectCommand {
 fn hot_tables(report: &HotReport, by: Measure) -> String {
     let HotReport { seconds, requests_per_second: requests, bytes_per_second: bytes, .. } = *report;
     if requests == 0.0 {
-        return format!(
-            "This node has executed no request in the last {seconds:.0} s. In a cluster, requests \
-             count at the primary of their key.\n"
-        );
+        // A new node has measured no time yet, which older versions report as -0.0.
+        let period =
+            if seconds < 1.0 { "yet".to_owned() } else { format!("in the last {seconds:.0} s") };
+        // Only the nodes of a cluster report the origins of their reads.
+        let hint = if report.reads.is_some() {
+            " In a cluster, a request is counted at the primary of its key."
+        } else {
+            ""
+        };
+        return format!("This node has executed no request {period}.{hint}\n");
     }
     let mut text = format!(
         "{} requests/s and {} bytes/s in the last {seconds:.0} s\n",
@@ -166,7 +172,7 @@ fn because(reason: Option<MissReason>) -> Option<&'static str> {
         MissReason::Discarded => {
             "because a set of it failed, a change found it missing, or its memory was corrupted"
         }
-        MissReason::NotInCopy => "because a full copy from the primary did not contain it",
+        MissReason::NotInCopy => "because a full sync from the primary did not contain it",
         MissReason::SlotCleared => "because its slot was cleared for a move between nodes",
         MissReason::MemoryLimit => "because its memory was needed",
         MissReason::NoSpace => {

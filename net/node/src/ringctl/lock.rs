@@ -49,7 +49,7 @@ pub struct LockArgs {
     /// The key; it gets the first lock prefix unless it has one
     #[arg(value_parser = keys::parser())]
     name: String,
-    /// The lock's time to live; it is renewed after a third
+    /// The lock's TTL; the lock is renewed after a third of it
     #[arg(long, default_value_t = 10, value_name = "SECONDS")]
     #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     ttl: u32,
@@ -62,7 +62,7 @@ pub struct LockArgs {
     /// A file with user:password, for nodes with -Y
     #[arg(long, value_name = "FILE")]
     login: Option<PathBuf>,
-    /// After --: the program and its arguments
+    /// After --: the command and its arguments
     #[arg(last = true, required = true)]
     command: Vec<OsString>,
 }

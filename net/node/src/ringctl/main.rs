@@ -107,13 +107,14 @@ enum Command {
     #[command(flatten)]
     Record(records::RecordCommand),
     /// Run a command with a lock, whose token is in RINGCACHE_LOCK_TOKEN. The command and its
-    /// descendants get SIGTERM, then SIGKILL, before the lock can end
+    /// descendants get SIGTERM, then SIGKILL, before the lock can expire
     Lock(lock::LockArgs),
-    /// List the cluster's locks and quiet slots; exit code 1 if a node's are missing
+    /// List the cluster's locks, and the slots that refuse new ones; exit code 1 if a node's locks
+    /// could not be listed
     Locks(locks::LocksArgs),
     /// Make a replica the primary
     Promote {
-        /// Promote even if the replica's full copy is incomplete
+        /// Promote even if the replica's full sync is incomplete
         #[arg(long)]
         force: bool,
         /// Replication mode: async, semi-sync, semi-sync:K or all; by default the former primary's

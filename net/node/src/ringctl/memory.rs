@@ -101,7 +101,7 @@ pub fn describe(report: &MemoryReport) -> String {
             named.chain([("(all others)".into(), &report.other_prefixes)]),
         );
         for (title, groups) in
-            [("VALUE SIZE", &report.value_sizes), ("TIME LEFT TO LIVE", &report.times_to_live)]
+            [("VALUE SIZE", &report.value_sizes), ("REMAINING TTL", &report.times_to_live)]
         {
             text +=
                 &table(title, has_ratios, groups.iter().map(|group| (group.name.clone(), group)));

@@ -36,10 +36,10 @@ pub enum RecordCommand {
         /// The value; by default the standard input
         #[arg(allow_negative_numbers = true)]
         value: Option<OsString>,
-        /// The time to live; 0 for no limit
+        /// The TTL; 0 never expires
         #[arg(long, default_value_t = 0, value_name = "SECONDS")]
         ttl: u32,
-        /// The flags, in which clients note the type of a value
+        /// The client flags, in which clients store the type of a value
         #[arg(long, default_value_t = 0, value_name = "N")]
         flags: u32,
     },
@@ -48,13 +48,13 @@ pub enum RecordCommand {
         /// The key; \xNN is any byte
         #[arg(value_parser = keys::parser(), required_unless_present = "prefix")]
         key: Option<String>,
-        /// Delete the keys that start with this text, which is no pattern
+        /// Delete the keys that start with this text; wildcards are not supported
         #[arg(long, value_parser = keys::parser(), conflicts_with = "key")]
         prefix: Option<String>,
         /// Only count the keys with the prefix
         #[arg(long, conflicts_with = "key")]
         dry_run: bool,
-        /// At a site, succeed although other sites may still have keys with the prefix
+        /// With several sites, succeed even if other sites may still have keys with the prefix
         #[arg(long, conflicts_with = "key", requires = "prefix")]
         this_site: bool,
         /// On a terminal, do not ask before a prefix is deleted

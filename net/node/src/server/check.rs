@@ -53,7 +53,7 @@ pub fn check(config: &Config) -> Result<String, ServeError> {
         "These flags work here: -m {memory} -t {workers} with {io}, in at most {needed} MiB.\n"
     );
     let lists =
-        [("Without effect", &config.ignored_options), ("In use until its server stops", &in_use.0)];
+        [("Without effect", &config.ignored_options), ("In use by a running server", &in_use.0)];
     for (title, list) in lists.iter().filter(|(_, list)| !list.is_empty()) {
         report += &format!("{title}: {}\n", list.join(", "));
     }

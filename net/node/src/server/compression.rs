@@ -44,7 +44,7 @@ fn watch(shared: &WorkerShared, tasks: &TaskSender) -> Result<(), Stopped> {
             tracing::warn!(
                 records = stats.avoidable_evictions - reported,
                 "evicted records because writes arrive faster than this node compresses: give it \
-                 more CPU, or load more slowly"
+                 more CPU, or lower the write rate"
             );
             (next_warning, reported) = (now + REPEAT_INTERVAL, stats.avoidable_evictions);
         }

@@ -67,7 +67,7 @@ fn watch_for_cluster(shared: &WorkerShared, wakers: &Wakers, cluster: &Cluster) 
             was_blocked = is_blocked;
             match blocked {
                 Some(worker) => {
-                    tracing::error!(worker, "a worker is blocked: this node counts as down");
+                    tracing::error!(worker, "a worker is blocked: this node is treated as down");
                 }
                 None => tracing::warn!("all workers run again: this node rejoins the cluster"),
             }

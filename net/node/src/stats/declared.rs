@@ -67,13 +67,13 @@ statistics! {
     /// How long the last evicted record had not been read.
     evicted_idle_seconds: Seconds, Node, |node| node.records.evicted_idle_seconds;
 
-    /// Reads that this node has answered from its copies of other nodes' hot keys.
+    /// Reads that this node has answered from its hot-key cache.
     copy_reads: Total, Cluster, |node| node.counters.commands.copy_reads
         => "ringcache_copy_reads_total";
     /// Reads that this node has answered as a replica.
     replica_reads: Total, Cluster, |node| node.counters.commands.replica_reads
         => "ringcache_replica_reads_total";
-    /// Locks on this node, including a replica's copies.
+    /// Locks on this node, including those that it has as a replica.
     locks: Number, Cluster, |node| node.locks.count => "ringcache_locks";
     /// Memory of this node's locks, which may take 1 % of -m.
     lock_bytes: Bytes, Cluster, |node| node.locks.bytes => "ringcache_lock_bytes";

@@ -60,8 +60,8 @@ pub enum UnsupportedMachine {
     },
     /// Setting up a ring failed with ENOMEM.
     #[error(
-        "no memory for a ring: allow more locked memory (ulimit -l 8192 is enough for 4 workers; \
-         it counts all processes of the user)"
+        "not enough locked memory for io_uring: raise the limit (ulimit -l 8192 is enough for 4 \
+         workers; all processes of the user share it)"
     )]
     NoMemory,
     /// The kernel lacks an io_uring operation that Linux 6.1 has.

@@ -1,6 +1,7 @@
 //! Ranks keys, prefixes and slots by their sampled traffic.
 
 use std::collections::HashMap;
+use std::time::Duration;
 
 use ringcache_engine::Slot;
 use ringcache_monitor::admin::{HotEntry, HotRanking, HotReport};
@@ -63,7 +64,7 @@ pub(super) fn rank_all(
         None => fitted_rule(windows, delimiter),
     };
     for window in windows {
-        let seconds: f64 = window.iter().map(|period| period.duration.as_secs_f64()).sum();
+        let seconds = window.iter().map(|period| period.duration).sum::<Duration>().as_secs_f64();
         longest = seconds.max(longest);
         for (key, sample) in window.iter().flat_map(|period| period.samples.iter()) {
             total.add(sample, seconds);

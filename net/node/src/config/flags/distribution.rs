@@ -31,7 +31,8 @@ pub(super) fn replication_flags() -> [Arg; 5] {
         long_only(
             "max-lag-ms",
             "num",
-            "replicas with a larger lag do not count; alone, requires one replica (default: any)",
+            "replicas with a larger lag do not count toward --min-replicas; without that flag, \
+             writes need one replica (default: no limit)",
         ),
     ]
 }
@@ -54,7 +55,7 @@ pub(super) fn link_flags() -> [Arg; 11] {
         .action(ArgAction::Append),
         Arg::new("replication-compress")
             .long("replication-compress")
-            .help("compress the data on links with LZ4 if that saves a tenth")
+            .help("compress the data on links with LZ4 if that saves at least 10 %")
             .action(ArgAction::SetTrue),
         file("replication-secret", "file with the secret that all nodes share, 1 to 4096 bytes"),
         file(
@@ -69,8 +70,8 @@ pub(super) fn link_flags() -> [Arg; 11] {
         long_only(
             "on-new-history",
             "what",
-            "if the primary has restarted empty: keep this node's records, or copy it \
-             (default: keep)",
+            "if the primary has restarted empty: keep (this node keeps its records) or copy (a \
+             full sync discards them) (default: keep)",
         ),
         file("node-file", "stores the node's ID; without it, each start has a new one"),
         long_only(
@@ -134,7 +135,7 @@ pub(super) fn location_flags() -> [Arg; 5] {
         long_only(
             "cluster-size",
             "num",
-            "if --cluster is one name for all nodes: how many form the cluster",
+            "number of nodes that form the cluster, if --cluster is one DNS name for all of them",
         ),
         long_only("zone", "name", "replicas and voters are spread over zones (default: none)"),
         long_only(
@@ -155,8 +156,8 @@ pub(super) fn read_flags() -> [Arg; 2] {
         long_only(
             "copy-memory",
             "MiB",
-            "memory for copies of other nodes' hot keys; 0: none (default: -m / 64, at least 2 for \
-             each worker; 3/4 of -m with --proxy)",
+            "memory for the hot-key cache, which holds hot keys of other nodes; 0: none (default: \
+             -m / 64, at least 2 for each worker; 3/4 of -m with --proxy)",
         ),
     ]
 }

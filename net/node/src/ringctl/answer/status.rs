@@ -57,9 +57,12 @@ fn all_is_well(status: &NodeStatus, replicas: &[Follower<'_>], background: &Back
 fn add_memory(status: &NodeStatus, answer: &mut Answer) {
     if let Some(proxy) = &status.proxy {
         let lag = units::duration(proxy.read_lag_ms as f64 / 1000.0);
-        let age =
-            if proxy.read_lag_ms == 0 { "never old".into() } else { format!("up to {lag} old") };
-        return answer.row("copies", format!("{}, {age}", bytes(proxy.copy_bytes)));
+        let age = if proxy.read_lag_ms == 0 {
+            "never stale".into()
+        } else {
+            format!("up to {lag} stale")
+        };
+        return answer.row("hot keys", format!("{}, {age}", bytes(proxy.copy_bytes)));
     }
     let (used, limit) = (status.memory_used_bytes, status.memory_limit_bytes);
     let share = units::percent(used as f64 / limit.max(1) as f64);
@@ -70,7 +73,7 @@ fn add_memory(status: &NodeStatus, answer: &mut Answer) {
     }
     let [count, evicted] = [status.records, status.evictions].map(|it| units::count(it as f64));
     let size = bytes(status.record_bytes);
-    answer.row("records", format!("{count} with {size}; {evicted} evicted since the start"));
+    answer.row("records", format!("{count} using {size}; {evicted} evicted since the start"));
 }
 
 fn add_figures(status: &NodeStatus, answer: &mut Answer) {
@@ -125,7 +128,7 @@ fn add_role(status: &NodeStatus, cluster: Option<&ClusterStatus>, answer: &mut A
         }
         _ if cluster.is_some() => "not a member of its cluster".to_owned(),
         (None, None) => status.proxy.as_ref().map_or_else(
-            || "single node without replication".to_owned(),
+            || "standalone node without replication".to_owned(),
             |proxy| {
                 let mut role = "proxy".to_owned();
                 role.extend(proxy.cluster.as_ref().map(|id| format!(" of cluster {id}")));
@@ -148,7 +151,7 @@ fn add_links(status: &NodeStatus, replicas: &[Follower<'_>], answer: &mut Answer
     for source in &replication.follows {
         let state = match source.connection {
             ConnectionStatus::Up => "connected",
-            ConnectionStatus::Copying => "copying its records",
+            ConnectionStatus::Copying => "in a full sync",
             ConnectionStatus::Down => "not connected",
         };
         let time = units::seconds(source.for_seconds);

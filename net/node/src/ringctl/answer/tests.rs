@@ -67,7 +67,7 @@ fn a_status_has_a_verdict_and_one_line_for_each_replica() {
     let expected = "\
 healthy: This primary has 1 replica.
   memory      4.0 MiB of 64.0 MiB (6.2 %)
-  records     12.3 k with 3.0 MiB; 0 evicted since the start
+  records     12.3 k using 3.0 MiB; 0 evicted since the start
   clients     1 connection
   process     Ringcache 1.0, pid 7, 2 workers, up for 10 min
   role        primary, async, replication port 7000
@@ -82,9 +82,9 @@ fn a_primary_is_judged_by_its_replicas() {
         ("async", &[][..], "exposed: This primary has no replica"),
         ("all", &[], "failing: Writes fail: all needs 1 replica"),
         ("semi-sync:2", &[Some(0), Some(0)], "failing: Writes fail: semi-sync:2 needs 2 replicas"),
-        ("async", &[Some(0), None], "degraded: A replica lacks writes: on b, catching up"),
-        ("async", &[Some(0)], "degraded: A replica lacks writes: on b, catching up"),
-        ("async", &[Some(0), Some(2500)], "degraded: A replica lacks writes: on b, 2.5 s behind"),
+        ("async", &[Some(0), None], "degraded: A replica is lagging: on b, catching up"),
+        ("async", &[Some(0)], "degraded: A replica is lagging: on b, catching up"),
+        ("async", &[Some(0), Some(2500)], "degraded: A replica is lagging: on b, 2.5 s behind"),
     ] {
         assert_says(&answer("status", &primary(mode, lags)), start, &["\nNext: "]);
     }

@@ -102,7 +102,7 @@ pub fn columns<const N: usize>(
 /// The health with the keys that fail, the cost of the next failure, and each problem with advice.
 fn verdict(verdict: Option<&VerdictStatus>) -> Vec<String> {
     let Some(VerdictStatus { health, summary, risk, problems, machines_down, .. }) = verdict else {
-        return vec!["This node's version does not judge the health: ask an upgraded one.".into()];
+        return vec!["This node's version does not report health: ask an upgraded node.".into()];
     };
     let mut problems = Vec::from_iter(problems);
     if let Some(machines) = machines_down {
@@ -208,7 +208,8 @@ fn forwarding(status: &FormedCluster) -> String {
         };
         format!("{:.0} % of the commands are forwarded.{advice}", 100.0 * share)
     });
-    let client = client.map(|name| format!("Keys are placed for {}.", text(name)));
+    let client =
+        client.map(|name| format!("Keys are placed to match the hashing of {}.", text(name)));
     Vec::from_iter(client.into_iter().chain(share)).join(" ")
 }
 
@@ -234,8 +235,8 @@ pub fn warming(WarmingStatus { slots, paused_slots, paused_nodes }: &WarmingStat
     let mut lines = vec![format!("Warming {slots} of {SLOTS} slots.")];
     if *slots < SLOTS {
         lines.push(
-            "The others have failed over, restarted, moved after a write or been flushed, so old \
-             values could return there."
+            "The other slots have failed over, restarted, moved after a write or been flushed, so \
+             warming them could bring back stale values."
                 .to_owned(),
         );
     }
@@ -279,7 +280,7 @@ fn summary(nodes: &[MemberStatus]) -> String {
     let shown: Vec<_> = shown.chain(others.into_iter().filter(|it| it.is_voter)).cloned().collect();
     let scope = match count {
         0 => "No node needs attention. These are the voters".to_owned(),
-        1..=SELECTED_NODES_MAX => "These nodes need attention, or vote".to_owned(),
+        1..=SELECTED_NODES_MAX => "These nodes need attention or are voters".to_owned(),
         _ => format!("{count} nodes need attention. These are the first, and the voters"),
     };
     format!("{totals}\n\n{scope}; --json lists all {}.\n{}", nodes.len(), node_table(&shown))
@@ -383,8 +384,9 @@ fn hot(hot: &ClusterHotReport) -> Vec<String> {
     }
     paragraphs.extend(hot.keys.iter().filter(|key| key.is_too_hot).map(|key| {
         format!(
-            "No move can help with {}: this key alone has more than one node's share of the load. \
-             Read it through proxies (`ringcached --proxy`), with `ringctl cluster set read-lag`.",
+            "Moving slots cannot help with {}: this key alone has more than one node's share of \
+             the load. Read it through proxies (`ringcached --proxy`), with `ringctl cluster set \
+             read-lag`.",
             name(key)
         )
     }));

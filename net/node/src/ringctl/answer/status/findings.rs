@@ -86,7 +86,8 @@ fn of_proxy(proxy: &ProxyStatus) -> Option<Finding> {
 fn of_certificate(
     CertificateStatus { seconds_left, lifetime_seconds }: CertificateStatus,
 ) -> Option<Finding> {
-    let step = "renew its files, which the node then loads; if you have, see the node's log";
+    let step =
+        "renew the certificate files, which the node reloads; if you already have, see its log";
     if seconds_left == 0 {
         let text = "A certificate of this node has expired, so new connections fail.";
         return Some(finding(Failing, text, step));
@@ -98,14 +99,15 @@ fn of_certificate(
 
 fn of_flash(flash: FlashStatus) -> Option<Finding> {
     if flash.stalled == Some(true) {
-        let text = "The disk is not responding, so the records on flash are misses until it does.";
+        let text =
+            "The disk is not responding, so reads of records on flash miss until it recovers.";
         return Some(finding(Degraded, text, "check the disk, and `journalctl -k`"));
     }
     if flash.paused {
-        let text = "Flash takes no records for a minute, after several disk errors in a row.";
+        let text = "Writes to flash are paused for a minute, after several disk errors in a row.";
         return Some(finding(Degraded, text, "see the node's log, and `journalctl -k`"));
     }
-    let text = "Flash takes fewer records, because of --flash-write-limit.";
+    let text = "Writes to flash are throttled by --flash-write-limit.";
     flash.limited.then(|| finding(Healthy, text, "raise it if the disk allows that"))
 }
 
@@ -139,7 +141,7 @@ fn of_primary(mode: &str, replicas: &[Follower<'_>]) -> Option<Finding> {
         return Some(finding(Exposed, "This primary has no replica that could take over.", start));
     }
     let is_behind = |it: &&Follower<'_>| it.lag_millis.is_none_or(|lag| lag >= LAG_MILLIS_MAX);
-    let text = format!("A replica lacks writes: {}.", replicas.iter().find(is_behind)?.describe());
+    let text = format!("A replica is lagging: {}.", replicas.iter().find(is_behind)?.describe());
     Some(finding(Degraded, text, "wait; if this lasts, check the network and the replica's load"))
 }
 
@@ -164,7 +166,7 @@ fn of_source(
         ),
         ConnectionStatus::Copying => finding(
             Degraded,
-            format!("This node lacks records until its full copy of the {name} is complete."),
+            format!("This node lacks records until its full sync from the {name} is complete."),
             format!("wait; {} shows when it is", background.command("watch")),
         ),
         ConnectionStatus::Down => {
@@ -185,13 +187,13 @@ fn remarks(status: &NodeStatus, background: &Background) -> Vec<Finding> {
     };
     let mut remarks = Vec::from_iter(status.omissions.iter().map(omitted));
     if status.damaged_records > 0 {
-        let text = format!("Corruption has cost {}.", records(status.damaged_records));
+        let text = format!("This node has lost {} to corruption.", records(status.damaged_records));
         remarks.push(finding(Healthy, text, "test the memory of this machine"));
     }
     if let Some(count @ 1..) = status.compression_evictions {
         let text =
-            format!("Writes that were faster than compression have evicted {}.", records(count));
-        remarks.push(finding(Healthy, text, "give this node more CPU, or load more slowly"));
+            format!("Compression fell behind the writes, so this node evicted {}.", records(count));
+        remarks.push(finding(Healthy, text, "give this node more CPU, or lower the write rate"));
     }
     let dropped_by = |link: &LinkStatus| match link {
         LinkStatus::Primary(link) => link.no_memory,
@@ -200,11 +202,15 @@ fn remarks(status: &NodeStatus, background: &Background) -> Vec<Finding> {
     let dropped: u64 = status.replication.iter().flat_map(|it| &it.links).map(dropped_by).sum();
     if dropped > 0 {
         let text =
-            format!("There was no memory for {} of other nodes.", counted(dropped, "record"));
-        remarks.push(finding(Healthy, text, "give this node at least the -m of those"));
+            format!("This node had no memory for {} replicated to it.", counted(dropped, "record"));
+        remarks.push(finding(
+            Healthy,
+            text,
+            "give this node at least the -m of its primary or peers",
+        ));
     }
     if status.evictions > status.compression_evictions.unwrap_or(0) {
-        let step = format!("{} shows whether more would help", background.command("memory"));
+        let step = format!("{} shows whether more memory would help", background.command("memory"));
         remarks.push(finding(Healthy, "Records were evicted for lack of memory.", step));
     }
     remarks
