@@ -68,7 +68,7 @@ fn run_page(page: &str, prelude: &str) {
     }
 }
 
-/// The lines of the outputs must be printed in their order, and `...` stands for any text. Of a
+/// The lines of the outputs must be printed in their order, and `...` matches any text. Of a
 /// table, only the first column is compared, because its figures vary; of a node, also its role.
 fn check_outputs(page: &str, mut printed: &str) {
     let text = text_of(page);

@@ -24,9 +24,7 @@ impl StaleCause {
                 "its clients did not fail over while its listed node was down, so it missed their \
                  writes"
             }
-            Self::FailedWrites => {
-                "so many writes to it failed that a node or proxy could not track their keys"
-            }
+            Self::FailedWrites => "more writes to it failed than a node or proxy could track",
             Self::ForgottenWrites => {
                 "a replaced primary acknowledged more writes than its log could hold"
             }

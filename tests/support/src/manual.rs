@@ -7,6 +7,9 @@ use std::{env, fs};
 
 use clap::{Arg, Command};
 
+/// More possible values are listed after the help.
+const VALUES_IN_SYNTAX_MAX: usize = 8;
+
 /// Asserts that the text between the two lines `mark` of a page is `generated`. With
 /// `RINGCACHE_UPDATE_MANUALS`, it writes that text instead.
 pub fn check_page(page: &Path, mark: &str, generated: &str) {
@@ -44,6 +47,10 @@ impl ArgumentEntry {
             }
             let values = argument.get_possible_values();
             let mut names: Vec<&str> = values.iter().map(|value| value.get_name()).collect();
+            if names.len() > VALUES_IN_SYNTAX_MAX {
+                help += &format!(" (values: {})", names.join(", "));
+                names.clear();
+            }
             if names.is_empty() {
                 names.extend(argument.get_value_names().into_iter().flatten().map(|name| &**name));
             }

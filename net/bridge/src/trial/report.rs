@@ -169,6 +169,32 @@ impl TrialReport {
         }
     }
 
+    fn write_table(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let memory = bytes(self.memory_bytes as f64);
+        let title = format!("HITS WITH {memory}");
+        writeln!(out, "{title:>48}  LEAST MEMORY FOR TODAY'S HITS")?;
+        writeln!(
+            out,
+            "{:<28}{:>20}",
+            "memcached today",
+            describe_range(self.hit_ratio_today_range)
+        )?;
+        for (name, setup, copies) in
+            [("with", &self.with_replicas, 2), ("without", &self.without_replicas, 1)]
+        {
+            let hits = if setup.is_filling {
+                format!("at least {}", percent(setup.hit_ratio))
+            } else {
+                describe_range(setup.hit_ratio_range)
+            };
+            let over = format!("over {}", bytes((self.memory_bytes * copies) as f64));
+            let least = setup.least_memory_bytes.map_or(over, |it| bytes(it as f64));
+            let name = format!("Ringcache {name} replicas");
+            writeln!(out, "{name:<28}{hits:>20}  {least}")?;
+        }
+        Ok(())
+    }
+
     fn describe_clients(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let share = percent(self.incompressible_share);
         writeln!(out, "{share} of the data is already compressed or encrypted.")?;
@@ -239,7 +265,6 @@ fn unseen(counts: &FleetCounts, forecast: &Forecast) -> Vec<String> {
 
 impl fmt::Display for TrialReport {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let memory = bytes(self.memory_bytes as f64);
         let verdict = match self.verdict {
             TrialVerdict::Gain => {
                 "A cluster with replicas keeps today's hit ratio with today's memory."
@@ -253,27 +278,8 @@ impl fmt::Display for TrialReport {
                  memory."
             }
         };
-        let title = format!("HITS WITH {memory}");
-        writeln!(out, "{verdict}\n\n{title:>48}  LEAST MEMORY FOR TODAY'S HITS")?;
-        writeln!(
-            out,
-            "{:<28}{:>20}",
-            "memcached today",
-            describe_range(self.hit_ratio_today_range)
-        )?;
-        for (name, setup, copies) in
-            [("with", &self.with_replicas, 2), ("without", &self.without_replicas, 1)]
-        {
-            let hits = if setup.is_filling {
-                format!("at least {}", percent(setup.hit_ratio))
-            } else {
-                describe_range(setup.hit_ratio_range)
-            };
-            let over = format!("over {}", bytes((self.memory_bytes * copies) as f64));
-            let least = setup.least_memory_bytes.map_or(over, |it| bytes(it as f64));
-            let name = format!("Ringcache {name} replicas");
-            writeln!(out, "{name:<28}{hits:>20}  {least}")?;
-        }
+        writeln!(out, "{verdict}\n")?;
+        self.write_table(out)?;
         writeln!(out)?;
         self.describe_clients(out)?;
         writeln!(out, "{}", self.client_path.advice())?;

@@ -26,8 +26,8 @@ pub fn flags_reference(program: &Command, extended: &str) -> String {
 
 /// The global flags of a program, and a section for each of its commands.
 pub fn commands_reference(program: &Command) -> String {
-    let (options, commands) = (table(visible_arguments(program)), commands("", program));
-    format!("\n{options}\n{}\n{commands}\n", after_help(program))
+    let introduction = format!("{}\n{}", table(visible_arguments(program)), after_help(program));
+    format!("\n{}\n{}\n", introduction.trim_end(), commands("", program))
 }
 
 fn table<'a>(flags: impl Iterator<Item = &'a Arg>) -> String {
