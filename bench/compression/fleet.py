@@ -33,13 +33,12 @@ import pymemcache.client.rendezvous
 import pymemcache.exceptions
 
 MIB = 1 << 20
+LOG = Path("/dev/shm/log")
 MACHINES = ("a", "b", "c")
 MEMORY_MIB = 32
-# With this many times the keys that fit uncompressed, memcached has about 90 % hits.
-SURPLUS = 2
 # One of this many reads is followed by a change of its row.
 READS_PER_CHANGE = 50
-WARMING_READS = 1_000_000
+WARMING_READS = 600_000
 READS_PER_SECOND = 5000
 SLICE_READS = 1000
 SLICES = 30
@@ -91,9 +90,8 @@ class Machine:
         self.processes: list[subprocess.Popen[bytes]] = []
 
     def start(self) -> None:
-        self.processes = [
-            subprocess.Popen(words, stderr=subprocess.DEVNULL) for words in self.commands
-        ]
+        with LOG.open("a") as log:
+            self.processes = [subprocess.Popen(words, stderr=log) for words in self.commands]
 
     def crash(self) -> None:
         """Kills the servers, and loses their memory files."""
@@ -204,7 +202,7 @@ def install(bundle: Path, ringcached: str, host: str, extra: str = "") -> Machin
         flags = flags.replace("/etc/", f"{root}/etc/").replace("/run/ringcache", str(root))
         own = extra and f"{extra} --machine {host} --cluster-dir {file}.state"
         commands.append(
-            shlex.split(f"{ringcached} {flags} {own} -l {host} -u root --admin-socket {file}.sock")
+            shlex.split(f"{ringcached} {flags} {own} -l {host} --admin-socket {file}.sock")
         )
     return Machine(commands, root)
 
@@ -257,14 +255,17 @@ def start(stack: ExitStack, machines: list[Machine]) -> None:
     for machine in machines:
         for process in machine.processes:
             if process.poll() is not None:
-                raise SystemExit(f"{process.args!r} did not start")
+                raise SystemExit(f"{process.args!r} did not start:\n{LOG.read_text()}")
 
 
 class Popularity:
-    """Draws the numbers of keys with a Zipf popularity of 1.0."""
+    """Draws the numbers of keys with a Zipf popularity of 1.0.
+
+    The values alone would fill the memory, so memcached has about 90 % hits.
+    """
 
     def __init__(self) -> None:
-        keys = SURPLUS * len(MACHINES) * MEMORY_MIB * MIB / statistics.fmean(map(len, documents()))
+        keys = len(MACHINES) * MEMORY_MIB * MIB / statistics.fmean(map(len, documents()))
         self.weights = list(itertools.accumulate(1 / rank for rank in range(1, int(keys))))
         self.random = random.Random(7)
 
