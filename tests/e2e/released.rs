@@ -9,3 +9,4 @@ mod memory_files;
 mod names;
 mod newer_formats;
 mod secrets;
+mod setup;

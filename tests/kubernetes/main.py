@@ -53,7 +53,7 @@ def refusals():
     monitoring = "metrics.serviceMonitor.enabled=true,metrics.prometheusRule.enabled=true"
     text = run(f"helm template a {CHART} --set {monitoring} -f -", text=json.dumps(SMALL))
     assert "kind: ServiceMonitor" in text and "alert: RingcacheDown" in text
-    for commit in ("52dbbb8b", "b6559c46", "b9031d4c", "34908300", "bd6f15cd"):
+    for commit in ("52dbbb8b", "b6559c46", "b9031d4c", "34908300", "bd6f15cd", "cdd4f531"):
         for text in (released_manifest(commit), MANIFEST.read_text()):
             release.kubectl("apply -f -", text=text.replace("replicas: 4", "replicas: 0"))
         release.kubectl("delete -f", str(MANIFEST))

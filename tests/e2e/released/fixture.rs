@@ -14,11 +14,11 @@ use serde_json::Value;
 
 use crate::server::{Directory, Launch, Server};
 
-pub const RELEASES: [&str; 6] =
-    ["15589c2", "52dbbb8b", "b6559c46", "b9031d4c", "34908300", "bd6f15cd"];
+pub const RELEASES: [&str; 7] =
+    ["15589c2", "52dbbb8b", "b6559c46", "b9031d4c", "34908300", "bd6f15cd", "cdd4f531"];
 /// The commits that wrote the folders `used-cache`.
-pub const USED_RELEASES: [&str; 6] =
-    ["15589c2", "52dbbb8b", "b6559c46", "b9031d4c", "c07891a6", "79c381c4"];
+pub const USED_RELEASES: [&str; 7] =
+    ["15589c2", "52dbbb8b", "b6559c46", "b9031d4c", "c07891a6", "79c381c4", "cdd4f531"];
 /// The length of a memory file before the hole at its end was cut off.
 const MEMORY_FILE_BYTES: u64 = 40 << 30;
 /// Clocks count whole seconds, and the release wrote its files shortly after it listed the records.

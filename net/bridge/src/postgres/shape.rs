@@ -204,4 +204,15 @@ mod tests {
         assert_eq!(shape.root.labels, ["16388/guest", "16386/admin"]);
         assert_eq!(json!(shape), text.parse::<Value>().unwrap());
     }
+
+    #[test]
+    fn the_shape_with_partitions_of_cdd4f531_is_read_whole() {
+        let fixture = include_str!("../../../../tests/released/cdd4f531/postgres-checkpoint.json");
+        let checkpoint: Value = fixture.parse().unwrap();
+        let position = FollowerPosition::decode(&checkpoint["source"]).unwrap();
+        let text = &position.stamps["shape of users"];
+        let shape: TableShape = serde_json::from_str(text).unwrap();
+        assert_eq!(shape.partitions.len(), 2);
+        assert_eq!(json!(shape), text.parse::<Value>().unwrap());
+    }
 }

@@ -20,8 +20,10 @@ fn topologies_of_format_5_keep_their_bytes() {
 /// A topology and the memory files of its nodes only fit together while each key keeps its slot.
 #[test]
 fn keys_keep_their_slots() {
-    let lines = Vec::from_iter(include_str!("hashing.slots").lines());
-    assert_eq!(lines.len(), 9);
+    // 0.7.0 has added `jump`.
+    let files = [include_str!("hashing.slots"), include_str!("jump.slots")];
+    let lines = Vec::from_iter(files.into_iter().flat_map(str::lines));
+    assert_eq!(lines.len(), 10);
     for line in lines {
         let (client, expected) = line.split_once(' ').expect("a client and its slots");
         let rule = SlotRule::parse(&format!("{client} {SERVERS}")).expect("it is known");

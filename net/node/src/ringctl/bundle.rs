@@ -292,6 +292,17 @@ pub mod tests {
     }
 
     #[test]
+    fn a_bundle_of_0_7_0_opens() {
+        let packed = include_bytes!("../../../../tests/released/cdd4f531/setup/d.tar.gz");
+        let mut bytes = Vec::new();
+        flate2::read::GzDecoder::new(&packed[..]).read_to_end(&mut bytes).unwrap();
+        let bundle = Bundle::from_tar(&bytes).unwrap();
+        assert_eq!(Vec::from_iter(bundle.manifest.replaced_machines()), ["c"]);
+        assert_eq!(bundle.manifest.machines, ["a", "b", "d", "w"]);
+        assert!(bundle.files[NODE_FLAGS[0]].contains("--client-hashing jump"));
+    }
+
+    #[test]
     fn other_paths_and_links_are_refused() {
         let foreign = sample(1, &[("etc/passwd", "")]).to_tar().unwrap();
         assert!(matches!(Bundle::from_tar(&foreign), Err(BundleError::Foreign(_))));

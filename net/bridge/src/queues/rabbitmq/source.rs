@@ -404,3 +404,18 @@ impl Source for RabbitSource {
 fn delivered(next: Option<lapin::Result<Delivery>>) -> Result<Delivery> {
     next.ok_or_else(|| Error::transient("RabbitMQ has cancelled the consumer"))?.map_err(classify)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Otherwise the deletion of the queue during an upgrade would be no gap.
+    #[test]
+    fn the_checkpoint_of_cdd4f531_shows_that_its_queue_has_existed() {
+        let fixture =
+            include_str!("../../../../../tests/released/cdd4f531/rabbitmq-checkpoint.json");
+        let checkpoint: Value = fixture.parse().unwrap();
+        let config: RabbitSourceConfig = toml::from_str("url = ''\nqueue = 'orders'").unwrap();
+        assert_eq!(checkpoint["source"], config.plain_position());
+    }
+}

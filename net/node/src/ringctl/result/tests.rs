@@ -62,9 +62,14 @@ fn add_unknown_fields(value: &mut Value) {
 
 #[test]
 fn results_of_releases_keep_every_field_and_ignore_newer_ones() {
-    for (commit, kinds_min) in
-        [("52dbbb8b", 13), ("b6559c46", 16), ("b9031d4c", 16), ("34908300", 16), ("bd6f15cd", 16)]
-    {
+    for (commit, kinds_min) in [
+        ("52dbbb8b", 13),
+        ("b6559c46", 16),
+        ("b9031d4c", 16),
+        ("34908300", 16),
+        ("bd6f15cd", 16),
+        ("cdd4f531", 16),
+    ] {
         let mut kinds = std::collections::HashSet::new();
         for (request, mut result) in results(commit) {
             let name = format!("{commit} {request:?}");
