@@ -40,7 +40,7 @@ pub struct KeyWrite {
 pub struct AllowedLosses {
     /// Slots all of whose copies have failed. Their records may be missing, but not old.
     pub slots: Vec<std::ops::RangeInclusive<u16>>,
-    /// Acknowledged writes of these times may be undone.
+    /// Acknowledged writes of these times may be undone, or their keys evicted.
     pub times: Vec<Range<Instant>>,
 }
 
@@ -214,8 +214,6 @@ fn judge(
     slot: u16,
     allowed: &AllowedLosses,
 ) -> KeyJudgement {
-    let write = write.filter(|write| write.outcome != OperationOutcome::Refused);
-    let acknowledged = write.filter(|write| write.is_acknowledged());
     let may_be_undone = |write: &KeyWrite| {
         allowed
             .times
@@ -223,11 +221,16 @@ fn judge(
             .any(|time| time.start <= write.time.end && write.time.start <= time.end)
     };
     let is_forfeit = allowed.slots.iter().any(|slots| slots.contains(&slot));
+    // A cluster evicts the key of a write that has failed, or that a failover has undone.
+    let may_be_evicted =
+        write.is_some_and(|write| !write.is_acknowledged() || may_be_undone(write));
+    let write = write.filter(|write| write.outcome != OperationOutcome::Refused);
+    let acknowledged = write.filter(|write| write.is_acknowledged());
     match acknowledged {
         _ if write.is_some_and(|write| write.state == found) => KeyJudgement::Correct,
         None if found == before => KeyJudgement::Correct,
         Some(write) if found == before && may_be_undone(write) => KeyJudgement::Allowed,
-        _ if found == ModelState::Absent && is_forfeit => KeyJudgement::Allowed,
+        _ if found == ModelState::Absent && (is_forfeit || may_be_evicted) => KeyJudgement::Allowed,
         _ if found == ModelState::Absent => KeyJudgement::Lost,
         Some(write) if found == before && write.state != ModelState::Absent => KeyJudgement::Lost,
         _ => KeyJudgement::Returned,
@@ -262,11 +265,14 @@ mod tests {
             (None, oldest, [Returned, Returned, Returned]),
             (Some((new, acked)), new, [Correct, Correct, Correct]),
             (Some((new, acked)), old, [Lost, Lost, Allowed]),
-            (Some((new, acked)), none, [Lost, Allowed, Lost]),
+            (Some((new, acked)), none, [Lost, Allowed, Allowed]),
+            (Some((new, doubt)), none, [Allowed, Allowed, Allowed]),
+            (Some((new, doubt)), oldest, [Returned, Returned, Returned]),
             (Some((none, acked)), old, [Returned, Returned, Allowed]),
             (Some((none, doubt)), old, [Correct, Correct, Correct]),
             (Some((none, doubt)), none, [Correct, Correct, Correct]),
-            (Some((none, OperationOutcome::Refused)), none, [Lost, Allowed, Lost]),
+            (Some((new, OperationOutcome::Refused)), none, [Allowed, Allowed, Allowed]),
+            (Some((new, OperationOutcome::Refused)), new, [Returned, Returned, Returned]),
         ] {
             let done =
                 write.map(|(state, outcome)| KeyWrite { index: 0, state, outcome, time: now..now });
