@@ -36,9 +36,12 @@ MIB = 1 << 20
 LOG = Path("/dev/shm/log")
 MACHINES = ("a", "b", "c")
 MEMORY_MIB = 32
+# The values add up to this many times the memory. With this skew, memcached has about 90 % hits.
+SURPLUS = 3
+SKEW = 1.1
 # One of this many reads is followed by a change of its row.
 READS_PER_CHANGE = 50
-WARMING_READS = 600_000
+WARMING_READS = 500_000
 READS_PER_SECOND = 5000
 SLICE_READS = 1000
 SLICES = 30
@@ -163,8 +166,8 @@ class Fleet:
     def cpu_nanos(self) -> int:
         return sum(machine.cpu_nanos() for machine in self.machines)
 
-    def records(self) -> int:
-        return sum(int(client(address).stats()[b"curr_items"]) for address in self.primaries)
+    def total(self, statistic: bytes) -> int:
+        return sum(int(client(address).stats()[statistic]) for address in self.primaries)
 
 
 @functools.cache
@@ -259,14 +262,11 @@ def start(stack: ExitStack, machines: list[Machine]) -> None:
 
 
 class Popularity:
-    """Draws the numbers of keys with a Zipf popularity of 1.0.
-
-    The values alone would fill the memory, so memcached has about 90 % hits.
-    """
+    """Draws the numbers of keys with a Zipf popularity."""
 
     def __init__(self) -> None:
-        keys = len(MACHINES) * MEMORY_MIB * MIB / statistics.fmean(map(len, documents()))
-        self.weights = list(itertools.accumulate(1 / rank for rank in range(1, int(keys))))
+        keys = SURPLUS * len(MACHINES) * MEMORY_MIB * MIB / statistics.fmean(map(len, documents()))
+        self.weights = list(itertools.accumulate(rank**-SKEW for rank in range(1, int(keys))))
         self.random = random.Random(7)
 
     def draw(self, count: int) -> list[int]:
@@ -288,7 +288,7 @@ def measure(fleet: Fleet, popularity: Popularity) -> Iterator[list[float]]:
     before = fleet.cpu_nanos()
     time.sleep(IDLE_SECONDS)
     idle_percent = (fleet.cpu_nanos() - before) / 1e7 / IDLE_SECONDS / len(MACHINES)
-    records = fleet.records()
+    records = fleet.total(b"curr_items")
     fleet.machines[1].crash()
     outage = fleet.read(popularity.draw(DOWN_SECONDS * READS_PER_SECOND))
     fleet.machines[1].start()
@@ -322,7 +322,10 @@ def main() -> None:
         runs = []
         for fleet in fleets.values():
             popularity = Popularity()
+            fleet.warm(list(reversed(range(len(popularity.weights)))))
             fleet.warm(popularity.draw(WARMING_READS))
+            if fleet.total(b"evictions") == 0:
+                raise SystemExit("a cache is not full")
             runs.append(measure(fleet, popularity))
         *_, rows = zip(*runs, strict=True)
     print(f"| servers | {' | '.join(COLUMNS)} |")
