@@ -18,8 +18,8 @@ const names = ["ringcached", "chromium", "nodes", "screenshots", "history", "tex
 const options = parseArgs({ options: Object.fromEntries(names.map((name) => [name, { type: "string" }])) }).values;
 const founders = Number(options.nodes ?? 4);
 const DESKTOP = { width: 1360, height: 948 };
-/** The verdict, the groups and the events of eight nodes. */
-const OVERVIEW = { x: 0, y: 0, width: 1360, height: 630 };
+/** The verdict, the groups and the events of six nodes. */
+const OVERVIEW = { x: 0, y: 0, width: 1360, height: 552 };
 const PHONE = { width: 375, height: 1100 };
 
 const cluster = new Cluster(options.ringcached, founders);

@@ -118,7 +118,7 @@ async fn evaluate(options: &TrialOptions) -> Result<TrialReport> {
     let mut signals = StopSignals::new()?;
     let nodes =
         LocalNodes::start(options.ringcached.as_deref(), memory * share, item_bytes).await?;
-    // The figures are those of docs/benchmarks.md.
+    // The figures are above those of docs/benchmarks.md, because they vary between machines.
     tracing::info!(
         "in {} s, the servers start to report each request, which costs a busy one about 30 % more \
          CPU time, and a quiet one 5 % of a core; this machine needs about {} for {} of the keys; \
