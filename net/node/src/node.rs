@@ -13,6 +13,7 @@ use ringcache_worker::clients::Clients;
 use ringcache_worker::clock::Clock;
 use ringcache_worker::counters::WorkerStats;
 use ringcache_worker::options::WorkerFlashOptions;
+use ringcache_worker::routing::Routing;
 use ringcache_worker::shared::WorkerShared;
 use ringcache_worker::socket_memory::SocketShare;
 use ringcache_worker::traffic::Traffic;
@@ -86,6 +87,12 @@ impl NodeParts {
             proxy: None,
         }
     }
+
+    /// The routes of a member of a cluster, or of a proxy.
+    fn routing(&self) -> Option<Arc<Routing>> {
+        let of_proxy = self.proxy.as_ref().map(|proxy| &proxy.routing);
+        self.cluster.as_ref().map(|cluster| &cluster.routing).or(of_proxy).cloned()
+    }
 }
 
 impl Node {
@@ -104,8 +111,7 @@ impl Node {
         emptied_at: u64,
     ) -> Self {
         let workers = config.workers;
-        let of_proxy = parts.proxy.as_ref().map(|proxy| &proxy.routing);
-        let routing = parts.cluster.as_ref().map(|cluster| &cluster.routing).or(of_proxy).cloned();
+        let routing = parts.routing();
         let shared = Arc::new(WorkerShared {
             options: decisions.worker_options(&config),
             engine,
@@ -119,11 +125,7 @@ impl Node {
             draining: AtomicU16::new(workers),
             clients: Clients::new(workers),
             kept_connections: config.keeps_connections().then(Default::default),
-            socket_share: machine::cgroup_statistics().map(|statistics| SocketShare {
-                statistics,
-                bytes: 0.into(),
-                limit: 0.into(),
-            }),
+            socket_share: socket_share(),
             spare_bytes: 0.into(),
             memory_warnings: OncePerSecond::default(),
             tls_warnings: OncePerSecond::default(),
@@ -190,6 +192,12 @@ impl Node {
             share.limit.store(limit, Ordering::Relaxed);
         }
     }
+}
+
+/// The share of a cgroup's memory for sockets. [`Node::divide_memory`] sets its size.
+fn socket_share() -> Option<SocketShare> {
+    let statistics = machine::cgroup_statistics()?;
+    Some(SocketShare { statistics, bytes: 0.into(), limit: 0.into() })
 }
 
 fn flash_options(config: &Config) -> Option<WorkerFlashOptions> {
