@@ -7,7 +7,7 @@ use serde::de::DeserializeOwned;
 
 use super::PostgresConnection;
 use super::pgoutput::Lsn;
-use super::shape::{RelationShape, SHAPE};
+use super::shape::{DetachedTable, RelationShape, SHAPE};
 use super::wire::{Oid, malformed};
 use crate::database::Database;
 use crate::error::Result;
@@ -130,6 +130,22 @@ const SCHEMA_ENTRIES: &str = "
     UNION ALL SELECT oid, NULL FROM pg_publication_namespace
     WHERE pnpubid = p.oid AND pnnspid = up.relnamespace";
 
+/// The tables that may have been partitions of `$root` since the transaction `$horizon`. No catalog
+/// names the former parent. But a partition has the columns of its parent, of which there were at
+/// least `$count`, and `DETACH PARTITION` updates all of them.
+const DETACHED: &str = "
+    SELECT c.oid::int8 AS oid, relfilenode::int8 AS file, min(a.xmin::text) AS version
+    FROM pg_class c
+    JOIN pg_attribute system ON system.attrelid = c.oid AND system.attnum = -1
+    JOIN pg_attribute a ON a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped
+    LEFT JOIN pg_attribute parent ON parent.attrelid = $root
+        AND (parent.attname, parent.atttypid) = (a.attname, a.atttypid)
+    WHERE relkind IN ('r', 'p', 'f') AND NOT relispartition AND c.oid <> $root
+        AND age(c.xmin) <= age('$horizon'::xid)
+    GROUP BY c.oid, relfilenode
+    HAVING count(*) >= $count AND bool_and(parent.attname IS NOT NULL
+        AND NOT a.xmin = system.xmin AND age(a.xmin) <= age('$horizon'::xid))";
+
 #[derive(Deserialize)]
 pub(super) struct PublicationFacts {
     pub(super) has_all_operations: bool,
@@ -186,6 +202,21 @@ pub(super) async fn tables(
         .replace("$schemas", if server.version >= 150_000 { SCHEMA_ENTRIES } else { "" })
         .replace("$requested", &format!("ARRAY[{}]::text[]", columns.join(", ")))
         .replacen("$name", &escape_literal(name), 1);
+    read(database, &query).await
+}
+
+/// Returns the tables that may have been detached from `root` since the transaction `horizon`, when
+/// it had this number of `columns`.
+pub(super) async fn detached(
+    database: &mut PostgresConnection,
+    root: Oid,
+    columns: usize,
+    horizon: u32,
+) -> Result<Vec<DetachedTable>> {
+    let query = DETACHED
+        .replace("$root", &format!("'{root}'::oid"))
+        .replace("$count", &columns.to_string())
+        .replace("$horizon", &horizon.to_string());
     read(database, &query).await
 }
 

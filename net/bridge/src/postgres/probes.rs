@@ -1,5 +1,5 @@
-//! Looks into partitions that are new or have a new file, because neither the catalogs nor the log
-//! say whether their rows have changed.
+//! Looks into partitions that are new, have a new file or were detached, because neither the
+//! catalogs nor the log say whether their rows have changed.
 //!
 //! These queries can wait for a lock, lack a right, or take long. So they have a connection of
 //! their own, and a failure counts as a change.
@@ -9,19 +9,22 @@ use std::collections::BTreeSet;
 use super::PostgresConnection;
 use super::catalog::TableFacts;
 use super::shape::{ProbeResults, TableShape};
+use super::wire::Oid;
 use crate::database::{Database, DatabaseConfig};
 use crate::error::Result;
 
 const LIMITS: &str = "SET lock_timeout = '300ms'; SET statement_timeout = '1s'";
 
-/// Probes those of a table's `partitions` that differ from the `earlier` shape.
+/// Probes what differs between the `earlier` and the present `shape` of a table with `partitions`.
 pub(super) async fn probe(
     config: &DatabaseConfig,
     partitions: &[TableFacts],
+    shape: &TableShape,
     earlier: Option<&TableShape>,
 ) -> ProbeResults {
     let mut results = ProbeResults::default();
-    if let Err(error) = run(config, partitions, earlier, &mut results).await {
+    let unknown = shape.unknown_tables(earlier);
+    if let Err(error) = run(config, partitions, &unknown, earlier, &mut results).await {
         tracing::warn!("cannot look into a partition, so its rows count as changed: {error}");
     }
     results
@@ -30,24 +33,22 @@ pub(super) async fn probe(
 async fn run(
     config: &DatabaseConfig,
     partitions: &[TableFacts],
+    unknown: &BTreeSet<Oid>,
     earlier: Option<&TableShape>,
     results: &mut ProbeResults,
 ) -> Result<()> {
-    let is_known =
-        |table: &&TableFacts| earlier.is_some_and(|shape| shape.has_same(table.oid, &table.shape));
-    let unknown = Vec::from_iter(partitions.iter().filter(|table| !is_known(table)));
     if unknown.is_empty() {
         return Ok(());
     }
     let mut database = PostgresConnection::open(config, &[]).await?;
     database.query(LIMITS).await?;
-    let ids = Vec::from_iter(unknown.iter().map(|table| table.oid.to_string())).join(",");
+    let ids = Vec::from_iter(unknown.iter().map(Oid::to_string)).join(",");
     let query =
         format!("SELECT id FROM unnest('{{{ids}}}'::oid[]) id WHERE pg_relation_size(id) = 0");
     let rows = database.query(&query).await?;
     let empty = rows.iter().filter_map(|row| str::from_utf8(row.get(0)?).ok()?.parse().ok());
     results.empty = BTreeSet::from_iter(empty);
-    for table in unknown {
+    for table in partitions.iter().filter(|table| unknown.contains(&table.oid)) {
         let Some(horizon) = earlier.and_then(|shape| shape.horizon_of_rows(table.oid)) else {
             continue;
         };

@@ -53,6 +53,15 @@ pub(super) struct RelationShape {
     is_empty: bool,
 }
 
+/// A table that may have been a partition a short time ago.
+#[derive(PartialEq, Serialize, Deserialize)]
+pub(super) struct DetachedTable {
+    oid: Oid,
+    file: Oid,
+    /// Changes if it is attached and detached again.
+    version: String,
+}
+
 /// What a look into partitions has shown.
 #[derive(Default)]
 pub(super) struct ProbeResults {
@@ -89,6 +98,9 @@ pub(super) struct TableShape {
     /// All transactions before this one had ended when the partitions were read.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     horizon: Option<u32>,
+    /// The tables that may have been detached since the horizon of the shape before this one.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) detached: Vec<DetachedTable>,
 }
 
 impl TableShape {
@@ -105,12 +117,32 @@ impl TableShape {
             ..*it
         };
         let partitions = BTreeMap::from_iter(partitions.map(|(id, shape)| (id, short(shape))));
-        let horizon = (!partitions.is_empty()).then_some(horizon);
-        Self { root: root.clone(), partitions, horizon }
+        // A partitioned table has no file.
+        let horizon = (root.file == 0).then_some(horizon);
+        Self { root: root.clone(), partitions, horizon, detached: Vec::new() }
+    }
+
+    /// For a partitioned table: the transaction from which on detached tables are unknown, and the
+    /// number of columns that they had.
+    pub(super) fn detach_search(&self) -> Option<(u32, usize)> {
+        Some((self.horizon?, self.root.columns.len()))
+    }
+
+    /// The tables that were detached after the shape `before` was read.
+    fn detached_since(&self, before: &Self) -> impl Iterator<Item = &DetachedTable> {
+        self.detached.iter().filter(|table| !before.detached.contains(table))
+    }
+
+    /// The partitions and detached tables that may have got rows since the shape `before`.
+    pub(super) fn unknown_tables(&self, before: Option<&Self>) -> BTreeSet<Oid> {
+        let is_known = |id, now| before.is_some_and(|shape| shape.has_same(id, now));
+        let partitions = self.partitions.iter().filter(|(id, now)| !is_known(**id, now));
+        let detached = before.into_iter().flat_map(|shape| self.detached_since(shape));
+        partitions.map(|(id, _)| *id).chain(detached.map(|table| table.oid)).collect()
     }
 
     /// Whether it has a partition with this ID, which has kept its file and stayed attached.
-    pub(super) fn has_same(&self, id: Oid, now: &RelationShape) -> bool {
+    fn has_same(&self, id: Oid, now: &RelationShape) -> bool {
         self.partitions.get(&id).is_some_and(|old| old.file == now.file && old.link == now.link)
     }
 
@@ -172,6 +204,11 @@ impl TableShape {
         // An attached table brings its own partitions.
         let has_new_rows =
             added().any(|(_, new)| new.is_attached) && added().any(|(_, new)| !new.is_empty);
+        // It may have been attached in between, and truncated afterwards.
+        let may_have_lent_rows = |table: &DetachedTable| {
+            let first_file = before.partitions.get(&table.oid).map_or(table.oid, |old| old.file);
+            table.file != first_file || !probes.empty.contains(&table.oid)
+        };
         if old.columns.iter().any(is_converted) {
             Some("has a column that was converted, renamed or dropped")
         } else if rule.may_use_all_columns() && new.columns.len() > old.columns.len() {
@@ -180,6 +217,8 @@ impl TableShape {
             Some("has an enum whose value was renamed")
         } else if before.partitions.iter().any(has_lost_rows) || has_new_rows {
             Some("has a partition that was attached, detached, dropped, or perhaps truncated")
+        } else if self.detached_since(before).any(may_have_lent_rows) {
+            Some("may have had a partition that was attached and detached again")
         } else {
             None
         }
@@ -194,25 +233,24 @@ mod tests {
     use crate::postgres::position::FollowerPosition;
 
     /// A shape that cannot be read would hide the changes of the schema during an upgrade.
-    #[test]
-    fn the_shape_of_bd6f15cd_is_read_whole() {
-        let fixture = include_str!("../../../../tests/released/bd6f15cd/postgres-checkpoint.json");
+    fn read_whole(fixture: &str) -> TableShape {
         let checkpoint: Value = fixture.parse().unwrap();
         let position = FollowerPosition::decode(&checkpoint["source"]).unwrap();
         let text = &position.stamps["shape of users"];
         let shape: TableShape = serde_json::from_str(text).unwrap();
-        assert_eq!(shape.root.labels, ["16388/guest", "16386/admin"]);
         assert_eq!(json!(shape), text.parse::<Value>().unwrap());
+        shape
+    }
+
+    #[test]
+    fn the_shape_of_bd6f15cd_is_read_whole() {
+        let fixture = include_str!("../../../../tests/released/bd6f15cd/postgres-checkpoint.json");
+        assert_eq!(read_whole(fixture).root.labels, ["16388/guest", "16386/admin"]);
     }
 
     #[test]
     fn the_shape_with_partitions_of_cdd4f531_is_read_whole() {
         let fixture = include_str!("../../../../tests/released/cdd4f531/postgres-checkpoint.json");
-        let checkpoint: Value = fixture.parse().unwrap();
-        let position = FollowerPosition::decode(&checkpoint["source"]).unwrap();
-        let text = &position.stamps["shape of users"];
-        let shape: TableShape = serde_json::from_str(text).unwrap();
-        assert_eq!(shape.partitions.len(), 2);
-        assert_eq!(json!(shape), text.parse::<Value>().unwrap());
+        assert_eq!(read_whole(fixture).partitions.len(), 2);
     }
 }

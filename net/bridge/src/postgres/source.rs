@@ -287,6 +287,7 @@ impl PostgresSource {
                 let partitions = &table.partitions;
                 let shapes = partitions.iter().map(|partition| (partition.oid, &partition.shape));
                 let mut shape = TableShape::new(&table.root.shape, shapes, horizon);
+                let root = table.root.oid;
                 let table = rule.dependencies[at].table.clone();
                 let shape_name = format!("shape of {table}");
                 let gap = match self.position.stamps.get(&table) {
@@ -299,7 +300,11 @@ impl PostgresSource {
                 let mut earlier: Option<TableShape> =
                     saved.and_then(|text| serde_json::from_str(text).ok());
                 earlier.iter_mut().for_each(|shape| shape.note_changes(stream.changed_tables()));
-                let probes = probes::probe(config, partitions, earlier.as_ref()).await;
+                let search = earlier.as_ref().and_then(TableShape::detach_search);
+                if let Some((since, columns)) = search.or(shape.detach_search()) {
+                    shape.detached = catalog::detached(database, root, columns, since).await?;
+                }
+                let probes = probes::probe(config, partitions, &shape, earlier.as_ref()).await;
                 shape.note_empty(earlier.as_ref(), &probes);
                 shape.note_changes(stream.changed_tables());
                 self.expected_tables

@@ -79,6 +79,9 @@ fn a_cache_that_hangs_does_not_delay_a_shutdown() {
     assert!(server.wait().success());
 }
 
+const VISIT: &str =
+    "ALTER TABLE t ATTACH PARTITION d FOR VALUES IN (9); ALTER TABLE t DETACH PARTITION d";
+
 #[test]
 fn schema_changes_that_alter_rows_are_gaps_and_maintenance_is_not() {
     let Some(shop) = Database::postgres().map(Shop::new) else { return };
@@ -117,6 +120,12 @@ fn schema_changes_that_alter_rows_are_gaps_and_maintenance_is_not() {
             true,
         ),
         ("DROP TABLE c", true),
+        ("CREATE TABLE d (LIKE t INCLUDING ALL)", false),
+        (VISIT, false),
+        ("INSERT INTO d VALUES (9); ALTER TABLE d ADD CHECK (id = 9)", false),
+        (VISIT, true),
+        ("ANALYZE d", false),
+        (&format!("{VISIT}; TRUNCATE d"), true),
         ("INSERT INTO t VALUES (7, 1), (8, 1)", false),
         ("DROP TABLE b", true),
         ("ALTER TABLE t ALTER note TYPE varchar(99)", false),
