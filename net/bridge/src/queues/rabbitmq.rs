@@ -1,7 +1,9 @@
 //! The AMQP 0-9-1 connection that the RabbitMQ source and target share. The client is lapin.
 
 mod content;
+mod declaration;
 mod inflow;
+mod limits;
 mod queue;
 mod saved_copy;
 mod source;

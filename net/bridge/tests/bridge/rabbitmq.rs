@@ -2,6 +2,7 @@
 //! version.
 
 mod broker;
+mod dropping;
 mod limits;
 mod quorum;
 
@@ -57,6 +58,9 @@ fn cases_of_both_versions(rabbit: &Rabbit) {
     bad_messages_stop_the_bridge_or_become_dead_letters(rabbit);
     limits::check_finds_missing_rights_and_streams(rabbit);
     quorum::only_a_classic_queue_is_created_again(rabbit);
+    dropping::messages_that_expire_during_a_stop_are_a_gap(rabbit);
+    dropping::a_stop_within_the_limits_is_no_gap(rabbit);
+    dropping::a_queue_that_overflows_behind_a_slow_target_is_a_gap(rabbit);
 }
 
 fn bad_messages_stop_the_bridge_or_become_dead_letters(rabbit: &Rabbit) {

@@ -1,4 +1,5 @@
-//! Finds or creates a queue, and learns its type and the user's rights without taking a message.
+//! Finds or creates a queue, and learns its type, its arguments and the user's rights without
+//! taking a message.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -7,9 +8,13 @@ use lapin::Channel;
 use lapin::options::{BasicConsumeOptions, BasicQosOptions, QueueDeclareOptions};
 use lapin::types::{AMQPValue, FieldTable, ShortString};
 
+use super::declaration::QueueDeclaration;
 use super::{ACCESS_REFUSED, Broker, NOT_FOUND, PRECONDITION_FAILED, classify, kind_of};
 use crate::error::{Error, Result};
 use crate::pipeline::PipelineContext;
+
+/// More than the options and arguments that the broker compares.
+const DIFFERENCES_MAX: usize = 32;
 
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum QueueType {
@@ -88,13 +93,39 @@ impl QueueOpener {
     }
 }
 
+/// Repeats the declaration of an existing queue until the broker accepts it, which changes nothing.
+/// Returns what it has learned, and the last refusal if that is not everything.
+pub(super) async fn find_declaration(
+    broker: &Broker,
+    queue: &ShortString,
+) -> Result<(QueueDeclaration, Option<lapin::Error>)> {
+    let mut found = QueueDeclaration::plain();
+    let mut last_refusal = None;
+    for _ in 0..DIFFERENCES_MAX {
+        let channel = spare_channel(broker).await?;
+        let declared = channel.queue_declare(queue.clone(), found.options, found.arguments.clone());
+        let refusal = match declared.await {
+            Ok(_) => {
+                channel.close(200, "".into()).await.map_err(classify)?;
+                return Ok((found, None));
+            }
+            Err(error) if kind_of(&error).is_none() => return Err(classify(error)),
+            Err(refusal) => last_refusal.insert(refusal),
+        };
+        if found.correct(&refusal.to_string()).is_none() {
+            break;
+        }
+    }
+    Ok((found, last_refusal))
+}
+
 /// A channel for a request that may fail, because the broker closes a channel after an error.
 async fn spare_channel(broker: &Broker) -> Result<Channel> {
     broker.connection.create_channel().await.map_err(classify)
 }
 
 async fn create(broker: &Broker, queue: &ShortString, cx: &PipelineContext) -> Result<()> {
-    let durable = QueueDeclareOptions { durable: true, ..Default::default() };
+    let durable = QueueDeclaration::plain().options;
     // The broker checks the user's rights first, and then refuses the invalid length.
     let arguments = if cx.dry_run { argument("x-max-length", "check") } else { <_>::default() };
     match spare_channel(broker).await?.queue_declare(queue.clone(), durable, arguments).await {

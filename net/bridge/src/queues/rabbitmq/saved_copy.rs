@@ -12,6 +12,9 @@ pub(super) struct SavedCopy {
     /// If the queue becomes shorter than this, the message may have been removed.
     pub ready_messages: u32,
     pub content: MessageContent,
+    /// As in the position without a copy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub caught_up_ms: Option<u64>,
 }
 
 impl SavedCopy {

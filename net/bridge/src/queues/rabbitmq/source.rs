@@ -8,7 +8,7 @@
 //!   before it consumes anything. This also keeps the order, because the queue puts a failed
 //!   message after the other returned ones.
 
-use std::num::{NonZeroU16, NonZeroUsize};
+use std::num::{NonZeroU16, NonZeroU32, NonZeroUsize};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -23,14 +23,15 @@ use lapin::options::{
 };
 use lapin::types::{FieldTable, ShortString};
 use serde::Deserialize;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::content::MessageContent;
 use super::inflow::{Inflow, WAITING_BYTES_MAX};
-use super::queue::{QueueCounts, QueueOpener, QueueType};
+use super::limits::{LimitWatch, QueueLimits};
+use super::queue::{QueueCounts, QueueOpener, QueueType, find_declaration};
 use super::saved_copy::SavedCopy;
 use super::{Broker, classify, short_string};
-use crate::change::{Batch, Change};
+use crate::change::{Batch, Change, unix_time};
 use crate::error::{Error, ErrorContext, Result, with_timeout};
 use crate::gap::{Gap, GapKind, OnGap, Repair};
 use crate::pipeline::{PipelineContext, Source};
@@ -55,6 +56,9 @@ pub(crate) struct RabbitSourceConfig {
     /// The limit for unacknowledged messages.
     prefetch: Option<NonZeroU16>,
     max_message_size: Option<NonZeroUsize>,
+    /// In seconds. This and `max_length` name limits that the queue's arguments do not show.
+    message_ttl: Option<NonZeroU32>,
+    max_length: Option<NonZeroU32>,
     on_gap: Option<OnGap>,
     #[serde(skip)]
     opener: QueueOpener,
@@ -94,8 +98,10 @@ struct RabbitSource {
     consumer: Option<Consumer>,
     /// The position at which the source was opened, until the first read.
     position: Option<Value>,
-    /// The repair of a gap, until the first read.
+    /// The repair of a gap, until the next read.
     repair: Option<Repair>,
+    /// `None` if the queue drops no messages, and in a dry run.
+    limits: Option<LimitWatch>,
     /// The saved copy that the target has accepted. Its original may come after newer messages.
     written_copy: Option<MessageContent>,
     /// The start of the next batch, with the position of that batch.
@@ -125,12 +131,14 @@ impl RabbitSourceConfig {
                 )));
             }
         };
-        let copy = position.and_then(|position| SavedCopy::deserialize(position).ok());
-        let has_read = position == Some(&self.plain_position())
-            || copy.is_some_and(|copy| copy.queue == self.queue);
-        let was_deleted = state.was_deleted || state.is_new && has_read;
-        let gap = Gap::in_source(format!("the queue {} was deleted", self.queue));
-        let repair = was_deleted.then(|| cx.handle_gap(&gap, self.on_gap(gap.kind)));
+        let now = unix_time();
+        let caught_up_at = position.and_then(|position| self.caught_up_at(position));
+        let limits = self.find_limits(&broker, state.is_new, cx).await?;
+        let mut limits = LimitWatch::new(limits, caught_up_at.unwrap_or(now));
+        let dropping = limits.as_mut().and_then(|watch| watch.sample(now, state.counts));
+        let was_deleted = state.was_deleted || state.is_new && caught_up_at.is_some();
+        let cause = was_deleted.then_some("was deleted").or(dropping);
+        let repair = cause.map(|cause| self.handle_gap(cause, cx));
         Ok(Box::new(RabbitSource {
             config: self.clone(),
             cx: cx.clone(),
@@ -140,6 +148,7 @@ impl RabbitSourceConfig {
             consumer: None,
             position: Some(position.cloned().unwrap_or_default()),
             repair: repair.transpose()?,
+            limits: limits.filter(|_| !cx.dry_run),
             written_copy: None,
             next: None,
             accepted: Vec::new(),
@@ -160,9 +169,49 @@ impl RabbitSourceConfig {
         self.format.stores_values(self.record.as_ref())
     }
 
-    /// The position without a saved copy. It shows the next run that the queue has existed.
-    fn plain_position(&self) -> Value {
-        self.queue.clone().into()
+    fn handle_gap(&self, cause: &str, cx: &PipelineContext) -> Result<Repair> {
+        let gap = Gap::in_source(format!("the queue {} {cause}", self.queue));
+        cx.handle_gap(&gap, self.on_gap(gap.kind))
+    }
+
+    /// The time up to which this queue was read at `position`, which is zero if it was not saved.
+    /// `None` if the position is not from this queue.
+    fn caught_up_at(&self, position: &Value) -> Option<Duration> {
+        let has_read = *position == self.queue || position["queue"] == self.queue;
+        has_read.then(|| Duration::from_millis(position["caught_up_ms"].as_u64().unwrap_or(0)))
+    }
+
+    /// The lower of the limits in the queue's arguments and in the settings.
+    async fn find_limits(
+        &self,
+        broker: &Broker,
+        is_new: bool,
+        cx: &PipelineContext,
+    ) -> Result<QueueLimits> {
+        let (name, queue) = (&cx.name, short_string("queue", &self.queue)?);
+        let mut declared = QueueLimits::default();
+        // A declaration would create the queue that a dry run has left missing.
+        if !is_new {
+            let (declaration, refusal) = find_declaration(broker, &queue).await?;
+            if let Some(refusal) = refusal {
+                tracing::info!(
+                    "{name}: cannot read all arguments of the queue {queue}. If it drops messages, \
+                     set `message_ttl` or `max_length`. The broker replied: {refusal}"
+                );
+            }
+            if declaration.drops_by_size() {
+                tracing::warn!(
+                    "{name}: the queue {queue} drops messages at x-max-length-bytes, which no \
+                     consumer can notice: declare it with x-overflow = reject-publish"
+                );
+            }
+            declared = declaration.limits();
+        }
+        let ttl = self.message_ttl.map(|seconds| Duration::from_secs(seconds.get().into()));
+        Ok(QueueLimits {
+            ttl: declared.ttl.into_iter().chain(ttl).min(),
+            length: declared.length.into_iter().chain(self.max_length.map(NonZeroU32::get)).min(),
+        })
     }
 
     fn prefix(&self) -> &str {
@@ -197,6 +246,53 @@ impl RabbitSourceConfig {
 }
 
 impl RabbitSource {
+    fn caught_up_ms(&self) -> Option<u64> {
+        self.limits.as_ref().map(|watch| watch.caught_up_at().as_millis() as u64)
+    }
+
+    /// The position without a saved copy. It shows the next run that the queue has existed.
+    fn plain_position(&self) -> Value {
+        match self.caught_up_ms() {
+            Some(time) => json!({ "queue": self.config.queue, "caught_up_ms": time }),
+            None => json!(self.config.queue),
+        }
+    }
+
+    async fn fetch_counts(&self) -> Result<QueueCounts> {
+        let queue = short_string("queue", &self.config.queue)?;
+        let counting = QueueCounts::fetch(&self.broker.channel, &queue).map_err(classify);
+        with_timeout(self.cx.timeout, "RabbitMQ", counting).await
+    }
+
+    /// Schedules a repair if the queue may have dropped messages.
+    async fn check_limits(&mut self) -> Result<()> {
+        let now = unix_time();
+        if !self.limits.as_ref().is_some_and(|watch| watch.is_due(now)) {
+            return Ok(());
+        }
+        let counts = self.fetch_counts().await?;
+        if let Some(cause) = self.limits.as_mut().and_then(|watch| watch.sample(now, counts)) {
+            self.repair(self.config.handle_gap(cause, &self.cx)?);
+        }
+        Ok(())
+    }
+
+    /// Waits for messages. Returns an empty batch when the limits must be checked again.
+    async fn receive(&mut self, consumer: &mut Consumer) -> Result<Batch> {
+        let wait = self.limits.as_ref().map_or(Duration::MAX, LimitWatch::interval);
+        let first = tokio::time::timeout(wait, consumer.next()).await.ok();
+        let mut batch = match (first.map(delivered).transpose()?, self.pace) {
+            (None, _) => Batch::default(),
+            (Some(first), Pace::Prefetching) => self.read_prefetched(first, consumer)?,
+            (Some(first), _) => self.read_single(first)?,
+        };
+        let is_drained = !batch.is_full() && self.next.is_none();
+        if is_drained && self.limits.as_mut().is_some_and(LimitWatch::note_drained) {
+            batch.position = Some(self.plain_position());
+        }
+        Ok(batch)
+    }
+
     async fn consume(&self) -> Result<Consumer> {
         let (channel, queue) = (&self.broker.channel, short_string("queue", &self.config.queue)?);
         let prefetch = if self.pace == Pace::Prefetching { self.config.prefetch() } else { 1 };
@@ -208,9 +304,9 @@ impl RabbitSource {
     /// Whether the queue still has the original of `copy`. Waits for another consumer to end for up
     /// to the timeout, which is about the time in which the broker notices a lost one.
     async fn has_original(&mut self, copy: &SavedCopy) -> Result<bool> {
-        let (queue, started) = (short_string("queue", &self.config.queue)?, Instant::now());
+        let started = Instant::now();
         if copy.is_queued(self.counts).is_none() {
-            let name = &self.cx.name;
+            let (name, queue) = (&self.cx.name, &self.config.queue);
             tracing::info!("{name}: waiting for the last message to return to the queue {queue}");
         }
         loop {
@@ -220,14 +316,13 @@ impl RabbitSource {
                 return Ok(found == Some(true));
             }
             tokio::time::sleep(RECOUNT_INTERVAL).await;
-            let counting = QueueCounts::fetch(&self.broker.channel, &queue).map_err(classify);
-            self.counts = with_timeout(self.cx.timeout, "RabbitMQ", counting).await?;
+            self.counts = self.fetch_counts().await?;
         }
     }
 
     /// Returns a batch that writes the saved copy, if it is still current, and then discards it.
     async fn replay(&mut self, position: &Value) -> Result<Batch> {
-        let mut batch = Batch { position: Some(self.config.plain_position()), ..Batch::default() };
+        let mut batch = Batch { position: Some(self.plain_position()), ..Batch::default() };
         let is_usable = |copy: &SavedCopy| {
             copy.queue == self.config.queue
                 && (copy.content.has_body() || copy.content.bytes > self.config.message_bytes_max())
@@ -271,9 +366,10 @@ impl RabbitSource {
         let mut batch = Batch::default();
         if is_redelivered && received.change.is_some() {
             let queue = self.config.queue.clone();
-            let copy = serde_json::to_value(SavedCopy { queue, ready_messages, content });
-            batch.position = Some(copy.or_stop("cannot save a message")?);
-            self.next = Some((received, Some(self.config.plain_position())));
+            let caught_up_ms = self.caught_up_ms();
+            let copy = SavedCopy { queue, ready_messages, content, caught_up_ms };
+            batch.position = Some(serde_json::to_value(copy).or_stop("cannot save a message")?);
+            self.next = Some((received, Some(self.plain_position())));
         } else if !is_redelivered && let Some(retraction) = self.retract_copy() {
             // In a batch of its own, because a bad message would prevent its write.
             batch.changes.push(retraction);
@@ -347,18 +443,18 @@ impl Source for RabbitSource {
                  or a classic queue with sample messages",
             ));
         }
-        if let Some(repair) = self.repair.take() {
-            let changes = Vec::from_iter(repair.clear(self.config.prefix()));
-            let position = Some(self.position.clone().unwrap_or_default());
-            return Ok(Some(Batch { changes, position, ..Batch::default() }));
-        }
-        if let Some(position) = self.position.take() {
-            return self.replay(&position).await.map(Some);
-        }
         if let Some((received, position)) = self.next.take() {
             let mut batch = Batch { position, ..Batch::default() };
             self.add(received, &mut batch);
             return Ok(Some(batch));
+        }
+        if let Some(repair) = self.repair.take() {
+            let changes = Vec::from_iter(repair.clear(self.config.prefix()));
+            let position = Some(self.position.clone().unwrap_or_else(|| self.plain_position()));
+            return Ok(Some(Batch { changes, position, ..Batch::default() }));
+        }
+        if let Some(position) = self.position.take() {
+            return self.replay(&position).await.map(Some);
         }
         let mut consumer = match self.consumer.take() {
             // A dry run acknowledges nothing, so it would keep messages from other consumers.
@@ -366,11 +462,7 @@ impl Source for RabbitSource {
             Some(consumer) => consumer,
             None => with_timeout(self.cx.timeout, "RabbitMQ", self.consume()).await?,
         };
-        let first = delivered(consumer.next().await)?;
-        let batch = match self.pace {
-            Pace::Prefetching => self.read_prefetched(first, &mut consumer),
-            _ => self.read_single(first),
-        };
+        let batch = self.receive(&mut consumer).await;
         self.consumer = Some(consumer);
         batch.map(Some)
     }
@@ -385,6 +477,8 @@ impl Source for RabbitSource {
     }
 
     async fn commit(&mut self) -> Result<()> {
+        // After the acknowledgement, a full queue would no longer look full.
+        self.check_limits().await?;
         if self.pace == Pace::LastSingle {
             self.start_prefetching().await?;
         }
@@ -416,6 +510,6 @@ mod tests {
             include_str!("../../../../../tests/released/cdd4f531/rabbitmq-checkpoint.json");
         let checkpoint: Value = fixture.parse().unwrap();
         let config: RabbitSourceConfig = toml::from_str("url = ''\nqueue = 'orders'").unwrap();
-        assert_eq!(checkpoint["source"], config.plain_position());
+        assert_eq!(config.caught_up_at(&checkpoint["source"]), Some(Duration::ZERO));
     }
 }

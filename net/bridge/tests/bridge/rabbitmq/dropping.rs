@@ -1,0 +1,98 @@
+//! Queues that drop messages at a TTL or at a maximum length.
+
+use lapin::types::AMQPValue;
+use ringcache_test_support::server::Directory;
+
+use super::broker::{Rabbit, text};
+use crate::harness::{Bridge, Node, wait_for};
+
+/// A pipeline that deletes the keys that a queue names.
+struct Invalidator<'a> {
+    rabbit: &'a Rabbit,
+    queue: &'a str,
+    node: Node,
+    folder: Directory,
+}
+
+impl<'a> Invalidator<'a> {
+    fn new(rabbit: &'a Rabbit, queue: &'a str, arguments: &[(&str, AMQPValue)]) -> Self {
+        rabbit.declare(queue, arguments);
+        let folder = Directory::create();
+        Self { rabbit, queue, node: Node::start(&folder, &[]), folder }
+    }
+
+    /// Returns when the bridge has repaired the gaps of its start, and is reading the queue.
+    fn start(&self, settings: &str) -> Bridge {
+        let record = "record = { key = 'user:{id}', invalidate = true }";
+        let from = format!("queue = '{}', {record}{settings}", self.queue);
+        let bridge = Bridge::start(&self.folder, &self.rabbit.consuming(&self.node, &from));
+        self.node.connect().set("user:0", "old");
+        wait_for("the bridge reads", || {
+            self.rabbit.publish(self.queue, br#"{"id":0}"#);
+            self.rabbit.counts(self.queue) == (0, 1) && self.node.connect().get("user:0").is_none()
+        });
+        bridge
+    }
+
+    fn stop_and_miss_a_change(&self, bridge: Bridge) {
+        bridge.stop();
+        wait_for("the consumer ends", || self.rabbit.counts(self.queue).1 == 0);
+        self.node.connect().set("user:1", "old");
+        self.rabbit.publish(self.queue, br#"{"id":1}"#);
+    }
+}
+
+pub fn messages_that_expire_during_a_stop_are_a_gap(rabbit: &Rabbit) {
+    for kind in ["classic", "quorum"] {
+        // The broker names some of these before the TTL.
+        let arguments = [
+            ("x-queue-type", text(kind)),
+            ("x-expires", AMQPValue::LongInt(600_000)),
+            ("x-dead-letter-exchange", text("")),
+            ("x-dead-letter-routing-key", text("it's of type 'x'")),
+            ("x-single-active-consumer", AMQPValue::Boolean(false)),
+            ("x-message-ttl", AMQPValue::LongInt(1000)),
+        ];
+        let queue = format!("expiring-{kind}");
+        let pipeline = Invalidator::new(rabbit, &queue, &arguments);
+        pipeline.stop_and_miss_a_change(pipeline.start(""));
+        wait_for("the message expires", || rabbit.counts(&queue).0 == 0);
+        let mut bridge = pipeline.start("");
+        bridge.process.wait_for_log("within the TTL of its messages, so changes were missed");
+        assert_eq!(pipeline.node.connect().get("user:1"), None);
+    }
+    // A policy is as invisible as no limit.
+    let pipeline = Invalidator::new(rabbit, "policy", &[]);
+    pipeline.stop_and_miss_a_change(pipeline.start(", message_ttl = 1"));
+    rabbit.take("policy");
+    std::thread::sleep(std::time::Duration::from_secs(1));
+    let _bridge = pipeline.start(", message_ttl = 1");
+    assert_eq!(pipeline.node.connect().get("user:1"), None);
+}
+
+pub fn a_stop_within_the_limits_is_no_gap(rabbit: &Rabbit) {
+    let arguments = [
+        ("x-message-ttl", AMQPValue::LongInt(600_000)),
+        ("x-max-length", AMQPValue::LongInt(100_000)),
+    ];
+    let pipeline = Invalidator::new(rabbit, "roomy", &arguments);
+    pipeline.stop_and_miss_a_change(pipeline.start(""));
+    pipeline.node.connect().set("user:2", "current");
+    let _bridge = pipeline.start("");
+    assert_eq!(pipeline.node.connect().get("user:1"), None);
+    assert_eq!(pipeline.node.connect().get("user:2").as_deref(), Some("current"));
+}
+
+pub fn a_queue_that_overflows_behind_a_slow_target_is_a_gap(rabbit: &Rabbit) {
+    let pipeline =
+        Invalidator::new(rabbit, "overflowing", &[("x-max-length", AMQPValue::LongInt(500))]);
+    let mut bridge = pipeline.start(", prefetch = 10");
+    pipeline.node.connect().set("user:50", "old");
+    pipeline.node.signal("STOP");
+    rabbit.publish_all("overflowing", (1..1000).map(|id| format!(r#"{{"id":{id}}}"#)));
+    // The length is sampled once a second.
+    std::thread::sleep(std::time::Duration::from_secs(1));
+    pipeline.node.signal("CONT");
+    bridge.process.wait_for_log("has reached its maximum length");
+    pipeline.node.wait_for_value("user:50", None);
+}
