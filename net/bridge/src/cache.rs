@@ -47,7 +47,7 @@ pub(crate) use self::locks::RESERVED_FOR_LOCKS;
 pub(crate) use self::markers::MARKER_PREFIX;
 use self::route::Route;
 pub(crate) use self::saved_record::{Comparison, SavedRecord};
-pub(crate) use self::server::{DUMP_PROBE, flag_that_hides_uniques};
+pub(crate) use self::server::{DUMP_PROBE, WRITE_PROBE, flag_that_hides_uniques, old_memcached};
 pub(crate) use self::workload::{CacheWorkload, Likelihood};
 use crate::error::{Error, Result};
 use crate::pipeline::{PipelineContext, Target, TargetWatch};

@@ -13,6 +13,9 @@ use crate::change::{Action, Change, Condition, TOUCHED};
 pub(crate) const DROP_CAUSES: [&str; 3] = ["expired", "evicted", "discarded"];
 
 const NON_NUMBER: &str = ": JSON has no NaN or Infinity, so write null or a string";
+const GZIP: &str = "compressed with gzip: publish plain JSON";
+const SCHEMA_REGISTRY: &str =
+    "JSON with the header of a Schema Registry: publish plain JSON, as JsonConverter does";
 
 type Text<'a> = Option<Cow<'a, str>>;
 
@@ -109,6 +112,11 @@ pub(crate) fn decode(text: &[u8]) -> Result<Change, String> {
 
 /// Parses JSON. Errors: `text` is not UTF-8, or not a valid `T`.
 pub(crate) fn parse<'a, T: Deserialize<'a>>(text: &'a [u8]) -> Result<T, String> {
+    match text {
+        [0x1f, 0x8b, ..] => return Err(GZIP.into()),
+        [0, _, _, _, _, b'{', ..] => return Err(SCHEMA_REGISTRY.into()),
+        _ => {}
+    }
     let text = str::from_utf8(text).map_err(|_| "not UTF-8")?;
     serde_json::from_str(text).map_err(|error| {
         let advice = if is_at_non_number(text, &error) { NON_NUMBER } else { "" };

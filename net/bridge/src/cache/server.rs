@@ -11,7 +11,7 @@ const MEMORY_BYTES: u64 = 64 << 20;
 /// memcached reads expiry times as signed 32-bit numbers.
 const MEMCACHED_EXPIRES_MAX: u32 = i32::MAX as u32;
 /// Deletes a key that never exists. A replica refuses any write, and an old memcached the flag `E`.
-const WRITE_PROBE: &[u8] = b"md ~bridge:probe C1 E1\r\n";
+pub(crate) const WRITE_PROBE: &[u8] = b"md ~bridge:probe C1 E1\r\n";
 /// There is no class 0, so a server that allows dumps replies `BADCLASS` instead of starting one.
 pub(crate) const DUMP_PROBE: &[u8] = b"lru_crawler metadump 0\r\n";
 
@@ -24,6 +24,18 @@ pub(crate) fn flag_that_hides_uniques(settings: &ServerStats) -> Option<&'static
     } else {
         settings.text("ringcache_small_cas").map(|_| SMALL_CAS)
     }
+}
+
+/// Returns the reason and the remedy if the `reply` to [`WRITE_PROBE`] shows that a server cannot
+/// set CAS uniques.
+pub(crate) fn old_memcached(address: &str, stats: &ServerStats, reply: &[u8]) -> Option<String> {
+    reply.starts_with(b"CLIENT_ERROR invalid").then(|| {
+        let version = stats.text("version").unwrap_or("of an old version").escape_debug();
+        format!(
+            "{address} is memcached {version}, which cannot store the versions of changes: use \
+             Ringcache, or memcached 1.6.27 or later"
+        )
+    })
 }
 
 /// The properties of a server that matter to a target.
@@ -52,12 +64,8 @@ impl ServerTraits {
         let stats = connection.stats("stats").await?;
         let settings = connection.stats("stats settings").await?;
         let (reply, address) = (connection.request(WRITE_PROBE).await?, connection.address());
-        let no_versions = if reply.starts_with(b"CLIENT_ERROR invalid") {
-            let version = stats.text("version").unwrap_or("of an old version").escape_debug();
-            Some(format!(
-                "{address} is memcached {version}, which cannot store the versions of changes: \
-                 use Ringcache, or memcached 1.6.27 or later"
-            ))
+        let no_versions = if let Some(reason) = old_memcached(address, &stats, &reply) {
+            Some(reason)
         } else if reply != "NF" && reply != "EX" {
             return Err(connection.unexpected(&reply).context("cannot write"));
         } else {

@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use crate::cache::{CacheConfig, CacheConnection, DUMP_PROBE, Primaries, flag_that_hides_uniques};
+use crate::cache::{
+    CacheConfig, CacheConnection, DUMP_PROBE, Primaries, WRITE_PROBE, flag_that_hides_uniques,
+    old_memcached,
+};
 use crate::error::{Error, Result, with_timeout};
 use crate::server_url::ServerUrl;
 
@@ -82,6 +85,16 @@ impl NewCacheState {
         self.cluster = stats.cluster_id();
         self.refuses_when_full |= settings.text("evictions") == Some("off");
         self.is_ringcache = stats.text("ringcache_version").is_some();
+        if !self.is_ringcache {
+            if self.access.servers.iter().any(|other| other != address) {
+                return Err(Error::fatal(format!(
+                    "{address} is not Ringcache, and would get the keys of all servers in --to: \
+                     name only one memcached"
+                )));
+            }
+            let reply = node.request(WRITE_PROBE).await?;
+            old_memcached(address, &stats, &reply).map_or(Ok(()), |it| Err(Error::fatal(it)))?;
+        }
         self.has_records |= stats.number("curr_items") != Some(0);
         self.memory_bytes += number("limit_maxbytes");
         self.evictions += number("evictions") + number("extstore_objects_evicted");

@@ -65,8 +65,13 @@ impl Redis {
         if changed.is_some() {
             let tracking =
                 cmd("CLIENT").arg(&["TRACKING", "ON", "BCAST"]).exec_async(&mut connection).await;
+            // A server without this command will not have it at a retry either.
+            let explain = |error: RedisError| match error.code() {
+                Some("ERR") if error.to_string().contains("unknown") => Error::fatal(error),
+                _ => classify(error),
+            };
             tracking
-                .map_err(|error| classify(error).context("cannot follow changes (use --once)"))?;
+                .map_err(|error| explain(error).context("cannot follow changes (use --once)"))?;
         }
         // A replica in a cluster serves keys only after this command. Other servers may refuse it.
         let _ = cmd("READONLY").exec_async(&mut connection).await;

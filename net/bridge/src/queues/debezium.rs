@@ -117,7 +117,7 @@ impl EventDecoder {
         bytes: Option<&'t [u8]>,
     ) -> Result<Option<Payload<'t>>, String> {
         let Some(bytes) = bytes else { return Ok(None) };
-        if bytes.first() == Some(&0) {
+        if bytes.first() == Some(&0) && bytes.get(5) != Some(&b'{') {
             return Err("this is Avro or Protobuf: give the connector the JsonConverter".into());
         }
         let Some(object) = json::parse::<Option<JsonObject<'_>>>(bytes)? else { return Ok(None) };
@@ -343,6 +343,7 @@ mod tests {
         assert_eq!(read(rule, Some(r#"{"__deleted":"true"}"#)).unwrap(), ["Delete u:1"]);
         assert_eq!(read(rule, Some(r#"{"schema":null,"payload":null}"#)).unwrap(), ["Delete u:1"]);
         assert!(read(rule, Some("\0\0\0\0\x01")).unwrap_err().contains("Avro"));
+        assert!(read(rule, Some("\0\0\0\0\x01{}")).unwrap_err().contains("Schema Registry"));
         assert!(read("key = '{id}'", Some(&event("t", "null", "null"))).is_err());
     }
 }

@@ -324,5 +324,6 @@ mod tests {
         assert_eq!(read(None), Ok(Change::new("u:2", Action::Delete, Condition::Always)));
         assert!(read(Some(br#"{"id":1,"a":{"b":"x"},"v":-1}"#)).unwrap_err().contains("version"));
         assert_eq!(read(Some(b"\xff")).unwrap_err(), "not UTF-8");
+        assert!(read(Some(b"\x1f\x8b\x08")).unwrap_err().contains("gzip"));
     }
 }

@@ -21,6 +21,7 @@ const RECORDS_SHARE_MIN: f64 = 0.95;
 const MIB: u64 = 1 << 20;
 const OTHER_HOURS: &str = "the traffic of other hours, and Ringcache's CPU time and latency";
 const REBUILDING: &str = "whether the application can rebuild every record that it misses";
+const OTHER_SERVERS: &str = "servers that --from does not name: the suggested flags leave them out";
 const STILL_FILLING: &str =
     "the final hit ratio, because its caches were still filling: raise --duration";
 
@@ -245,6 +246,7 @@ fn unseen(counts: &FleetCounts, forecast: &Forecast) -> Vec<String> {
     let all = [
         (true, OTHER_HOURS),
         (true, REBUILDING),
+        (true, OTHER_SERVERS),
         (is_filling, STILL_FILLING),
         (reaches_end, "whether even less memory would keep today's hit ratio"),
         (counts.evictions == 0.0, "what memcached would lose with less memory: it evicted nothing"),
@@ -358,7 +360,9 @@ mod tests {
             client_path: ClientPath::Proxy,
             records_share: 1.0,
             cpu_ratio: Some(1.64),
-            unseen: [OTHER_HOURS, REBUILDING, STILL_FILLING].map(str::to_owned).into(),
+            unseen: [OTHER_HOURS, REBUILDING, OTHER_SERVERS, STILL_FILLING]
+                .map(str::to_owned)
+                .into(),
         };
         assert!(page.contains(&format!("{report}```")), "docs/evaluating.md must show:\n{report}");
     }

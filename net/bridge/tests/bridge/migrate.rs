@@ -168,6 +168,26 @@ fn an_old_server_is_refused_as_the_new_cache_under_any_name() {
     migrate(&folder, &member, &nodes[0], "--once").fails_with(REFUSAL);
 }
 
+#[test]
+fn several_memcached_are_refused_as_the_new_cache() {
+    let folder = Directory::create();
+    let Some(servers) = OldServer::fleet(&folder, 3, "-m 16") else { return };
+    servers[0].connect().set("key", "value");
+    let mut command = Bridge::command();
+    let line = format!("migrate --once --from {} --to {}", servers[0].url, urls(&servers[1..]));
+    command.args(line.split(' '));
+    let bridge = Bridge { process: Process::spawn(folder.path(), command) };
+    bridge.fails_with("name only one memcached");
+}
+
+#[test]
+fn a_redis_that_cannot_report_changes_is_not_retried() {
+    let folder = Directory::create();
+    let Some(old) = OldServer::redis(&folder, "--rename-command CLIENT HIDDEN") else { return };
+    let node = Node::start(&folder, &[]);
+    migrate(&folder, &old.url, &node, "--retry-for 3600").fails_with("(use --once)");
+}
+
 /// The address that the cluster announces leads to another cache, as behind a forwarded port.
 #[test]
 fn the_keys_of_another_cache_are_not_taken_for_copies() {

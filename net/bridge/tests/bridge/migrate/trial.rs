@@ -123,6 +123,27 @@ fn a_doubt_gives_no_verdict_and_nothing_is_left_behind() {
     assert_eq!(fs::read_dir(folder.path().join("tmp")).unwrap().count(), 0);
 }
 
+#[test]
+fn keys_that_cannot_be_replayed_are_named() {
+    let folder = Directory::create();
+    let Some(old) = OldServer::fleet(&folder, 1, "-m 8") else { return };
+    let (mut server, mut bridge) = (old[0].connect(), trial(&folder, &old, "--share 1"));
+    bridge.process.wait_for_log("watching");
+    wait_for("the progress", || {
+        for number in 0..500 {
+            // A `GET` of the binary protocol, in which a key may have spaces.
+            let mut request = [0; 24];
+            (request[0], request[3], request[11]) = (0x80, 220, 220);
+            server.send([&request[..], format!("{number:220}").as_bytes()].concat());
+            let miss = server.receive(24);
+            server.receive(miss[11].into());
+        }
+        bridge.process.log().matches(" left: ").count() >= 2
+    });
+    bridge.process.signal(Signal::INT);
+    bridge.fails_with("sampled requests cannot be replayed");
+}
+
 /// An application that uses a random mix of commands. Each kind has keys of its own.
 struct MixedApplication {
     random: Random,
