@@ -58,6 +58,7 @@ fn await_hottest(node: &Server, command: &str, key: &str, mut load: impl FnMut()
 #[test]
 fn hot_keys_are_ranked_and_cannot_control_the_terminal() {
     let node = Server::ringcached(&["-t", "2"]);
+    assert!(output(&node, "hot").starts_with("This node has executed no request"));
     let (mut binary, mut writer) = (node.connect(), node.connect());
     let mut load = || {
         for _ in 0..20 {

@@ -58,12 +58,16 @@ impl ExposedFile {
     /// Decides to ignore `-e` if it names a file with a [`warning`](Self::warning). The lock
     /// reports all other problems.
     pub fn set_aside(decisions: &mut StartDecisions) -> Option<Self> {
-        let path =
-            std::path::absolute(decisions.memory.file.as_ref()?).ok().filter(|it| it.exists())?;
+        let path = std::path::absolute(decisions.memory.file.as_ref()?).ok()?;
+        if !path.exists() {
+            return None;
+        }
         let file = files::open_private(&path).ok()?;
         let is_unrelated = formats::is_unrelated(&path, &file);
         if !is_unrelated {
-            is_exposed(&path, &file).ok().filter(|it| *it)?;
+            if !is_exposed(&path, &file).ok()? {
+                return None;
+            }
             files::lock(&file).ok()?;
         }
         decisions.ignore_memory_file(Self::warning(&path, &file)?);
