@@ -175,7 +175,7 @@ logFormat: text
 extraEnvVars: []
 extraVolumes: []
 extraVolumeMounts: []
-# The default profile forbids io_uring, so the pods serve with epoll. To save CPU, install
+# The default profile forbids io_uring, so the pods serve with epoll. For io_uring, install
 # seccomp.json on each machine, and use { type: Localhost, localhostProfile: ringcache.json }.
 seccompProfile:
   type: RuntimeDefault

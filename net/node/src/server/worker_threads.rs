@@ -44,7 +44,7 @@ pub(super) fn choose_io(requested: Option<IoInterface>) -> Result<IoInterface, U
         Some(IoInterface::Uring) => driver::check_uring().map(|()| IoInterface::Uring),
         None => Ok(driver::check_uring().map_or_else(
             |reason| {
-                tracing::warn!("serving with epoll, which needs more CPU, because {reason}");
+                tracing::warn!("serving with epoll because {reason}");
                 IoInterface::Epoll
             },
             |()| IoInterface::Uring,
