@@ -42,8 +42,10 @@ impl LimitWatch {
         self.limits.ttl.map_or(SAMPLE_INTERVAL_MAX, |ttl| SAMPLE_INTERVAL_MAX.min(ttl / 8))
     }
 
+    /// A queue can overflow and drain again in a moment. But it only shrinks after an
+    /// acknowledgement, so a count before each one sees its peak.
     pub fn is_due(&self, now: Duration) -> bool {
-        now.abs_diff(self.sampled_at) >= self.interval()
+        self.limits.length.is_some() || now.abs_diff(self.sampled_at) >= self.interval()
     }
 
     /// Takes the `counts` that were requested at `now`. Says why messages may have been dropped.
@@ -51,10 +53,12 @@ impl LimitWatch {
         self.sampled_at = now;
         // A quorum queue whose leader does not answer reports no consumers and no messages.
         self.was_empty = counts.ready_messages == 0 && counts.consumers > 0;
+        // More messages arrive between the count and the acknowledgement.
+        let is_full = |length: u32| counts.ready_messages >= (length - length / 10).max(1);
         let cause = if self.limits.ttl.is_some_and(|ttl| self.caught_up_at + ttl <= now) {
             "was not read to its end within the TTL of its messages"
-        } else if self.limits.length.is_some_and(|length| counts.ready_messages >= length.max(1)) {
-            "has reached its maximum length"
+        } else if self.limits.length.is_some_and(is_full) {
+            "is at or near its maximum length"
         } else {
             return None;
         };
@@ -103,7 +107,7 @@ mod tests {
 
     #[test]
     fn a_full_queue_is_a_gap() {
-        let limits = QueueLimits { ttl: None, length: Some(5) };
-        assert_eq!(gaps(limits, true, &[(4, 1), (5, 1), (0, 1)]), [2]);
+        let limits = QueueLimits { ttl: None, length: Some(50) };
+        assert_eq!(gaps(limits, true, &[(44, 1), (45, 1), (50, 1), (0, 1)]), [2, 3]);
     }
 }

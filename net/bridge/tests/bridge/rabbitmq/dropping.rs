@@ -90,9 +90,7 @@ pub fn a_queue_that_overflows_behind_a_slow_target_is_a_gap(rabbit: &Rabbit) {
     pipeline.node.connect().set("user:50", "old");
     pipeline.node.signal("STOP");
     rabbit.publish_all("overflowing", (1..1000).map(|id| format!(r#"{{"id":{id}}}"#)));
-    // The length is sampled once a second.
-    std::thread::sleep(std::time::Duration::from_secs(1));
     pipeline.node.signal("CONT");
-    bridge.process.wait_for_log("has reached its maximum length");
+    bridge.process.wait_for_log("is at or near its maximum length");
     pipeline.node.wait_for_value("user:50", None);
 }
