@@ -368,3 +368,29 @@ fn a_node_without_a_replica_evicts_the_records_whose_deletes_clients_have_lost()
         assert_eq!(has_logged(&nodes, "group_evicted"), !skips, "{reads:?}");
     }
 }
+
+#[test]
+fn reads_that_a_hot_key_cache_answers_are_not_missing() {
+    let mut nodes = Cluster::hashing(4, ("gomemcache", 2), &["--replicas", "1"]);
+    nodes.form();
+    nodes.await_calm();
+    // Values of this length enter the hot-key cache at their second read.
+    let value = "x".repeat(1024);
+    let keys = [0, 1].map(|at| keys_of(&nodes, at, 10));
+    store(nodes.node(0), &keys.concat(), &value);
+    let serve_requests = |nodes: &Cluster, entries: [usize; 2]| {
+        for _ in 0..200 {
+            for (entry, keys) in entries.into_iter().zip(&keys) {
+                assert_eq!(count(nodes.node(entry), keys, &value), keys.len());
+            }
+            nodes.node(0).ask("delete absent");
+            std::thread::sleep(Duration::from_millis(20));
+        }
+    };
+    serve_requests(&nodes, [0, 1]);
+    nodes.nodes[1].stop_with(Signal::TERM).unwrap();
+    serve_requests(&nodes, [0, 0]);
+    nodes.start(1);
+    nodes.await_calm();
+    assert_eq!(count(nodes.node(1), &keys[1], &value), keys[1].len());
+}

@@ -80,6 +80,8 @@ pub struct CommandCounts {
     pub relayed: u64,
     /// The commands of its clients that no node has executed.
     pub failed: u64,
+    /// The reads of other groups' keys that its hot-key cache has answered.
+    pub cached: u64,
 }
 
 /// A group that had no live member while its clients lost invalidations.

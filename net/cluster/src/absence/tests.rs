@@ -26,8 +26,9 @@ fn cluster() -> Topology {
 }
 
 /// Whether the replica of the first group evicts it. `rates` has the commands per second of that
-/// group and of each other one, of which `share` are invalidations.
-fn evicts(share: f64, rates: impl Fn(f64) -> [f64; 3]) -> bool {
+/// group and of each other one, of which `share` are invalidations. A fourth rate is that of the
+/// reads from the hot-key cache of the second group's primary.
+fn evicts<const N: usize>(share: f64, rates: impl Fn(f64) -> [f64; N]) -> bool {
     let after_restart = evicts_with(Sequel::Restart, share, &rates);
     assert_eq!(evicts_with(Sequel::Return, share, &rates), after_restart);
     after_restart
@@ -45,7 +46,11 @@ enum Sequel {
     InterimFails(f64),
 }
 
-fn evicts_with(sequel: Sequel, share: f64, rates: impl Fn(f64) -> [f64; 3]) -> bool {
+fn evicts_with<const N: usize>(
+    sequel: Sequel,
+    share: f64,
+    rates: impl Fn(f64) -> [f64; N],
+) -> bool {
     let mut topology = cluster();
     let listing = ServerListing::of(&topology.settings.fields);
     let mut listed = topology.groups[0].primary;
@@ -54,6 +59,7 @@ fn evicts_with(sequel: Sequel, share: f64, rates: impl Fn(f64) -> [f64; 3]) -> b
     let mut absence = Absence::default();
     let mut executed = BTreeMap::<NodeId, f64>::new();
     let mut heard = BTreeMap::<NodeId, f64>::new();
+    let mut cached = 0.0;
     absence.learn(me, &topology, listing.as_ref(), Time::ZERO);
     for step in 1..1600 {
         let now = STEP * step;
@@ -83,6 +89,7 @@ fn evicts_with(sequel: Sequel, share: f64, rates: impl Fn(f64) -> [f64; 3]) -> b
         for (group, rate) in topology.groups.iter().zip(rates(second)) {
             *executed.entry(group.primary).or_default() += rate * STEP.as_secs_f64();
         }
+        cached += rates(second).get(3).unwrap_or(&0.0) * STEP.as_secs_f64();
         // Other nodes send their counts in every third heartbeat.
         heard.extend(executed.iter().filter(|(node, _)| **node == me || step % 6 == 0));
         let heartbeats = Vec::from_iter(topology.nodes.iter().map(|node| {
@@ -93,6 +100,7 @@ fn evicts_with(sequel: Sequel, share: f64, rates: impl Fn(f64) -> [f64; 3]) -> b
             fields.set_command_counts(CommandCounts {
                 commands,
                 invalidations,
+                cached: if node.id == topology.groups[1].primary { cached as u64 } else { 0 },
                 ..CommandCounts::default()
             });
             (node.id, fields)
@@ -155,6 +163,20 @@ fn clients_that_turn_to_another_node_do_not() {
     assert!(!evicts(0.05, scaled(300.0, repeats_after_a_timeout)));
     let all_wait = |second| [if (60.0..62.0).contains(&second) { 0.0 } else { 300.0 }; 3];
     assert!(!evicts(0.05, all_wait));
+}
+
+#[test]
+fn reads_from_hot_key_caches_count_as_far_as_they_rise() {
+    for usual in [0.0, 900.0] {
+        let outage = |own, cached| {
+            move |second| match OUTAGE.contains(&second) {
+                true => [own, 300.0, 300.0, usual + cached],
+                false => [300.0, 300.0, 300.0, usual],
+            }
+        };
+        assert!(!evicts(0.05, outage(50.0, 250.0)), "{usual}");
+        assert!(evicts(0.05, outage(0.0, 0.0)), "{usual}");
+    }
 }
 
 #[test]

@@ -18,17 +18,24 @@ pub(super) struct Traffic {
     others: BTreeMap<GroupId, u64>,
     /// Those of any group that have deleted or changed a value.
     pub invalidations: u64,
+    /// The reads from hot-key caches, whose groups are unknown.
+    cached: u64,
 }
 
 impl Traffic {
     pub fn add_own(&mut self, now: CommandCounts, before: CommandCounts) {
         self.own += now.commands.saturating_sub(before.commands);
-        self.invalidations += now.invalidations.saturating_sub(before.invalidations);
+        self.add_any(now, before);
     }
 
     pub fn add_other(&mut self, group: GroupId, now: CommandCounts, before: CommandCounts) {
         *self.others.entry(group).or_default() += now.commands.saturating_sub(before.commands);
+        self.add_any(now, before);
+    }
+
+    fn add_any(&mut self, now: CommandCounts, before: CommandCounts) {
         self.invalidations += now.invalidations.saturating_sub(before.invalidations);
+        self.cached += now.cached.saturating_sub(before.cached);
     }
 
     /// Like [`Traffic::add_other`], while this group has no live member. Its commands can only fail
@@ -42,6 +49,7 @@ impl Traffic {
     pub fn add(&mut self, later: &Self) {
         self.own += later.own;
         self.invalidations += later.invalidations;
+        self.cached += later.cached;
         for (group, commands) in &later.others {
             *self.others.entry(*group).or_default() += commands;
         }
@@ -57,6 +65,7 @@ impl Traffic {
 pub(super) struct Usual {
     own: f64,
     others: f64,
+    cached: f64,
     seconds: f64,
 }
 
@@ -65,7 +74,15 @@ impl Usual {
         let weight = 0.5_f64.powf(time.div_duration_f64(HALF_LIFE));
         self.own = weight * self.own + traffic.own as f64;
         self.others = weight * self.others + traffic.of_others();
+        self.cached = weight * self.cached + traffic.cached as f64;
         self.seconds = weight * self.seconds + time.as_secs_f64();
+    }
+
+    /// The commands of the watched group in `traffic`. If clients skip its listed node, the hot-key
+    /// caches of the other nodes answer some of them, so a rise of such reads counts too.
+    pub fn arrived(&self, traffic: &Traffic) -> f64 {
+        let usual_cached = traffic.of_others() * self.cached / self.others.max(1.0);
+        traffic.own as f64 + (traffic.cached as f64 - usual_cached).max(0.0)
     }
 
     /// The commands of the watched group per second.

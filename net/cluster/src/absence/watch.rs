@@ -214,7 +214,7 @@ impl GroupWatch {
             let traffic = sum(&self.samples, Duration::ZERO..WINDOW, now);
             // Otherwise more traffic at the other groups would look the same.
             let usual = self.usual.rate().max(outage.steady_rate) * WINDOW.as_secs_f64();
-            if traffic.own as f64 <= usual / 2.0 {
+            if self.usual.arrived(&traffic) <= usual / 2.0 {
                 // When a job ends, the other groups seem to get its commands for longer.
                 let earliest = sum(&self.samples, WINDOW - LAG..WINDOW, now);
                 let lagging = shares.predict(&earliest, &self.usual, &is_heard);
@@ -226,7 +226,7 @@ impl GroupWatch {
             }
         }
         if let Some(evidence) = &mut outage.evidence {
-            let got = evidence.traffic.own as f64;
+            let got = self.usual.arrived(&evidence.traffic);
             let expected = shares.predict(&evidence.traffic, &self.usual, is_heard);
             let is_enough = expected - got >= evidence.missing_min;
             // A burst can reach the groups at different times, so a smaller gap begins nothing.

@@ -75,14 +75,16 @@ impl HeartbeatFields {
 
     /// `None` for a node that does not count, or is of an earlier release.
     pub(crate) fn command_counts(&self) -> Option<CommandCounts> {
-        let [_, commands, invalidations, relayed, failed] = self.rows(COMMAND_COUNTS).next()?;
-        Some(CommandCounts { commands, invalidations, relayed, failed })
+        let row = self.rows(COMMAND_COUNTS).next()?;
+        let [_, commands, invalidations, relayed, failed, cached] = row;
+        Some(CommandCounts { commands, invalidations, relayed, failed, cached })
     }
 
     pub(crate) fn set_command_counts(&mut self, counts: CommandCounts) {
-        let CommandCounts { commands, invalidations, relayed, failed } = counts;
+        let CommandCounts { commands, invalidations, relayed, failed, cached } = counts;
         // A row of zeros would be left out.
-        self.set_rows(COMMAND_COUNTS, [[1, commands, invalidations, relayed, failed]].into_iter());
+        let row = [1, commands, invalidations, relayed, failed, cached];
+        self.set_rows(COMMAND_COUNTS, [row].into_iter());
     }
 
     pub(crate) fn unattended_group(&self) -> Option<UnattendedGroup> {

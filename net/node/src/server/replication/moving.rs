@@ -46,8 +46,11 @@ impl MoveHost for ThreadContext {
             let commands = &worker.commands;
             let deletes = commands.delete_hits.value() + commands.delete_misses.value();
             let changes = deletes + commands.incr_hits.value() + commands.decr_hits.value();
-            let reads = commands.cmd_get.value() + commands.cmd_touch.value();
-            counts.commands += changes + reads + commands.cmd_set.value();
+            let cached = commands.copy_reads.value();
+            let gets = commands.cmd_get.value().saturating_sub(cached);
+            let others = commands.cmd_touch.value() + commands.cmd_set.value();
+            counts.commands += changes + gets + others;
+            counts.cached += cached;
             counts.invalidations += changes + worker.overwrites.value();
             counts.relayed += worker.relayed.value();
             counts.failed += worker.forward_errors.value();
