@@ -61,6 +61,7 @@ fn cases_of_both_versions(rabbit: &Rabbit) {
     dropping::messages_that_expire_during_a_stop_are_a_gap(rabbit);
     dropping::a_stop_within_the_limits_is_no_gap(rabbit);
     dropping::a_queue_that_overflows_behind_a_slow_target_is_a_gap(rabbit);
+    dropping::no_burst_overflows_a_short_queue_unnoticed(rabbit);
 }
 
 fn bad_messages_stop_the_bridge_or_become_dead_letters(rabbit: &Rabbit) {

@@ -287,7 +287,9 @@ impl RabbitSource {
             (Some(first), _) => self.read_single(first)?,
         };
         let is_drained = !batch.is_full() && self.next.is_none();
-        if is_drained && self.limits.as_mut().is_some_and(LimitWatch::note_drained) {
+        let has_advanced = is_drained && self.limits.as_mut().is_some_and(LimitWatch::note_drained);
+        let owes_repair = self.caught_up_ms() == Some(0);
+        if has_advanced || owes_repair && batch.position.is_none() {
             batch.position = Some(self.plain_position());
         }
         Ok(batch)
@@ -295,7 +297,9 @@ impl RabbitSource {
 
     async fn consume(&self) -> Result<Consumer> {
         let (channel, queue) = (&self.broker.channel, short_string("queue", &self.config.queue)?);
-        let prefetch = if self.pace == Pace::Prefetching { self.config.prefetch() } else { 1 };
+        let wanted = if self.pace == Pace::Prefetching { self.config.prefetch() } else { 1 };
+        let allowed = self.limits.as_ref().and_then(LimitWatch::prefetch_max);
+        let prefetch = allowed.map_or(wanted, |allowed| allowed.min(wanted.into()) as u16);
         channel.basic_qos(prefetch, BasicQosOptions::default()).await.map_err(classify)?;
         let (tag, options) = (ShortString::default(), BasicConsumeOptions::default());
         channel.basic_consume(queue, tag, options, FieldTable::default()).await.map_err(classify)

@@ -86,11 +86,24 @@ pub fn a_stop_within_the_limits_is_no_gap(rabbit: &Rabbit) {
 pub fn a_queue_that_overflows_behind_a_slow_target_is_a_gap(rabbit: &Rabbit) {
     let pipeline =
         Invalidator::new(rabbit, "overflowing", &[("x-max-length", AMQPValue::LongInt(500))]);
-    let mut bridge = pipeline.start(", prefetch = 10");
+    let mut bridge = pipeline.start("");
     pipeline.node.connect().set("user:50", "old");
     pipeline.node.signal("STOP");
     rabbit.publish_all("overflowing", (1..1000).map(|id| format!(r#"{{"id":{id}}}"#)));
     pipeline.node.signal("CONT");
-    bridge.process.wait_for_log("is at or near its maximum length");
+    bridge.process.wait_for_log("was at or near its maximum length");
     pipeline.node.wait_for_value("user:50", None);
+    assert_eq!(rabbit.counts("overflowing").0, 0, "the repair follows the last message");
+}
+
+pub fn no_burst_overflows_a_short_queue_unnoticed(rabbit: &Rabbit) {
+    let pipeline = Invalidator::new(rabbit, "bursting", &[("x-max-length", AMQPValue::LongInt(20))]);
+    let _bridge = pipeline.start("");
+    let mut client = pipeline.node.connect();
+    for _ in 0..3 {
+        let keys = Vec::from_iter((1..600).map(|id| format!("user:{id}")));
+        keys.iter().for_each(|key| client.set(key, "old"));
+        rabbit.publish_all("bursting", (1..600).map(|id| format!(r#"{{"id":{id}}}"#)));
+        wait_for("all keys are deleted", || keys.iter().all(|key| client.get(key).is_none()));
+    }
 }
