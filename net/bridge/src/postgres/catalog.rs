@@ -132,19 +132,19 @@ const SCHEMA_ENTRIES: &str = "
 
 /// The tables that may have been partitions of `$root` since the transaction `$horizon`. No catalog
 /// names the former parent. But a partition has the columns of its parent, of which there were at
-/// least `$count`, and `DETACH PARTITION` updates all of them.
+/// least `$count`, and `DETACH PARTITION` updates all of them. It may have got others since.
 const DETACHED: &str = "
     SELECT c.oid::int8 AS oid, relfilenode::int8 AS file, min(a.xmin::text) AS version
     FROM pg_class c
     JOIN pg_attribute system ON system.attrelid = c.oid AND system.attnum = -1
     JOIN pg_attribute a ON a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped
-    LEFT JOIN pg_attribute parent ON parent.attrelid = $root
+    JOIN pg_attribute parent ON parent.attrelid = $root
         AND (parent.attname, parent.atttypid) = (a.attname, a.atttypid)
     WHERE relkind IN ('r', 'p', 'f') AND NOT relispartition AND c.oid <> $root
         AND age(c.xmin) <= age('$horizon'::xid)
     GROUP BY c.oid, relfilenode
-    HAVING count(*) >= $count AND bool_and(parent.attname IS NOT NULL
-        AND NOT a.xmin = system.xmin AND age(a.xmin) <= age('$horizon'::xid))";
+    HAVING count(*) >= $count
+        AND bool_and(NOT a.xmin = system.xmin AND age(a.xmin) <= age('$horizon'::xid))";
 
 #[derive(Deserialize)]
 pub(super) struct PublicationFacts {

@@ -53,8 +53,15 @@ pub(super) struct RelationShape {
     is_empty: bool,
 }
 
+impl RelationShape {
+    /// The first file of a table has the table's `id`, and a partitioned table has none.
+    fn has_first_file(&self, id: Oid) -> bool {
+        [0, id].contains(&self.file)
+    }
+}
+
 /// A table that may have been a partition a short time ago.
-#[derive(PartialEq, Serialize, Deserialize)]
+#[derive(Serialize, Deserialize)]
 pub(super) struct DetachedTable {
     oid: Oid,
     file: Oid,
@@ -130,7 +137,9 @@ impl TableShape {
 
     /// The tables that were detached after the shape `before` was read.
     fn detached_since(&self, before: &Self) -> impl Iterator<Item = &DetachedTable> {
-        self.detached.iter().filter(|table| !before.detached.contains(table))
+        self.detached.iter().filter(|table| {
+            !before.detached.iter().any(|old| old.oid == table.oid && old.version == table.version)
+        })
     }
 
     /// The partitions and detached tables that may have got rows since the shape `before`.
@@ -181,12 +190,11 @@ impl TableShape {
     ) -> Option<&'static str> {
         let (old, new) = (&before.root, &self.root);
         let added = || self.partitions.iter().filter(|(id, _)| !before.partitions.contains_key(id));
-        // The first file of a table has the table's ID, and a partitioned table has none.
         let is_rewritten = old.file != new.file
             || self
                 .partitions
                 .iter()
-                .any(|(id, now)| !before.has_same(*id, now) && ![0, *id].contains(&now.file));
+                .any(|(id, now)| !before.has_same(*id, now) && !now.has_first_file(*id));
         let is_converted = |(name, old): (&String, &ColumnShape)| {
             // Only a query can put the name into a value.
             let renamed =
@@ -201,9 +209,9 @@ impl TableShape {
                 new.file == old.file || old.is_empty || probes.with_old_rows.contains(id);
             new.link != old.link || !has_kept_rows
         };
-        // An attached table brings its own partitions.
-        let has_new_rows =
-            added().any(|(_, new)| new.is_attached) && added().any(|(_, new)| !new.is_empty);
+        // An attached table brings its own partitions, which may have been truncated since.
+        let has_new_rows = added().any(|(_, new)| new.is_attached)
+            && added().any(|(id, new)| !new.is_empty || !new.has_first_file(*id));
         // It may have been attached in between, and truncated afterwards.
         let may_have_lent_rows = |table: &DetachedTable| {
             let first_file = before.partitions.get(&table.oid).map_or(table.oid, |old| old.file);
