@@ -110,7 +110,8 @@ async fn evaluate(options: &TrialOptions) -> Result<TrialReport> {
     let tls = TlsConfig { ca: ca.clone(), cert: cert.clone(), key: key.clone() };
     let urls = server_url::parse_fleet(&options.from, &tls)?;
     let list = options.placement.list(&urls)?;
-    let servers = try_join_all(urls.iter().map(WatchedServer::connect)).await?;
+    let mut servers = try_join_all(urls.iter().map(WatchedServer::connect)).await?;
+    server::check_distinct(&mut servers).await?;
     let memory = servers.iter().map(|server| server.memory_bytes).sum::<u64>() as f64;
     let usual = (memory / 10.0).clamp(NODE_BYTES[0], NODE_BYTES[1]) / memory;
     let share = options.share.unwrap_or(usual.min(1.0));

@@ -257,6 +257,16 @@ impl CacheConnection {
         Ok(stats)
     }
 
+    /// In containers, many processes have the same ID and start. But only one counts the requests of
+    /// both connections, in the order of their sending.
+    pub(crate) async fn leads_to_same_process(&mut self, other: &mut Self) -> Result<bool> {
+        let read = async |connection: &mut Self| {
+            Ok::<_, Error>(connection.stats("stats").await?.number("bytes_read"))
+        };
+        let counts = [read(self).await?, read(other).await?, read(self).await?, read(other).await?];
+        Ok(counts.is_sorted_by(|earlier, later| earlier < later))
+    }
+
     /// Invalidates the stale records whose refresh token (flag `W`) a read has won. Otherwise no
     /// client would get the token and refresh them.
     async fn return_tokens(&mut self, won: &[(&Bytes, u64)]) -> Result<()> {

@@ -42,6 +42,9 @@ impl NewCacheState {
         for address in &primaries.addresses {
             with_timeout(timeout, address, state.add_node(address)).await?;
         }
+        if state.is_ringcache && state.cluster.is_none() {
+            check_single_primary(&state.access, timeout).await?;
+        }
         Ok(Self { primaries, ..state })
     }
 
@@ -59,7 +62,7 @@ impl NewCacheState {
         for (address, pid) in self.primaries.addresses.iter().zip(&self.pids) {
             if pid.is_some() && *pid == stats.number("pid") {
                 let mut target = CacheConnection::open(&self.access, address).await?;
-                is_same |= share_counters(&mut target, &mut source).await?;
+                is_same |= target.leads_to_same_process(&mut source).await?;
             }
         }
         if is_same {
@@ -105,12 +108,29 @@ impl NewCacheState {
     }
 }
 
-/// Whether two connections lead to one process. In containers, many have the same ID and start.
-/// But only one process counts the requests of both connections, in the order of their sending.
-async fn share_counters(one: &mut CacheConnection, other: &mut CacheConnection) -> Result<bool> {
-    let read = async |connection: &mut CacheConnection| {
-        Ok::<_, Error>(connection.stats("stats").await?.number("bytes_read"))
-    };
-    let counts = [read(one).await?, read(other).await?, read(one).await?, read(other).await?];
-    Ok(counts.is_sorted_by(|earlier, later| earlier < later))
+/// Errors: two of the servers are separate caches, of which only one would get keys.
+async fn check_single_primary(access: &CacheConfig, timeout: Duration) -> Result<()> {
+    let mut first: Option<CacheConnection> = None;
+    for address in &access.servers {
+        let asking = async {
+            let mut node = CacheConnection::open(access, address).await?;
+            let role = node.stats("stats replication").await?;
+            if matches!(role.text("role"), Some("replica" | "peer")) {
+                return Ok(false);
+            }
+            let Some(first) = &mut first else {
+                first = Some(node);
+                return Ok(false);
+            };
+            Ok(!first.leads_to_same_process(&mut node).await?)
+        };
+        // A server that is down is no error, because the others take its place.
+        if with_timeout(timeout, address, asking).await.unwrap_or(false) {
+            return Err(Error::fatal(format!(
+                "{address} and another server in --to are separate caches, and one of them would \
+                 get all keys: join them into a cluster, or name only one"
+            )));
+        }
+    }
+    Ok(())
 }

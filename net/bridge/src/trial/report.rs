@@ -219,8 +219,8 @@ impl TrialReport {
                 }
                 writeln!(
                     out,
-                    "The other keys will be forwarded. To migrate them, add `--client-hashing \
-                     none`."
+                    "The other keys will be forwarded. They need a migration of their own, with \
+                     --prefix (docs/bridge/migrate.md)."
                 )
             }
             None if self.servers == 1 => {

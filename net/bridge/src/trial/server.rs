@@ -36,6 +36,25 @@ pub(super) struct WatchedServer {
     watcher: JoinSet<()>,
 }
 
+/// Errors: a server is listed under two names, so that its memory and reads would count twice.
+pub(super) async fn check_distinct(mut servers: &mut [WatchedServer]) -> Result<()> {
+    while let Some((one, later)) = servers.split_first_mut() {
+        let pid = one.last_stats.number("pid");
+        for other in later.iter_mut().filter(|other| other.last_stats.number("pid") == pid) {
+            let (one, other) = (&mut one.connection, &mut other.connection);
+            if with_timeout(TIMEOUT, "memcached", one.leads_to_same_process(other)).await? {
+                return Err(Error::fatal(format!(
+                    "{} and {} are the same server: name it only once in --from",
+                    one.address(),
+                    other.address()
+                )));
+            }
+        }
+        servers = later;
+    }
+    Ok(())
+}
+
 impl WatchedServer {
     pub async fn connect(url: &ServerUrl) -> Result<Self> {
         let refuse = |reason: &str| Err(Error::fatal(reason).context(url.address()));

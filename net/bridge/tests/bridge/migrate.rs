@@ -181,6 +181,18 @@ fn several_memcached_are_refused_as_the_new_cache() {
 }
 
 #[test]
+fn separate_nodes_are_refused_as_the_new_cache() {
+    let folder = Directory::create();
+    let Some(old) = OldServer::fleet(&folder, 1, "-m 16") else { return };
+    old[0].connect().set("key", "value");
+    let [one, other] = [(); 2].map(|()| Node::start(&folder, &[]));
+    let run =
+        |second: String| migrate(&folder, &old[0].url, &one, &format!("--once --to {second}"));
+    run(other.address().to_string()).fails_with("are separate caches");
+    run(one.address().to_string().replace("127.0.0.1", "localhost")).succeeds();
+}
+
+#[test]
 fn a_redis_that_cannot_report_changes_is_not_retried() {
     let folder = Directory::create();
     let Some(old) = OldServer::redis(&folder, "--rename-command CLIENT HIDDEN") else { return };

@@ -124,6 +124,14 @@ fn a_doubt_gives_no_verdict_and_nothing_is_left_behind() {
 }
 
 #[test]
+fn a_server_with_two_names_is_refused() {
+    let folder = Directory::create();
+    let Some(old) = OldServer::fleet(&folder, 2, "-m 64") else { return };
+    let alias = format!("memcached://localhost:{} --duration 1", old[0].port);
+    trial(&folder, &old, &alias).fails_with("are the same server");
+}
+
+#[test]
 fn keys_that_cannot_be_replayed_are_named() {
     let folder = Directory::create();
     let Some(old) = OldServer::fleet(&folder, 1, "-m 8") else { return };
