@@ -160,7 +160,7 @@ pub(super) fn start_thread(
 
 fn advice_for(error: &io::Error) -> &'static str {
     match error.kind() {
-        io::ErrorKind::AddrInUse => ". Stop the server that has it, or choose another, as with -p",
+        io::ErrorKind::AddrInUse => ". Stop the server that has it, or choose another port",
         _ => "",
     }
 }
