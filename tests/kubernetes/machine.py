@@ -8,7 +8,7 @@ from pathlib import Path
 
 ADDRESS, MACHINE = "10.0.0.1", "machine"
 STATE = Path("/run/home")
-VOLUMES = 30
+VOLUMES = 48
 COMMAND_SECONDS = 300
 
 
