@@ -257,8 +257,8 @@ impl CacheConnection {
         Ok(stats)
     }
 
-    /// In containers, many processes have the same ID and start. But only one counts the requests of
-    /// both connections, in the order of their sending.
+    /// In containers, many processes have the same ID and start. But only one counts the requests
+    /// of both connections, in the order of their sending.
     pub(crate) async fn leads_to_same_process(&mut self, other: &mut Self) -> Result<bool> {
         let read = async |connection: &mut Self| {
             Ok::<_, Error>(connection.stats("stats").await?.number("bytes_read"))

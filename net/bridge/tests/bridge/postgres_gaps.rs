@@ -128,11 +128,8 @@ fn schema_changes_that_alter_rows_are_gaps_and_maintenance_is_not() {
         (&format!("{VISIT}; TRUNCATE d"), true),
         ("VACUUM FULL d", false),
         (&format!("INSERT INTO d VALUES (9); {VISIT}; ALTER TABLE d ADD archived date"), true),
-        (
-            "CREATE TABLE e (LIKE t INCLUDING ALL); INSERT INTO e VALUES (9);
-             ALTER TABLE t ATTACH PARTITION e FOR VALUES IN (9); TRUNCATE e",
-            true,
-        ),
+        ("CREATE TABLE e (LIKE t INCLUDING ALL); INSERT INTO e VALUES (9)", false),
+        ("ALTER TABLE t ATTACH PARTITION e FOR VALUES IN (9); TRUNCATE e", true),
         ("INSERT INTO t VALUES (7, 1), (8, 1)", false),
         ("DROP TABLE b", true),
         ("ALTER TABLE t ALTER note TYPE varchar(99)", false),

@@ -97,7 +97,8 @@ pub fn a_queue_that_overflows_behind_a_slow_target_is_a_gap(rabbit: &Rabbit) {
 }
 
 pub fn no_burst_overflows_a_short_queue_unnoticed(rabbit: &Rabbit) {
-    let pipeline = Invalidator::new(rabbit, "bursting", &[("x-max-length", AMQPValue::LongInt(20))]);
+    let pipeline =
+        Invalidator::new(rabbit, "bursting", &[("x-max-length", AMQPValue::LongInt(20))]);
     let _bridge = pipeline.start("");
     let mut client = pipeline.node.connect();
     for _ in 0..3 {
