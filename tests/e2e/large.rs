@@ -78,8 +78,7 @@ fn etcd_carries_256_nodes() {
     await_value(|| count_up(&status(nodes.node(1))), |up| *up == 157);
 }
 
-/// Prints the figure of the manual: `cargo test --release --test e2e a_voter_of -- --ignored
-/// --nocapture`.
+/// Prints the figure of docs/large-clusters.md, which has the command.
 #[test]
 #[ignore = "it measures"]
 fn a_voter_of_a_thousand_nodes() {
