@@ -55,7 +55,7 @@ enum Applies {
 }
 
 /// The most urgent changes come first. Each rule terminates: it makes its own precondition false.
-const RULES: [(Rule, Applies); 29] = [
+const RULES: [(Rule, Applies); 30] = [
     (failures::change_states, Always),
     (failures::promote, Always),
     (groups::change_in_sync, Always),
@@ -84,6 +84,7 @@ const RULES: [(Rule, Applies); 29] = [
     (flags::apply, UnlessStopped),
     (handovers::begin, UnlessStopped),
     (handovers::begin_for_free_slots, OnlyIfStopped),
+    (load::keep_refused_slots, UnlessStopped),
     (load::pin_hot_slots, UnlessStopped),
 ];
 

@@ -57,6 +57,25 @@ pub(super) fn pin_hot_slots(view: &View<'_>, next: &mut Topology) -> bool {
     next.placement != view.topology.placement
 }
 
+/// Pins hot slots to their owners again if their targets have had no room. No operator has asked
+/// for these moves, so none would cancel them. The new pins delay the next attempt.
+pub(super) fn keep_refused_slots(view: &View<'_>, next: &mut Topology) -> bool {
+    for (_, pin, owner) in view.topology.misplaced() {
+        let target = view.topology.group(pin.group);
+        if !pin.is_manual && target.is_some_and(|target| lacks_room(target, view)) {
+            next.placement.pin(SlotPin { group: owner, ..*pin });
+        }
+    }
+    next.placement != view.topology.placement
+}
+
+/// Whether the group has cancelled a move for lack of room, since the placement last changed.
+fn lacks_room(group: &Group, view: &View<'_>) -> bool {
+    let heartbeat = view.observations.heartbeat(group.primary);
+    let mut differences = heartbeat.into_iter().flat_map(|it| it.fields.differences());
+    differences.any(|it| it.lacks_room && it.term == view.topology.settings_term)
+}
+
 /// The groups that can exchange slots, busiest first.
 fn loads<'a>(view: &View<'a>) -> Vec<GroupLoad<'a>> {
     let cost = |group| view.load(group).rate.cost() as f64;

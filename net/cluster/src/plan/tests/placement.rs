@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::random::Random;
-use crate::{CopyProgress, PlacementCommand, PlacementError, RequestRate};
+use crate::{CopyProgress, MoveDifference, PlacementCommand, PlacementError, RequestRate};
 
 /// A leader whose plans are committed at once, and nodes that report the load of their slots.
 struct TestCluster {
@@ -18,6 +18,8 @@ struct TestCluster {
     /// Without this, hand-overs never end.
     completes: bool,
     copy: Option<CopyProgress>,
+    /// The second node reports these.
+    differences: Vec<MoveDifference>,
     moved: Vec<Transfer>,
     random: Random,
 }
@@ -45,6 +47,7 @@ impl TestCluster {
             hot: vec![],
             completes: true,
             copy: None,
+            differences: vec![],
             moved: vec![],
             random,
         }
@@ -75,10 +78,11 @@ impl TestCluster {
             self.now += Duration::from_secs(1);
             for node in (0..self.memory.len() as u64).map(NodeId) {
                 let (report, number) = (self.report(node), self.now.as_secs());
-                self.observations.record_heartbeat(
-                    &Heartbeat { number, ..heartbeat(&self.topology, node, report) },
-                    self.now,
-                );
+                let mut sent = Heartbeat { number, ..heartbeat(&self.topology, node, report) };
+                if node == NodeId(1) && !self.differences.is_empty() {
+                    sent.fields.set_validation(&self.differences);
+                }
+                self.observations.record_heartbeat(&sent, self.now);
             }
             self.observations.tick(&self.topology, self.now);
             if let Some(next) =
@@ -240,6 +244,28 @@ fn hot_slots_are_spread_unless_an_operator_objects() {
         clusters.map(|cluster| (cluster.loads()[0], cluster.moved.len())),
         [(20_000, 6), (80_000, 0), (80_000, 0)]
     );
+}
+
+#[test]
+fn hot_slots_stay_if_their_target_has_no_room() {
+    let hot = Vec::from_iter((100..108).map(|slot| (slot, 10_000)));
+    let mut cluster = TestCluster { hot, completes: false, ..TestCluster::new(&[1; 2]) };
+    cluster.run(60);
+    let (slots, ..) = cluster.topology.misplaced().next().expect("a hot slot is pinned");
+    cluster.differences.push(MoveDifference {
+        handover: 1,
+        source: NodeId(0),
+        slots,
+        records: 1,
+        failures: 1,
+        lacks_room: true,
+        term: cluster.topology.settings_term,
+    });
+    cluster.run(1);
+    for _ in 1..timing::HOT_SLOT_STAY.as_secs() {
+        assert!(cluster.topology.misplaced().all(|(planned, ..)| planned != slots));
+        cluster.run(1);
+    }
 }
 
 #[test]
