@@ -6,6 +6,7 @@ import random
 import signal
 import threading
 import time
+from dataclasses import dataclass, field
 from functools import partial
 
 from deployment import Shape, Site, deployed, store, wait_for
@@ -15,14 +16,28 @@ KEYS = 300
 SAFE_FLAGS = "-t 1 --replicas 1 --min-replicas 1 --replication-mode semi-sync --balance off"
 
 
+@dataclass
+class Counters:
+    """What the writers know about their own keys."""
+
+    acknowledged: dict[str, int] = field(default_factory=dict)
+    # The last write of these has failed, so the cluster may have evicted them.
+    in_doubt: set[str] = field(default_factory=set)
+
+    def allows(self, key: str, reply: str) -> bool:
+        if reply[0] == "=":
+            return int(reply[1:]) >= self.acknowledged[key]
+        return key in self.in_doubt
+
+
 class Writer(threading.Thread):
     """Changes the keys that all sites share, and raises counters of its own."""
 
-    def __init__(self, site: Site, run: int) -> None:
+    def __init__(self, site: Site, run: int, counters: Counters) -> None:
         super().__init__(daemon=True)
         self.site, self.number = site, run * 10**9
         self.random = random.Random(run * 64 + site.number)
-        self.acknowledged: dict[str, int] = {}
+        self.counters = counters
         self.is_stopped = threading.Event()
 
     def run(self) -> None:
@@ -35,8 +50,10 @@ class Writer(threading.Thread):
                     key = f"shared:{self.random.randrange(KEYS)}"
                     value = f"{self.site.number}:{self.number}"
                     change = self.random.choice([store(key, value), store(key, value), f"md {key}"])
+                    self.counters.in_doubt.add(own)
                     if client.ask([store(own, str(self.number)), change])[0] == "HD":
-                        self.acknowledged[own] = self.number
+                        self.counters.acknowledged[own] = self.number
+                        self.counters.in_doubt.discard(own)
             time.sleep(0.02)
 
 
@@ -57,12 +74,10 @@ def disturb(network: Network, sites: list[Site], chance: random.Random) -> None:
     network.isolate(0)
 
 
-def have_converged(sites: list[Site], acknowledged: dict[str, int]) -> bool:
-    keys = [*acknowledged, *(f"shared:{key}" for key in range(KEYS))]
+def have_converged(sites: list[Site], counters: Counters) -> bool:
+    keys = [*counters.acknowledged, *(f"shared:{key}" for key in range(KEYS))]
     first, *others = (site.client().ask(f"mg {key} v" for key in keys) for site in sites)
-    is_new = (
-        it[0] == "=" and int(it[1:]) >= least for it, least in zip(first, acknowledged.values())
-    )
+    is_new = map(counters.allows, counters.acknowledged, first)
     return all(is_new) and all(other == first for other in others)
 
 
@@ -79,19 +94,19 @@ def converge(options: argparse.Namespace) -> None:
     """Three sites of two groups each, with 40 ms round trips and 1 % loss."""
     for turn, transport in enumerate(options.transports):
         shape = Shape(3, 4, SAFE_FLAGS, transport=transport, delay_ms=20, loss_percent=1)
-        runs, acknowledged = range(1 + turn, 1 + options.runs, len(options.transports)), {}
+        runs = range(1 + turn, 1 + options.runs, len(options.transports))
+        counters = Counters()
         with deployed(shape, options) as (network, sites):
             for run in runs:
-                writers = [Writer(site, run) for site in sites]
+                writers = [Writer(site, run, counters) for site in sites]
                 for writer in writers:
                     writer.start()
                 disturb(network, sites, random.Random(run))
                 for writer in writers:
                     writer.is_stopped.set()
                     writer.join()
-                    acknowledged.update(writer.acknowledged)
                     wait_for("a healthy cluster", partial(writer.site.control, "cluster wait"))
-                wait_for(f"run {run} to converge", partial(have_converged, sites, acknowledged))
+                wait_for(f"run {run} to converge", partial(have_converged, sites, counters))
                 wait_for(f"the end of all writes in run {run}", lambda: are_idle(sites))
         print(f"converge, {transport}: {len(runs)} runs, equal sites and no writes when idle")
 
