@@ -160,6 +160,7 @@ impl<'m> Migration<'m> {
                 async || with_timeout(*timeout, url.address(), cache.check_differs_from(url)).await;
             self.retry(check).await?;
         }
+        self.retry(async || cache.check_usable(*timeout).await).await?;
         let mut leftovers = Vec::new();
         if cache.forbids_dumps {
             let cause = "the new cache forbids dumps of its keys (--disable-admin or -X)";

@@ -42,9 +42,6 @@ impl NewCacheState {
         for address in &primaries.addresses {
             with_timeout(timeout, address, state.add_node(address)).await?;
         }
-        if state.is_ringcache && state.cluster.is_none() {
-            check_single_primary(&state.access, timeout).await?;
-        }
         Ok(Self { primaries, ..state })
     }
 
@@ -74,6 +71,19 @@ impl NewCacheState {
         Ok(())
     }
 
+    /// Errors: the servers in `--to` are not one cache, or are a memcached that is too old.
+    pub async fn check_usable(&self, timeout: Duration) -> Result<()> {
+        match &self.access.servers[..] {
+            _ if self.cluster.is_some() => Ok(()),
+            _ if self.is_ringcache => check_single_primary(&self.access, timeout).await,
+            [address] => with_timeout(timeout, address, check_version(&self.access, address)).await,
+            _ => Err(Error::fatal(
+                "the new cache is not Ringcache, so one server in --to would get the keys of all: \
+                 name only one memcached",
+            )),
+        }
+    }
+
     async fn add_node(&mut self, address: &str) -> Result<()> {
         let mut node = CacheConnection::open(&self.access, address).await?;
         let (stats, settings) = (node.stats("stats").await?, node.stats("stats settings").await?);
@@ -88,16 +98,6 @@ impl NewCacheState {
         self.cluster = stats.cluster_id();
         self.refuses_when_full |= settings.text("evictions") == Some("off");
         self.is_ringcache = stats.text("ringcache_version").is_some();
-        if !self.is_ringcache {
-            if self.access.servers.iter().any(|other| other != address) {
-                return Err(Error::fatal(format!(
-                    "{address} is not Ringcache, and would get the keys of all servers in --to: \
-                     name only one memcached"
-                )));
-            }
-            let reply = node.request(WRITE_PROBE).await?;
-            old_memcached(address, &stats, &reply).map_or(Ok(()), |it| Err(Error::fatal(it)))?;
-        }
         self.has_records |= stats.number("curr_items") != Some(0);
         self.memory_bytes += number("limit_maxbytes");
         self.evictions += number("evictions") + number("extstore_objects_evicted");
@@ -106,6 +106,13 @@ impl NewCacheState {
         self.forbids_dumps |= reply.starts_with(b"CLIENT_ERROR") || reply.ends_with(b"not allowed");
         Ok(())
     }
+}
+
+async fn check_version(access: &CacheConfig, address: &str) -> Result<()> {
+    let mut server = CacheConnection::open(access, address).await?;
+    let stats = server.stats("stats").await?;
+    let reply = server.request(WRITE_PROBE).await?;
+    old_memcached(address, &stats, &reply).map_or(Ok(()), |reason| Err(Error::fatal(reason)))
 }
 
 /// Errors: two of the servers are separate caches, of which only one would get keys.
