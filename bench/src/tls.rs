@@ -68,6 +68,7 @@ impl TlsSession {
 
 /// The TLS configuration of all connections. Sessions are never resumed.
 pub fn client_config() -> Arc<ClientConfig> {
+    #[expect(deprecated, reason = "the servers use `ring` too")]
     let mut provider = ring::default_provider();
     provider.cipher_suites.retain(|suite| suite.suite() == CipherSuite::TLS13_AES_256_GCM_SHA384);
     let verifier = Arc::new(AcceptAnyCertificate(provider.clone()));

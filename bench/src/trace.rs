@@ -87,7 +87,12 @@ impl Replay {
             .map_err(unreadable)?;
         let requests = match words_per_request {
             1 => with_generated_sizes(&words, footprint_bytes),
-            _ => words.chunks_exact(2).map(|pair| TraceRequest::get(pair[0], pair[1])).collect(),
+            _ => words
+                .as_chunks()
+                .0
+                .iter()
+                .map(|&[key, size]| TraceRequest::get(key, size))
+                .collect(),
         };
         Ok(Replay { name, requests, rate: None, cluster: None })
     }
@@ -188,10 +193,7 @@ fn read_words(
     if bytes.is_empty() {
         return Err("it has no requests".to_string());
     }
-    Ok(bytes
-        .chunks_exact(4)
-        .map(|word| u32::from_le_bytes(word.try_into().expect("four bytes")))
-        .collect())
+    Ok(bytes.as_chunks().0.iter().map(|&word| u32::from_le_bytes(word)).collect())
 }
 
 fn with_generated_sizes(keys: &[u32], footprint_bytes: u64) -> Vec<TraceRequest> {

@@ -70,20 +70,20 @@ impl WriteClock {
     /// or replaces another takes less room than its size.
     pub(crate) fn excuse(&self, bytes: u64, limit: u64) {
         let add = |excused: u64| Some((excused + bytes).min(limit / 8));
-        _ = self.excused.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
+        _ = self.excused.try_update(Ordering::Relaxed, Ordering::Relaxed, add);
     }
 
     /// Counts `bytes` of room that were taken in a node with this memory `limit`.
     pub(crate) fn advance(&self, bytes: u64, limit: u64) {
         let spend = |excused: u64| (excused > 0).then(|| excused.saturating_sub(bytes));
-        let excused = self.excused.fetch_update(Ordering::Relaxed, Ordering::Relaxed, spend);
+        let excused = self.excused.try_update(Ordering::Relaxed, Ordering::Relaxed, spend);
         let bytes = bytes.saturating_sub(excused.unwrap_or(0));
         let step =
             ((u128::from(bytes * TICKS_PER_TURNOVER) << FRACTION_BITS) / u128::from(limit)) as u64;
         let before = self.progress.fetch_add(step, Ordering::Relaxed);
         let fraction = before % (1 << FRACTION_BITS);
         if let ticks @ 1.. = ((fraction + step) >> FRACTION_BITS) as u32 {
-            _ = self.stamp.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |stamp| {
+            _ = self.stamp.try_update(Ordering::Relaxed, Ordering::Relaxed, |stamp| {
                 let tick = ((stamp >> 32) as u32).wrapping_add(ticks);
                 Some(u64::from(tick) << 32 | u64::from(with_tick(ACCESS_OF_A_HIT, tick)))
             });

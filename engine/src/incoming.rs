@@ -76,7 +76,7 @@ impl Shared {
     pub(crate) fn charge_incoming(&self, bytes: u64) -> bool {
         let limit = self.pool.limit() / INCOMING_SHARE;
         let charge = |unfinished| (unfinished < limit).then_some(unfinished + bytes);
-        self.incoming_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, charge).is_ok()
+        self.incoming_bytes.try_update(Ordering::Relaxed, Ordering::Relaxed, charge).is_ok()
     }
 
     pub(crate) fn refund_incoming(&self, bytes: u64) {

@@ -173,7 +173,7 @@ impl LogCursor {
         let (number, clear) = shard.owner.storage.log.clears.next(self.clears)?;
         self.clears = number + 1;
         // A follower of a slot range is about to own those slots, and must not clear them.
-        Some(clear).filter(|_| self.filter.slots == SlotSpan::ALL)
+        (self.filter.slots == SlotSpan::ALL).then_some(clear)
     }
 
     /// Call this after the follower has reported a corrupted record at this point. The next large

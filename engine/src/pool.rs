@@ -291,7 +291,7 @@ impl Pool {
     /// Charges `bytes` to the budget, unless more than `bytes_max` bytes would be in use.
     pub(crate) fn charge(&self, bytes: u64, bytes_max: u64) -> bool {
         let ceiling = self.ceiling(bytes_max);
-        let charged = self.used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |used| {
+        let charged = self.used.try_update(Ordering::Relaxed, Ordering::Relaxed, |used| {
             Some(used + bytes).filter(|after| *after <= ceiling)
         });
         if charged.is_ok() && bytes >= self.demand.load(Ordering::Relaxed) {

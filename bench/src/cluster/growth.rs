@@ -97,13 +97,13 @@ fn reader(target: &ServerAddress, seed: u64) -> Result<Probe<'static>, BenchErro
 /// time.
 fn curves(samples: &[ProbeSample], zero: Instant) -> Vec<Curve> {
     let curve = |plot, name: &str, figure: &dyn Fn(&[ProbeSample]) -> f64| {
-        let point = |window: &[ProbeSample]| {
+        let point = |window: &[ProbeSample; WINDOW]| {
             ((window[WINDOW / 2].time.start - zero).as_secs_f64(), figure(window))
         };
         Curve {
             plot,
             name: name.to_string(),
-            points: samples.chunks_exact(WINDOW).map(point).collect(),
+            points: samples.as_chunks().0.iter().map(point).collect(),
         }
     };
     let hits = |window: &[ProbeSample]| window.iter().filter(|sample| sample.is_success).count();

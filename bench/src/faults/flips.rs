@@ -59,7 +59,7 @@ impl FlipCounters {
     /// Counts one more flip and returns true, unless the goal is reached.
     fn begin(&self, location: (Part, Direction)) -> bool {
         let goal = self.goal.load(Ordering::Relaxed);
-        let counted = self.flips.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |flips| {
+        let counted = self.flips.try_update(Ordering::Relaxed, Ordering::Relaxed, |flips| {
             (flips < goal).then_some(flips + 1)
         });
         self.count(location).flips.fetch_add(u64::from(counted.is_ok()), Ordering::Relaxed);

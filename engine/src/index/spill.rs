@@ -192,7 +192,7 @@ impl SpillTree {
 
 /// Half the length of the aligned range with this middle.
 fn half_of(middle: u64) -> u64 {
-    middle & middle.wrapping_neg()
+    middle.isolate_lowest_one()
 }
 
 fn child_of(position: u64, shift: u32) -> usize {

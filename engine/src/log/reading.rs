@@ -415,14 +415,13 @@ impl<'a> ReadStep<'a> {
     fn touch_or_touched(&self, view: RecordView<'a>) -> Option<RecordView<'a>> {
         let change = ExpiryChange::of(view.stored_value())?;
         let Some(present) = self.find(view, |other| self.view(other).has_key(view.key())) else {
-            return Some(view).filter(|_| self.returns_dead);
+            return self.returns_dead.then_some(view);
         };
         let (storage, shared) = self.parts();
         // The step has not validated this record, so its lengths may be corrupted.
         let present = storage.records.plausible_record(shared, present)?;
         if change.is_for_any() {
-            return Some(view)
-                .filter(|_| self.returns_dead && present.kind() == RecordKind::Tombstone);
+            return (self.returns_dead && present.kind() == RecordKind::Tombstone).then_some(view);
         }
         if present.version() == change.version && present.kind() == RecordKind::Tombstone {
             // The touch made the record expire.

@@ -87,7 +87,7 @@ impl Limit {
             (lower < falling).then_some(lower)
         };
         // Without a lower value there is nothing to change.
-        let _ = self.falling.fetch_update(Ordering::Relaxed, Ordering::Relaxed, lower);
+        let _ = self.falling.try_update(Ordering::Relaxed, Ordering::Relaxed, lower);
     }
 
     /// Limits the memory to `bytes`, because no more is available.

@@ -318,7 +318,8 @@ impl Closing {
 }
 
 fn versions(bytes: &[u8]) -> Vec<Version> {
-    bytes.chunks_exact(8).map(|word| Version(u64_at(word, 0))).collect()
+    let (words, _) = bytes.as_chunks();
+    words.iter().map(|&word| Version(u64::from_le_bytes(word))).collect()
 }
 
 fn u16_at(bytes: &[u8], at: usize) -> u16 {

@@ -7,11 +7,13 @@ use std::time::Duration;
 
 use ringcache_replication::credential_text::plain_text;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::WebPkiSupportedAlgorithms;
-use rustls::crypto::ring::default_provider;
+use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
-use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
+use rustls::{
+    ClientConfig, ConfigBuilder, DigitallySignedStruct, RootCertStore, SignatureScheme,
+    WantsVerifier,
+};
 use serde::Deserialize;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -38,11 +40,23 @@ pub(crate) struct TlsConfig {
     pub(crate) key: Option<PathBuf>,
 }
 
+/// The cryptography of all TLS and QUIC connections.
+#[expect(deprecated, reason = "`ring` has no post-quantum key exchange: docs/decisions/0009")]
+pub(crate) fn crypto_provider() -> CryptoProvider {
+    rustls::crypto::ring::default_provider()
+}
+
+fn client_builder() -> ConfigBuilder<ClientConfig, WantsVerifier> {
+    ClientConfig::builder_with_provider(Arc::new(crypto_provider()))
+        .with_safe_default_protocol_versions()
+        .expect("`ring` supports TLS 1.2 and 1.3")
+}
+
 impl TlsConfig {
     /// Builds a client configuration. Reads the files on every call, so each new connection uses
     /// renewed certificates.
     pub(crate) fn client(&self) -> Result<ClientConfig> {
-        let builder = ClientConfig::builder().with_root_certificates(self.roots()?);
+        let builder = client_builder().with_root_certificates(self.roots()?);
         match self.identity()? {
             Some((chain, key)) => builder.with_client_auth_cert(chain, key).or_stop("`cert`"),
             None => Ok(builder.with_no_client_auth()),
@@ -87,8 +101,8 @@ impl TlsConfig {
 /// Performs a TLS handshake that accepts any certificate. This is only for connections that would
 /// otherwise be plain text, as with `sslmode=prefer`.
 pub(crate) async fn encrypt_unverified(address: &str, tcp: TcpStream) -> Result<Box<dyn Stream>> {
-    let verifier = Arc::new(AnyCertificate(default_provider().signature_verification_algorithms));
-    let builder = ClientConfig::builder().dangerous().with_custom_certificate_verifier(verifier);
+    let verifier = Arc::new(AnyCertificate(crypto_provider().signature_verification_algorithms));
+    let builder = client_builder().dangerous().with_custom_certificate_verifier(verifier);
     handshake(builder.with_no_client_auth(), address, tcp).await
 }
 

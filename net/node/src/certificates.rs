@@ -172,7 +172,7 @@ impl Tls {
             let before = if loads >> 8 == second { loads & 0xff } else { 0 };
             (before < LOADS_PER_SECOND_MAX).then_some(second << 8 | (before + 1))
         };
-        self.loads.fetch_update(Ordering::Relaxed, Ordering::Relaxed, count).is_ok()
+        self.loads.try_update(Ordering::Relaxed, Ordering::Relaxed, count).is_ok()
     }
 
     /// Calls [`Tls::load`] and returns a message for the log.

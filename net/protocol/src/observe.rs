@@ -185,7 +185,7 @@ impl Observers {
     fn set_wanted(&self, streams: Streams) {
         let replace = |wanted: u32| Some(wanted & Streams::DETAIL.0 | streams.0);
         self.wanted
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, replace)
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, replace)
             .expect("the closure always returns a value");
     }
 }

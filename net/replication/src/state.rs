@@ -173,7 +173,7 @@ impl Replication {
         let (current, is_complete) = (self.histories().current, saved.is_complete());
         let former = match self.role() {
             Role::Replica => Some(saved).filter(|saved| saved.history != HistoryId::NONE),
-            Role::Primary => Some(saved).filter(|_| is_complete),
+            Role::Primary => is_complete.then_some(saved),
             // Each peer has its own history, and the records of this node come from all of them.
             Role::Peer => None,
         };

@@ -101,7 +101,7 @@ impl<T, U> Slot<T, U> {
     #[inline]
     fn reclaim(&self) {
         let next = |state| Some(if state == OFFERED { KEPT } else { WANTED });
-        if self.state.fetch_update(Ordering::Acquire, Ordering::Relaxed, next) != Ok(OFFERED) {
+        if self.state.try_update(Ordering::Acquire, Ordering::Relaxed, next) != Ok(OFFERED) {
             self.wait_for_return();
         }
     }

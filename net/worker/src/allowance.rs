@@ -56,7 +56,7 @@ impl Allowances {
         let mut is_taken = false;
         let index = self.hasher.hash_one(network(source)) as usize % self.full_at.len();
         self.full_at[index]
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |full_at| {
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, |full_at| {
                 // If the clock was set back, a bucket counts as empty at worst.
                 let full_at = full_at.clamp(now, latest);
                 is_taken = full_at.saturating_add(cost) <= latest;

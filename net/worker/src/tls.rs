@@ -16,6 +16,7 @@ use std::sync::Arc;
 
 use ringcache_uring::driver::Outgoing;
 use rustls::client::UnbufferedClientConnection;
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::ServerName;
 use rustls::server::UnbufferedServerConnection;
 use rustls::unbuffered::{
@@ -37,6 +38,12 @@ pub(crate) mod tests;
 pub const HANDSHAKE_RECORD: u8 = 0x16;
 /// First byte of a TLS alert record.
 const ALERT_RECORD: u8 = 0x15;
+
+/// The cryptography of all of a node's TLS connections.
+#[expect(deprecated, reason = "`ring` has no post-quantum key exchange: docs/decisions/0009")]
+pub fn crypto_provider() -> CryptoProvider {
+    rustls::crypto::ring::default_provider()
+}
 
 /// An error that ends a TLS connection: the peer violated the protocol, or received data was
 /// modified.

@@ -12,7 +12,7 @@ use ringcache_worker::tls::Channel;
 use ringcache_worker::tls::handshake::Handshake;
 use ringcache_uring::driver::Outgoing;
 use rustls::client::Resumption;
-use rustls::crypto::ring;
+use ringcache_worker::tls::crypto_provider;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{
     ClientConfig, ClientConnection, RootCertStore, ServerConfig, SupportedProtocolVersion, version,
@@ -177,7 +177,7 @@ fn configs(version: &'static SupportedProtocolVersion) -> Configs {
     let certificate: CertificateDer<'static> = made.cert.der().clone();
     let key =
         PrivateKeyDer::try_from(made.signing_key.serialize_der()).expect("it was just created");
-    let provider = Arc::new(ring::default_provider());
+    let provider = Arc::new(crypto_provider());
     let server = ServerConfig::builder_with_provider(Arc::clone(&provider))
         .with_protocol_versions(&[version])
         .expect("the provider supports both versions")

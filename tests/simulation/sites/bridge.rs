@@ -213,7 +213,7 @@ impl Bridge {
                 SubscriberEvent::Records { records, position, .. } => {
                     let is_owner = link.group == self.layout.1;
                     let (has_keys, forgotten) = decode(&records, &self.rules, |it| {
-                        self.spool.extend(Some(it).filter(|_| is_owner))
+                        self.spool.extend(is_owner.then_some(it))
                     })?;
                     if let Some(forgotten) = forgotten {
                         self.has_gap_in_log |=

@@ -166,6 +166,7 @@ impl<'a> TlsSettings<'a> {
         let versions = self.version.map_or(vec![&version::TLS12, &version::TLS13], |one| vec![one]);
         let mut roots = RootCertStore::empty();
         roots.add(self.authority.issuer.der().clone()).expect("it is a valid authority");
+        #[expect(deprecated, reason = "the servers use `ring` too")]
         let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
             .with_protocol_versions(&versions)
             .expect("the provider supports both")

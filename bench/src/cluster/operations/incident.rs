@@ -245,7 +245,10 @@ impl<'a> Incident<'a> {
         for group in groups.iter().filter(|it| it.members.iter().all(|it| self.failed.contains(it)))
         {
             // Until the shares are even, any slot may have moved to this group before it failed.
-            self.allowed.slots.extend(if is_even { group.ranges.clone() } else { vec![0..=16383] });
+            match is_even {
+                true => self.allowed.slots.extend_from_slice(&group.ranges),
+                false => self.allowed.slots.push(0..=16383),
+            }
         }
     }
 

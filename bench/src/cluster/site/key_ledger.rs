@@ -254,6 +254,7 @@ mod tests {
             [1, 2, 3].map(|number| ModelState::Present { stored: value(number), expires: 0 });
         let (none, now) = (ModelState::Absent, Instant::now());
         let (acked, doubt) = (OperationOutcome::Acked(Reply::Done, 0), OperationOutcome::InDoubt);
+        #[expect(clippy::single_range_in_vec_init, reason = "these are lists of ranges")]
         let losses = [
             AllowedLosses::default(),
             AllowedLosses { slots: vec![7..=7], times: vec![] },

@@ -73,7 +73,7 @@ impl Link {
             let mut shards = follower.shards.iter_mut();
             let is_done = match next {
                 Some(record) => shards.all(|shard| {
-                    let mark = Some(self.mark).filter(|_| !self.is_swept);
+                    let mark = (!self.is_swept).then_some(self.mark);
                     let mode = InstallMode::of_link(mark, ClockGap::default());
                     let (outcome, _) =
                         shard.install_in_mode(record, mode, follower.now).expect("intact");

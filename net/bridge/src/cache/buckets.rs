@@ -145,7 +145,8 @@ impl MarkerBucket {
             true => VersionFloor { version, expires, kinds, filter: filter.to_vec() },
             false => VersionFloor::default(),
         };
-        let markers = bytes.chunks_exact(MARKER_BYTES).map(|mut marker| PackedMarker {
+        let (markers, _) = bytes.as_chunks::<MARKER_BYTES>();
+        let markers = markers.iter().map(|marker| &marker[..]).map(|mut marker| PackedMarker {
             fingerprint: marker.get_u64_le(),
             version: marker.get_u64_le(),
             expires: marker.get_u32_le(),

@@ -118,7 +118,7 @@ impl Findings {
             KeyVerdict::Changing => (&mut self.changing, None),
             KeyVerdict::Older => (&mut self.older, Some("older")),
             KeyVerdict::Newer => (&mut self.newer, Some("newer")),
-            KeyVerdict::Missing => (&mut self.missing, Some("missing").filter(|_| !self.may_lack)),
+            KeyVerdict::Missing => (&mut self.missing, (!self.may_lack).then_some("missing")),
         };
         *counter += 1;
         if let Some(word) = word.filter(|_| self.examples.len() < EXAMPLES_MAX) {

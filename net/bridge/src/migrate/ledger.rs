@@ -24,7 +24,7 @@ impl Ledger {
     }
 
     pub fn put(&self, key: &[u8], state: &KeyState) -> Result<()> {
-        let state = postcard::to_allocvec(state).or_stop(TEMPORARY_FILE)?;
+        let state = postcard::to_vec(state).or_stop(TEMPORARY_FILE)?;
         let replace = self.0.prepare_cached("REPLACE INTO keys VALUES (?, ?)");
         replace.and_then(|mut it| it.execute([key, &state])).map(drop).or_stop(TEMPORARY_FILE)
     }

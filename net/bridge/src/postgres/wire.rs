@@ -71,8 +71,8 @@ impl<'a> Fields<'a> {
 pub(super) fn decode_bytea(text: &[u8]) -> Result<Vec<u8>> {
     // The server writes only the digits 0-9 and a-f.
     let digit = |digit: u8| (digit & 0xf) + 9 * (digit >> 6 & 1);
-    let byte = |pair: &[u8]| digit(pair[0]) << 4 | digit(pair[1]);
-    let bytes = text.strip_prefix(b"\\x").map(|hex| hex.chunks_exact(2).map(byte).collect());
+    let byte = |&[high, low]: &[u8; 2]| digit(high) << 4 | digit(low);
+    let bytes = text.strip_prefix(b"\\x").map(|hex| hex.as_chunks().0.iter().map(byte).collect());
     bytes.ok_or_else(|| Error::fatal("run ALTER ROLE CURRENT_USER SET bytea_output = 'hex'"))
 }
 

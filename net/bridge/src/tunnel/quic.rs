@@ -13,7 +13,7 @@ use quinn::{
 use rustls::server::WebPkiClientVerifier;
 
 use crate::error::{Error, ErrorContext, Result};
-use crate::tls::{TlsConfig, host_of};
+use crate::tls::{TlsConfig, crypto_provider, host_of};
 
 /// The maximum number of links in one connection.
 pub(super) const STREAMS_MAX: u16 = 1024;
@@ -45,9 +45,15 @@ fn transport() -> Arc<TransportConfig> {
 
 /// Reads the certificate files. The server accepts only clients whose certificate the CA signed.
 pub(super) fn server_config(tls: &TlsConfig) -> Result<ServerConfig> {
-    let verifier = WebPkiClientVerifier::builder(Arc::new(tls.roots()?)).build().or_stop("--ca")?;
+    let provider = Arc::new(crypto_provider());
+    let roots = Arc::new(tls.roots()?);
+    let verifier = WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(&provider));
+    let verifier = verifier.build().or_stop("--ca")?;
     let (chain, key) = tls.identity()?.ok_or_else(|| Error::fatal("--cert is missing"))?;
-    let builder = rustls::ServerConfig::builder().with_client_cert_verifier(verifier);
+    let builder = rustls::ServerConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .or_stop("QUIC")?
+        .with_client_cert_verifier(verifier);
     let mut crypto = builder.with_single_cert(chain, key).or_stop("--cert and --key")?;
     crypto.alpn_protocols = vec![PROTOCOL.to_vec()];
     // A resumed session would outlive its certificate.

@@ -49,7 +49,7 @@ impl HeartbeatFields {
     }
 
     pub(crate) fn set_warmable_slots(&mut self, count: u16) {
-        self.set(WARMABLE_SLOTS, Some(&count.to_le_bytes()[..]).filter(|_| count > 0));
+        self.set(WARMABLE_SLOTS, (count > 0).then_some(&count.to_le_bytes()[..]));
     }
 
     /// Whether exactly these servers answer the sender of a heartbeat.
@@ -59,7 +59,7 @@ impl HeartbeatFields {
 
     pub(crate) fn set_answering(&mut self, servers: &[Address]) {
         let sum = list_checksum(servers);
-        self.set(ANSWERING_SERVERS, Some(&sum[..]).filter(|_| !servers.is_empty()));
+        self.set(ANSWERING_SERVERS, (!servers.is_empty()).then_some(&sum[..]));
     }
 
     pub(crate) fn names_unwritten(&self, token: [u64; 3]) -> bool {

@@ -76,7 +76,7 @@ impl NodeOptions {
 
     /// The fields that describe this node in format 3.
     pub(super) fn fields(&self, voter: VoterId) -> HeartbeatFields {
-        self.profile.to_fields(Some(voter).filter(|_| !self.listed.is_empty()))
+        self.profile.to_fields((!self.listed.is_empty()).then_some(voter))
     }
 
     /// It has no fields unless an operator has asked for them, so that older programs can read it.

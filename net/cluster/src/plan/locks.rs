@@ -30,7 +30,7 @@ pub(super) fn follow(view: &View<'_>, next: &mut Topology) {
             let present = present.and_then(|id| next.group(id));
             if former.map(|it| it.primary) != present.map(|it| it.primary) {
                 has_new_primary = true;
-                lost.extend(Some(range).filter(|_| may_lose_locks(view, former, present)));
+                lost.extend(may_lose_locks(view, former, present).then_some(range));
             }
         }
     }

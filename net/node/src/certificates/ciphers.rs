@@ -4,7 +4,8 @@
 //! Nine suites are supported, all with forward secrecy and authenticated encryption: three of TLS
 //! 1.3, and for TLS 1.2 three ciphers with two types of keys each. A list can only remove suites.
 
-use rustls::crypto::{CryptoProvider, ring};
+use ringcache_worker::tls::crypto_provider;
+use rustls::crypto::CryptoProvider;
 use rustls::{CipherSuite, SupportedCipherSuite};
 
 use super::TlsError;
@@ -49,7 +50,7 @@ const MATCH_ALL_KEYWORDS: [&str; 8] =
 ///
 /// Errors: no suite remains.
 pub(super) fn provider(list: Option<&str>) -> Result<CryptoProvider, TlsError> {
-    let mut provider = ring::default_provider();
+    let mut provider = crypto_provider();
     let Some(list) = list else { return Ok(provider) };
     let words: Vec<&str> = list.split([':', ',', ' ']).filter(|word| !word.is_empty()).collect();
     let is_named =

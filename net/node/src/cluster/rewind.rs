@@ -247,7 +247,7 @@ impl<'a> Rewind<'a> {
         let was_served = self.slots.iter().any(|range| range.contains(slot.0));
         match routes.destination(slot) {
             Destination::Node(owner) => {
-                Ok(Some(owner).filter(|_| was_served || self.successor.as_ref() == Some(owner)))
+                Ok((was_served || self.successor.as_ref() == Some(owner)).then_some(owner))
             }
             _ => {
                 // A slot without a group starts empty.

@@ -13,9 +13,9 @@ use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 
 use ringcache_replication::secrets::Secrets;
 use ringcache_uring::watched_files::WatchedFiles;
+use ringcache_worker::tls::crypto_provider;
 use ringcache_worker::tls::explain;
 use rustls::client::{Resumption, WebPkiServerVerifier};
-use rustls::crypto::ring;
 use rustls::pki_types::ServerName;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::{ClientConfig, ServerConfig, version};
@@ -185,7 +185,7 @@ impl TlsConfigs {
         let key = read_key(&files.key, KeyFormat::Pem).map_err(CredentialsError::Key)?;
         let authorities =
             read_authorities(&files.authorities).map_err(CredentialsError::Authorities)?;
-        let provider = Arc::new(ring::default_provider());
+        let provider = Arc::new(crypto_provider());
         let usual = WebPkiServerVerifier::builder_with_provider(
             Arc::clone(&authorities),
             Arc::clone(&provider),

@@ -64,7 +64,7 @@ impl Remote {
                 (Some(file), Some(chain), Some(key)) => (file, Some((chain, key))),
                 _ => Err("--tls-cert and --tls-key need each other, and --tls-ca")?,
             };
-            let provider = Arc::new(rustls::crypto::ring::default_provider());
+            let provider = Arc::new(ringcache_worker::tls::crypto_provider());
             let builder = ClientConfig::builder_with_provider(provider)
                 .with_safe_default_protocol_versions()?
                 .with_root_certificates(read_authorities(authorities)?);

@@ -337,7 +337,7 @@ mod tests {
     use crate::node::Node;
 
     fn without_certificate() -> Arc<ServerConfig> {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(ringcache_worker::tls::crypto_provider());
         let builder = ServerConfig::builder_with_provider(provider);
         let builder = builder.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
         Arc::new(builder.with_cert_resolver(Arc::new(ResolvesServerCertUsingSni::new())))

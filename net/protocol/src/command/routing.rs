@@ -76,7 +76,10 @@ pub fn forward_line(
         b"set" | b"add" | b"replace" | b"append" | b"prepend" | b"cas" => {
             Some(parse_data_bytes(tokens.nth(2)?)?)
         }
-        b"ms" => Some(parse_data_bytes(tokens.next()?)?).filter(|_| are_letters(tokens.rest())),
+        b"ms" => {
+            let data_bytes = parse_data_bytes(tokens.next()?)?;
+            are_letters(tokens.rest()).then_some(data_bytes)
+        }
         b"delete" | b"incr" | b"decr" | b"touch" | b"md" | b"ma" | b"me" => None,
         _ => return None,
     };

@@ -24,7 +24,7 @@ pub fn decode(text: &[u8], out: &mut [u8]) -> Option<usize> {
     let padding = text.iter().rev().take(2).take_while(|&&byte| byte == b'=').count();
     let length = text.len() / 4 * 3 - padding;
     let out = out.get_mut(..length)?;
-    for (quad, bytes) in text.chunks_exact(4).zip(out.chunks_mut(3)) {
+    for (quad, bytes) in text.as_chunks::<4>().0.iter().zip(out.chunks_mut(3)) {
         let mut bits = 0u32;
         for (index, &digit) in quad.iter().enumerate() {
             // n output bytes need the first n + 1 digits. The remaining digits are padding.

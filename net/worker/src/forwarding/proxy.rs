@@ -484,7 +484,7 @@ impl Proxy {
             return self.requests.requeue(number, &mut self.lanes);
         }
         // Newer records are no sign of an outage.
-        request.refused_by = Some(node).filter(|_| latest == Version::ZERO);
+        request.refused_by = (latest == Version::ZERO).then_some(node);
         request.set_state(RequestState::Unsent { not_before }, &mut self.lanes);
         self.unsent.push_back(number);
         let deadline =

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use ringcache_protocol::wire::tls::FirstBytes;
 use ringcache_uring::driver::Outgoing;
 use rustls::client::{Resumption, UnbufferedClientConnection};
-use rustls::crypto::ring;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{
     ClientConfig, ClientConnection, RootCertStore, ServerConfig, SupportedProtocolVersion, version,
@@ -14,7 +13,7 @@ use rustls::{
 
 use super::ends::EstablishedChannel;
 use super::handshake::{Handshake, HandshakeError};
-use super::{Channel, ChannelError};
+use super::{Channel, ChannelError, crypto_provider};
 use crate::limits::{HANDSHAKE_BYTES_MAX, TLS_RECORD_BYTES, TLS_RECORD_FRAME_BYTES};
 
 const VERSIONS: [&SupportedProtocolVersion; 2] = [&version::TLS12, &version::TLS13];
@@ -30,7 +29,7 @@ fn configs(version: &'static SupportedProtocolVersion) -> (Arc<ClientConfig>, Ar
     let generated = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
     let certificate: CertificateDer<'static> = generated.cert.der().clone();
     let key = PrivateKeyDer::try_from(generated.signing_key.serialize_der()).unwrap();
-    let provider = Arc::new(ring::default_provider());
+    let provider = Arc::new(crypto_provider());
     let server = ServerConfig::builder_with_provider(Arc::clone(&provider))
         .with_protocol_versions(&[version])
         .unwrap()

@@ -187,7 +187,7 @@ impl Links {
             && !self.state.has_more()
             && !self.state.delays_writers(*at)
             && self.state.has_only_replicas();
-        self.rests_at = Some(self.polled_at).filter(|_| may_rest);
+        self.rests_at = may_rest.then_some(self.polled_at);
         self.due = self.state.next_timeout(*at).map(|timeout| *at + timeout);
         let Some(terms) = terms else { return };
         let share = shared.engine.memory_limit() / shared.workers.len() as u64;

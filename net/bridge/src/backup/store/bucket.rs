@@ -153,7 +153,7 @@ fn with_endpoint(
 impl Bucket {
     pub fn connect(access: &BucketAccess, timeout: Duration) -> Result<Self> {
         // reqwest needs a default. This fails only if another thread has set it already.
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        let _ = crate::tls::crypto_provider().install_default();
         let retry =
             RetryConfig { max_retries: REQUEST_RETRIES, retry_timeout: timeout, ..<_>::default() };
         // The client's own timeout would cover a whole download. `request` limits each step.

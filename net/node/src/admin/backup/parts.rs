@@ -106,7 +106,7 @@ impl RunningParts {
         sink: &mut ProgressSink<'_>,
     ) -> Result<PartOutcome, AdminError> {
         let one_more = |running| (running < BACKUP_PARTS_MAX).then_some(running + 1);
-        if self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_more).is_err() {
+        if self.0.try_update(Ordering::Relaxed, Ordering::Relaxed, one_more).is_err() {
             return Ok(PartOutcome::Busy);
         }
         let result = write_part(request, source, context, DataStream::new(sink));

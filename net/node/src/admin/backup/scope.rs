@@ -56,7 +56,7 @@ impl<'n> Scope<'n> {
         let shared = context.shared;
         let role = shared.replication.as_ref().map(|replication| replication.role());
         // Read first, so that a full copy that begins after the checks below changes it.
-        let history = Some(shared.backups.history()).filter(|_| role != Some(Role::Peer));
+        let history = (role != Some(Role::Peer)).then_some(shared.backups.history());
         let Some(cluster) = context.cluster else {
             if context.replication.is_some_and(ReplicationCommands::lacks_full_copy) {
                 return Err(BackupError::Incomplete(COPYING.to_owned()));

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use ringcache_cluster::limits::topology_bytes_max;
 use ringcache_cluster::{Address, FormatRange};
-use rustls::crypto::ring;
+use ringcache_worker::tls::crypto_provider;
 use serde_json::{Value, json};
 use ureq::Agent;
 use ureq::config::Config;
@@ -252,7 +252,7 @@ fn read_tls(
     Ok(TlsConfig::builder()
         .root_certs(RootCerts::new_with_certs(&read(authorities)?))
         .client_cert(client)
-        .unversioned_rustls_crypto_provider(Arc::new(ring::default_provider()))
+        .unversioned_rustls_crypto_provider(Arc::new(crypto_provider()))
         .build())
 }
 

@@ -45,7 +45,7 @@ impl StatefulSet {
             authorities.iter().map(|one| Certificate::from_der(one).to_owned()).collect();
         let tls = TlsConfig::builder()
             .root_certs(RootCerts::new_with_certs(&authorities))
-            .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()));
+            .unversioned_rustls_crypto_provider(Arc::new(ringcache_worker::tls::crypto_provider()));
         let config = Agent::config_builder().tls_config(tls.build()).proxy(None);
         let path = format!("apis/apps/v1/namespaces/{namespace}/statefulsets/{name}/scale");
         Ok(Self {
