@@ -41,7 +41,7 @@ fn pymemcache() {
 }
 
 fn pylibmc() {
-    let (Some(python), Some(suite)) = (python_with("pylibmc, pytest"), suite("pylibmc-1.6.3"))
+    let (Some(python), Some(suite)) = (python_with("pylibmc, pytest"), suite("pylibmc-1.8.0"))
     else {
         return;
     };

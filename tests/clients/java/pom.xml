@@ -20,7 +20,7 @@
     <dependency>
       <groupId>com.amazonaws</groupId>
       <artifactId>elasticache-java-cluster-client</artifactId>
-      <version>1.2.4</version>
+      <version>1.2.5</version>
     </dependency>
   </dependencies>
 </project>

@@ -8,7 +8,7 @@
   <packaging>pom</packaging>
   <properties>
     <kafka.version>4.4.0</kafka.version>
-    <debezium.version>3.7.1.Final</debezium.version>
+    <debezium.version>3.8.0.Final</debezium.version>
   </properties>
   <profiles>
     <profile>
@@ -33,6 +33,13 @@
           <groupId>io.debezium</groupId>
           <artifactId>debezium-embedded</artifactId>
           <version>${debezium.version}</version>
+          <exclusions>
+            <!-- Kafka's example connectors, which the tests do not use. -->
+            <exclusion>
+              <groupId>org.apache.kafka</groupId>
+              <artifactId>connect-file</artifactId>
+            </exclusion>
+          </exclusions>
         </dependency>
         <dependency>
           <groupId>io.debezium</groupId>
