@@ -2,7 +2,7 @@
 // the duration of the cycles as JSON. It is the client of `ringbench cluster --rows lock-speed`, so
 // that Ringcache and etcd are measured by one program, each through its usual library.
 //
-// On Debian it needs golang-go, golang-etcd-server-dev and golang-github-bradfitz-gomemcache-dev:
+// On Debian it needs golang-etcd-server-dev and golang-github-bradfitz-gomemcache-dev:
 //
 //	GO111MODULE=off GOPATH=/usr/share/gocode go build -o target/release/ ./bench/lockload
 package main

@@ -120,7 +120,7 @@ class Site:
         wait_for("the site's number", lambda: self.control(f"cluster set site {self.number}"))
         self.control("cluster wait")
 
-    def start_bridge(self, others: list["Site"]) -> None:
+    def start_bridge(self, others: list[Site]) -> None:
         """Sends to these sites. With QUIC, a tunnel leads to each of their nodes."""
         config = f'http = "127.0.0.1:{HTTP_PORT}"\n'
         for other in others:
@@ -136,7 +136,7 @@ class Site:
         (self.folder / "bridge.toml").write_text(config)
         self.start("bridge", f"{self.options.programs}/ringcache-bridge", "run bridge.toml")
 
-    def start_tunnel(self, other: "Site", node: int) -> str:
+    def start_tunnel(self, other: Site, node: int) -> str:
         port = TUNNEL_PORT + 100 * self.number + 10 * other.number + node
         near, far = f"127.0.0.1:{port}", f"{other.host.address}:{port}"
         program = f"{self.options.programs}/ringcache-bridge"

@@ -25,9 +25,9 @@ int madvise(void *start, size_t bytes, int advice) {
 
 void *mmap64(void *start, size_t bytes, int protection, int flags, int file, off64_t offset) {
     // The mappings of io_uring are shared, and the kernel chooses their address.
-    if (start == NULL && (flags & MAP_ANONYMOUS)) {
+    if (start == nullptr && (flags & MAP_ANONYMOUS)) {
         bytes = round_up(bytes);
-        long room = syscall(SYS_mmap, NULL, bytes + PAGE, PROT_NONE, flags | MAP_NORESERVE, -1, 0);
+        long room = syscall(SYS_mmap, nullptr, bytes + PAGE, PROT_NONE, flags | MAP_NORESERVE, -1, 0);
         if (room == -1) return MAP_FAILED;
         start = (void *)round_up((uintptr_t)room);
         flags |= MAP_FIXED;

@@ -20,7 +20,8 @@ fn deletes_do_not_erase_other_records() {
     {
         let library = directory.path().join(format!("{page_bytes}.so"));
         let mut compile = Command::new(&compiler);
-        compile.args(["-shared", "-fPIC", "-Wall", "-Wextra", "-Werror", "-o"]).arg(&library);
+        compile.args(["-std=c23", "-shared", "-fPIC", "-Wall", "-Wextra", "-Werror"]);
+        compile.arg("-o").arg(&library);
         let output = run(compile.arg(format!("-DPAGE={page_bytes}")).arg(&source).arg("-ldl"));
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         let flags = ["-m", memory_mib, "-t", "8"];
