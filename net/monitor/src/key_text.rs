@@ -1,5 +1,7 @@
 //! Keys as text for operators. A key can have any bytes, including those that control a terminal.
 
+use unicode_properties::{GeneralCategoryGroup, UnicodeGeneralCategory};
+
 /// Returns a key as printable ASCII. Spaces, backslashes and all other bytes become `\xNN`.
 pub fn escape(key: &[u8]) -> String {
     let mut text = String::with_capacity(key.len());
@@ -71,10 +73,12 @@ fn is_visible(character: char, has_base: bool) -> bool {
         '\u{34f}' | '\u{115f}' | '\u{1160}' | '\u{17b4}' | '\u{17b5}' | '\u{2800}' => false,
         '\u{180b}'..='\u{180f}' | '\u{3164}' | '\u{fe00}'..='\u{fe0f}' | '\u{ffa0}' => false,
         '\u{e0100}'..='\u{e01ef}' => false,
-        // The standard library has the Unicode tables. It escapes controls, format characters,
-        // separators, private and unassigned characters, and a mark at the start of a string.
-        _ if has_base => String::from_iter(['a', character]).escape_debug().count() == 2,
-        _ => character.escape_debug().count() == 1,
+        _ => match character.general_category_group() {
+            // `Other` has the control, format, private and unassigned characters.
+            GeneralCategoryGroup::Other | GeneralCategoryGroup::Separator => false,
+            GeneralCategoryGroup::Mark => has_base,
+            _ => true,
+        },
     }
 }
 
