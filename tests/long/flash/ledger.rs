@@ -134,10 +134,10 @@ impl Ledger {
             let keys: String = keys.iter().map(|key| format!(" key{key}")).collect();
             connection.send(format!("get{keys}\r\n"));
             let reply = text(&connection.receive_until(b"END\r\n"));
-            for record in reply.lines().collect::<Vec<_>>().chunks_exact(2) {
-                let key: u64 = record[0].split(' ').nth(2).expect("flags").parse().expect("a key");
-                assert!(record[0].starts_with(&format!("VALUE key{key} ")), "{}", record[0]);
-                assert_eq!(self.0[&key].as_deref(), Some(record[1]), "key{key}");
+            for &[head, value] in reply.lines().collect::<Vec<_>>().as_chunks().0 {
+                let key: u64 = head.split(' ').nth(2).expect("flags").parse().expect("a key");
+                assert!(head.starts_with(&format!("VALUE key{key} ")), "{head}");
+                assert_eq!(self.0[&key].as_deref(), Some(value), "key{key}");
                 held += 1;
             }
         }

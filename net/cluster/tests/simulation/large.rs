@@ -410,9 +410,9 @@ fn a_small_cluster_sends_no_more_than_in_format_3() {
     for members in [10, 16] {
         let [older, newer] = [3, 4].map(|format| {
             let mut world = World::new(0, options(members, 1, WithoutMajority::Serve));
-            for at in 0..members {
+            for machine in &mut world.machines[..members] {
                 let formats = FormatRange { oldest: 2, newest: format };
-                world.machines[at].program = Some(Program::new(formats));
+                machine.program = Some(Program::new(formats));
             }
             (0..members).for_each(|at| world.start(at));
             world.run_for(15_000 * MS);

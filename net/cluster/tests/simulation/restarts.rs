@@ -146,7 +146,7 @@ fn files_that_are_missing_truncated_foreign_or_older_are_not_served() {
                 3 => file = older,
                 _ => file.load_time = 1_000 * MS,
             }
-            world.machines[owner].memory_file = Some(file).filter(|_| fault > 0);
+            world.machines[owner].memory_file = (fault > 0).then_some(file);
             world.start(owner);
             if fault == 3 {
                 world.run_for(2_500 * MS);
