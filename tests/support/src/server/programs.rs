@@ -39,13 +39,12 @@ pub fn ringctl_path() -> PathBuf {
     built("ringctl")
 }
 
-/// A program that Cargo has built for this test. Older versions of Cargo do not set the variable at
-/// run time; they put programs into the parent of the test's folder. ringbench is next to them.
+/// A binary that Cargo has built. Cargo names only those of the test's own package. The others are
+/// in the profile's directory, next to ringbench and at some depth above the tests.
 pub fn built(name: &str) -> PathBuf {
     let test = std::env::current_exe().expect("Linux has /proc/self/exe");
-    let folder = test.parent().expect("a file is in a folder");
-    let path =
-        if folder.ends_with("deps") { folder.with_file_name(name) } else { folder.join(name) };
+    let mut candidates = test.ancestors().map(|ancestor| ancestor.with_file_name(name));
+    let path = candidates.find(|path| path.is_file()).unwrap_or_else(|| test.with_file_name(name));
     std::env::var_os(format!("CARGO_BIN_EXE_{name}")).map_or(path, PathBuf::from)
 }
 
