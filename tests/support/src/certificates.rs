@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DistinguishedName, DnType, IsCa, KeyPair,
-    date_time_ymd,
+    KeyUsagePurpose, date_time_ymd,
 };
 use rustls::client::Resumption;
 use rustls::crypto::ring;
@@ -39,6 +39,9 @@ impl Authority {
         let mut params =
             CertificateParams::new(Vec::new()).expect("an empty list of names is valid");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        // Python follows RFC 5280 strictly. It requires this, and the authority's key identifier in
+        // each certificate.
+        params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
         // The name must differ from those in the certificates. Otherwise, OpenSSL considers a
         // certificate self-signed.
         params.distinguished_name.push(DnType::CommonName, "the authority of a test");
@@ -77,6 +80,7 @@ impl Authority {
             .expect("a valid name");
         params.not_before = date_time_ymd(2000, 1, 1);
         params.not_after = date_time_ymd(year, 1, 1);
+        params.use_authority_key_identifier_extension = true;
         adapt(&mut params);
         let key = KeyPair::generate().expect("keys can be generated");
         let certificate =
