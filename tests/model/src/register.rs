@@ -122,11 +122,11 @@ impl Model for Register {
     }
 
     fn actions(&self, s: &Paxos, actions: &mut Vec<PaxosStep>) {
-        for p in 0..2 {
+        for (p, proposer) in s.proposers.iter().enumerate() {
             actions.extend([Prepare(p), Notify(p)]);
             let changes =
                 [Change::Down, Change::Voters, Change::Other].map(|change| Propose(p, change));
-            actions.extend(changes.into_iter().filter(|_| s.proposers[p].may_propose));
+            actions.extend(changes.into_iter().filter(|_| proposer.may_propose));
         }
         for v in (0..4).filter(|v| s.voters[*v].promised != u8::MAX) {
             actions.push(Restart(v));
