@@ -261,4 +261,11 @@ mod tests {
         let fixture = include_str!("../../../../tests/released/cdd4f531/postgres-checkpoint.json");
         assert_eq!(read_whole(fixture).partitions.len(), 2);
     }
+
+    #[test]
+    fn the_shape_with_a_detached_table_of_5156f8ec_is_read_whole() {
+        let fixture = include_str!("../../../../tests/released/5156f8ec/postgres-checkpoint.json");
+        let shape = read_whole(fixture);
+        assert_eq!((shape.partitions.len(), shape.detached.len()), (1, 1));
+    }
 }

@@ -507,13 +507,25 @@ fn delivered(next: Option<lapin::Result<Delivery>>) -> Result<Delivery> {
 mod tests {
     use super::*;
 
+    fn caught_up_at(fixture: &str) -> Option<Duration> {
+        let checkpoint: Value = fixture.parse().unwrap();
+        let config: RabbitSourceConfig = toml::from_str("url = ''\nqueue = 'orders'").unwrap();
+        config.caught_up_at(&checkpoint["source"])
+    }
+
     /// Otherwise the deletion of the queue during an upgrade would be no gap.
     #[test]
     fn the_checkpoint_of_cdd4f531_shows_that_its_queue_has_existed() {
         let fixture =
             include_str!("../../../../../tests/released/cdd4f531/rabbitmq-checkpoint.json");
-        let checkpoint: Value = fixture.parse().unwrap();
-        let config: RabbitSourceConfig = toml::from_str("url = ''\nqueue = 'orders'").unwrap();
-        assert_eq!(config.caught_up_at(&checkpoint["source"]), Some(Duration::ZERO));
+        assert_eq!(caught_up_at(fixture), Some(Duration::ZERO));
+    }
+
+    /// Otherwise each upgrade would be a gap in a queue with a TTL.
+    #[test]
+    fn the_checkpoint_of_5156f8ec_shows_when_its_queue_was_empty() {
+        let fixture =
+            include_str!("../../../../../tests/released/5156f8ec/rabbitmq-checkpoint.json");
+        assert_eq!(caught_up_at(fixture), Some(Duration::from_millis(1_799_392_105_744)));
     }
 }
