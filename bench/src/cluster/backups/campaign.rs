@@ -1,8 +1,9 @@
 //! Backs up a cluster while a client writes, slots move and a primary is killed. Then restores it
 //! into a new cluster, and compares every key with the client's ledger.
 //!
-//! In half of the runs each primary has a replica, so that no record may be missing. In the others
-//! the records of the killed node are lost, and only those that the source still has must be there.
+//! In half of the runs each primary has a replica, so that only the key of a failed write may be
+//! missing. In the others the records of the killed node are lost, and only those that the source
+//! still has must be there.
 
 use std::thread;
 use std::time::Duration;
@@ -11,6 +12,7 @@ use ringcache_test_support::cluster::Cluster;
 use ringcache_test_support::fault::move_during;
 use ringcache_test_support::wait::await_condition;
 use ringcache_test_support::writers::client::OperationClient;
+use ringcache_test_support::writers::ledger::ClientOperation;
 
 use super::ledger::{BackupLedger, Comparison};
 use super::tool::BackupTool;
@@ -75,6 +77,22 @@ pub(super) fn measure(setup: &ClusterSetup) -> Result<RowOutcome, BenchError> {
     })
 }
 
+/// Sends the writes until the connection fails. Returns the keys of those that were sent, but not
+/// acknowledged.
+fn write_each(mut client: OperationClient, writes: &[(u32, ClientOperation)]) -> Vec<u32> {
+    let mut failed = Vec::new();
+    for &(number, operation) in writes {
+        let result = client.execute_all(&[(number, operation)]);
+        if !matches!(result, Ok(true)) {
+            failed.push(number);
+        }
+        if result.is_err() {
+            break;
+        }
+    }
+    failed
+}
+
 impl Campaign<'_> {
     /// Returns the number of hand-overs of slots.
     fn run(&mut self, runs: u32) -> Result<usize, BenchError> {
@@ -110,13 +128,14 @@ impl Campaign<'_> {
         let primaries: Vec<usize> = source.groups()?.iter().map(|group| group[0]).collect();
         let victim = self.random.pick(&primaries);
         let survivor = source.nodes[(victim + 1) % source.nodes.len()].address();
-        let mut writer = OperationClient::connect(survivor)?;
+        let writer = OperationClient::connect(survivor)?;
         self.tool.remove_backup();
         thread::scope(|scope| {
-            // The ledger allows these writes to fail.
-            scope
-                .spawn(|| during.chunks(4).try_for_each(|some| writer.execute_all(some).map(drop)));
-            move_during(source, self.random.bits(), |source| self.disturb(source, victim))
+            let writing = scope.spawn(|| write_each(writer, &during));
+            let moved =
+                move_during(source, self.random.bits(), |source| self.disturb(source, victim));
+            self.ledger.note_failed_writes(&writing.join().expect("a client does not panic"));
+            moved
         })?;
         source.await_healthy()?;
         if !self.has_replicas {

@@ -69,6 +69,13 @@ impl BackupLedger {
         (random.below(8) != 0).then_some((self.values, expires))
     }
 
+    /// Notes the keys whose writes have failed, and which the source therefore evicts.
+    pub fn note_failed_writes(&mut self, failed: &[u32]) {
+        for (number, entry) in self.numbers().zip(&mut self.keys) {
+            entry.is_lost |= failed.contains(&number);
+        }
+    }
+
     /// Notes which records the source has lost with a node that had no replica.
     pub fn note_losses(&mut self, source: &[(u32, Option<FetchedRecord>)]) {
         for (entry, (_, record)) in self.keys.iter_mut().zip(source) {
@@ -142,5 +149,17 @@ mod tests {
             restored[at].1 = wrong;
             assert_eq!(ledger.compare(&restored).wrong.len(), 1);
         }
+    }
+
+    #[test]
+    fn only_a_failed_write_may_evict_its_key() {
+        let entry = KeyEntry { before: Some((1, 0)), during: Some(Some((2, 0))), is_lost: false };
+        let mut ledger = BackupLedger { keys: vec![entry; 2], values: 2 };
+        let missing: Vec<_> = ledger.numbers().map(|number| (number, None)).collect();
+        assert_eq!(ledger.compare(&missing).wrong.len(), 2);
+        ledger.note_failed_writes(&[missing[0].0]);
+        let wrong = ledger.compare(&missing).wrong;
+        assert_eq!(wrong.len(), 1);
+        assert!(wrong[0].starts_with(&records::key(missing[1].0)), "{wrong:?}");
     }
 }
