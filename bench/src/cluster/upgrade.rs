@@ -281,11 +281,17 @@ fn fill(
     runs_earlier: bool,
 ) -> Result<f64, BenchError> {
     let mode = nodes.topology()?["settings"]["replication-mode"].take();
-    // Otherwise a replica of 0.5.0 falls behind, and lacks records before the upgrade begins.
+    // A replica of 0.5.0 evicts if its link or its compression falls behind. It would then lack
+    // records before the upgrade begins.
     if runs_earlier {
         nodes.set("replication-mode", "semi-sync");
+        for _ in 0..FILL_STEPS {
+            application.run(nodes.node(0), FILL_TURNOVERS / f64::from(FILL_STEPS));
+            std::thread::sleep(FILL_PAUSE);
+        }
+    } else {
+        application.run(nodes.node(0), FILL_TURNOVERS);
     }
-    application.run(nodes.node(0), 5.0);
     nodes.set("replication-mode", mode.as_str().unwrap_or_default());
     nodes.await_healthy()?;
     for name in ["evictions", "ringcache_compressed_records"] {
@@ -334,6 +340,9 @@ const FULL_ROW: &str = "full";
 /// The `-m` of that row.
 const FULL_MIB: u64 = 12;
 const KEPT_HITS_MIN: f64 = 0.97;
+const FILL_TURNOVERS: f64 = 5.0;
+const FILL_STEPS: u32 = 100;
+const FILL_PAUSE: Duration = Duration::from_millis(50);
 /// The format to which a cluster of this version rises.
 const NEWEST_FORMAT: u64 = 4;
 /// The format of the first release with clusters, whose status does not name it.

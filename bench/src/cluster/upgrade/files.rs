@@ -20,6 +20,7 @@ const FLASH_MIB: u64 = 24;
 const COMPRESSION_FACTOR: u64 = 3;
 const TURNOVERS: u64 = 3;
 const KEPT_MIN: f64 = 0.995;
+const EMPTYING_PASSES_MAX: u32 = 20;
 
 /// The features of a single node, and how its earlier version ends.
 #[derive(Clone, Copy)]
@@ -100,6 +101,9 @@ fn upgrade_node(setup: &UpgradeSetup, case: NodeCase) -> Result<Survival, BenchE
     if node.stat_number("evictions") == 0 && !case.has_flash {
         return Err(BenchError::Failed(format!("{}: the cache is not full", case.name())));
     }
+    if case.is_killed && case.has_flash {
+        empty_write_buffers(&cache, &node)?;
+    }
     let before = cache.read_all(&node)?;
     if !case.is_killed {
         node.stop_with(Signal::USR1)?;
@@ -107,6 +111,23 @@ fn upgrade_node(setup: &UpgradeSetup, case: NodeCase) -> Result<Survival, BenchE
     node.launch.program.clone_from(&setup.newer);
     node.try_restart()?;
     Ok(Survival::between(&before, &cache.read_all(&node)?))
+}
+
+/// A kill loses the write buffers of flash, whichever version starts next. A read moves its record
+/// from there to memory, but that can displace other records into the buffers.
+fn empty_write_buffers(cache: &UsedCache, node: &Server) -> Result<(), BenchError> {
+    let reply = node.ask("extstore recache_rate 0");
+    if reply != "OK" {
+        return Err(BenchError::UnexpectedReply { request: "extstore", reply });
+    }
+    for _ in 0..EMPTYING_PASSES_MAX {
+        let written = node.stat_number("extstore_objects_written");
+        cache.read_all(node)?;
+        if node.stat_number("extstore_objects_written") == written {
+            break;
+        }
+    }
+    Ok(())
 }
 
 /// The row `unreplicated`: three nodes with memory files are upgraded one after the other.
