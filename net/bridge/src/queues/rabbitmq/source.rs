@@ -42,6 +42,8 @@ const PREFETCH_MESSAGES: u16 = 512;
 const RECOUNT_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a queue must look empty before a saved copy is discarded.
 const EMPTY_TIME_MIN: Duration = Duration::from_secs(3);
+/// How long a consumer without messages waits between two checks that the queue still has it.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// `type = "rabbitmq"` as a source.
 #[derive(Clone, Deserialize)]
@@ -96,6 +98,8 @@ struct RabbitSource {
     pace: Pace,
     /// Starts with the first read, so that `check` takes no message from other consumers.
     consumer: Option<Consumer>,
+    /// Whether the queue had no consumer at the last check.
+    is_consumer_missing: bool,
     /// The position at which the source was opened, until the first read.
     position: Option<Value>,
     /// The repair of a gap, until the next read.
@@ -146,6 +150,7 @@ impl RabbitSourceConfig {
             counts: state.counts,
             pace,
             consumer: None,
+            is_consumer_missing: false,
             position: Some(position.cloned().unwrap_or_default()),
             repair: repair.transpose()?,
             limits: limits.filter(|_| !cx.dry_run),
@@ -277,10 +282,30 @@ impl RabbitSource {
         Ok(())
     }
 
+    /// RabbitMQ never cancels a consumer that began while its quorum queue was being deleted. A
+    /// slow leader also reports no consumers, so only the second such answer in a row counts.
+    async fn check_consumer(&mut self) -> Result<()> {
+        let is_missing = self.fetch_counts().await?.consumers == 0;
+        let was_missing = std::mem::replace(&mut self.is_consumer_missing, is_missing);
+        match is_missing && was_missing {
+            true => Err(Error::transient("RabbitMQ has lost the consumer")),
+            false => Ok(()),
+        }
+    }
+
     /// Waits for messages. Returns an empty batch when the limits must be checked again.
     async fn receive(&mut self, consumer: &mut Consumer) -> Result<Batch> {
-        let wait = self.limits.as_ref().map_or(Duration::MAX, LimitWatch::interval);
-        let first = tokio::time::timeout(wait, consumer.next()).await.ok();
+        let wait = self.limits.as_ref().map_or(IDLE_CHECK_INTERVAL, LimitWatch::interval);
+        let first = loop {
+            if let Ok(first) = tokio::time::timeout(wait, consumer.next()).await {
+                self.is_consumer_missing = false;
+                break Some(first);
+            }
+            self.check_consumer().await?;
+            if self.limits.is_some() {
+                break None;
+            }
+        };
         let mut batch = match (first.map(delivered).transpose()?, self.pace) {
             (None, _) => Batch::default(),
             (Some(first), Pace::Prefetching) => self.read_prefetched(first, consumer)?,
