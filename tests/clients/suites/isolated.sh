@@ -15,7 +15,7 @@ MEMCACHED_PORT_FILENAME="$directory/ports" memcached -t 2 -l '127.0.0.1:11211,[:
 memcached -t 2 -s /tmp/memcached.sock &
 until [ -s "$directory/ports" ] && [ -S /tmp/memcached.sock ]; do sleep 0.02; done
 # As in memcached, records expire at whole seconds. gomemcache touches a record with 2 s to live after 1 s, which is
-# too late if it was written at the end of a second. So the command begins early in one, but not in its first
-# tenth: the server's coarse clock can still show the previous second for a few milliseconds.
+# too late if it was written at the end of a second. So the command starts 100 to 200 ms into a second. It must not
+# start earlier, because the server's coarse clock lags by a few milliseconds.
 until [ "$(date +%1N)" = 1 ]; do sleep 0.02; done
 exec "$@"

@@ -42,7 +42,7 @@ const PREFETCH_MESSAGES: u16 = 512;
 const RECOUNT_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a queue must look empty before a saved copy is discarded.
 const EMPTY_TIME_MIN: Duration = Duration::from_secs(3);
-/// How long a consumer without messages waits between two checks that the queue still has it.
+/// How often an idle source checks that its queue still has a consumer.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// `type = "rabbitmq"` as a source.
@@ -282,15 +282,16 @@ impl RabbitSource {
         Ok(())
     }
 
-    /// RabbitMQ never cancels a consumer that began while its quorum queue was being deleted. A
-    /// slow leader also reports no consumers, so only the second such answer in a row counts.
+    /// Fails if the queue is gone, or has had no consumer at two checks in a row. RabbitMQ may not
+    /// cancel a consumer that subscribed while its quorum queue was being deleted. One check is not
+    /// enough, because RabbitMQ also reports no consumers if the queue's leader is slow.
     async fn check_consumer(&mut self) -> Result<()> {
         let is_missing = self.fetch_counts().await?.consumers == 0;
         let was_missing = std::mem::replace(&mut self.is_consumer_missing, is_missing);
-        match is_missing && was_missing {
-            true => Err(Error::transient("RabbitMQ has lost the consumer")),
-            false => Ok(()),
+        if is_missing && was_missing {
+            return Err(Error::transient("RabbitMQ has lost the consumer"));
         }
+        Ok(())
     }
 
     /// Waits for messages. Returns an empty batch when the limits must be checked again.
