@@ -12,7 +12,7 @@ use crate::gap::{GapKind, OnGap};
 use crate::pipeline::{PipelineContext, Source, Target, TargetWatch};
 use crate::postgres::PostgresSourceConfig;
 use crate::queues::kafka::{KafkaSource, KafkaSourceConfig, KafkaTargetConfig};
-use crate::queues::rabbitmq::{RabbitSourceConfig, RabbitTargetConfig};
+use crate::queues::rabbitmq::{RabbitSource, RabbitSourceConfig, RabbitTargetConfig};
 use crate::site::SiteConfig;
 use crate::sql::{LoadConfig, TableConfig};
 use crate::subscription::CacheSource;
@@ -109,7 +109,7 @@ impl SourceConfig {
             Self::Kafka(config) => {
                 Ok(Box::new(KafkaSource::open(config, cx, position, target.cache()).await?))
             }
-            Self::Rabbitmq(config) => config.open(cx, position).await,
+            Self::Rabbitmq(config) => RabbitSource::open(config, cx, position).await,
             Self::File(config) => config.open(cx, position),
             Self::Sql(config) => config.open(cx, position, target.cache().is_some()).await,
             Self::PostgresChanges(config) => config.open(cx, position, target.cache()).await,

@@ -4,8 +4,11 @@ mod content;
 mod declaration;
 mod inflow;
 mod limits;
+mod position;
 mod queue;
-mod saved_copy;
+mod reader;
+mod sentinel;
+mod settings;
 mod source;
 mod target;
 mod transport;
@@ -17,7 +20,8 @@ use lapin::{Channel, Connection, ConnectionProperties, ErrorKind};
 use socket2::{SockRef, Socket};
 
 use self::inflow::Inflow;
-pub(crate) use self::source::RabbitSourceConfig;
+pub(crate) use self::settings::RabbitSourceConfig;
+pub(crate) use self::source::RabbitSource;
 pub(crate) use self::target::RabbitTargetConfig;
 use crate::error::{Error, ErrorContext, Result};
 use crate::pipeline::PipelineContext;
@@ -72,6 +76,11 @@ impl Broker {
         let connection = connection.map_err(|error| classify(error).context(address))?;
         let channel = connection.create_channel().await.map_err(classify)?;
         Ok(Self { connection, channel, inflow, _socket: socket })
+    }
+
+    /// A channel for a request that may fail, because the broker closes a channel after an error.
+    async fn spare_channel(&self) -> Result<Channel> {
+        self.connection.create_channel().await.map_err(classify)
     }
 
     /// Returns the memory of a message that was taken from lapin to the budget.

@@ -3,8 +3,10 @@
 
 mod broker;
 mod dropping;
+mod invalidator;
 mod limits;
 mod quorum;
+mod replaced;
 
 use ringcache_test_support::server::Directory;
 use rustix::process::Signal;
@@ -17,6 +19,7 @@ fn faults_and_kills_lose_nothing() {
     let Some(mut rabbit) = Rabbit::version_3() else { return };
     cases_of_both_versions(&rabbit);
     refusals_say_what_to_do(&rabbit);
+    replaced::a_restart_of_the_broker_is_no_gap(&mut rabbit);
     a_full_queue_and_a_silent_broker_only_delay_changes(&mut rabbit);
     let to = rabbit.settings("queue = 'mirror', format = 'value'");
     let secure = to
@@ -40,6 +43,7 @@ fn version_4_loses_nothing_at_its_limits() {
     quorum::a_saved_copy_is_used_only_if_its_original_returns(&rabbit);
     quorum::an_outdated_copy_leaves_no_old_value(&rabbit);
     limits::memory_is_bounded_in_bytes(&rabbit);
+    replaced::a_consumer_that_is_lost_without_a_cancellation_is_a_gap(&rabbit);
 }
 
 #[test]
@@ -62,6 +66,10 @@ fn cases_of_both_versions(rabbit: &Rabbit) {
     dropping::a_stop_within_the_limits_is_no_gap(rabbit);
     dropping::a_queue_that_overflows_behind_a_slow_target_is_a_gap(rabbit);
     dropping::no_burst_overflows_a_short_queue_unnoticed(rabbit);
+    dropping::a_queue_that_overflows_its_size_is_a_gap(rabbit);
+    replaced::a_queue_that_is_replaced_under_its_consumer_is_a_gap(rabbit);
+    replaced::a_queue_that_is_replaced_during_a_stop_is_a_gap(rabbit);
+    replaced::a_kill_during_the_repair_does_not_hide_the_gap(rabbit);
 }
 
 fn bad_messages_stop_the_bridge_or_become_dead_letters(rabbit: &Rabbit) {

@@ -47,12 +47,8 @@ impl QueueDeclaration {
         QueueLimits {
             ttl: self.number("x-message-ttl").map(Duration::from_millis),
             length: self.dropping_limit("x-max-length").and_then(|it| it.try_into().ok()),
+            bytes: self.dropping_limit("x-max-length-bytes"),
         }
-    }
-
-    /// Whether the queue drops messages at a size, which no count of AMQP shows.
-    pub fn drops_by_size(&self) -> bool {
-        self.dropping_limit("x-max-length-bytes").is_some()
     }
 
     /// A queue that rejects new messages tells their publishers, and drops none.

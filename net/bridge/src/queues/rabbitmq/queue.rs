@@ -9,6 +9,7 @@ use lapin::options::{BasicConsumeOptions, BasicQosOptions, QueueDeclareOptions};
 use lapin::types::{AMQPValue, FieldTable, ShortString};
 
 use super::declaration::QueueDeclaration;
+use super::limits::QueueLimits;
 use super::{ACCESS_REFUSED, Broker, NOT_FOUND, PRECONDITION_FAILED, classify, kind_of};
 use crate::error::{Error, Result};
 use crate::pipeline::PipelineContext;
@@ -46,9 +47,7 @@ pub(super) struct QueueState {
     /// An error if the user may not read the queue.
     pub queue_type: Result<QueueType>,
     pub counts: QueueCounts,
-    /// Whether the queue has been missing since the last connection.
-    pub was_deleted: bool,
-    /// Whether it was missing at this connection.
+    /// Whether the queue was missing at this connection.
     pub is_new: bool,
 }
 
@@ -69,9 +68,11 @@ impl QueueOpener {
         cx: &PipelineContext,
     ) -> Result<QueueState> {
         let earlier_type = || self.earlier_type.lock().unwrap_or_else(PoisonError::into_inner);
-        let declared = QueueCounts::fetch(&spare_channel(broker).await?, queue).await;
+        let declared = QueueCounts::fetch(&broker.spare_channel().await?, queue).await;
         let is_missing = declared.as_ref().is_err_and(|error| kind_of(error) == Some(&NOT_FOUND));
-        self.was_deleted.fetch_or(is_missing && earlier_type().is_some(), Ordering::Relaxed);
+        if is_missing && earlier_type().is_some() {
+            self.note_deletion();
+        }
         let counts = match declared {
             Ok(counts) => counts,
             Err(error) if !is_missing => return Err(classify(error)),
@@ -88,21 +89,51 @@ impl QueueOpener {
             found => found.map_err(classify),
         };
         *earlier_type() = Some(*queue_type.as_ref().unwrap_or(&QueueType::Unknown));
-        let was_deleted = self.was_deleted.swap(false, Ordering::Relaxed);
-        Ok(QueueState { queue_type, counts, was_deleted, is_new: is_missing })
+        Ok(QueueState { queue_type, counts, is_new: is_missing })
     }
+
+    /// Whether the queue has been missing since an earlier connection of this process.
+    pub fn was_deleted(&self) -> bool {
+        self.was_deleted.load(Ordering::Relaxed)
+    }
+
+    pub fn note_deletion(&self) {
+        self.was_deleted.store(true, Ordering::Relaxed);
+    }
+
+    /// Call it when the checkpoint has the deletion.
+    pub fn forget_deletion(&self) {
+        self.was_deleted.store(false, Ordering::Relaxed);
+    }
+}
+
+/// The limits in the arguments of an existing queue. Logs if it cannot read all arguments.
+pub(super) async fn find_limits(
+    broker: &Broker,
+    queue: &ShortString,
+    cx: &PipelineContext,
+) -> Result<QueueLimits> {
+    let (declaration, refusal) = find_declaration(broker, queue).await?;
+    if let Some(refusal) = refusal {
+        tracing::info!(
+            "{}: cannot read all arguments of the queue {queue}. If it drops messages, set \
+             `message_ttl`, `max_length` or `max_length_bytes`. The broker replied: {refusal}",
+            cx.name
+        );
+    }
+    Ok(declaration.limits())
 }
 
 /// Repeats the declaration of an existing queue until the broker accepts it, which changes nothing.
 /// Returns what it has learned, and the last refusal if that is not everything.
-pub(super) async fn find_declaration(
+async fn find_declaration(
     broker: &Broker,
     queue: &ShortString,
 ) -> Result<(QueueDeclaration, Option<lapin::Error>)> {
     let mut found = QueueDeclaration::plain();
     let mut last_refusal = None;
     for _ in 0..DIFFERENCES_MAX {
-        let channel = spare_channel(broker).await?;
+        let channel = broker.spare_channel().await?;
         let declared = channel.queue_declare(queue.clone(), found.options, found.arguments.clone());
         let refusal = match declared.await {
             Ok(_) => {
@@ -119,16 +150,11 @@ pub(super) async fn find_declaration(
     Ok((found, last_refusal))
 }
 
-/// A channel for a request that may fail, because the broker closes a channel after an error.
-async fn spare_channel(broker: &Broker) -> Result<Channel> {
-    broker.connection.create_channel().await.map_err(classify)
-}
-
 async fn create(broker: &Broker, queue: &ShortString, cx: &PipelineContext) -> Result<()> {
     let durable = QueueDeclaration::plain().options;
     // The broker checks the user's rights first, and then refuses the invalid length.
     let arguments = if cx.dry_run { argument("x-max-length", "check") } else { <_>::default() };
-    match spare_channel(broker).await?.queue_declare(queue.clone(), durable, arguments).await {
+    match broker.spare_channel().await?.queue_declare(queue.clone(), durable, arguments).await {
         Err(error) if cx.dry_run && kind_of(&error) == Some(&PRECONDITION_FAILED) => {}
         created => {
             let missing = format!("the queue {queue} does not exist, and cannot be created");

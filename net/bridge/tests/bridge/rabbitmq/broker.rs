@@ -8,7 +8,7 @@ use lapin::options::{BasicGetOptions, QueueDeclareOptions};
 use lapin::types::{AMQPValue, FieldTable};
 use lapin::{Channel, Connection};
 use ringcache_test_support::ports::free_port;
-use ringcache_test_support::process::Process;
+use ringcache_test_support::process::{Process, Signal};
 use ringcache_test_support::server::Directory;
 use serde_json::json;
 
@@ -85,6 +85,13 @@ impl Rabbit {
         }
     }
 
+    /// Stops the broker in an orderly way, and starts it again.
+    pub fn restart(&mut self) {
+        self.process.signal(Signal::TERM);
+        self.process.wait();
+        self.wait_until_ready(self.process.log().len());
+    }
+
     pub fn settings(&self, more: &str) -> String {
         format!("type = 'rabbitmq', url = 'amqp://127.0.0.1:{}', {more}", self.port)
     }
@@ -111,13 +118,14 @@ impl Rabbit {
     }
 
     pub fn declare(&self, queue: &str, arguments: &[(&str, AMQPValue)]) {
-        let mut table = FieldTable::default();
-        for (name, value) in arguments {
-            table.insert((*name).into(), value.clone());
-        }
-        let options = QueueDeclareOptions { durable: true, ..Default::default() };
+        self.with_channel(async |channel| declare_on(channel, queue, arguments).await);
+    }
+
+    /// Deletes a queue, and declares it again without a pause.
+    pub fn replace(&self, queue: &str, arguments: &[(&str, AMQPValue)]) {
         self.with_channel(async |channel| {
-            channel.queue_declare(queue.into(), options, table).await
+            channel.queue_delete(queue.into(), <_>::default()).await?;
+            declare_on(channel, queue, arguments).await
         });
     }
 
@@ -165,6 +173,19 @@ impl Rabbit {
             self.with_channel(async |channel| channel.basic_get(queue.into(), options).await);
         message.map(|message| message.delivery.data)
     }
+}
+
+async fn declare_on(
+    channel: &Channel,
+    queue: &str,
+    arguments: &[(&str, AMQPValue)],
+) -> lapin::Result<()> {
+    let mut table = FieldTable::default();
+    for (name, value) in arguments {
+        table.insert((*name).into(), value.clone());
+    }
+    let options = QueueDeclareOptions { durable: true, ..Default::default() };
+    channel.queue_declare(queue.into(), options, table).await.map(drop)
 }
 
 /// Returns a folder with the broker's libraries but no plugins, which it would load at each start.

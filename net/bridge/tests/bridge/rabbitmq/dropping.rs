@@ -1,46 +1,10 @@
-//! Queues that drop messages at a TTL or at a maximum length.
+//! Queues that drop messages at a TTL, a maximum length or a maximum size.
 
 use lapin::types::AMQPValue;
-use ringcache_test_support::server::Directory;
 
 use super::broker::{Rabbit, text};
-use crate::harness::{Bridge, Node, wait_for};
-
-/// A pipeline that deletes the keys that a queue names.
-struct Invalidator<'a> {
-    rabbit: &'a Rabbit,
-    queue: &'a str,
-    node: Node,
-    folder: Directory,
-}
-
-impl<'a> Invalidator<'a> {
-    fn new(rabbit: &'a Rabbit, queue: &'a str, arguments: &[(&str, AMQPValue)]) -> Self {
-        rabbit.declare(queue, arguments);
-        let folder = Directory::create();
-        Self { rabbit, queue, node: Node::start(&folder, &[]), folder }
-    }
-
-    /// Returns when the bridge has repaired the gaps of its start, and is reading the queue.
-    fn start(&self, settings: &str) -> Bridge {
-        let record = "record = { key = 'user:{id}', invalidate = true }";
-        let from = format!("queue = '{}', {record}{settings}", self.queue);
-        let bridge = Bridge::start(&self.folder, &self.rabbit.consuming(&self.node, &from));
-        self.node.connect().set("user:0", "old");
-        wait_for("the bridge reads", || {
-            self.rabbit.publish(self.queue, br#"{"id":0}"#);
-            self.rabbit.counts(self.queue) == (0, 1) && self.node.connect().get("user:0").is_none()
-        });
-        bridge
-    }
-
-    fn stop_and_miss_a_change(&self, bridge: Bridge) {
-        bridge.stop();
-        wait_for("the consumer ends", || self.rabbit.counts(self.queue).1 == 0);
-        self.node.connect().set("user:1", "old");
-        self.rabbit.publish(self.queue, br#"{"id":1}"#);
-    }
-}
+use super::invalidator::Invalidator;
+use crate::harness::wait_for;
 
 pub fn messages_that_expire_during_a_stop_are_a_gap(rabbit: &Rabbit) {
     for kind in ["classic", "quorum"] {
@@ -107,4 +71,34 @@ pub fn no_burst_overflows_a_short_queue_unnoticed(rabbit: &Rabbit) {
         rabbit.publish_all("bursting", (1..600).map(|id| format!(r#"{{"id":{id}}}"#)));
         wait_for("all keys are deleted", || keys.iter().all(|key| client.get(key).is_none()));
     }
+}
+
+pub fn a_queue_that_overflows_its_size_is_a_gap(rabbit: &Rabbit) {
+    let message = |id: u32| format!(r#"{{"id":{id},"padding":"{:080}"}}"#, 0);
+    for kind in ["classic", "quorum"] {
+        let queue = format!("bytes-{kind}");
+        let arguments =
+            [("x-queue-type", text(kind)), ("x-max-length-bytes", AMQPValue::LongInt(10_000))];
+        let pipeline = Invalidator::new(rabbit, &queue, &arguments);
+        let bridge = pipeline.start("");
+        pipeline.node.connect().set("user:kept", "current");
+        for _ in 0..15 {
+            rabbit.publish_all(&queue, (10..20).map(message));
+            pipeline.wait_until_read();
+        }
+        assert!(pipeline.node.connect().get("user:kept").is_some(), "there was no backlog");
+
+        pipeline.stop_and_miss_a_change(bridge);
+        rabbit.publish_all(&queue, (100..300).map(message));
+        let mut bridge = pipeline.start("");
+        bridge.process.wait_for_log("may have reached its maximum size");
+        pipeline.node.wait_for_value("user:1", None);
+    }
+    // The same limit in a policy.
+    let pipeline = Invalidator::new(rabbit, "bytes-policy", &[]);
+    pipeline.stop_and_miss_a_change(pipeline.start(", max_length_bytes = 10000"));
+    rabbit.take("bytes-policy");
+    rabbit.publish_all("bytes-policy", (100..190).map(message));
+    let _bridge = pipeline.start(", max_length_bytes = 10000");
+    pipeline.node.wait_for_value("user:1", None);
 }

@@ -198,6 +198,8 @@ pub fn only_a_classic_queue_is_created_again(rabbit: &Rabbit) {
     bridge.process.wait_for_log("created the queue own");
     rabbit.delete("own");
     wait_for("the new queue", || bridge.process.log().matches("created the queue").count() == 2);
+    rabbit.publish("own", set(2, 1).as_bytes());
+    wait_for_keys(&node, 2..3);
     drop(bridge);
 
     // A queue can also expire while the bridge is stopped.
