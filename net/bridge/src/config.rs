@@ -89,6 +89,9 @@ impl Config {
                 (kafka.state, kafka.writes_to_cache) =
                     (config.state.clone(), pipeline.to.cache().is_some());
             }
+            if let SourceConfig::Rabbitmq(rabbit) = &mut pipeline.from {
+                rabbit.state.clone_from(&config.state);
+            }
             if let TargetConfig::Site(site) = &mut pipeline.to {
                 site.folder = config.state.join(format!("{name}.spool"));
             }

@@ -70,6 +70,8 @@ fn cases_of_both_versions(rabbit: &Rabbit) {
     replaced::a_queue_that_is_replaced_under_its_consumer_is_a_gap(rabbit);
     replaced::a_queue_that_is_replaced_during_a_stop_is_a_gap(rabbit);
     replaced::a_kill_during_the_repair_does_not_hide_the_gap(rabbit);
+    replaced::another_bridge_does_not_hide_the_gap(rabbit);
+    replaced::the_owner_has_time_to_declare_a_classic_queue_again(rabbit);
 }
 
 fn bad_messages_stop_the_bridge_or_become_dead_letters(rabbit: &Rabbit) {

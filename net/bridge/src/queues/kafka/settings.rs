@@ -19,6 +19,7 @@ use crate::change::{Action, Change, KeyShare};
 use crate::error::{Error, Result};
 use crate::gap::{GapKind, OnGap};
 use crate::json;
+use crate::queues::bridge_identity;
 use crate::queues::debezium::EventDecoder;
 use crate::queues::message::{DecodedMessage, MessageKind};
 use crate::queues::message::{Format, MESSAGE_BYTES_MAX, Message, RecordRule, too_large};
@@ -126,10 +127,9 @@ impl KafkaSourceConfig {
         let mut config =
             self.access.config(if self.has_classic_protocol() { &timeouts } else { &[] })?;
         if self.chooses_instance() {
-            let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+            let (host, state) = bridge_identity(&self.state);
             // A static member returns to its old partitions, so more of them need a new member.
-            let place =
-                (host, std::path::absolute(&self.state).ok(), &self.access.topic, partitions);
+            let place = (host, state, &self.access.topic, partitions);
             let hash = xxhash_rust::xxh3::xxh3_64(format!("{place:?}").as_bytes());
             config.set("group.instance.id", format!("{pipeline:.200}-{hash:016x}"));
         }

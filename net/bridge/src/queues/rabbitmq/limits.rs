@@ -38,8 +38,9 @@ pub(super) struct ReadProgress {
     /// All messages from before this time are written, or covered by a repair. It is zero while a
     /// repair is owed.
     pub caught_up_at: Duration,
-    /// The size of the messages that were read since that time, if the queue has a maximum size.
-    /// AMQP does not show a queue's size, but each message of a backlog is read in the end.
+    /// The size of the messages that were read since that time, multiplied by the number of
+    /// consumers. AMQP does not show a queue's size, but at least one consumer reads such a share of
+    /// a backlog. It stays zero if the queue has no maximum size.
     pub backlog_bytes: u64,
 }
 
@@ -58,6 +59,8 @@ pub(super) struct LimitWatch {
     sampled_at: Duration,
     /// The backlog at the last sample.
     sampled_bytes: u64,
+    /// The consumers at the last sample, which divide a backlog among them.
+    consumers: u32,
     /// Whether the broker had no more messages to send at the last sample.
     was_empty: bool,
 }
@@ -72,6 +75,7 @@ impl LimitWatch {
             full_since: progress.caught_up_at.is_zero().then_some(Duration::ZERO),
             sampled_at: Duration::ZERO,
             sampled_bytes: 0,
+            consumers: 1,
             was_empty: false,
         })
     }
@@ -97,7 +101,7 @@ impl LimitWatch {
 
     pub fn note_message(&mut self, body_bytes: usize) {
         if self.limits.bytes.is_some() {
-            self.progress.backlog_bytes += body_bytes as u64;
+            self.progress.backlog_bytes += body_bytes as u64 * u64::from(self.consumers);
         }
     }
 
@@ -110,6 +114,7 @@ impl LimitWatch {
     pub fn sample(&mut self, now: Duration, counts: QueueCounts) -> Option<&'static str> {
         self.sampled_at = now;
         self.sampled_bytes = self.progress.backlog_bytes;
+        self.consumers = counts.consumers.max(1);
         // A quorum queue whose leader does not answer reports no consumers and no messages.
         self.was_empty = counts.ready_messages == 0 && counts.consumers > 0;
         let peak = counts.ready_messages.saturating_add(self.prefetch_max().unwrap_or(0));
@@ -206,6 +211,19 @@ mod tests {
         assert_eq!(gaps_by_size(false, &backlog), [3]);
         assert_eq!(gaps_by_size(true, &backlog), [3]);
         assert_eq!(gaps_by_size(false, &[(300, 0), (300, 0), (0, 0)]), [1], "it was prefetched");
+    }
+
+    #[test]
+    fn a_share_of_the_backlog_is_enough_among_several_consumers() {
+        let limits = QueueLimits { bytes: Some(1000), ..QueueLimits::default() };
+        let found = [2, 3].map(|consumers| {
+            let counts = QueueCounts { ready_messages: 0, consumers };
+            let mut watch = LimitWatch::new(limits, ReadProgress::at(START)).unwrap();
+            watch.sample(START, counts);
+            watch.note_message(200);
+            watch.sample(START, counts).is_some()
+        });
+        assert_eq!(found, [false, true]);
     }
 
     #[test]

@@ -20,8 +20,9 @@ pub(super) struct QueuePosition {
     caught_up_ms: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     backlog_bytes: Option<u64>,
-    #[serde(skip_serializing_if = "Not::not")]
-    pub has_sentinel: bool,
+    /// The name of the [`Sentinel`](super::sentinel::Sentinel) that was bound to the queue.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sentinel: Option<String>,
     /// Whether the deletion of an earlier queue has not been repaired yet.
     #[serde(skip_serializing_if = "Not::not")]
     pub was_deleted: bool,

@@ -2,20 +2,22 @@
 //! taking a message.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
 use lapin::Channel;
 use lapin::options::{BasicConsumeOptions, BasicQosOptions, QueueDeclareOptions};
 use lapin::types::{AMQPValue, FieldTable, ShortString};
 
 use super::declaration::QueueDeclaration;
-use super::limits::QueueLimits;
 use super::{ACCESS_REFUSED, Broker, NOT_FOUND, PRECONDITION_FAILED, classify, kind_of};
 use crate::error::{Error, Result};
 use crate::pipeline::PipelineContext;
 
 /// More than the options and arguments that the broker compares.
 const DIFFERENCES_MAX: usize = 32;
+/// How long the owner of a deleted classic queue has to declare it again.
+const OWNER_TIME_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum QueueType {
@@ -55,12 +57,13 @@ pub(super) struct QueueState {
 #[derive(Clone, Default)]
 pub(super) struct QueueOpener {
     earlier_type: Arc<Mutex<Option<QueueType>>>,
+    missing_since: Arc<Mutex<Option<Instant>>>,
     was_deleted: Arc<AtomicBool>,
 }
 
 impl QueueOpener {
     /// Creates a missing queue, except in a dry run. Errors: the user may not create it, or it was
-    /// deleted while the pipeline ran and was not a classic queue.
+    /// deleted while the pipeline ran and is left to its owner.
     pub async fn open(
         &self,
         broker: &Broker,
@@ -73,13 +76,18 @@ impl QueueOpener {
         if is_missing && earlier_type().is_some() {
             self.note_deletion();
         }
+        let has_waited = is_missing
+            && self.missing_since().get_or_insert_with(Instant::now).elapsed() >= OWNER_TIME_MAX;
+        // The owner could not declare it again if a queue with other arguments had its name.
+        let is_left_to_owner =
+            earlier_type().is_some_and(|earlier| earlier != QueueType::Classic || !has_waited);
         let counts = match declared {
             Ok(counts) => counts,
             Err(error) if !is_missing => return Err(classify(error)),
-            // Its owner could not declare it again if a queue of another type had its name.
-            Err(_) if earlier_type().is_some_and(|earlier| earlier != QueueType::Classic) => {
+            Err(_) if is_left_to_owner => {
                 return Err(Error::transient(format!(
-                    "the queue {queue} was deleted: create it again with its type and arguments"
+                    "the queue {queue} was deleted: create it again with its type, arguments and \
+                     bindings"
                 )));
             }
             Err(_) => create(broker, queue, cx).await.map(|()| QueueCounts::default())?,
@@ -89,7 +97,12 @@ impl QueueOpener {
             found => found.map_err(classify),
         };
         *earlier_type() = Some(*queue_type.as_ref().unwrap_or(&QueueType::Unknown));
+        *self.missing_since() = None;
         Ok(QueueState { queue_type, counts, is_new: is_missing })
+    }
+
+    fn missing_since(&self) -> MutexGuard<'_, Option<Instant>> {
+        self.missing_since.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Whether the queue has been missing since an earlier connection of this process.
@@ -107,47 +120,36 @@ impl QueueOpener {
     }
 }
 
-/// The limits in the arguments of an existing queue. Logs if it cannot read all arguments.
-pub(super) async fn find_limits(
+/// Repeats the declaration of an existing queue until the broker accepts it, which changes nothing.
+/// Returns what it has learned, and warns if that is not everything.
+pub(super) async fn find_declaration(
     broker: &Broker,
     queue: &ShortString,
     cx: &PipelineContext,
-) -> Result<QueueLimits> {
-    let (declaration, refusal) = find_declaration(broker, queue).await?;
-    if let Some(refusal) = refusal {
-        tracing::info!(
-            "{}: cannot read all arguments of the queue {queue}. If it drops messages, set \
-             `message_ttl`, `max_length` or `max_length_bytes`. The broker replied: {refusal}",
-            cx.name
-        );
-    }
-    Ok(declaration.limits())
-}
-
-/// Repeats the declaration of an existing queue until the broker accepts it, which changes nothing.
-/// Returns what it has learned, and the last refusal if that is not everything.
-async fn find_declaration(
-    broker: &Broker,
-    queue: &ShortString,
-) -> Result<(QueueDeclaration, Option<lapin::Error>)> {
+) -> Result<QueueDeclaration> {
     let mut found = QueueDeclaration::plain();
-    let mut last_refusal = None;
+    let mut refusal = String::new();
     for _ in 0..DIFFERENCES_MAX {
         let channel = broker.spare_channel().await?;
-        let declared = channel.queue_declare(queue.clone(), found.options, found.arguments.clone());
-        let refusal = match declared.await {
+        match channel.queue_declare(queue.clone(), found.options, found.arguments.clone()).await {
             Ok(_) => {
                 channel.close(200, "".into()).await.map_err(classify)?;
-                return Ok((found, None));
+                return Ok(found);
             }
             Err(error) if kind_of(&error).is_none() => return Err(classify(error)),
-            Err(refusal) => last_refusal.insert(refusal),
-        };
-        if found.correct(&refusal.to_string()).is_none() {
+            Err(error) => refusal = error.to_string(),
+        }
+        if found.correct(&refusal).is_none() {
             break;
         }
     }
-    Ok((found, last_refusal))
+    tracing::warn!(
+        "{}: cannot read all arguments of the queue {queue}. If it drops messages, that leaves \
+         stale values unless you set `message_ttl`, `max_length` or `max_length_bytes`. The \
+         broker replied: {refusal}",
+        cx.name
+    );
+    Ok(found)
 }
 
 async fn create(broker: &Broker, queue: &ShortString, cx: &PipelineContext) -> Result<()> {
@@ -163,7 +165,8 @@ async fn create(broker: &Broker, queue: &ShortString, cx: &PipelineContext) -> R
     }
     tracing::warn!(
         "{}: {} the queue {queue}, which was missing, with the broker's default type (usually \
-         classic) and no arguments. For a quorum queue, create it before the bridge starts",
+         classic), no arguments and no bindings. For a quorum queue, create it before the bridge \
+         starts",
         cx.name,
         if cx.dry_run { "would create" } else { "created" },
     );

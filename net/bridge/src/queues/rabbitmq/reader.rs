@@ -41,14 +41,14 @@ pub(super) struct QueueReader {
 }
 
 impl QueueReader {
-    /// Looks for the queue's sentinel, except in a dry run. It takes no message.
+    /// Looks for `sentinel`, except in a dry run. It takes no message.
     pub async fn new(
         broker: Broker,
         queue: ShortString,
+        sentinel: Sentinel,
         opener: &QueueOpener,
         cx: &PipelineContext,
     ) -> Result<Self> {
-        let sentinel = Sentinel::of(&queue);
         let sentinel_state =
             if cx.dry_run { SentinelState::Forbidden } else { sentinel.find(&broker).await? };
         Ok(Self {
@@ -65,13 +65,18 @@ impl QueueReader {
         })
     }
 
-    pub fn sentinel_state(&self) -> SentinelState {
-        self.sentinel_state
+    pub fn is_sentinel_missing(&self) -> bool {
+        self.sentinel_state == SentinelState::Missing
+    }
+
+    /// The name of the sentinel, if it is bound to the queue.
+    pub fn sentinel(&self) -> Option<&str> {
+        (self.sentinel_state == SentinelState::Bound).then(|| self.sentinel.name())
     }
 
     /// Creates a missing sentinel, or warns that the user may not.
     pub async fn create_sentinel(&mut self) -> Result<()> {
-        if self.sentinel_state == SentinelState::Missing {
+        if self.is_sentinel_missing() {
             let creating = self.sentinel.create(&self.broker);
             self.sentinel_state = with_timeout(self.cx.timeout, "RabbitMQ", creating).await?;
         }
@@ -79,10 +84,9 @@ impl QueueReader {
             tracing::warn!(
                 "{}: cannot notice if the queue {} is deleted and declared again while the bridge \
                  is disconnected: grant the user `write` on the queue, and `configure` and `read` \
-                 on the exchange {}",
+                 on the exchanges ringcache-bridge.*",
                 self.cx.name,
-                self.queue,
-                self.sentinel.name()
+                self.queue
             );
         }
         Ok(())

@@ -1,16 +1,20 @@
 //! Tells a queue from a later one with the same name, for which AMQP has no request.
 
+use std::path::Path;
+
 use lapin::options::{ExchangeDeclareOptions, ExchangeDeleteOptions, QueueBindOptions};
 use lapin::types::{FieldTable, ShortString};
 use lapin::{Channel, ExchangeKind};
 
 use super::{ACCESS_REFUSED, Broker, PRECONDITION_FAILED, classify, kind_of};
 use crate::error::Result;
-
-const NAME_PREFIX: &str = "ringcache-bridge.";
+use crate::queues::bridge_identity;
 
 /// An exchange that is bound to a queue, and carries no messages. The broker deletes it together
-/// with the queue. All bridges of a queue share it, so that starts leave no exchanges behind.
+/// with the queue.
+///
+/// Each pipeline of each bridge has its own, because a bridge that creates a shared one again would
+/// hide the deletion from the others.
 pub(super) struct Sentinel {
     queue: ShortString,
     name: ShortString,
@@ -20,15 +24,19 @@ pub(super) struct Sentinel {
 pub(super) enum SentinelState {
     Bound,
     Missing,
-    /// The user may not configure the exchange.
+    /// The user may not create the exchange or its binding.
     Forbidden,
 }
 
 impl Sentinel {
-    pub fn of(queue: &ShortString) -> Self {
-        let name = ShortString::try_new(format!("{NAME_PREFIX}{queue}")).unwrap_or_else(|_| {
-            let hash = xxhash_rust::xxh3::xxh3_64(queue.as_str().as_bytes());
-            format!("{NAME_PREFIX}{hash:016x}").into()
+    /// Prefers the `saved` name, because a `state` directory can move to another host. A new name
+    /// is the same at each start, so that a lost checkpoint leaves no exchange behind.
+    pub fn new(queue: &ShortString, saved: Option<&str>, state: &Path, pipeline: &str) -> Self {
+        let saved = saved.and_then(|name| ShortString::try_new(name).ok());
+        let name = saved.unwrap_or_else(|| {
+            let place = (bridge_identity(state), pipeline, queue.as_str());
+            let hash = xxhash_rust::xxh3::xxh3_64(format!("{place:?}").as_bytes());
+            format!("ringcache-bridge.{hash:016x}").into()
         });
         Self { queue: queue.clone(), name }
     }
@@ -73,7 +81,11 @@ impl Sentinel {
         };
         match creating.await {
             Ok(()) => Ok(SentinelState::Bound),
-            Err(error) if kind_of(&error) == Some(&ACCESS_REFUSED) => Ok(SentinelState::Forbidden),
+            Err(error) if kind_of(&error) == Some(&ACCESS_REFUSED) => {
+                // This deletes an exchange that the user may declare, but not bind.
+                self.find(broker).await?;
+                Ok(SentinelState::Forbidden)
+            }
             Err(error) => Err(classify(error)),
         }
     }

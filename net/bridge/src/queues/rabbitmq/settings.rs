@@ -1,6 +1,7 @@
 //! The settings of a source, and the rules that follow from them. No I/O.
 
 use std::num::{NonZeroU16, NonZeroU32, NonZeroU64, NonZeroUsize};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -38,6 +39,9 @@ pub(crate) struct RabbitSourceConfig {
     max_length: Option<NonZeroU32>,
     max_length_bytes: Option<NonZeroU64>,
     on_gap: Option<OnGap>,
+    /// The bridge's `state` directory.
+    #[serde(skip)]
+    pub(crate) state: PathBuf,
     #[serde(skip)]
     pub(super) opener: QueueOpener,
     /// The average size of a change in the last batch, kept between connections.

@@ -16,12 +16,13 @@ use lapin::message::Delivery;
 use serde_json::Value;
 
 use super::content::MessageContent;
+use super::declaration::QueueDeclaration;
 use super::inflow::Inflow;
-use super::limits::{LimitWatch, QueueLimits, ReadProgress};
+use super::limits::{LimitWatch, ReadProgress};
 use super::position::{QueuePosition, SavedCopy};
-use super::queue::{QueueCounts, QueueType, find_limits};
+use super::queue::{QueueCounts, QueueType, find_declaration};
 use super::reader::QueueReader;
-use super::sentinel::SentinelState;
+use super::sentinel::Sentinel;
 use super::settings::RabbitSourceConfig;
 use super::{Broker, short_string};
 use crate::change::{Batch, Change, unix_time};
@@ -61,6 +62,7 @@ pub(crate) struct RabbitSource {
     /// The counts before the consumer started, less the messages that it has read one at a time.
     counts: QueueCounts,
     pace: Pace,
+    dry_run_refusal: Option<&'static str>,
     /// The position at which the source was opened, until the first read.
     opened_at: Option<QueuePosition>,
     /// The repair of a gap, until the next read.
@@ -96,24 +98,24 @@ impl RabbitSource {
                 )));
             }
         };
+        let mut declaration = QueueDeclaration::plain();
         // A declaration would create the queue that a dry run has left missing.
-        let declared = if state.is_new {
-            QueueLimits::default()
-        } else {
-            find_limits(&broker, &queue, cx).await?
-        };
-        let reader = QueueReader::new(broker, queue, &config.opener, cx).await?;
+        if !state.is_new {
+            declaration = find_declaration(&broker, &queue, cx).await?;
+        }
+        let saved = position.and_then(|position| QueuePosition::parse(position, &config.queue));
+        let saved_sentinel = saved.as_ref().and_then(|saved| saved.sentinel.as_deref());
+        let sentinel = Sentinel::new(&queue, saved_sentinel, &config.state, &cx.name);
+        let reader = QueueReader::new(broker, queue, sentinel, &config.opener, cx).await?;
 
         let now = unix_time();
-        let saved = position.and_then(|position| QueuePosition::parse(position, &config.queue));
         let progress = saved.as_ref().map_or(ReadProgress::at(now), QueuePosition::progress);
-        let mut limits = LimitWatch::new(declared.min(config.stated_limits()), progress);
+        let mut limits =
+            LimitWatch::new(declaration.limits().min(config.stated_limits()), progress);
         let dropping = limits.as_mut().and_then(|watch| watch.sample(now, state.counts));
-        let is_sentinel_missing = reader.sentinel_state() == SentinelState::Missing;
         let was_deleted = config.opener.was_deleted()
-            || saved.as_ref().is_some_and(|saved| {
-                state.is_new || saved.was_deleted || saved.has_sentinel && is_sentinel_missing
-            });
+            || saved_sentinel.is_some() && reader.is_sentinel_missing()
+            || saved.as_ref().is_some_and(|saved| state.is_new || saved.was_deleted);
         let cause = was_deleted.then_some("was deleted").or(dropping);
         let repair = cause.map(|cause| config.handle_gap(cause, cx)).transpose()?;
         // A saved copy is obsolete if its queue is gone.
@@ -127,6 +129,7 @@ impl RabbitSource {
             reader,
             counts: state.counts,
             pace,
+            dry_run_refusal: dry_run_refusal(pace, &declaration, state.is_new),
             opened_at: Some(position),
             repair,
             limits: limits.filter(|_| !cx.dry_run),
@@ -141,7 +144,7 @@ impl RabbitSource {
     fn position(&self) -> QueuePosition {
         let progress = self.limits.as_ref().map(LimitWatch::progress);
         let mut position = QueuePosition::new(&self.config.queue, progress);
-        position.has_sentinel = self.reader.sentinel_state() == SentinelState::Bound;
+        position.sentinel = self.reader.sentinel().map(str::to_owned);
         position
     }
 
@@ -317,11 +320,10 @@ impl Source for RabbitSource {
     }
 
     async fn read(&mut self) -> Result<Option<Batch>> {
-        if self.cx.dry_run && self.pace != Pace::Prefetching {
-            return Err(Error::fatal(
-                "a dry run would count against the delivery limit of a quorum queue: use `check`, \
-                 or a classic queue with sample messages",
-            ));
+        if let Some(refusal) = self.dry_run_refusal.filter(|_| self.cx.dry_run) {
+            return Err(Error::fatal(format!(
+                "{refusal}: use `check`, or a classic queue with sample messages"
+            )));
         }
         if let Some((received, position)) = self.next.take() {
             let mut batch = Batch { position, ..Batch::default() };
@@ -371,5 +373,22 @@ impl Source for RabbitSource {
         }
         let Some((tag, _)) = std::mem::take(&mut self.accepted).pop() else { return Ok(()) };
         self.reader.acknowledge(tag).await
+    }
+}
+
+/// Why a dry run must not subscribe to a queue.
+fn dry_run_refusal(
+    pace: Pace,
+    declaration: &QueueDeclaration,
+    is_missing: bool,
+) -> Option<&'static str> {
+    if is_missing {
+        Some("a dry run cannot read a queue that does not exist")
+    } else if pace != Pace::Prefetching {
+        Some("a dry run would count against the delivery limit of a quorum queue")
+    } else if declaration.options.auto_delete {
+        Some("the end of a dry run would delete an auto-delete queue with its messages")
+    } else {
+        None
     }
 }

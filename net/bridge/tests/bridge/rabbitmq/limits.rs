@@ -1,5 +1,6 @@
 //! The limits of a user's rights, and of the bridge's memory.
 
+use lapin::options::QueueDeclareOptions;
 use ringcache_test_support::server::Directory;
 
 use super::broker::{Rabbit, text};
@@ -25,6 +26,16 @@ pub fn check_finds_missing_rights_and_streams(rabbit: &Rabbit) {
     check("read", from("queue = 'absent'")).fails_with("does not exist, and cannot be created");
     check("configure", from("queue = 'absent'")).fails_with("grant the user `read`");
     assert!(check("guest", from("queue = 'absent'")).succeeds().contains("would create"));
+
+    let dry_run = |more| Bridge::start_with(&folder, &from(more), &["run", "--dry-run"]);
+    dry_run("queue = 'absent'").fails_with("cannot read a queue that does not exist");
+    let options = QueueDeclareOptions { durable: true, auto_delete: true, ..Default::default() };
+    rabbit.with_channel(async |channel| {
+        channel.queue_declare("auto".into(), options, <_>::default()).await
+    });
+    rabbit.publish("auto", br#"{"key":"a","value":"1"}"#);
+    dry_run("queue = 'auto'").fails_with("would delete an auto-delete queue");
+    assert_eq!(rabbit.counts("auto"), (1, 0));
 
     rabbit.declare("stream", &[("x-queue-type", text("stream"))]);
     check("guest", from("queue = 'stream'")).fails_with("is a stream");

@@ -52,6 +52,27 @@ pub fn a_queue_that_is_replaced_during_a_stop_is_a_gap(rabbit: &Rabbit) {
     }
 }
 
+/// The other bridge has no checkpoint, so it cannot know of the earlier queue.
+pub fn another_bridge_does_not_hide_the_gap(rabbit: &Rabbit) {
+    let pipeline = Invalidator::new(rabbit, "replaced-shared", &[]);
+    pipeline.stop_and_miss_a_change(pipeline.start(""));
+    pipeline.replace_queue();
+    let other = Invalidator::new(rabbit, "replaced-shared", &[]);
+    other.start("").stop();
+    let _bridge = pipeline.start("");
+    assert_eq!(pipeline.node.connect().get("user:1"), None);
+}
+
+pub fn the_owner_has_time_to_declare_a_classic_queue_again(rabbit: &Rabbit) {
+    let pipeline = Invalidator::new(rabbit, "owned", &[("x-max-length", 1000.into())]);
+    let mut bridge = pipeline.start("");
+    pipeline.node.connect().set("user:1", "old");
+    rabbit.delete("owned");
+    bridge.process.wait_for_log("the queue owned was deleted: create it again");
+    rabbit.declare("owned", &[("x-max-length", 2000.into())]);
+    pipeline.node.wait_for_value("user:1", None);
+}
+
 /// The new queue has its sentinel before the repair is complete.
 pub fn a_kill_during_the_repair_does_not_hide_the_gap(rabbit: &Rabbit) {
     let pipeline = Invalidator::new(rabbit, "replaced-killed", &[]);
