@@ -253,6 +253,13 @@ impl<'m> Migration<'m> {
         let mut totals = session.copy_all().await?;
         session.confirm(&mut totals).await?;
         self.log("copied", &totals);
+        if totals.iter().any(|totals| totals.foreign > 0) {
+            tracing::warn!(
+                "the keys that are `written by others` keep their state in the new cache. Unless \
+                 clients have already moved there, that state may be stale: send flush_all to the \
+                 new cache, and run again"
+            );
+        }
         if self.options.once {
             return Ok(totals);
         }

@@ -46,10 +46,11 @@ impl<'m> Copier<'m> {
     pub async fn connect(migration: &'m Migration<'m>, cache_bytes: u64) -> Result<Self> {
         let connecting = async { migration.to.access.connect().await?.with_lock_prefixes().await };
         let connection = with_timeout(migration.timeout, "the new cache", connecting).await?;
-        let copies = Copies { connection, marks: &migration.marks, backdated: 0 };
         let page_bytes = (cache_bytes / PAGES_PER_CACHE_MIN)
             .clamp(*PAGE_BYTES.start(), *PAGE_BYTES.end()) as usize;
-        let old = OldFleet::connect(migration).await?;
+        let mut old = OldFleet::connect(migration).await?;
+        let earlier_versions = old.earlier_versions().await?;
+        let copies = Copies { connection, marks: &migration.marks, earlier_versions, backdated: 0 };
         Ok(Self { migration, old, copies, ages: None, page_bytes, logged_keys: 0 })
     }
 

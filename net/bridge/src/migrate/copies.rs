@@ -1,6 +1,7 @@
 //! Compares originals with their copies in the new cache, and corrects the copies.
 
 use bytes::Bytes;
+use ringcache_engine::Version;
 use ringcache_protocol::client::{CopyAge, MetaCode, MetaReply};
 use serde::{Deserialize, Serialize};
 
@@ -62,6 +63,8 @@ pub(super) struct Comparison {
 pub(super) struct Copies<'m> {
     pub connection: CacheConnection,
     pub marks: &'m CopyMarks,
+    /// For each old server, the version up to which a client's record is older than its values.
+    pub earlier_versions: Vec<Version>,
     /// The commands of [`Copies::backdate`] whose replies are unread.
     pub backdated: usize,
 }
@@ -116,6 +119,11 @@ impl Copies<'_> {
                 {
                     KeyStatus::Skipped(LeftoverReason::Duplicates)
                 }
+                (Ok(Action::Set { .. }), Some(unique))
+                    if self.is_earlier(unique, servers[at]) && !has_value[at] =>
+                {
+                    KeyStatus::Skipped(LeftoverReason::StaleRecords)
+                }
                 (_, None) => KeyStatus::Absent,
                 _ if mark.is_some() => KeyStatus::Deleted,
                 _ => KeyStatus::Foreign,
@@ -124,6 +132,11 @@ impl Copies<'_> {
             Comparison { key, status, server, unique, sent_bytes: 0, original, mark }
         };
         Ok(originals.into_iter().enumerate().map(compare).collect())
+    }
+
+    /// Whether a client wrote the record with this CAS `unique` before `server` was last empty.
+    fn is_earlier(&self, unique: u64, server: u16) -> bool {
+        (MARKS.end..=self.earlier_versions[usize::from(server)].0).contains(&unique)
     }
 
     /// Returns the indexes of those `copies`, given with their marks, whose expiry has changed.

@@ -34,6 +34,9 @@ pub(super) enum LeftoverReason {
     Locks,
     /// Keys that are not on the server that --client-hashing selects; another client may use them
     Misplaced,
+    /// Keys that have a stale value in the new cache, written before the old server was last
+    /// flushed or restarted, as in a rollback
+    StaleRecords,
 }
 
 impl LeftoverReason {
@@ -66,6 +69,11 @@ impl LeftoverReason {
             Self::OldCopies => {
                 "the new cache forbids dumps and was not empty, so it may hold copies of deleted \
                  keys from an earlier run: start it without --disable-admin and -X"
+            }
+            Self::StaleRecords => {
+                "the new cache has a different value from before the old server was flushed or \
+                 restarted, so its other records may be stale too: send flush_all to the new \
+                 cache, and run again"
             }
         }
     }

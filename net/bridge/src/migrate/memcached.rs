@@ -19,6 +19,9 @@ use crate::error::Result;
 use crate::fleet::{KeySink, dump_keys, field, key_field, start_watching};
 use crate::server_url::ServerUrl;
 
+/// The time of memcached's own clock at its start.
+const CLOCK_START_SECONDS: u64 = 60;
+
 pub(super) struct Memcached {
     config: CacheConfig,
     connection: CacheConnection,
@@ -112,6 +115,16 @@ impl OldServer for Memcached {
 
     async fn key_count(&mut self) -> Result<Option<u64>> {
         Ok(read_stats(&mut self.connection, ["curr_items"]).await?[0])
+    }
+
+    async fn time_since_empty(&mut self) -> Result<Option<Duration>> {
+        let [Some(uptime)] = read_stats(&mut self.connection, ["uptime"]).await? else {
+            return Ok(None);
+        };
+        // This is 0 before the first flush, and in the future if a flush is delayed.
+        let flushed_at = self.connection.stats("stats settings").await?.number("oldest");
+        let since_flush = (uptime + CLOCK_START_SECONDS).checked_sub(flushed_at.unwrap_or(0));
+        Ok(Some(Duration::from_secs(since_flush.map_or(uptime, |seconds| seconds.min(uptime)))))
     }
 
     async fn has_lagging_follower(&mut self) -> Result<bool> {

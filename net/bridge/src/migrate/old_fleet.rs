@@ -2,18 +2,21 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
+use ringcache_engine::Version;
 use ringcache_protocol::client::MetaRequest;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::changed_keys::{ChangedKeys, Reporter};
 use super::key_state::Reading;
 use super::leftovers::LeftoverReason;
+use super::marks::EXPIRY_TOLERANCE_SECONDS;
 use super::old_server::OldServer;
 use super::{Migration, connect_old};
-use crate::change::Action;
+use crate::change::{Action, unix_time};
 use crate::error::{Result, with_timeout};
 
 /// The memory for queued keys.
@@ -67,6 +70,14 @@ impl<'m> OldFleet<'m> {
             Reporter { queue: Arc::clone(&self.changed), server }.note_gap();
         }
         Ok(())
+    }
+
+    /// For each server, a version of the new cache that is older than all of the server's values.
+    pub async fn earlier_versions(&mut self) -> Result<Vec<Version>> {
+        let times = self.ask_all(async |_, server| server.time_since_empty().await).await?;
+        let before_now = unix_time() - Duration::from_secs(EXPIRY_TOLERANCE_SECONDS.into());
+        let version = |time| Version::last_of(before_now.saturating_sub(time).as_millis() as u64);
+        Ok(times.into_iter().map(|time| time.map_or(Version::ZERO, version)).collect())
     }
 
     pub async fn has_lagging_follower(&mut self) -> Result<bool> {

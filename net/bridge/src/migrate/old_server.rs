@@ -1,6 +1,7 @@
 //! The interface of a server that is migrated.
 
 use std::num::NonZeroU32;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -28,6 +29,11 @@ pub(super) trait OldServer {
 
     /// Returns the number of keys, if the server tells it.
     async fn key_count(&mut self) -> Result<Option<u64>>;
+
+    /// The time since the server was started or flushed, if it tells that.
+    async fn time_since_empty(&mut self) -> Result<Option<Duration>> {
+        Ok(None)
+    }
 
     /// Whether a migration may be following this server, and finds some changes only by checks.
     async fn has_lagging_follower(&mut self) -> Result<bool> {

@@ -16,7 +16,7 @@ pub(super) struct KeyTotals {
     pub missing: u64,
     outdated: u64,
     deleted: u64,
-    foreign: u64,
+    pub foreign: u64,
     skipped: BTreeMap<LeftoverReason, u64>,
     gone: u64,
     /// For `--verify`: keys that keep changing, and whose copies follow.

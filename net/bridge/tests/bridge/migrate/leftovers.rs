@@ -80,6 +80,38 @@ fn every_key_that_stays_in_redis_is_counted() {
 }
 
 #[test]
+fn records_from_before_a_rollback_fail_the_next_migration() {
+    let folder = Directory::create();
+    let Some(mut old) = OldServer::memcached(&folder) else { return };
+    let node = Node::start(&folder, &[]);
+    let url = old.url.clone();
+    let run = |flags: &str| migrate(&folder, &url, &node, flags);
+    old.connect().set("key", "copied");
+    run("--once").succeeds();
+    node.connect().set("key", "written after the switch");
+    // Longer than the tolerance for clocks, which count whole seconds.
+    std::thread::sleep(millis(5500));
+    assert!(run("--once").succeeds().contains("that state may be stale"));
+
+    let texts = ["1 key left behind: the new cache has a different value from before"];
+    assert_eq!(old.connect().ask("flush_all"), "OK");
+    // memcached may also flush what is written in the same second.
+    std::thread::sleep(millis(2000));
+    old.connect().set("key", "written after the rollback");
+    for flags in ["--once", "--verify"] {
+        assert_eq!(remedy(run(flags), &texts), "--leave-behind stale-records");
+    }
+    old.process.kill();
+    let old = old.ready();
+    old.connect().set("key", "written after the restart");
+    remedy(switch_over(run("")), &texts);
+
+    assert_eq!(node.connect().ask("flush_all"), "OK");
+    run("--once").succeeds();
+    assert_eq!(node.connect().get("key").as_deref(), Some("written after the restart"));
+}
+
+#[test]
 fn every_primary_of_a_redis_cluster_is_needed() {
     let (folder, buses) = (Directory::create(), [free_port(), free_port()]);
     let start = |bus| {
