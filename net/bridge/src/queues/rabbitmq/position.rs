@@ -124,4 +124,14 @@ mod tests {
         let caught_up_at = position_in(fixture).progress().caught_up_at;
         assert_eq!(caught_up_at, Duration::from_millis(1_799_392_105_744));
     }
+
+    /// Otherwise a queue that is replaced during an upgrade would be no gap.
+    #[test]
+    fn the_checkpoint_of_b9b4a554_names_its_sentinel() {
+        let fixture =
+            include_str!("../../../../../tests/released/b9b4a554/rabbitmq-checkpoint.json");
+        let position = position_in(fixture);
+        assert_eq!(position.sentinel.as_deref(), Some("ringcache-bridge.fecdd11566d86b3e"));
+        assert_eq!(position.backlog_bytes, Some(0));
+    }
 }
