@@ -101,6 +101,15 @@ fn the_removal_of_a_witness_changes_no_list() {
 }
 
 #[test]
+fn the_next_steps_name_an_interim_port_until_the_final_one() {
+    let folder = Directory::create();
+    let (_, output) = setup(&folder, "a b c --memory 1g --interim-port 11311");
+    assert!(output.contains("ringctl needs -p 11311"), "{output}");
+    let (code, output) = setup(&folder, "--final-port");
+    assert!(code == Some(0) && !output.contains("11311"), "{output}");
+}
+
+#[test]
 fn bad_input_is_named_and_changes_nothing() {
     let folder = Directory::create();
     let refuses = |arguments: &str, reason: &str| {

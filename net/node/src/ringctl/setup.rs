@@ -210,6 +210,12 @@ impl SetupArgs {
             }
         }
         text += "\n";
+        if let Some(port) = plan.machines.iter().find_map(|machine| machine.interim_port) {
+            text += &format!(
+                "Migration:   the nodes serve port {port}, and ringctl needs -p {port}, until you \
+                 have\n  followed docs/migrating-from-memcached.md up to `setup --final-port`.\n"
+            );
+        }
         text += &match &plan.client {
             Some(client) => format!(
                 "Application: list {}, with the settings\n  for {client} in docs/connecting.md.\n",
