@@ -28,8 +28,14 @@ pub(super) fn problem(sight: &Sight<'_>, problems: &[ClusterProblem]) -> Option<
         1 => (format!("machine {first} is down"), "it"),
         _ => (format!("the machines {} are down", list(machines.keys())), "them"),
     };
+    // A machine that is cut off sees the same as one whose peers have failed.
+    let doubt = if sight.has_majority() {
+        ""
+    } else {
+        ", or repair this machine's network if it is cut off"
+    };
     let advice = format!(
-        "start {object} again. To replace a machine of `ringctl setup` that is lost for good, run \
+        "start {object} again{doubt}. To replace a machine of `ringctl setup` that is lost for good, run \
          `ringctl setup --replace {first} NEW`"
     );
     Some(ClusterProblem::new(health, "machine_down", subject + &cost(sight), advice))

@@ -92,6 +92,18 @@ fn a_machine_that_is_down_is_named_and_keeps_one_vote_until_it_is_drained() {
 }
 
 #[test]
+fn a_machine_without_a_quorum_suspects_its_own_network_too() {
+    let mut world = recommended(1);
+    for (host, is_suspected) in [(2, false), (1, true)] {
+        cut_power(&mut world, host);
+        world.run_for(5_000 * MS);
+        let verdict = world.verdict(0);
+        let advice = &verdict.grouped_problems()[0].advice;
+        assert_eq!(advice.contains("this machine's network"), is_suspected, "{advice}");
+    }
+}
+
+#[test]
 fn a_retired_machine_is_forgotten_and_gets_no_role_when_it_returns() {
     let mut world = recommended(1);
     cut_power(&mut world, 2);
