@@ -35,8 +35,8 @@ pub(super) fn problem(sight: &Sight<'_>, problems: &[ClusterProblem]) -> Option<
         ", or repair this machine's network if it is cut off"
     };
     let advice = format!(
-        "start {object} again{doubt}. To replace a machine of `ringctl setup` that is lost for good, run \
-         `ringctl setup --replace {first} NEW`"
+        "start {object} again{doubt}. To replace a machine of `ringctl setup` that is lost for \
+         good, run `ringctl setup --replace {first} NEW`"
     );
     Some(ClusterProblem::new(health, "machine_down", subject + &cost(sight), advice))
 }

@@ -39,8 +39,8 @@ pub(super) struct ReadProgress {
     /// repair is owed.
     pub caught_up_at: Duration,
     /// The size of the messages that were read since that time, multiplied by the number of
-    /// consumers. AMQP does not show a queue's size, but at least one consumer reads such a share of
-    /// a backlog. It stays zero if the queue has no maximum size.
+    /// consumers. AMQP does not show a queue's size, but at least one consumer reads its full share
+    /// of a backlog. It stays zero if the queue has no maximum size.
     pub backlog_bytes: u64,
 }
 
