@@ -209,7 +209,11 @@ impl SetupArgs {
                          pymemcache. A machine that keeps its name avoids that.\n";
             }
         }
-        text += "\n";
+        text + "\n" + &self.ways_to_connect(plan)
+    }
+
+    fn ways_to_connect(&self, plan: &ClusterPlan) -> String {
+        let mut text = String::new();
         if let Some(port) = plan.machines.iter().find_map(|machine| machine.interim_port) {
             text += &format!(
                 "Migration:   the nodes serve port {port}, and ringctl needs -p {port}, until you \
