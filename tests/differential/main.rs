@@ -53,6 +53,8 @@ const CONNECTIONS: usize = 4;
 const HISTORY_BATCHES: usize = 400;
 /// How often commands are repeated if only times differ.
 const REPETITIONS: usize = 3;
+/// The replays that may be needed for these repetitions.
+const CLOCK_REPLAYS_MAX: usize = 20;
 
 #[test]
 fn ringcached_replies_to_random_commands_like_memcached() {
@@ -138,9 +140,7 @@ fn run(pair: &Pair<'_>, seed: u64, count: usize) {
         if let Err(difference) = result {
             let commands: Vec<Command> = history.iter().flatten().cloned().collect();
             let is_about_time = counts.get(&Exception::LateClock).copied() != late_clocks;
-            let is_explained =
-                |_| clocks_disagree(pair) || differs(pair, seed, &commands).is_none();
-            if is_about_time && (0..REPETITIONS).any(is_explained) {
+            if is_about_time && is_caused_by_clock(pair, seed, &commands) {
                 conversation = Conversation::open(pair, seed);
                 history.clear();
                 continue;
@@ -158,6 +158,23 @@ fn run(pair: &Pair<'_>, seed: u64, count: usize) {
     println!("{done} commands, 0 unexplained differences; known differences: {counts:?}");
 }
 
+/// Whether memcached's clock explains a difference in the last batch of `commands`. A replay that
+/// ends at an earlier batch shows nothing, because the clock can be late there too.
+fn is_caused_by_clock(pair: &Pair<'_>, seed: u64, commands: &[Command]) -> bool {
+    let mut repetitions = 0;
+    for _ in 0..CLOCK_REPLAYS_MAX {
+        if clocks_disagree(pair) {
+            return true;
+        }
+        let Some((done, _)) = first_difference(pair, seed, commands) else { return true };
+        repetitions += usize::from(done == commands.len());
+        if repetitions == REPETITIONS {
+            break;
+        }
+    }
+    false
+}
+
 /// Whether the clocks of the servers differ by more than a tick during the next second. memcached
 /// rounds its start time and reads the clock once per second, so that can recur in every second.
 fn clocks_disagree(pair: &Pair<'_>) -> bool {
@@ -169,9 +186,18 @@ fn clocks_disagree(pair: &Pair<'_>) -> bool {
 
 /// Runs `commands` on empty caches. Returns the first difference, if there is one.
 fn differs(pair: &Pair<'_>, seed: u64, commands: &[Command]) -> Option<String> {
+    first_difference(pair, seed, commands).map(|(_, difference)| difference)
+}
+
+/// Like [`differs`], with the number of commands up to the end of the batch that differs.
+fn first_difference(pair: &Pair<'_>, seed: u64, commands: &[Command]) -> Option<(usize, String)> {
     let mut conversation = Conversation::open(pair, seed);
-    let mut batches = commands.chunk_by(|one, next| one.batch == next.batch);
-    batches.find_map(|batch| conversation.exchange(batch, &mut ExceptionCounts::default()).err())
+    let mut done = 0;
+    commands.chunk_by(|one, next| one.batch == next.batch).find_map(|batch| {
+        done += batch.len();
+        let difference = conversation.exchange(batch, &mut ExceptionCounts::default()).err()?;
+        Some((done, difference))
+    })
 }
 
 /// Connections to both servers and the CAS uniques in their replies.
