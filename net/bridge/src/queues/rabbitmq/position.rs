@@ -52,7 +52,7 @@ impl QueuePosition {
         serde_json::to_value(self).expect("a position has only strings as keys")
     }
 
-    /// Without a saved time, the source may have been behind for any time.
+    /// A checkpoint without a time is treated as if the source had never caught up.
     pub fn progress(&self) -> ReadProgress {
         ReadProgress {
             caught_up_at: Duration::from_millis(self.caught_up_ms.unwrap_or(0)),

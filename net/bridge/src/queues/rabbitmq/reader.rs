@@ -50,7 +50,7 @@ impl QueueReader {
         cx: &PipelineContext,
     ) -> Result<Self> {
         let sentinel_state =
-            if cx.dry_run { SentinelState::Forbidden } else { sentinel.find(&broker).await? };
+            if cx.dry_run { SentinelState::Unchecked } else { sentinel.find(&broker).await? };
         Ok(Self {
             broker,
             queue,
@@ -80,11 +80,11 @@ impl QueueReader {
             let creating = self.sentinel.create(&self.broker);
             self.sentinel_state = with_timeout(self.cx.timeout, "RabbitMQ", creating).await?;
         }
-        if self.sentinel_state == SentinelState::Forbidden && !self.cx.dry_run {
+        if self.sentinel_state == SentinelState::Forbidden {
             tracing::warn!(
                 "{}: cannot notice if the queue {} is deleted and declared again while the bridge \
-                 is disconnected: grant the user `write` on the queue, and `configure` and `read` \
-                 on the exchanges ringcache-bridge.*",
+                 is not subscribed: grant the user `write` on the queue, and `configure` and \
+                 `read` on the exchanges ringcache-bridge.*",
                 self.cx.name,
                 self.queue
             );
@@ -103,22 +103,13 @@ impl QueueReader {
     /// Starts a consumer that holds up to `prefetch` messages, and that the broker must cancel if
     /// the queue is deleted.
     pub async fn subscribe(&mut self, prefetch: u16) -> Result<()> {
-        let consumer = loop {
-            let consuming = async { Ok(self.consume(prefetch).await) };
-            match with_timeout(self.cx.timeout, "RabbitMQ", consuming).await? {
-                Ok(consumer) => break consumer,
-                Err(error)
-                    if kind_of(&error) == Some(&PRECONDITION_FAILED)
-                        && !self.needs_global_prefetch =>
-                {
-                    self.needs_global_prefetch = true;
-                    let opening = self.broker.connection.create_channel();
-                    self.broker.channel = self.request(opening).await?;
-                }
-                Err(error) => return Err(self.explain(error)),
-            }
-        };
-        self.consumer = Some(consumer);
+        let mut consumer = self.try_consume(prefetch).await?;
+        if consumer.as_ref().is_err_and(|error| kind_of(error) == Some(&PRECONDITION_FAILED)) {
+            self.needs_global_prefetch = true;
+            self.broker.channel = self.request(self.broker.connection.create_channel()).await?;
+            consumer = self.try_consume(prefetch).await?;
+        }
+        self.consumer = Some(consumer.map_err(|error| self.explain(error))?);
         self.next_check = Instant::now() + IDLE_CHECK_INTERVAL;
         // The queue may have been replaced while it had no consumer.
         self.check_sentinel().await
@@ -170,6 +161,11 @@ impl QueueReader {
 
     fn consumer(&mut self) -> &mut Consumer {
         self.consumer.as_mut().expect("a source subscribes before it receives")
+    }
+
+    /// The outer error is a timeout.
+    async fn try_consume(&self, prefetch: u16) -> Result<lapin::Result<Consumer>> {
+        with_timeout(self.cx.timeout, "RabbitMQ", self.consume(prefetch).map(Ok)).await
     }
 
     /// The quorum queues of RabbitMQ 3 refuse the request for a cancellation. But they also refuse

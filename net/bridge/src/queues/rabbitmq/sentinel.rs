@@ -1,4 +1,5 @@
-//! Tells a queue from a later one with the same name, for which AMQP has no request.
+//! Detects that a queue was deleted and declared again with the same name. AMQP has no request for
+//! the identity of a queue.
 
 use std::path::Path;
 
@@ -26,6 +27,8 @@ pub(super) enum SentinelState {
     Missing,
     /// The user may not create the exchange or its binding.
     Forbidden,
+    /// A dry run does not look for the exchange, because the search can delete it.
+    Unchecked,
 }
 
 impl Sentinel {

@@ -51,13 +51,19 @@ impl<'a> Invalidator<'a> {
         bridge
     }
 
-    /// Waits until the queue is empty, and the bridge has deleted a key.
+    /// Waits until the queue is empty, and the bridge has applied two messages. After the first
+    /// message of a quorum queue, it replaces its consumer.
     pub fn wait_until_read(&self) {
-        self.node.connect().set("user:0", "old");
-        wait_for("the bridge reads", || {
-            self.rabbit.publish(self.queue, br#"{"id":0}"#);
-            self.rabbit.counts(self.queue) == (0, 1) && self.node.connect().get("user:0").is_none()
-        });
+        // Before it subscribes, a repair could delete the key.
+        wait_for("the consumer", || self.rabbit.counts(self.queue).1 == 1);
+        for _ in 0..2 {
+            self.node.connect().set("user:0", "old");
+            wait_for("the bridge reads", || {
+                self.rabbit.publish(self.queue, br#"{"id":0}"#);
+                self.rabbit.counts(self.queue) == (0, 1)
+                    && self.node.connect().get("user:0").is_none()
+            });
+        }
     }
 
     pub fn stop_and_miss_a_change(&self, bridge: Bridge) {
