@@ -59,6 +59,7 @@ fn kills_lose_nothing_in_a_quorum_queue() {
 }
 
 fn cases_of_both_versions(rabbit: &Rabbit) {
+    replaced::a_queue_that_is_deleted_during_a_connection_is_left_to_its_owner(rabbit);
     bad_messages_stop_the_bridge_or_become_dead_letters(rabbit);
     limits::check_finds_missing_rights_and_streams(rabbit);
     quorum::only_a_classic_queue_is_created_again(rabbit);

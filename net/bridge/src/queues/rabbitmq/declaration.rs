@@ -8,10 +8,14 @@ use lapin::types::{AMQPValue, FieldTable};
 
 use super::limits::QueueLimits;
 
+/// An argument of streams. The broker ignores it if a classic or quorum queue exists, but refuses
+/// to create one with it.
+const CREATION_GUARD: &str = "x-max-age";
+
 /// What is known of a queue's declaration.
 pub(super) struct QueueDeclaration {
     pub options: QueueDeclareOptions,
-    pub arguments: FieldTable,
+    arguments: FieldTable,
 }
 
 impl QueueDeclaration {
@@ -19,6 +23,19 @@ impl QueueDeclaration {
     pub fn plain() -> Self {
         let options = QueueDeclareOptions { durable: true, ..Default::default() };
         Self { options, arguments: FieldTable::default() }
+    }
+
+    /// The arguments of a declaration that cannot create the queue, if that has just been deleted.
+    pub fn probe(&self) -> FieldTable {
+        let mut arguments = self.arguments.clone();
+        // A stream, which may be the default type, refuses this value.
+        arguments.insert(CREATION_GUARD.into(), AMQPValue::Boolean(false));
+        arguments
+    }
+
+    /// Whether the `refusal` of a probe shows that the queue is missing.
+    pub fn is_creation_refused(refusal: &str) -> bool {
+        refusal.contains(&format!("invalid arg '{CREATION_GUARD}'"))
     }
 
     /// Corrects the difference that `refusal` names. Returns `None` if it names none, for example

@@ -1,7 +1,6 @@
 //! Finds or creates a queue, and learns its type, its arguments and the user's rights without
 //! taking a message.
 
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -53,12 +52,35 @@ pub(super) struct QueueState {
     pub is_new: bool,
 }
 
-/// Opens the queue of a source or target, and remembers its type between connections.
+/// What the earlier connections of this process have learned about a queue.
+#[derive(Default)]
+struct QueueHistory {
+    /// `None` until the queue has been opened.
+    queue_type: Option<QueueType>,
+    missing_since: Option<Instant>,
+    was_deleted: bool,
+}
+
+impl QueueHistory {
+    /// Notes that the queue is missing, and returns whether the bridge may create it. The owner of
+    /// a deleted queue could not declare it again if a queue with other arguments had its name.
+    fn note_missing(&mut self) -> bool {
+        let Some(queue_type) = self.queue_type else { return true };
+        self.was_deleted = true;
+        let missing_for = self.missing_since.get_or_insert_with(Instant::now).elapsed();
+        queue_type == QueueType::Classic && missing_for >= OWNER_TIME_MAX
+    }
+
+    fn note_opened(&mut self, queue_type: QueueType) {
+        self.queue_type = Some(queue_type);
+        self.missing_since = None;
+    }
+}
+
+/// Opens the queue of a source or target. Its clones share the history of that queue.
 #[derive(Clone, Default)]
 pub(super) struct QueueOpener {
-    earlier_type: Arc<Mutex<Option<QueueType>>>,
-    missing_since: Arc<Mutex<Option<Instant>>>,
-    was_deleted: Arc<AtomicBool>,
+    history: Arc<Mutex<QueueHistory>>,
 }
 
 impl QueueOpener {
@@ -70,17 +92,9 @@ impl QueueOpener {
         queue: &ShortString,
         cx: &PipelineContext,
     ) -> Result<QueueState> {
-        let earlier_type = || self.earlier_type.lock().unwrap_or_else(PoisonError::into_inner);
         let declared = QueueCounts::fetch(&broker.spare_channel().await?, queue).await;
         let is_missing = declared.as_ref().is_err_and(|error| kind_of(error) == Some(&NOT_FOUND));
-        if is_missing && earlier_type().is_some() {
-            self.note_deletion();
-        }
-        let has_waited = is_missing
-            && self.missing_since().get_or_insert_with(Instant::now).elapsed() >= OWNER_TIME_MAX;
-        // The owner could not declare it again if a queue with other arguments had its name.
-        let is_left_to_owner =
-            earlier_type().is_some_and(|earlier| earlier != QueueType::Classic || !has_waited);
+        let is_left_to_owner = is_missing && !self.history().note_missing();
         let counts = match declared {
             Ok(counts) => counts,
             Err(error) if !is_missing => return Err(classify(error)),
@@ -93,63 +107,78 @@ impl QueueOpener {
             Err(_) => create(broker, queue, cx).await.map(|()| QueueCounts::default())?,
         };
         let queue_type = match find_type(broker, queue).await {
+            Err(error) if kind_of(&error) == Some(&NOT_FOUND) => {
+                if !(is_missing && cx.dry_run) {
+                    return Err(self.note_loss(queue));
+                }
+                Ok(QueueType::Unknown)
+            }
             Err(error) if kind_of(&error) != Some(&ACCESS_REFUSED) => return Err(classify(error)),
             found => found.map_err(classify),
         };
-        *earlier_type() = Some(*queue_type.as_ref().unwrap_or(&QueueType::Unknown));
-        *self.missing_since() = None;
+        self.history().note_opened(*queue_type.as_ref().unwrap_or(&QueueType::Unknown));
         Ok(QueueState { queue_type, counts, is_new: is_missing })
     }
 
-    fn missing_since(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.missing_since.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Repeats the declaration of an opened queue until the broker accepts it, which changes
+    /// nothing. Returns what it has learned, and warns if that is not everything.
+    pub async fn find_declaration(
+        &self,
+        broker: &Broker,
+        queue: &ShortString,
+        cx: &PipelineContext,
+    ) -> Result<QueueDeclaration> {
+        let mut found = QueueDeclaration::plain();
+        let mut refusal = String::new();
+        for _ in 0..DIFFERENCES_MAX {
+            let channel = broker.spare_channel().await?;
+            match channel.queue_declare(queue.clone(), found.options, found.probe()).await {
+                Ok(_) => {
+                    channel.close(200, "".into()).await.map_err(classify)?;
+                    return Ok(found);
+                }
+                Err(error) if kind_of(&error).is_none() => return Err(classify(error)),
+                Err(error) => refusal = error.to_string(),
+            }
+            if QueueDeclaration::is_creation_refused(&refusal) {
+                return Err(self.note_loss(queue));
+            }
+            if found.correct(&refusal).is_none() {
+                break;
+            }
+        }
+        tracing::warn!(
+            "{}: cannot read all arguments of the queue {queue}. If it drops messages, that leaves \
+             stale values unless you set `message_ttl`, `max_length` or `max_length_bytes`. The \
+             broker replied: {refusal}",
+            cx.name
+        );
+        Ok(found)
+    }
+
+    /// Notes that the queue is missing although this connection has found it. Returns the error.
+    fn note_loss(&self, queue: &ShortString) -> Error {
+        self.note_deletion();
+        Error::transient(format!("the queue {queue} was deleted while the bridge connected"))
+    }
+
+    fn history(&self) -> MutexGuard<'_, QueueHistory> {
+        self.history.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Whether the queue has been missing since an earlier connection of this process.
     pub fn was_deleted(&self) -> bool {
-        self.was_deleted.load(Ordering::Relaxed)
+        self.history().was_deleted
     }
 
     pub fn note_deletion(&self) {
-        self.was_deleted.store(true, Ordering::Relaxed);
+        self.history().was_deleted = true;
     }
 
     /// Call it when the checkpoint has the deletion.
     pub fn forget_deletion(&self) {
-        self.was_deleted.store(false, Ordering::Relaxed);
+        self.history().was_deleted = false;
     }
-}
-
-/// Repeats the declaration of an existing queue until the broker accepts it, which changes nothing.
-/// Returns what it has learned, and warns if that is not everything.
-pub(super) async fn find_declaration(
-    broker: &Broker,
-    queue: &ShortString,
-    cx: &PipelineContext,
-) -> Result<QueueDeclaration> {
-    let mut found = QueueDeclaration::plain();
-    let mut refusal = String::new();
-    for _ in 0..DIFFERENCES_MAX {
-        let channel = broker.spare_channel().await?;
-        match channel.queue_declare(queue.clone(), found.options, found.arguments.clone()).await {
-            Ok(_) => {
-                channel.close(200, "".into()).await.map_err(classify)?;
-                return Ok(found);
-            }
-            Err(error) if kind_of(&error).is_none() => return Err(classify(error)),
-            Err(error) => refusal = error.to_string(),
-        }
-        if found.correct(&refusal).is_none() {
-            break;
-        }
-    }
-    tracing::warn!(
-        "{}: cannot read all arguments of the queue {queue}. If it drops messages, that leaves \
-         stale values unless you set `message_ttl`, `max_length` or `max_length_bytes`. The \
-         broker replied: {refusal}",
-        cx.name
-    );
-    Ok(found)
 }
 
 async fn create(broker: &Broker, queue: &ShortString, cx: &PipelineContext) -> Result<()> {
@@ -183,8 +212,6 @@ async fn find_type(broker: &Broker, queue: &ShortString) -> lapin::Result<QueueT
     let refusal = match channel.basic_consume(queue.clone(), tag, options, offset).await {
         Ok(_) => return channel.close(200, "".into()).await.map(|()| QueueType::Unknown),
         Err(error) if kind_of(&error) == Some(&PRECONDITION_FAILED) => error.to_string(),
-        // In a dry run, the queue may be missing.
-        Err(error) if kind_of(&error) == Some(&NOT_FOUND) => return Ok(QueueType::Unknown),
         Err(error) => return Err(error),
     };
     let signs = [

@@ -20,7 +20,7 @@ use super::declaration::QueueDeclaration;
 use super::inflow::Inflow;
 use super::limits::{LimitWatch, ReadProgress};
 use super::position::{QueuePosition, SavedCopy};
-use super::queue::{QueueCounts, QueueType, find_declaration};
+use super::queue::{QueueCounts, QueueType};
 use super::reader::QueueReader;
 use super::sentinel::Sentinel;
 use super::settings::RabbitSourceConfig;
@@ -99,9 +99,8 @@ impl RabbitSource {
             }
         };
         let mut declaration = QueueDeclaration::plain();
-        // A declaration would create the queue that a dry run has left missing.
         if !state.is_new {
-            declaration = find_declaration(&broker, &queue, cx).await?;
+            declaration = config.opener.find_declaration(&broker, &queue, cx).await?;
         }
         let saved = position.and_then(|position| QueuePosition::parse(position, &config.queue));
         let saved_sentinel = saved.as_ref().and_then(|saved| saved.sentinel.as_deref());
@@ -305,7 +304,8 @@ impl RabbitSource {
 
 #[async_trait(?Send)]
 impl Source for RabbitSource {
-    /// A new sentinel would hide the deletion from the next run.
+    /// Saves an unrepaired deletion before `activate` creates a new sentinel. Otherwise a crash
+    /// during the repair would leave the next run no evidence of the gap.
     fn initial_position(&self) -> Option<Value> {
         self.opened_at.as_ref().filter(|position| position.was_deleted).map(QueuePosition::to_value)
     }

@@ -1,7 +1,10 @@
 //! Queues that are deleted and declared again, and consumers that the broker loses.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::mpsc::{self, Sender};
+
 use ringcache_test_support::proxy::{DataHandler, FrameSizes, Proxy, ProxyChunk};
-use ringcache_test_support::server::Directory;
+use ringcache_test_support::server::{Directory, REPLY_TIMEOUT};
 use rustix::process::Signal;
 
 use super::broker::{Rabbit, text};
@@ -9,6 +12,9 @@ use super::invalidator::Invalidator;
 use crate::harness::{Bridge, Node, wait_for};
 
 const GAP: &str = "was deleted, so changes were missed";
+/// The class and method of `basic.consume` and `queue.declare`.
+const CONSUME: [u8; 4] = [0, 60, 0, 20];
+const DECLARE: [u8; 4] = [0, 50, 0, 10];
 
 /// The user `read` may not create a sentinel.
 pub fn a_queue_that_is_replaced_under_its_consumer_is_a_gap(rabbit: &Rabbit) {
@@ -71,6 +77,35 @@ pub fn the_owner_has_time_to_declare_a_classic_queue_again(rabbit: &Rabbit) {
     bridge.process.wait_for_log("the queue owned was deleted: create it again");
     rabbit.declare("owned", &[("x-max-length", 2000.into())]);
     pipeline.node.wait_for_value("user:1", None);
+}
+
+/// The bridge learns about a queue with requests that could create it.
+pub fn a_queue_that_is_deleted_during_a_connection_is_left_to_its_owner(rabbit: &Rabbit) {
+    // The search for the type is the first consumer, and that for the arguments follows a passive
+    // declaration.
+    for (queue, method, earlier) in [("lost-type", CONSUME, 0), ("lost-arguments", DECLARE, 1)] {
+        let (send_pause, pauses) = mpsc::channel();
+        let connections = AtomicUsize::new(0);
+        let handlers = move || {
+            let is_second = connections.fetch_add(1, Ordering::Relaxed) == 1;
+            [(); 2].map(|()| {
+                let send_pause = is_second.then(|| send_pause.clone());
+                Box::new(PausingAtMethod { method, earlier, send_pause }) as Box<dyn DataHandler>
+            })
+        };
+        let proxy = Proxy::start_with(rabbit.port, Box::new(handlers)).unwrap();
+        let mut pipeline = Invalidator::new(rabbit, queue, &[("x-queue-type", text("quorum"))]);
+        pipeline.authority = proxy.address();
+        let mut bridge = pipeline.start("");
+        pipeline.node.connect().set("user:1", "old");
+        proxy.cut();
+        let pause = pauses.recv_timeout(REPLY_TIMEOUT).expect("the bridge connects again");
+        rabbit.delete(queue);
+        drop(pause);
+        bridge.process.wait_for_log("was deleted: create it again");
+        rabbit.declare(queue, &[("x-queue-type", text("quorum")), ("x-max-length", 1000.into())]);
+        pipeline.node.wait_for_value("user:1", None);
+    }
 }
 
 /// The new queue has its sentinel before the repair is complete.
@@ -148,6 +183,39 @@ impl DataHandler for DroppingCancellations {
             [1, _, _, _, _, _, _, 0, 60, 0, 30, ..] => Vec::new(),
             _ => chunk.bytes,
         }
+    }
+
+    fn flush(&mut self) -> Vec<u8> {
+        Vec::new()
+    }
+}
+
+/// Holds back a request with `method`, after `earlier` such requests. It sends a handle for the
+/// pause, which ends when that is dropped.
+struct PausingAtMethod {
+    method: [u8; 4],
+    earlier: usize,
+    send_pause: Option<Sender<Sender<()>>>,
+}
+
+impl DataHandler for PausingAtMethod {
+    fn frames(&self) -> Option<FrameSizes> {
+        None
+    }
+
+    fn handle(&mut self, chunk: ProxyChunk) -> Vec<u8> {
+        let is_request = |head: &[u8]| head[0] == 1 && head[7..] == self.method;
+        if !chunk.bytes.windows(11).any(is_request) {
+            return chunk.bytes;
+        }
+        if self.earlier > 0 {
+            self.earlier -= 1;
+        } else if let Some(send_pause) = self.send_pause.take() {
+            let (pause, end) = mpsc::channel();
+            send_pause.send(pause).unwrap();
+            end.recv().unwrap_err();
+        }
+        chunk.bytes
     }
 
     fn flush(&mut self) -> Vec<u8> {
