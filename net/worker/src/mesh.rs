@@ -75,6 +75,7 @@ pub fn mesh<M>(workers: u16) -> io::Result<(Vec<MeshEnd<M>>, Arc<Wakers>)> {
         lanes: lanes.into(),
         in_use: Vec::with_capacity(workers.into()),
         spare: SpareBatches::default(),
+        turn_unix_millis: 0,
         borrowed: BorrowedShards::new(lenders.iter().map(Lender::borrower).collect()),
         batches_sent: 0,
         writes_sent: 0,
@@ -91,8 +92,8 @@ pub fn mesh<M>(workers: u16) -> io::Result<(Vec<MeshEnd<M>>, Arc<Wakers>)> {
     Ok((ends.collect(), wakers))
 }
 
-/// Sends messages to all other workers. [`Outbox::flush`] at the end of each turn puts them into
-/// the queues.
+/// Sends messages to all other workers. Each turn begins with [`Outbox::begin_turn`], and ends with
+/// [`Outbox::flush`], which puts the messages into the queues.
 pub struct Outbox<M> {
     own: u16,
     /// Indexed by worker; `None` for the worker itself.
@@ -100,6 +101,7 @@ pub struct Outbox<M> {
     /// The lanes with messages that are not in their queues.
     in_use: Vec<u16>,
     spare: SpareBatches,
+    turn_unix_millis: u64,
     /// The shards of sleeping workers, which need no message.
     pub borrowed: BorrowedShards,
     batches_sent: u64,
@@ -172,6 +174,12 @@ impl<M> Lane<M> {
 }
 
 impl<M> Outbox<M> {
+    /// Sets the time at which the following writes are admitted.
+    #[inline]
+    pub fn begin_turn(&mut self, now: Now) {
+        self.turn_unix_millis = now.unix_millis;
+    }
+
     /// Copies the write into the batch for `shard`; `is_noted` as for [`WriteBatch::push`]. Never
     /// fails: if the queue is full, the batch waits in this outbox. Sessions limit the number of
     /// their pending writes (`SESSION_WRITES_WAITING_MAX`).
@@ -283,7 +291,8 @@ impl<M> Outbox<M> {
 
     fn finish_batch(&mut self, worker: u16) {
         let Some(lane) = &mut self.lanes[usize::from(worker)] else { return };
-        if let Some(batch) = lane.filling.take() {
+        if let Some(mut batch) = lane.filling.take() {
+            batch.admitted_unix_millis = self.turn_unix_millis;
             lane.batches_in_flight += 1;
             lane.unsent.push_back(Message::Writes(batch));
             self.batches_sent += 1;

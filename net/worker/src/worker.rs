@@ -207,6 +207,7 @@ impl Worker {
         self.local.at = self.local.elapsed();
         self.local.counters().turns.add(1);
         self.forward(Forwarding::begin_turn);
+        self.local.outbox.begin_turn(self.local.now);
         self.local.delays_writers = self.local.shard.delays_writers()
             || self.links.as_ref().is_some_and(|links| links.delays_writers(self.local.at));
         let is_owner_behind = self.forwarding.as_ref().is_some_and(|it| it.is_owner_behind());

@@ -17,6 +17,8 @@ pub struct WriteBatch {
     bytes: Vec<u8>,
     writes: Vec<BatchedWrite>,
     outcomes: Vec<Outcome>,
+    /// The sender's wall clock in the turn that admitted the writes.
+    pub(super) admitted_unix_millis: u64,
 }
 
 /// A write that another worker has executed, as reported to observers.
@@ -116,6 +118,9 @@ impl WriteBatch {
     /// ones. If `refusal` is given, no write is executed, and the refusal is their outcome. Returns
     /// false if the shard is temporarily out of memory, or has to read from flash: call it again in
     /// a later turn. `apply_to_lock` executes the writes to locks.
+    ///
+    /// The versions of the writes have the time of their admission, which the node's lease covered.
+    /// If the node was paused and replaced since, they must be older than those of its successor.
     pub fn apply(
         &mut self,
         shard: &mut Shard,
@@ -129,6 +134,7 @@ impl WriteBatch {
             self.outcomes.resize(self.writes.len(), outcome);
             return true;
         }
+        let now = Now { unix_millis: self.admitted_unix_millis, ..now };
         let done = self.outcomes.len();
         for (number, batched) in self.writes.iter().enumerate().skip(done) {
             if (number - done).is_multiple_of(Reader::PREFETCH_KEYS_MAX) {

@@ -3,7 +3,9 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
-use ringcache_engine::{Delete, Engine, EngineOptions, KeyHash, Now, Op, ShardId, Status, Write};
+use ringcache_engine::{
+    Delete, Engine, EngineOptions, Expiry, KeyHash, Now, Op, Shard, ShardId, Status, Store, Write,
+};
 use ringcache_uring::loan::Lender;
 
 use super::{ConnectionId, LoanTerms, Message, mesh, queue};
@@ -132,4 +134,23 @@ fn a_shard_is_borrowed_only_while_it_is_lent_and_no_write_is_on_its_way() {
         assert!(!outbox.borrowed.end_turn(now, false), "an empty shard needs no maintenance");
     });
     assert_eq!(outbox.borrowed.take_count(), 1);
+}
+
+#[test]
+fn a_write_that_has_waited_in_the_mesh_has_the_version_of_its_admission() {
+    let options = EngineOptions { shards: 2, ..EngineOptions::default() };
+    let (engine, mut shards) = Engine::open(&options, 1).unwrap();
+    let key = (b'a'..).map(|letter| [letter]).find(|key| KeyHash::of(key).shard(2).0 == 1).unwrap();
+    let admitted = Now::from_unix_millis(1_800_000_000_000);
+    let (mut ends, _) = mesh::<()>(2).unwrap();
+    let [sender, owner] = &mut ends[..] else { panic!("there are two workers") };
+    sender.outbox.begin_turn(admitted);
+    let write = Write { op: Op::Store(Store::set(b"value", 0, Expiry::NEVER)), ..delete(&key) };
+    sender.outbox.push(ShardId(1), ConnectionId::from_bits(0), &write, false);
+    sender.outbox.flush(|_| {});
+    let Some(Message::Writes(mut batch)) = owner.inbox.take(0) else { panic!("it was sent") };
+    let apply_to_lock = |_: &mut Shard, _: &Write<'_>| unreachable!("the key is no lock");
+    let reader = engine.reader();
+    assert!(batch.apply(&mut shards[1], &reader, None, admitted.plus(5), apply_to_lock));
+    assert_eq!(shards[1].latest().unix_millis(), admitted.unix_millis);
 }
