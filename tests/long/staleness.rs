@@ -1,6 +1,7 @@
 //! Goal: a write that a primary may have missed evicts its key, and nothing else is lost.
 //! `tests/pairs` counts the stale values of a whole application.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use ringcache_test_support::careless::{CarelessClients, PROCESSES, ServerChoice};
@@ -115,6 +116,65 @@ fn abandoned_writes_store_nothing_and_evict_what_they_replace() {
     nodes.await_calm();
     assert_eq!(count(nodes.node(successor), &keys, "abandoned"), 0);
     assert_eq!(count(nodes.node(successor), &rewritten, "new"), rewritten.len());
+}
+
+/// The end of the connection arrives only after the value, which exceeds the receive window.
+#[test]
+fn an_abandoned_write_of_a_large_value_stores_nothing() {
+    let mut nodes = Cluster::formed(3, &["--replicas", "1"]);
+    nodes.await_calm();
+    let victim = nodes.primary();
+    let keys = keys_of(&nodes, victim, 10);
+    store(nodes.node(victim), &keys, "old");
+    let successor = await_replica(&nodes, victim);
+    let mut clients = Vec::from_iter(keys.iter().map(|_| nodes.node(victim).connect()));
+    clients.iter_mut().for_each(|client| assert_eq!(client.ask("mn"), "MN"));
+    nodes.nodes[victim].set_suspended(true);
+    let value = "abandoned".repeat(110_000);
+    for (mut client, key) in clients.into_iter().zip(&keys) {
+        client.send(format!("set {key} 0 0 {}\r\n{value}\r\n", value.len()));
+    }
+    await_primary(&nodes, successor);
+    nodes.nodes[victim].set_suspended(false);
+    await_value(|| count(nodes.node(successor), &keys, "old"), |old| *old == 0);
+    assert_eq!(count(nodes.node(successor), &keys, &value), 0);
+}
+
+/// Suspends a node while it executes writes to `keys`, and then resets their connection.
+fn suspend_during_writes(node: &mut Server, keys: &[String]) {
+    let sets = String::from_iter(keys.iter().map(|key| format!("set {key} 0 0 3\r\nold\r\n")));
+    let mut sender = node.connect();
+    let mut receiver = sender.duplicate();
+    let is_suspended = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            sender.set_timeouts(Duration::from_secs(1));
+            while sender.try_send(&sets).is_ok() || !is_suspended.load(Ordering::Relaxed) {}
+        });
+        let replies = receiver.receive(10 * keys.len() * "STORED\r\n".len());
+        node.set_suspended(true);
+        is_suspended.store(true, Ordering::Relaxed);
+        assert!(replies.starts_with(b"STORED"));
+    });
+    receiver.reset();
+}
+
+/// Writes that wait between two workers during the pause are executed after it.
+#[test]
+fn the_last_writes_before_a_pause_evict_no_value_of_the_successor() {
+    let mut nodes = Cluster::formed(3, &["-t", "4", "--replicas", "1"]);
+    for _ in 0..3 {
+        nodes.await_calm();
+        let victim = nodes.primary();
+        let keys = keys_of(&nodes, victim, 200);
+        let successor = await_replica(&nodes, victim);
+        suspend_during_writes(&mut nodes.nodes[victim], &keys);
+        await_primary(&nodes, successor);
+        store(nodes.node(successor), &keys, "new");
+        nodes.nodes[victim].set_suspended(false);
+        nodes.await_calm();
+        assert_eq!(count(nodes.node(successor), &keys, "new"), keys.len());
+    }
 }
 
 /// Two primaries without replicas, and a proxy whose links to the second one can be blocked.

@@ -508,7 +508,8 @@ impl ClientServer {
     /// Notes a lapse of the node: each client may have given up the commands that it has sent.
     pub fn suspect_all(&mut self, at: Duration) {
         self.suspects_until = at + BACKLOG_TIME;
-        for connection_id in self.connections.connection_ids(|one| one.trust == InputTrust::Full) {
+        let may_be_waiting = |connection: &Connection| connection.trust != InputTrust::Abandoned;
+        for connection_id in self.connections.connection_ids(may_be_waiting) {
             if let Some(connection) = self.connections.find(connection_id) {
                 connection.trust = InputTrust::Suspect;
             }

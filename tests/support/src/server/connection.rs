@@ -49,6 +49,12 @@ impl Connection {
         shutdown(self.stream.get_ref(), Shutdown::Write).expect("the connection is open");
     }
 
+    /// Resets the connection once its last handle is closed, and discards what it has not sent.
+    pub fn reset(self) {
+        let linger = sockopt::set_socket_linger(self.stream.get_ref(), Some(Duration::ZERO));
+        linger.expect("the connection is a socket");
+    }
+
     /// Changes how long a read or a write waits.
     pub fn set_timeouts(&self, timeout: Duration) {
         for kind in [sockopt::Timeout::Recv, sockopt::Timeout::Send] {

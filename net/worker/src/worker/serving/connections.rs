@@ -86,6 +86,9 @@ pub enum InputTrust {
     Full,
     /// The input may be from before a lapse of the node: it does unless it has hung up.
     Suspect,
+    /// It had not hung up at the last check. But a hang-up arrives only after the client's data, so
+    /// the check is repeated while a request is unfinished.
+    Unconfirmed,
     /// It has hung up since, or the node sends no more replies.
     Abandoned,
 }
@@ -244,16 +247,19 @@ impl Connection {
         self.tls.is_none() && self.session.upload_missing() >= UPLOAD_DIRECT_BYTES_MIN
     }
 
+    /// Whether the connection has received input that it has not executed yet.
+    #[inline]
+    pub fn has_unfinished_request(&self) -> bool {
+        self.session.unread_bytes() > 0
+            || self.session.awaited_input() != AwaitedInput::Command
+            || self.tls.as_ref().is_some_and(|tls| tls.has_partial_record())
+    }
+
     /// The bytes that the socket must at least deliver for an unfinished request. `None`: none is
     /// awaited, or a reply is about to acknowledge its start.
     #[inline]
     pub fn missing_bytes(&self) -> Option<usize> {
-        let is_unfinished = || {
-            self.session.unread_bytes() > 0
-                || self.session.awaited_input() != AwaitedInput::Command
-                || self.tls.as_ref().is_some_and(|tls| tls.has_partial_record())
-        };
-        if self.is_queued_to_send || self.is_paused || !is_unfinished() {
+        if self.is_queued_to_send || self.is_paused || !self.has_unfinished_request() {
             return None;
         }
         let undecrypted = if self.tls.is_some() { TLS_INCOMPLETE_BYTES_MAX } else { 0 };

@@ -514,9 +514,13 @@ fn start_receiving(connection: &mut Connection, lacks_buffers: bool, driver: &mu
 #[cold]
 #[inline(never)]
 fn check_abandoned(connection: &mut Connection, context: &mut SessionContext<'_>) {
-    let socket = connection.replies.as_fd();
-    if connection.trust == InputTrust::Suspect && !sys::has_hung_up(socket) {
+    if connection.trust == InputTrust::Unconfirmed && !connection.has_unfinished_request() {
         connection.trust = InputTrust::Full;
+        return;
+    }
+    let socket = connection.replies.as_fd();
+    if connection.trust != InputTrust::Abandoned && !sys::has_hung_up(socket) {
+        connection.trust = InputTrust::Unconfirmed;
         return;
     }
     connection.trust = InputTrust::Abandoned;
