@@ -3,6 +3,8 @@
 //!
 //! `ringbench pairs` runs the same check over ten million pairs.
 
+use ringcache_test_support::wait::await_value;
+
 use crate::server::Server;
 
 const PAIRS: usize = 200_000;
@@ -81,4 +83,19 @@ fn set_and_get(text: &mut String, number: usize) {
 fn stored_and_value(text: &mut String, number: usize) {
     let key = number % 100;
     *text += &format!("STORED\r\nVALUE k{key} 0 8\r\n{number:08}\r\nEND\r\n");
+}
+
+/// `-R` makes the node postpone all but the first command.
+#[test]
+fn commands_that_have_arrived_before_a_reset_are_executed() {
+    let mut server = Server::ringcached(&["-R", "1"]);
+    let keys = Vec::from_iter((0..50).map(|number| format!("key:{number}")));
+    let mut client = server.connect();
+    keys.iter().for_each(|key| client.set(key, "old"));
+    server.set_suspended(true);
+    client.send(String::from_iter(keys.iter().map(|key| format!("delete {key} noreply\r\n"))));
+    client.reset();
+    server.set_suspended(false);
+    let left = || server.connect().get_all(keys.iter().cloned()).into_iter().flatten().count();
+    await_value(left, |left| *left == 0);
 }

@@ -159,8 +159,13 @@ impl Connection {
     /// Handles the end of the input: the session executes what it has buffered, its replies are
     /// sent, and then the connection is closed.
     pub fn end_input(&mut self) {
-        let resumes = (self.is_paused || self.memory.is_queued) && !self.session.is_watching();
-        self.phase = self.phase.max(if resumes { Phase::Ended } else { Phase::Draining });
+        let next = if self.has_postponed_input() { Phase::Ended } else { Phase::Draining };
+        self.phase = self.phase.max(next);
+    }
+
+    /// Whether the session is going to resume, and may then execute buffered commands.
+    pub fn has_postponed_input(&self) -> bool {
+        (self.is_paused || self.memory.is_queued) && !self.session.is_watching()
     }
 
     /// The state that `stats conns` shows between two calls into the session.

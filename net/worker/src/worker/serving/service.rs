@@ -468,6 +468,10 @@ impl Service {
     #[cold]
     fn fail(&mut self, connection: &mut Connection, number: i32, host: &mut Host<'_>) {
         tracing::debug!(connection = connection.id.connection, number, "connection failed");
+        // Dropping a write that has arrived would leave a stale value.
+        if number == libc::ECONNRESET && connection.has_postponed_input() {
+            return connection.end_input();
+        }
         self.start_closing(connection, CloseReason::Error, host);
     }
 
