@@ -1,5 +1,5 @@
-//! Explores every interleaving of the mesh's queue, doorbell, sleep flag and loans, and of the
-//! times of writes, with loom, on the server's own source files.
+//! Explores every interleaving of the mesh's queue, doorbell, sleep flag and loans, of the times of
+//! writes, and of held records, with loom, on the server's own source files.
 //!
 //! A lost wake-up appears as a deadlock, a missing ordering as two threads in one slot. To see the
 //! models fail, remove the fence from `SleepFlag::must_wake`, or publish a position or a
@@ -8,6 +8,8 @@
 #[path = "../net/uring/src/doorbell.rs"]
 #[expect(dead_code, reason = "the models have few senders")]
 mod doorbell;
+#[path = "../net/worker/src/held_records.rs"]
+mod held_records;
 #[path = "../net/uring/src/loan.rs"]
 mod loan;
 #[path = "../net/uring/src/queue.rs"]
@@ -23,7 +25,7 @@ mod sync {
 
     pub use loom::cell::UnsafeCell;
     pub use loom::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering, fence};
-    pub use loom::sync::{Arc, Condvar, Mutex};
+    pub use loom::sync::{Arc, Condvar, Mutex, MutexGuard};
 
     /// One poll reaches both ways in which an owner gets its value back.
     pub const SPINS: usize = 1;
@@ -49,8 +51,10 @@ mod sync {
 use loom::cell::Cell;
 use loom::sync::{Arc, Notify};
 use loom::thread;
+use ringcache_engine::{KeyHash, SlotSet};
 
 use doorbell::{Doorbell, Senders};
+use held_records::{HeldRecords, Hold};
 use loan::{Borrower, Lender};
 use queue::{Consumer, Producer, queue};
 use sleep_flag::SleepFlag;
@@ -66,6 +70,33 @@ fn the_latest_write_time_stays() {
         times.note(Some(7), at(2));
         other.join().expect("it does not panic");
         assert_eq!(times.last(7), at(2));
+    });
+}
+
+/// A worker that has waited for a takeover sees the holds that it has caused, although a hold in
+/// the same slot ends at that time.
+#[test]
+fn a_hold_is_visible_once_its_takeover_is_complete() {
+    explore(|| {
+        let (held, hash) = (Arc::new(HeldRecords::default()), KeyHash(7));
+        let mut slots = SlotSet::default();
+        slots.insert(hash.slot());
+        held.note_takeover(None, 0);
+        held.note_takeover(None, 1);
+        held.add(Hold::Slot(hash.slot().0));
+        let of_other = Arc::clone(&held);
+        let other = thread::spawn(move || {
+            of_other.add(Hold::Key(hash.0));
+            of_other.note_takeover(Some(0), 1);
+        });
+        held.release(Hold::Slot(hash.slot().0));
+        if held.is_complete_for(1) {
+            assert_eq!(held.find(hash), Some(Hold::Key(hash.0)));
+            assert!(held.has_any_in(&slots));
+        }
+        other.join().expect("it does not panic");
+        assert!(held.is_complete_for(1));
+        assert_eq!(held.find(KeyHash(8)), None);
     });
 }
 

@@ -211,6 +211,36 @@ fn a_write_that_fails_evicts_its_key() {
 }
 
 #[test]
+fn no_worker_of_a_proxy_reads_the_value_that_a_failed_write_has_left() {
+    let (nodes, proxy) = behind_blocked_link(&["-t", "4"]);
+    let keys = keys_of(&nodes, 1, 9);
+    let (other, keys) = keys.split_first().unwrap();
+    store(nodes.node(1), std::slice::from_ref(other), "kept");
+    let mut clients = Vec::from_iter(keys.iter().map(|_| proxy.connect()));
+    for _ in 0..5 {
+        store(nodes.node(1), keys, "old");
+        nodes.proxies[1].set_refusing(true);
+        nodes.proxies[1].cut();
+        for (client, key) in clients.iter_mut().zip(keys) {
+            assert!(client.ask(&format!("delete {key}")).starts_with("SERVER_ERROR"));
+        }
+        nodes.proxies[1].set_refusing(false);
+        std::thread::scope(|scope| {
+            for client in &mut clients {
+                scope.spawn(move || {
+                    await_that("the client's worker reaches the primary", || {
+                        let values = client.get_all(keys.iter().chain([other]).cloned());
+                        assert!(!values.contains(&Some("old".to_owned())), "{values:?}");
+                        values[keys.len()].is_some()
+                    });
+                });
+            }
+        });
+        await_value(|| proxy.stat_number("ringcache_missed_keys"), |held| *held == 0);
+    }
+}
+
+#[test]
 fn too_many_failed_writes_evict_the_group_and_need_no_more_memory() {
     let (nodes, proxy) = behind_blocked_link(&["-t", "1", "-m", "8"]);
     let [spared, evicted] = [0, 1].map(|at| keys_of(&nodes, at, 5));

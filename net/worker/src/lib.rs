@@ -16,7 +16,8 @@
 //! tls                                encryption of byte buffers
 //! upstream                           reads from the servers of `--warm-from`
 //! mesh                               queues and loans between workers
-//! write_times routes routing         the view that workers have of their cluster
+//! write_times held_records           what workers must know of the writes of other workers
+//! routes routing                     the view that workers have of their cluster
 //! forwarding                         commands for other nodes of a cluster
 //! shared                             the state that all workers share
 //! worker                             the event loop
@@ -32,6 +33,7 @@ pub mod clock;
 pub mod counters;
 pub mod endpoint;
 pub mod forwarding;
+pub mod held_records;
 pub mod identity;
 pub mod limits;
 pub mod mesh;
@@ -50,5 +52,6 @@ pub mod write_times;
 
 /// The types that `tests/mesh_model.rs` replaces with those of loom.
 mod sync {
-    pub use std::sync::atomic::{AtomicU64, Ordering};
+    pub use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+    pub use std::sync::{Mutex, MutexGuard};
 }

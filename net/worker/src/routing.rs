@@ -9,6 +9,7 @@ use ringcache_cluster::limits::NODES_MAX;
 use ringcache_cluster::{NodeId, Time};
 use ringcache_uring::sys;
 
+use crate::held_records::HeldRecords;
 use crate::limits::WRITE_TIMES;
 use crate::routes::{Routes, SlotOwner};
 use crate::site_clock::SiteClock;
@@ -48,6 +49,8 @@ pub struct Routing {
     pub proxy_links: AtomicUsize,
     /// Number of workers that hold the keys of missed writes.
     pub holding_workers: AtomicUsize,
+    /// The records of these keys.
+    pub held_records: Arc<HeldRecords>,
     /// When this node has last evicted all records of its group, in the unit of `serves_until`.
     evicted_at: AtomicU64,
     /// The latest time of a missed write for which it is asked to do that.

@@ -34,7 +34,9 @@ use ringcache_protocol::session::relayed::miss_of;
 
 use super::room::{AwaitedReply, ReplyRoom};
 use crate::limits::FORWARD_REQUESTS_MAX;
-use crate::limits::{EVICTION_PAUSE, FORWARD_PROBE_PAUSE, FORWARD_RETRY_PAUSE, FORWARD_TIME_MAX};
+use crate::limits::{
+    COARSE_CLOCK_TICK, EVICTION_PAUSE, FORWARD_PROBE_PAUSE, FORWARD_RETRY_PAUSE, FORWARD_TIME_MAX,
+};
 use crate::routes::{Destination, Routes};
 use broadcast::Broadcast;
 pub(super) use commands::FailedCommand;
@@ -163,13 +165,13 @@ impl Proxy {
         let has_new_groups = self.routes.epoch != routes.epoch;
         self.outages.note_routes(&routes);
         self.lanes.set_routes(&routes);
-        self.missed.set_routes(&routes);
         let has_takeover = self.routes.last_takeover < routes.last_takeover;
         self.routes = routes;
         if has_takeover {
             self.recent.note_takeover(self.at);
             self.doubt_recent_writes();
         }
+        self.missed.set_routes(&self.routes);
         if has_new_groups {
             self.restart_broadcasts();
         }
@@ -615,7 +617,8 @@ impl Proxy {
                 // The request's own hash may be from before a late rule.
                 hash: KeyHash::of(&write.key),
                 write,
-                since: request.arrived_at,
+                // The primary's clock may lag by a tick when it subtracts the age.
+                since: request.arrived_at + COARSE_CLOCK_TICK,
                 doubt: Doubt::Failed,
                 sent_to: (error == ForwardError::InDoubt).then(|| self.lanes[request.lane].node),
             };

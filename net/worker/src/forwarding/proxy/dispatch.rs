@@ -36,6 +36,7 @@ where
     /// for its own slots. A new flush deletes the records up to the version `newest`.
     pub fn run(&mut self, proxy: &mut Proxy, serves: bool, newest: Version) {
         proxy.outages.probe(&proxy.routes, proxy.at, &mut self.send);
+        let delays_all = proxy.missed.delays_all();
         let mut left = proxy.unsent.len();
         while left > 0
             && let Some(number) = proxy.unsent.pop_front()
@@ -62,13 +63,15 @@ where
                 && request.refused_by.is_some()
                 && proxy.at >= request.served_at + FORWARD_TIME_MAX;
             // It may have waited for the very failover that has made its record stale.
-            let awaits_eviction = proxy.missed.holds(KeyHash(request.hash))
-                && request.eviction.is_none()
-                && !request.is_lock;
+            let awaits_eviction = || {
+                request.eviction.is_none()
+                    && !request.is_lock
+                    && (delays_all || proxy.missed.delays(KeyHash(request.hash), request.is_read))
+            };
             let is_due = not_before <= proxy.at
                 && passage == Passage::Send
                 && !is_given_up
-                && !awaits_eviction;
+                && !awaits_eviction();
             let slot = request.slot();
             request.move_to(request.next_lane(&proxy.routes, &proxy.lanes), &mut proxy.lanes);
             if let Some(earlier) =

@@ -2,6 +2,7 @@
 //! (docs/decisions/0078-staleness.md).
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Duration;
 
 use ringcache_cluster::NodeId;
@@ -11,6 +12,7 @@ use ringcache_protocol::missed::{Doubt, Invalidation, KeyEviction, group_evictio
 use ringcache_protocol::reply::UNKNOWN;
 use rustc_hash::FxHashMap;
 
+use crate::held_records::{HeldRecords, Hold};
 use crate::limits::{EVICTION_PAUSE, EVICTIONS_MAX, MISSED_BYTES_MIN, MISSED_ENTRY_BYTES};
 use crate::routes::{Destination, Routes};
 
@@ -70,6 +72,15 @@ struct Overflow {
     is_sent: bool,
 }
 
+impl Overflow {
+    fn insert(&mut self, slot: Slot, shared: &HeldRecords) {
+        if !self.slots.has(slot) {
+            self.slots.insert(slot);
+            shared.add(Hold::Slot(slot.0));
+        }
+    }
+}
+
 /// Holds keys up to a limit, and beyond it their slots.
 #[derive(Default)]
 pub struct MissedWrites {
@@ -80,8 +91,12 @@ pub struct MissedWrites {
     /// The limit of `bytes`, if it is above [`MISSED_BYTES_MIN`].
     pub bytes_max: usize,
     overflow: Option<Overflow>,
-    /// How many of the keys this node serves itself, and whether it serves overflowed slots.
-    here: (usize, bool),
+    /// The keys and overflowed slots of all workers.
+    shared: Arc<HeldRecords>,
+    /// The last takeover in this worker's routes.
+    takeover: u64,
+    /// Whether another worker may still add the writes that this takeover has put in doubt.
+    awaits_takeover: bool,
     /// Evictions without a reply.
     pending: usize,
     paused_until: Duration,
@@ -92,6 +107,12 @@ pub struct MissedWrites {
 }
 
 impl MissedWrites {
+    /// Creates the state of one of the workers that share `shared`.
+    pub fn new(shared: Arc<HeldRecords>) -> Self {
+        shared.note_takeover(None, 0);
+        Self { shared, ..Self::default() }
+    }
+
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.keys.is_empty() && self.overflow.is_none()
@@ -102,60 +123,72 @@ impl MissedWrites {
         self.keys.len()
     }
 
-    /// Whether the record of a key may be stale.
+    /// Whether any worker knows that the record of a key may be stale.
     #[inline]
     pub fn covers(&self, hash: KeyHash) -> bool {
-        !self.is_empty()
-            && (self.keys.contains_key(&hash.0)
-                || self.overflow.as_ref().is_some_and(|overflow| overflow.slots.has(hash.slot())))
+        self.shared.find(hash).is_some()
     }
 
-    /// Whether a key is held. Its commands must wait for the eviction, which may spare the record.
+    /// Whether a command must wait for an eviction by any worker, which may spare the record.
+    /// Writes do not wait for that of a group, because each one that fails would repeat it.
     #[inline]
-    pub(super) fn holds(&self, hash: KeyHash) -> bool {
-        !self.keys.is_empty() && self.keys.contains_key(&hash.0)
+    pub(super) fn delays(&self, hash: KeyHash, is_read: bool) -> bool {
+        self.shared.find(hash).is_some_and(|hold| is_read || matches!(hold, Hold::Key(_)))
     }
 
-    /// Whether a read misses instead of waiting. That is not worth it if the write has most likely
-    /// been replicated.
+    /// Whether all commands must wait, because another worker has not examined its recent writes
+    /// since a takeover.
+    #[inline]
+    pub(super) fn delays_all(&mut self) -> bool {
+        self.awaits_takeover = self.awaits_takeover && !self.shared.is_complete_for(self.takeover);
+        self.awaits_takeover
+    }
+
+    /// Whether a read misses instead of waiting for this worker's eviction. That is not worth it if
+    /// the write has most likely been replicated.
     #[inline]
     pub(super) fn hides(&self, hash: KeyHash) -> bool {
-        self.covers(hash)
-            && (self.overflow.is_some()
-                || self.keys.get(&hash.0).is_some_and(|held| held.doubt != Doubt::Unreplicated))
+        if self.is_empty() {
+            return false;
+        }
+        let held = self.keys.get(&hash.0);
+        match &self.overflow {
+            Some(overflow) => held.is_some() || overflow.slots.has(hash.slot()),
+            None => held.is_some_and(|held| held.doubt != Doubt::Unreplicated),
+        }
     }
 
-    /// Whether such a record is on this node, so that its reads must not bypass the proxy.
+    /// Whether this node serves a record that may be stale, so that its reads must not bypass the
+    /// proxy.
     #[inline]
-    pub fn is_local(&self) -> bool {
-        self.here != (0, false)
+    pub fn is_local(&self, routes: &Routes) -> bool {
+        self.shared.has_any_in(&routes.served)
     }
 
+    /// Call this after adding the writes that the new routes put in doubt.
     pub(super) fn set_routes(&mut self, routes: &Routes) {
-        let is_served = |hash: &&u64| routes.served.has(KeyHash(**hash).slot());
-        self.here = (self.keys.keys().filter(is_served).count(), self.has_local_overflow(routes));
         self.paused_until = Duration::ZERO;
+        let previous = std::mem::replace(&mut self.takeover, routes.last_takeover);
+        if previous != self.takeover {
+            self.shared.note_takeover(Some(previous), self.takeover);
+            self.awaits_takeover = routes.is_proxy;
+        }
     }
 
     /// Call this when the slots of keys have changed.
     pub(super) fn rehash(&mut self) {
         self.queue.clear();
-        for (_, mut held) in std::mem::take(&mut self.keys) {
+        for (former, mut held) in std::mem::take(&mut self.keys) {
             let hash = KeyHash::of(&held.key);
             held.is_queued = true;
             self.keys.insert(hash.0, held);
             self.queue.push_back(hash);
+            self.shared.add(Hold::Key(hash.0));
+            self.shared.release(Hold::Key(former));
         }
         if let Some(overflow) = &mut self.overflow {
-            (0..SLOTS as u16).for_each(|slot| overflow.slots.insert(Slot(slot)));
+            (0..SLOTS as u16).for_each(|slot| overflow.insert(Slot(slot), &self.shared));
         }
-    }
-
-    fn has_local_overflow(&self, routes: &Routes) -> bool {
-        self.overflow.as_ref().is_some_and(|overflow| {
-            let mut words = overflow.slots.words().iter().zip(routes.served.words());
-            words.any(|(held, served)| held & served != 0)
-        })
     }
 
     pub(super) fn add(&mut self, missed: MissedWrite, routes: &Routes) {
@@ -171,10 +204,9 @@ impl MissedWrites {
             return;
         }
         let bytes = MISSED_ENTRY_BYTES + write.key.len();
-        let is_served = routes.served.has(hash.slot());
         while self.bytes + bytes > self.bytes_max.max(MISSED_BYTES_MIN) {
             if doubt == Doubt::Unreplicated || !self.displace_for(hash.slot(), routes) {
-                return self.add_slot(hash.slot(), since, doubt, routes);
+                return self.add_slot(hash.slot(), since, doubt);
             }
         }
         let held = HeldKey {
@@ -190,7 +222,7 @@ impl MissedWrites {
         self.keys.insert(hash.0, held);
         self.queue.push_front(hash);
         self.bytes += bytes;
-        self.here.0 += usize::from(is_served);
+        self.shared.add(Hold::Key(hash.0));
     }
 
     /// Replaces a key with its slot, if its group has more keys here than that of `slot`. So a
@@ -206,18 +238,17 @@ impl MissedWrites {
             return false;
         };
         if let Some(&HeldKey { since, doubt, .. }) = self.keys.get(&hash.0) {
-            self.add_slot(hash.slot(), since, doubt, routes);
-            self.remove(hash, routes);
+            self.add_slot(hash.slot(), since, doubt);
+            self.remove(hash);
         }
         true
     }
 
-    fn add_slot(&mut self, slot: Slot, since: Duration, doubt: Doubt, routes: &Routes) {
+    fn add_slot(&mut self, slot: Slot, since: Duration, doubt: Doubt) {
         // Nearly all such writes were replicated, so they do not justify evicting a group.
         if doubt == Doubt::Unreplicated {
             return;
         }
-        self.here.1 |= routes.served.has(slot);
         let overflow = self.overflow.get_or_insert_with(|| Overflow {
             slots: SlotSet::default(),
             since,
@@ -225,7 +256,7 @@ impl MissedWrites {
             next: 0,
             is_sent: false,
         });
-        overflow.slots.insert(slot);
+        overflow.insert(slot, &self.shared);
         overflow.since = overflow.since.max(since);
         overflow.count = self.count;
     }
@@ -313,7 +344,7 @@ impl MissedWrites {
         let Some(held) = self.keys.get_mut(&hash.0) else { return };
         let is_given_up = is_unknown && held.doubt == Doubt::Unreplicated;
         if is_done && held.count == ticket.count || is_given_up {
-            return self.remove(hash, routes);
+            return self.remove(hash);
         }
         held.is_for_old_node |= is_unknown;
         if !std::mem::replace(&mut held.is_queued, true) {
@@ -330,20 +361,21 @@ impl MissedWrites {
         }
         let owner = routes.owner_index(slot);
         let mut others = SlotSet::default();
-        for slot in (0..SLOTS as u16).map(Slot) {
-            if overflow.slots.has(slot) && routes.owner_index(slot) != owner {
+        for slot in (0..SLOTS as u16).map(Slot).filter(|slot| overflow.slots.has(*slot)) {
+            if routes.owner_index(slot) == owner {
+                self.shared.release(Hold::Slot(slot.0));
+            } else {
                 others.insert(slot);
             }
         }
         overflow.slots = others;
         self.overflow.take_if(|overflow| overflow.slots.is_empty());
-        self.here.1 = self.has_local_overflow(routes);
     }
 
-    fn remove(&mut self, hash: KeyHash, routes: &Routes) {
+    fn remove(&mut self, hash: KeyHash) {
         let Some(held) = self.keys.remove(&hash.0) else { return };
         self.bytes -= MISSED_ENTRY_BYTES + held.key.len();
-        self.here.0 -= usize::from(routes.served.has(hash.slot()));
+        self.shared.release(Hold::Key(hash.0));
         if self.keys.is_empty() {
             self.keys = FxHashMap::default();
             self.queue = VecDeque::new();

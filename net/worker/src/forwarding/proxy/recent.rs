@@ -109,7 +109,11 @@ fn newest_stale(
     write: &Invalidation,
     previous: Option<Duration>,
 ) -> Duration {
-    let own = recent.sent_at.saturating_sub(RECENT_CLOCK_SLACK * write.stores.into());
+    let own = if write.stores {
+        recent.sent_at.saturating_sub(RECENT_CLOCK_SLACK)
+    } else {
+        recent.sent_at + COARSE_CLOCK_TICK
+    };
     let after_previous = previous.map(|previous| {
         previous + COARSE_CLOCK_TICK.max(recent.sent_at.saturating_sub(previous) / 2)
     });

@@ -5,6 +5,7 @@ use std::collections::HashMap;
 
 use ringcache_cluster::{ClusterId, Founder, Settings, VoterId, first_topology};
 use ringcache_engine::KeyHash;
+use ringcache_protocol::missed::KeyEviction;
 use ringcache_protocol::node_control::SessionId;
 
 use super::*;
@@ -472,4 +473,70 @@ fn the_newest_read_gets_memory_first() {
     proxy.wake(|_| ReplyRoom::Free);
     let (first, _) = sent(&mut proxy)[0];
     assert_eq!(proxy.complete(first, Ok(b"")).map(|it| it.number), Some(3));
+}
+
+/// Two workers of one process.
+fn workers() -> [Proxy; 2] {
+    let shared = Arc::default();
+    [(); 2].map(|()| {
+        let mut proxy = Proxy::new(Arc::new(routes()));
+        proxy.missed = MissedWrites::new(Arc::clone(&shared));
+        proxy
+    })
+}
+
+#[test]
+fn a_read_waits_for_the_eviction_of_another_worker() {
+    let [mut writer, mut reader] = workers();
+    let hash = KeyHash::of(b"key");
+    let key = ForwardedCommand { target: Target::Slot(hash.slot()), hash, ..NO_COMMAND };
+    writer.forward(&ForwardedCommand { parts: &[b"delete key\r\n"], ..key });
+    writer.withhold_if(|_| true);
+    assert!(writer.take_failed().is_some());
+
+    reader.forward(&ForwardedCommand { is_read: true, parts: &[b"a command"], ..key });
+    assert_eq!(sent(&mut reader), []);
+    get(&mut reader, 1, hash.slot().0, 0);
+    assert_eq!(sent(&mut reader).len(), 1, "another key of the slot does not wait");
+
+    let mut eviction = None;
+    writer.start_evictions();
+    dispatch(&mut writer, ReplyRoom::Free, |_, sent| eviction.replace(sent.number).is_none());
+    assert_eq!(sent(&mut reader), []);
+    writer.complete(eviction.expect("the key is evicted"), Ok(b""));
+    assert_eq!(sent(&mut reader).len(), 1);
+}
+
+#[test]
+fn a_proxy_uses_a_successor_when_all_workers_have_examined_their_writes() {
+    let [mut writer, mut reader] = workers();
+    let mut after_takeover = routes();
+    after_takeover.is_proxy = true;
+    after_takeover.last_takeover = 2;
+    let after_takeover = Arc::new(after_takeover);
+    reader.set_routes(Arc::clone(&after_takeover));
+    get(&mut reader, 1, 16_000, 0);
+    assert_eq!(sent(&mut reader), []);
+    writer.set_routes(after_takeover);
+    assert_eq!(sent(&mut reader).len(), 1);
+}
+
+/// The primary dates records with a coarse clock, which may be a whole tick behind at the eviction.
+#[test]
+fn an_eviction_covers_a_record_from_just_before_its_failed_write() {
+    let mut proxy = Proxy::new(Arc::new(routes()));
+    let hash = KeyHash::of(b"key");
+    let key = ForwardedCommand { target: Target::Slot(hash.slot()), hash, ..NO_COMMAND };
+    proxy.forward(&ForwardedCommand { parts: &[b"delete key\r\n"], ..key });
+    proxy.withhold_if(|_| true);
+    assert!(proxy.take_failed().is_some());
+
+    proxy.begin_turn(Duration::from_millis(59));
+    proxy.start_evictions();
+    let mut age = None;
+    dispatch(&mut proxy, ReplyRoom::Free, |_, sent| {
+        age = KeyEviction::parse(sent.command).map(|eviction| eviction.age);
+        true
+    });
+    assert!(age.expect("the key is evicted") <= Duration::from_millis(50));
 }

@@ -9,6 +9,7 @@ use ringcache_engine::{Slot, SlotSet, Version};
 use ringcache_protocol::forward::ClusterContext;
 use ringcache_uring::sys;
 
+use crate::forwarding::proxy::MissedWrites;
 use crate::forwarding::router::Router;
 use crate::limits::{FLUSH_AHEAD_MILLIS, TURN_GAP_MAX};
 use crate::routes::{Destination, Routes};
@@ -34,8 +35,8 @@ pub struct LocalCluster {
     pub(super) router: Router,
     /// Whether this node may serve its slots in this turn.
     pub(super) has_lease: bool,
-    /// Whether its own clients reach them directly. They go through the proxy while that holds one
-    /// of their keys.
+    /// Whether its own clients reach them directly. They go through the proxy while any worker
+    /// holds one of their keys.
     is_direct: bool,
     /// [`Routes::lapses`] at the start of the last turn.
     lapses: u64,
@@ -46,7 +47,8 @@ impl LocalCluster {
     /// Creates the state of a worker before its first turn.
     pub fn new(routing: Arc<Routing>, copy_bytes: usize) -> Self {
         let routes = Arc::<Routes>::default();
-        let router = Router::new(Arc::clone(&routes), copy_bytes);
+        let mut router = Router::new(Arc::clone(&routes), copy_bytes);
+        router.proxy.missed = MissedWrites::new(Arc::clone(&routing.held_records));
         Self {
             routing,
             version: 0,
@@ -67,7 +69,7 @@ impl LocalCluster {
         self.router.begin_turn(at, now);
         let had_lease = std::mem::replace(&mut self.has_lease, self.routing.has_lease_at(now));
         self.update_routes();
-        self.is_direct = self.has_lease && !self.router.proxy.missed.is_local();
+        self.is_direct = self.has_lease && !self.router.proxy.missed.is_local(&self.routes);
         let has_lapsed = std::mem::replace(&mut self.lapses, self.routes.lapses) != self.lapses;
         match had_lease && !self.has_lease {
             true if self.routes.is_strict => Some(Lapse::StrictLease),
