@@ -401,6 +401,19 @@ fn an_encrypted_send_counts_as_held_memory() {
     let set = format!("set large 0 0 {VALUE_BYTES}\r\n{}", "x".repeat(VALUE_BYTES));
     assert_eq!(observer.ask(&set), "STORED");
     reader.send("get large\r\n");
-    let held = || observer.stat("stats", "ringcache_held_buffer_bytes")?.parse::<usize>().ok();
-    await_value(held, |bytes| *bytes >= Some(VALUE_BYTES));
+    let mut held = || observer.stat("stats", "ringcache_held_buffer_bytes")?.parse::<usize>().ok();
+    // The node frees the part of the reply that the kernel has accepted.
+    let in_sockets = || bytes_in_sockets(server.port());
+    await_that("the reply has reached the socket", || in_sockets() > 10_000);
+    await_value(|| Some(held()? + in_sockets()), |bytes| *bytes >= Some(VALUE_BYTES));
+}
+
+/// The bytes in the queues of both ends of all connections to `port`.
+fn bytes_in_sockets(port: u16) -> usize {
+    let table = std::fs::read_to_string("/proc/net/tcp").expect("Linux has this file");
+    let sockets = table.lines().filter(|line| line.contains(&format!(":{port:04X} ")));
+    // The fifth column has the send queue and the receive queue, in hexadecimal.
+    let queues = sockets.filter_map(|line| line.split_whitespace().nth(4));
+    let lengths = queues.flat_map(|both| both.split(':'));
+    lengths.map(|length| usize::from_str_radix(length, 16).expect("a number")).sum()
 }
