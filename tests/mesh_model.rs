@@ -73,12 +73,13 @@ fn the_latest_write_time_stays() {
     });
 }
 
-/// A worker that has waited for a takeover sees the holds that it has caused, although a hold in
-/// the same slot ends at that time.
+/// After waiting for the other worker to process a takeover, a worker sees that worker's new hold,
+/// even if another hold in the same slot is released concurrently.
 #[test]
 fn a_hold_is_visible_once_its_takeover_is_complete() {
     explore(|| {
-        let (held, hash) = (Arc::new(HeldRecords::default()), KeyHash(7));
+        let held = Arc::new(HeldRecords::default());
+        let hash = KeyHash(7);
         let mut slots = SlotSet::default();
         slots.insert(hash.slot());
         held.note_takeover(None, 0);

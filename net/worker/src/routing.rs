@@ -49,7 +49,7 @@ pub struct Routing {
     pub proxy_links: AtomicUsize,
     /// Number of workers that hold the keys of missed writes.
     pub holding_workers: AtomicUsize,
-    /// The records of these keys.
+    /// The records that any worker still has to evict after missed writes.
     pub held_records: Arc<HeldRecords>,
     /// When this node has last evicted all records of its group, in the unit of `serves_until`.
     evicted_at: AtomicU64,

@@ -86,8 +86,8 @@ pub enum InputTrust {
     Full,
     /// The input may be from before a lapse of the node: it does unless it has hung up.
     Suspect,
-    /// It had not hung up at the last check. But a hang-up arrives only after the client's data, so
-    /// the check is repeated while a request is unfinished.
+    /// The client had not hung up at the last check. A hang-up arrives only after the client's
+    /// data, so the check is repeated while a request is unfinished.
     Unconfirmed,
     /// It has hung up since, or the node sends no more replies.
     Abandoned,
