@@ -5,7 +5,7 @@
 
 use ringcache_test_support::wait::await_value;
 
-use crate::server::Server;
+use crate::server::{Connection, Server};
 
 const PAIRS: usize = 200_000;
 const PAIRS_PER_BATCH: usize = 500;
@@ -85,17 +85,28 @@ fn stored_and_value(text: &mut String, number: usize) {
     *text += &format!("STORED\r\nVALUE k{key} 0 8\r\n{number:08}\r\nEND\r\n");
 }
 
-/// `-R` makes the node postpone all but the first command.
-#[test]
-fn commands_that_have_arrived_before_a_reset_are_executed() {
+/// Suspends the node while a client sends deletes with this `suffix` and leaves. `-R` then makes
+/// the node postpone all but the first one.
+fn assert_deletes_outlive_their_client(suffix: &str, leave: fn(Connection)) {
     let mut server = Server::ringcached(&["-R", "1"]);
-    let keys = Vec::from_iter((0..50).map(|number| format!("key:{number}")));
+    let keys = Vec::from_iter((0..2000).map(|number| format!("key:{number}")));
     let mut client = server.connect();
     keys.iter().for_each(|key| client.set(key, "old"));
     server.set_suspended(true);
-    client.send(String::from_iter(keys.iter().map(|key| format!("delete {key} noreply\r\n"))));
-    client.reset();
+    client.send(String::from_iter(keys.iter().map(|key| format!("delete {key}{suffix}\r\n"))));
+    leave(client);
     server.set_suspended(false);
     let left = || server.connect().get_all(keys.iter().cloned()).into_iter().flatten().count();
     await_value(left, |left| *left == 0);
+}
+
+#[test]
+fn commands_that_have_arrived_before_a_reset_are_executed() {
+    assert_deletes_outlive_their_client(" noreply", Connection::reset);
+}
+
+#[test]
+fn commands_are_executed_although_their_replies_cannot_be_sent() {
+    assert_deletes_outlive_their_client("", Connection::reset);
+    assert_deletes_outlive_their_client("", drop);
 }

@@ -40,6 +40,8 @@ pub struct Connection {
     pub phase: Phase,
     /// The session currently accepts no input.
     pub is_paused: bool,
+    /// The socket has failed, and only the input that has arrived is still executed.
+    pub is_broken: bool,
     /// Whether the client still waits for the replies to its input.
     pub trust: InputTrust,
     /// The memory that the connection holds.
@@ -125,6 +127,7 @@ impl Connection {
             receiving: Receiving::Off,
             phase: Phase::Open,
             is_paused: false,
+            is_broken: false,
             trust: InputTrust::Full,
             memory: ConnectionMemory::default(),
             pace: ReceivePace::default(),
@@ -159,13 +162,8 @@ impl Connection {
     /// Handles the end of the input: the session executes what it has buffered, its replies are
     /// sent, and then the connection is closed.
     pub fn end_input(&mut self) {
-        let next = if self.has_postponed_input() { Phase::Ended } else { Phase::Draining };
-        self.phase = self.phase.max(next);
-    }
-
-    /// Whether the session is going to resume, and may then execute buffered commands.
-    pub fn has_postponed_input(&self) -> bool {
-        (self.is_paused || self.memory.is_queued) && !self.session.is_watching()
+        let resumes = (self.is_paused || self.memory.is_queued) && !self.session.is_watching();
+        self.phase = self.phase.max(if resumes { Phase::Ended } else { Phase::Draining });
     }
 
     /// The state that `stats conns` shows between two calls into the session.
@@ -186,10 +184,12 @@ impl Connection {
         }
     }
 
-    /// The reason to close the connection that its input has given: a command, or an error.
+    /// The reason to close the connection that its client has given: a command, or an error.
     pub fn close_reason(&self) -> Option<CloseReason> {
         let has_tls_error = self.tls.as_ref().is_some_and(|tls| tls.is_broken());
-        self.session.close_reason().or(has_tls_error.then_some(CloseReason::Error))
+        self.session
+            .close_reason()
+            .or((has_tls_error || self.is_broken).then_some(CloseReason::Error))
     }
 
     /// Whether there is data to send.

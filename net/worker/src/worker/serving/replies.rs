@@ -17,8 +17,8 @@ use crate::tls::ChannelError;
 /// A client's socket with its unsent replies. Only this type writes to the socket.
 ///
 /// The client receives a prefix of the bytes that were appended. No method returns a buffer or
-/// takes bytes to send, and the only way to drop replies is [`ReplyStream::cut`], after which
-/// nothing is sent.
+/// takes bytes to send. Replies are dropped only by [`ReplyStream::cut`], after which nothing is
+/// sent, and when the socket can never send again.
 pub struct ReplyStream {
     id: ConnectionId,
     socket: OwnedFd,
@@ -49,6 +49,8 @@ pub enum SendProgress {
     Complete,
     /// The rest waits for room in the socket.
     Blocked,
+    /// The client has left. The replies are dropped, and every later send fails in the same way.
+    Undeliverable,
     /// The stream is cut.
     Failed,
 }
@@ -112,6 +114,13 @@ impl ReplyStream {
     /// Whether the present or the last send had to wait.
     pub fn reads_slowly(&self) -> bool {
         self.was_blocked
+    }
+
+    /// Whether the socket's error `number` means that the client has left after its last commands.
+    /// These are then executed, because a dropped write leaves a stale value. That does not apply
+    /// to a client that had stopped reading: its writes are old, and could replace newer values.
+    pub fn has_client_left(&self, number: i32) -> bool {
+        matches!(number, libc::ECONNRESET | libc::EPIPE) && !self.was_blocked
     }
 
     #[inline]
@@ -199,6 +208,10 @@ impl ReplyStream {
         driver: &mut Driver,
     ) -> SendProgress {
         self.was_blocked = self.in_flight.take().is_some_and(|send| send.is_blocked);
+        if result.is_err_and(|number| self.has_client_left(number)) {
+            spare.put(outgoing);
+            return SendProgress::Undeliverable;
+        }
         let (ReplyQueue::Intact(_), Ok(_) | Err(libc::EAGAIN | libc::EINTR)) =
             (&self.queue, result)
         else {

@@ -412,6 +412,7 @@ impl Service {
         connection.memory.transferred += sent_bytes;
         match connection.replies.handle_sent(outgoing, result, &mut self.spare, host.driver) {
             SendProgress::Failed => self.start_closing(connection, CloseReason::Error, host),
+            SendProgress::Undeliverable => self.continue_without_client(connection, host),
             SendProgress::Blocked => {
                 connection.session.compact();
                 if let Some(tls) = &mut connection.tls {
@@ -468,11 +469,22 @@ impl Service {
     #[cold]
     fn fail(&mut self, connection: &mut Connection, number: i32, host: &mut Host<'_>) {
         tracing::debug!(connection = connection.id.connection, number, "connection failed");
-        // Dropping a write that has arrived would leave a stale value.
-        if number == libc::ECONNRESET && connection.has_postponed_input() {
-            return connection.end_input();
+        if !connection.replies.has_client_left(number) {
+            return self.start_closing(connection, CloseReason::Error, host);
         }
-        self.start_closing(connection, CloseReason::Error, host);
+        connection.end_input();
+        self.continue_without_client(connection, host);
+    }
+
+    /// Keeps serving a connection until the input that has arrived is executed. A dump or a `watch`
+    /// only produces output, so it ends at once.
+    #[cold]
+    fn continue_without_client(&mut self, connection: &mut Connection, host: &mut Host<'_>) {
+        connection.is_broken = true;
+        if connection.session.is_streaming() {
+            self.start_closing(connection, CloseReason::Error, host);
+        }
+        self.schedule.queue(connection);
     }
 
     /// Starts to close a connection in any phase. Only the first reason is reported.
