@@ -110,3 +110,17 @@ fn commands_are_executed_although_their_replies_cannot_be_sent() {
     assert_deletes_outlive_their_client("", Connection::reset);
     assert_deletes_outlive_their_client("", drop);
 }
+
+#[test]
+fn a_client_that_leaves_with_a_full_socket_loses_only_its_reads() {
+    const READS: u64 = 1000;
+    let server = Server::ringcached(&[]);
+    let mut client = server.connect();
+    client.set("large", "x".repeat(1_000_000));
+    client.set("key", "old");
+    client.send("get large\r\n".repeat(READS as usize) + "delete key\r\n");
+    await_value(|| server.stat_number("ringcache_stalled_value_bytes"), |bytes| *bytes > 0);
+    drop(client);
+    await_value(|| server.stat_number("delete_hits"), |deletes| *deletes == 1);
+    assert!(server.stat_number("cmd_get") < READS / 2);
+}

@@ -239,6 +239,9 @@ impl<'i, 'r> CommandContext<'_, 'i, 'r> {
     /// executed then.
     #[inline]
     pub fn batch_read(&mut self, key: &'i [u8], input_at: usize, reply: ReadReply<'i>) -> bool {
+        if self.session.room.skips_reads {
+            return true;
+        }
         let hash = KeyHash::of(key);
         if self.bypasses_batch(hash, key, &reply) {
             return self.forward_read(hash, key, reply);

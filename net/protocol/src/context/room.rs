@@ -11,6 +11,8 @@ pub struct SessionRoom {
     pub is_short: bool,
     /// If the engine refuses the next large value, it is copied to a buffer of the connection.
     pub is_admitted: bool,
+    /// Replies can no longer be sent, so plain reads are not executed.
+    pub skips_reads: bool,
     /// Set by the session: the large value that the engine has refused.
     pub refused: Option<LargeValue>,
     /// The bytes that may still be stored, on this node or another. The last store may exceed them.
@@ -51,6 +53,7 @@ impl Default for SessionRoom {
             ahead_bytes: FORWARDED_BYTES_MAX,
             is_short: false,
             is_admitted: false,
+            skips_reads: false,
             refused: None,
             store_bytes: usize::MAX,
             delays_store: false,

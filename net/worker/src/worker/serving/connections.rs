@@ -40,7 +40,7 @@ pub struct Connection {
     pub phase: Phase,
     /// The session currently accepts no input.
     pub is_paused: bool,
-    /// The socket has failed, and only the input that has arrived is still executed.
+    /// The socket has failed, and only the writes that have arrived are still executed.
     pub is_broken: bool,
     /// Whether the client still waits for the replies to its input.
     pub trust: InputTrust,

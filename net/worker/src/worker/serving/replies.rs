@@ -55,6 +55,11 @@ pub enum SendProgress {
     Failed,
 }
 
+/// Whether this error of a socket means that the client has closed or reset the connection.
+pub fn has_client_left(number: i32) -> bool {
+    matches!(number, libc::ECONNRESET | libc::EPIPE)
+}
+
 impl AsFd for ReplyStream {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.socket.as_fd()
@@ -114,13 +119,6 @@ impl ReplyStream {
     /// Whether the present or the last send had to wait.
     pub fn reads_slowly(&self) -> bool {
         self.was_blocked
-    }
-
-    /// Whether the socket's error `number` means that the client has left after its last commands.
-    /// These are then executed, because a dropped write leaves a stale value. That does not apply
-    /// to a client that had stopped reading: its writes are old, and could replace newer values.
-    pub fn has_client_left(&self, number: i32) -> bool {
-        matches!(number, libc::ECONNRESET | libc::EPIPE) && !self.was_blocked
     }
 
     #[inline]
@@ -208,7 +206,7 @@ impl ReplyStream {
         driver: &mut Driver,
     ) -> SendProgress {
         self.was_blocked = self.in_flight.take().is_some_and(|send| send.is_blocked);
-        if result.is_err_and(|number| self.has_client_left(number)) {
+        if result.is_err_and(has_client_left) {
             spare.put(outgoing);
             return SendProgress::Undeliverable;
         }

@@ -16,7 +16,7 @@ use super::connections::{Connection, Connections, InputTrust, Phase, Receiving};
 use super::fairness::{Backlog, Schedule};
 use super::latency::LatencySampler;
 use super::memory::MemoryAccount;
-use super::replies::SendProgress;
+use super::replies::{SendProgress, has_client_left};
 use super::spare::SpareOutputs;
 use super::tls;
 use super::unfinished::UnfinishedRequests;
@@ -246,6 +246,7 @@ impl Service {
         }
         let output_bytes;
         (output_bytes, context.room) = self.memory.room_of(connection);
+        context.room.skips_reads = connection.is_broken;
         // A client that has closed its side cannot be slowed down.
         if self.schedule.writers.is_limiting() && connection.phase == Phase::Open {
             context.room.store_bytes = self.schedule.writers.grant(connection.allowance);
@@ -469,15 +470,15 @@ impl Service {
     #[cold]
     fn fail(&mut self, connection: &mut Connection, number: i32, host: &mut Host<'_>) {
         tracing::debug!(connection = connection.id.connection, number, "connection failed");
-        if !connection.replies.has_client_left(number) {
+        if !has_client_left(number) {
             return self.start_closing(connection, CloseReason::Error, host);
         }
         connection.end_input();
         self.continue_without_client(connection, host);
     }
 
-    /// Keeps serving a connection until the input that has arrived is executed. A dump or a `watch`
-    /// only produces output, so it ends at once.
+    /// Keeps serving a connection until the writes that have arrived are executed, because dropping
+    /// one would leave a stale value. A dump or a `watch` only produces output, so it ends at once.
     #[cold]
     fn continue_without_client(&mut self, connection: &mut Connection, host: &mut Host<'_>) {
         connection.is_broken = true;
