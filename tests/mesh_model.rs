@@ -88,12 +88,14 @@ fn a_hold_is_visible_once_its_takeover_is_complete() {
         let of_other = Arc::clone(&held);
         let other = thread::spawn(move || {
             of_other.add(Hold::Key(hash.0));
+            of_other.note_write(hash);
             of_other.note_takeover(Some(0), 1);
         });
         held.release(Hold::Slot(hash.slot().0));
         if held.is_complete_for(1) {
             assert_eq!(held.find(hash), Some(Hold::Key(hash.0)));
             assert!(held.has_any_in(&slots));
+            assert_eq!(held.last_write(hash), 1);
         }
         other.join().expect("it does not panic");
         assert!(held.is_complete_for(1));

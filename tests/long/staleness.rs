@@ -241,6 +241,28 @@ fn no_worker_of_a_proxy_reads_the_value_that_a_failed_write_has_left() {
 }
 
 #[test]
+fn a_store_in_doubt_does_not_outlive_a_failed_delete_on_another_worker() {
+    let (mut nodes, proxy) = behind_blocked_link(&["-t", "4"]);
+    let key = &keys_of(&nodes, 1, 1)[0];
+    let mut storer = proxy.connect();
+    for deleter in &mut [(); 4].map(|()| proxy.connect()) {
+        for client in [&mut storer, deleter] {
+            await_that("the client's worker reaches the primary", || {
+                client.ask(&format!("set {key} 0 0 3\r\nold")) == "STORED"
+            });
+        }
+        nodes.nodes[1].set_suspended(true);
+        assert!(storer.ask(&format!("set {key} 0 0 4\r\nlate")).starts_with("SERVER_ERROR"));
+        assert!(deleter.ask(&format!("delete {key}")).starts_with("SERVER_ERROR"));
+        // Otherwise the store's record could be so close to the delete that it counts as older.
+        std::thread::sleep(Duration::from_millis(100));
+        nodes.nodes[1].set_suspended(false);
+        await_value(|| proxy.stat_number("ringcache_missed_keys"), |held| *held == 0);
+        assert_eq!(nodes.node(1).ask(&format!("get {key}")), "END");
+    }
+}
+
+#[test]
 fn too_many_failed_writes_evict_the_group_and_need_no_more_memory() {
     let (nodes, proxy) = behind_blocked_link(&["-t", "1", "-m", "8"]);
     let [spared, evicted] = [0, 1].map(|at| keys_of(&nodes, at, 5));

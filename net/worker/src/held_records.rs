@@ -42,6 +42,10 @@ pub struct HeldRecords {
 struct HoldCounts {
     workers_by_hold: FxHashMap<Hold, usize>,
     holds_by_slot: FxHashMap<u16, usize>,
+    /// The number of missed writes of all workers.
+    writes: u64,
+    /// The number of the last missed write of each held key, by its hash.
+    last_writes: FxHashMap<u64, u64>,
     /// By the epoch of the last takeover for which a worker has added its holds.
     workers_by_takeover: BTreeMap<u64, usize>,
 }
@@ -70,7 +74,9 @@ impl HeldRecords {
     /// Releases a hold that this worker has added.
     pub fn release(&self, hold: Hold) {
         let mut counts = self.lock();
-        count_down(&mut counts.workers_by_hold, hold);
+        if let (true, Hold::Key(hash)) = (count_down(&mut counts.workers_by_hold, hold), hold) {
+            counts.last_writes.remove(&hash);
+        }
         if count_down(&mut counts.holds_by_slot, hold.slot().0) {
             let (word, bit) = self.place(hold.slot());
             word.fetch_and(!bit, Ordering::Release);
@@ -78,8 +84,25 @@ impl HeldRecords {
         if counts.workers_by_hold.is_empty() {
             counts.workers_by_hold.shrink_to_fit();
             counts.holds_by_slot.shrink_to_fit();
+            counts.last_writes.shrink_to_fit();
             self.has_any.store(false, Ordering::Release);
         }
+    }
+
+    /// Numbers a missed write. The number is kept while any worker holds its key.
+    pub fn note_write(&self, hash: KeyHash) -> u64 {
+        let mut counts = self.lock();
+        counts.writes += 1;
+        let number = counts.writes;
+        if counts.workers_by_hold.contains_key(&Hold::Key(hash.0)) {
+            counts.last_writes.insert(hash.0, number);
+        }
+        number
+    }
+
+    /// The number of the last missed write of a held key, by any worker.
+    pub fn last_write(&self, hash: KeyHash) -> u64 {
+        self.lock().last_writes.get(&hash.0).copied().unwrap_or_default()
     }
 
     /// Returns a hold that covers a key, preferably that of the key itself.

@@ -42,7 +42,8 @@ pub(super) struct PendingEviction {
 pub struct EvictionTicket {
     /// The time from which its age counts.
     pub since: Duration,
-    /// The number of writes that had been missed when it was created.
+    /// The number of the last missed write when it was created: [`HeldRecords::last_write`] for a
+    /// key, and [`MissedWrites::count`] for a group.
     count: u64,
     /// For the eviction of a whole group: the epoch of the routes.
     group_in: Option<u64>,
@@ -52,12 +53,10 @@ struct HeldKey {
     key: Box<[u8]>,
     since: Duration,
     doubt: Doubt,
-    /// [`MissedWrites::count`] after its last write.
-    count: u64,
     /// A node that may still execute a store, which would then look like a later write.
     late_at: Option<NodeId>,
-    /// Whether another write was missed after that store.
-    is_overtaken: bool,
+    /// The number of the first such store. Any later missed write makes its value stale.
+    late_write: u64,
     is_for_old_node: bool,
     is_queued: bool,
 }
@@ -184,6 +183,8 @@ impl MissedWrites {
             self.keys.insert(hash.0, held);
             self.queue.push_back(hash);
             self.shared.add(Hold::Key(hash.0));
+            // The number of its last write belongs to the former hash.
+            self.shared.note_write(hash);
             self.shared.release(Hold::Key(former));
         }
         if let Some(overflow) = &mut self.overflow {
@@ -198,31 +199,33 @@ impl MissedWrites {
         if let Some(held) = self.keys.get_mut(&hash.0) {
             held.since = held.since.max(since);
             held.doubt = held.doubt.max(doubt);
-            held.count = self.count;
-            held.is_overtaken |= held.late_at.is_some();
+            let number = self.shared.note_write(hash);
+            if held.late_at.is_none() {
+                held.late_write = number;
+            }
             held.late_at = late_at.or(held.late_at);
             return;
         }
         let bytes = MISSED_ENTRY_BYTES + write.key.len();
         while self.bytes + bytes > self.bytes_max.max(MISSED_BYTES_MIN) {
             if doubt == Doubt::Unreplicated || !self.displace_for(hash.slot(), routes) {
+                self.shared.note_write(hash);
                 return self.add_slot(hash.slot(), since, doubt);
             }
         }
+        self.shared.add(Hold::Key(hash.0));
         let held = HeldKey {
             key: write.key,
             since,
             doubt,
-            count: self.count,
             late_at,
-            is_overtaken: false,
+            late_write: self.shared.note_write(hash),
             is_for_old_node: false,
             is_queued: true,
         };
         self.keys.insert(hash.0, held);
         self.queue.push_front(hash);
         self.bytes += bytes;
-        self.shared.add(Hold::Key(hash.0));
     }
 
     /// Replaces a key with its slot, if its group has more keys here than that of `slot`. So a
@@ -264,12 +267,14 @@ impl MissedWrites {
     /// Returns the eviction of a key, if it is held.
     pub(super) fn evict(&mut self, hash: KeyHash, routes: &Routes) -> Option<PendingEviction> {
         let held = self.keys.get(&hash.0)?;
-        let is_unordered = held.is_overtaken && held.late_at == primary_of(hash.slot(), routes);
+        let count = self.shared.last_write(hash);
+        let is_overtaken = held.late_at.is_some() && count > held.late_write;
+        let is_unordered = is_overtaken && held.late_at == primary_of(hash.slot(), routes);
         let doubt = if is_unordered { Doubt::Unordered } else { held.doubt };
         let eviction = KeyEviction { age: Duration::ZERO, doubt, key: &held.key };
         let command =
             if held.is_for_old_node { eviction.to_discard() } else { eviction.to_bytes() };
-        let ticket = EvictionTicket { since: held.since, count: held.count, group_in: None };
+        let ticket = EvictionTicket { since: held.since, count, group_in: None };
         self.pending += 1;
         Some(PendingEviction { hash, command, ticket })
     }
@@ -343,7 +348,7 @@ impl MissedWrites {
         }
         let Some(held) = self.keys.get_mut(&hash.0) else { return };
         let is_given_up = is_unknown && held.doubt == Doubt::Unreplicated;
-        if is_done && held.count == ticket.count || is_given_up {
+        if is_done && self.shared.last_write(hash) == ticket.count || is_given_up {
             return self.remove(hash);
         }
         held.is_for_old_node |= is_unknown;

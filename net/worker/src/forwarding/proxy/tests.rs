@@ -508,6 +508,34 @@ fn a_read_waits_for_the_eviction_of_another_worker() {
 }
 
 #[test]
+fn a_store_in_doubt_is_evicted_after_a_failed_write_of_another_worker() {
+    let [mut storer, mut deleter] = workers();
+    let routes = routes();
+    let hash = KeyHash::of(b"key");
+    let miss = |proxy: &mut Proxy, command: &[u8], sent_to| {
+        let write = Invalidation::of(command).expect("it is a write");
+        let since = Duration::ZERO;
+        proxy
+            .missed
+            .add(MissedWrite { hash, write, since, doubt: Doubt::Failed, sent_to }, &routes);
+    };
+    let evict = |proxy: &mut Proxy| {
+        let eviction = proxy.missed.evict(hash, &routes).expect("the key is held");
+        (KeyEviction::parse(&eviction.command).expect("it evicts a key").doubt, eviction.ticket)
+    };
+    miss(&mut storer, b"set key 0 0 1\r\nx\r\n", primary_of(hash.slot(), &routes));
+    let (doubt, first) = evict(&mut storer);
+    assert_eq!(doubt, Doubt::Failed);
+
+    miss(&mut deleter, b"delete key\r\n", None);
+    storer.missed.finish(hash, first, Some(b""), &routes, Duration::ZERO);
+    let (doubt, second) = evict(&mut storer);
+    assert_eq!(doubt, Doubt::Unordered);
+    storer.missed.finish(hash, second, Some(b""), &routes, Duration::ZERO);
+    assert!(storer.missed.is_empty());
+}
+
+#[test]
 fn a_proxy_uses_a_successor_when_all_workers_have_examined_their_writes() {
     let [mut writer, mut reader] = workers();
     let mut after_takeover = routes();
