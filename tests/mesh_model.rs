@@ -89,6 +89,7 @@ fn a_hold_is_visible_once_its_takeover_is_complete() {
         let other = thread::spawn(move || {
             of_other.add(Hold::Key(hash.0));
             of_other.note_write(hash);
+            of_other.note_store_in_doubt(hash);
             of_other.note_takeover(Some(0), 1);
         });
         held.release(Hold::Slot(hash.slot().0));
@@ -96,6 +97,7 @@ fn a_hold_is_visible_once_its_takeover_is_complete() {
             assert_eq!(held.find(hash), Some(Hold::Key(hash.0)));
             assert!(held.has_any_in(&slots));
             assert_eq!(held.last_write(hash), 1);
+            assert!(held.has_store_in_doubt(hash));
         }
         other.join().expect("it does not panic");
         assert!(held.is_complete_for(1));

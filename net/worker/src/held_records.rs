@@ -44,10 +44,16 @@ struct HoldCounts {
     holds_by_slot: FxHashMap<u16, usize>,
     /// The number of missed writes of all workers.
     writes: u64,
-    /// The number of the last missed write of each held key, by its hash.
-    last_writes: FxHashMap<u64, u64>,
+    /// The missed writes of each held key, by its hash.
+    writes_by_key: FxHashMap<u64, KeyWrites>,
     /// By the epoch of the last takeover for which a worker has added its holds.
     workers_by_takeover: BTreeMap<u64, usize>,
+}
+
+#[derive(Clone, Copy, Default)]
+struct KeyWrites {
+    last_number: u64,
+    has_store_in_doubt: bool,
 }
 
 impl Default for HeldRecords {
@@ -75,7 +81,7 @@ impl HeldRecords {
     pub fn release(&self, hold: Hold) {
         let mut counts = self.lock();
         if let (true, Hold::Key(hash)) = (count_down(&mut counts.workers_by_hold, hold), hold) {
-            counts.last_writes.remove(&hash);
+            counts.writes_by_key.remove(&hash);
         }
         if count_down(&mut counts.holds_by_slot, hold.slot().0) {
             let (word, bit) = self.place(hold.slot());
@@ -84,7 +90,7 @@ impl HeldRecords {
         if counts.workers_by_hold.is_empty() {
             counts.workers_by_hold.shrink_to_fit();
             counts.holds_by_slot.shrink_to_fit();
-            counts.last_writes.shrink_to_fit();
+            counts.writes_by_key.shrink_to_fit();
             self.has_any.store(false, Ordering::Release);
         }
     }
@@ -95,14 +101,32 @@ impl HeldRecords {
         counts.writes += 1;
         let number = counts.writes;
         if counts.workers_by_hold.contains_key(&Hold::Key(hash.0)) {
-            counts.last_writes.insert(hash.0, number);
+            counts.writes_by_key.entry(hash.0).or_default().last_number = number;
         }
         number
     }
 
     /// The number of the last missed write of a held key, by any worker.
     pub fn last_write(&self, hash: KeyHash) -> u64 {
-        self.lock().last_writes.get(&hash.0).copied().unwrap_or_default()
+        self.writes_of(hash).last_number
+    }
+
+    /// Marks the write of a held key that this worker has just noted as a store in doubt.
+    pub fn note_store_in_doubt(&self, hash: KeyHash) {
+        if let Some(writes) = self.lock().writes_by_key.get_mut(&hash.0) {
+            writes.has_store_in_doubt = true;
+        }
+    }
+
+    /// Whether any worker has marked a store of this key since the key has been held.
+    #[inline]
+    pub fn has_store_in_doubt(&self, hash: KeyHash) -> bool {
+        self.find(hash).is_some() && self.writes_of(hash).has_store_in_doubt
+    }
+
+    #[cold]
+    fn writes_of(&self, hash: KeyHash) -> KeyWrites {
+        self.lock().writes_by_key.get(&hash.0).copied().unwrap_or_default()
     }
 
     /// Returns a hold that covers a key, preferably that of the key itself.

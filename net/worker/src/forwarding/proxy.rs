@@ -278,6 +278,8 @@ impl Proxy {
     fn add(&mut self, command: &ForwardedCommand<'_>, slot: Slot, errand: Errand) -> Option<u64> {
         let Self { routes, requests, lanes, at, .. } = self;
         let (number, request) = requests.add(command, (slot, errand), (routes, lanes), *at);
+        request.follows_store_in_doubt =
+            !command.is_read && self.missed.has_store_in_doubt(command.hash);
         self.deadlines.add(number, *at);
         self.patience.watch((number, request), routes, *at);
         request.earlier.is_none().then_some(number)
@@ -613,13 +615,15 @@ impl Proxy {
             && let Some(write) = Invalidation::of(request.head())
             && !write.is_conditional
         {
+            let doubt =
+                if request.follows_store_in_doubt { Doubt::Unordered } else { Doubt::Failed };
             let missed = MissedWrite {
                 // The request's own hash may be from before a late rule.
                 hash: KeyHash::of(&write.key),
                 write,
                 // The primary's clock may lag by a tick when it subtracts the age.
                 since: request.arrived_at + COARSE_CLOCK_TICK,
-                doubt: Doubt::Failed,
+                doubt,
                 sent_to: (error == ForwardError::InDoubt).then(|| self.lanes[request.lane].node),
             };
             self.missed.add(missed, &self.routes);

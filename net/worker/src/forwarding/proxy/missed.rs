@@ -135,6 +135,12 @@ impl MissedWrites {
         self.shared.find(hash).is_some_and(|hold| is_read || matches!(hold, Hold::Key(_)))
     }
 
+    /// Whether a store of this key is in doubt on any worker, and its eviction is not complete.
+    #[inline]
+    pub(super) fn has_store_in_doubt(&self, hash: KeyHash) -> bool {
+        self.shared.has_store_in_doubt(hash)
+    }
+
     /// Whether all commands must wait, because another worker has not examined its recent writes
     /// since a takeover.
     #[inline]
@@ -180,11 +186,12 @@ impl MissedWrites {
         for (former, mut held) in std::mem::take(&mut self.keys) {
             let hash = KeyHash::of(&held.key);
             held.is_queued = true;
+            let late_at = held.late_at;
             self.keys.insert(hash.0, held);
             self.queue.push_back(hash);
             self.shared.add(Hold::Key(hash.0));
             // The number of its last write belongs to the former hash.
-            self.shared.note_write(hash);
+            note_write(&self.shared, hash, late_at);
             self.shared.release(Hold::Key(former));
         }
         if let Some(overflow) = &mut self.overflow {
@@ -199,7 +206,7 @@ impl MissedWrites {
         if let Some(held) = self.keys.get_mut(&hash.0) {
             held.since = held.since.max(since);
             held.doubt = held.doubt.max(doubt);
-            let number = self.shared.note_write(hash);
+            let number = note_write(&self.shared, hash, late_at);
             if held.late_at.is_none() {
                 held.late_write = number;
             }
@@ -219,7 +226,7 @@ impl MissedWrites {
             since,
             doubt,
             late_at,
-            late_write: self.shared.note_write(hash),
+            late_write: note_write(&self.shared, hash, late_at),
             is_for_old_node: false,
             is_queued: true,
         };
@@ -386,6 +393,15 @@ impl MissedWrites {
             self.queue = VecDeque::new();
         }
     }
+}
+
+/// Tells all workers about a missed write of a held key, and returns its number.
+fn note_write(shared: &HeldRecords, hash: KeyHash, late_at: Option<NodeId>) -> u64 {
+    let number = shared.note_write(hash);
+    if late_at.is_some() {
+        shared.note_store_in_doubt(hash);
+    }
+    number
 }
 
 /// The node that serves a slot. This one has the default ID.

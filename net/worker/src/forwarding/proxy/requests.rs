@@ -69,6 +69,9 @@ pub struct Request {
     pub command: Vec<u8>,
     /// The length of the command without its value.
     head_bytes: u16,
+    /// Whether it is a write that arrived while a store of its key was in doubt. That store may be
+    /// executed while this write waits, so its record can look newer.
+    pub follows_store_in_doubt: bool,
     /// Set if no client waits for it, because it evicts after a missed write.
     pub eviction: Option<EvictionTicket>,
     /// Empty unless its reply can contain a value.
@@ -299,6 +302,7 @@ impl Requests {
         (request.is_read, request.may_miss) = (command.is_read, command.may_miss);
         request.was_dropped = false;
         request.eviction = None;
+        request.follows_store_in_doubt = false;
         request.head_bytes = match command.parts {
             [head, _value, _end] => head.len().try_into().unwrap_or(u16::MAX),
             _ => u16::MAX,

@@ -535,6 +535,59 @@ fn a_store_in_doubt_is_evicted_after_a_failed_write_of_another_worker() {
     assert!(storer.missed.is_empty());
 }
 
+/// Sends the one command that is due. Returns its number, and its doubt if it is an eviction.
+fn send_next(proxy: &mut Proxy) -> (u64, Option<Doubt>) {
+    let mut sent = Vec::new();
+    dispatch(proxy, ReplyRoom::Free, |_, sendable| {
+        let doubt = KeyEviction::parse(sendable.command).map(|eviction| eviction.doubt);
+        sent.push((sendable.number, doubt));
+        true
+    });
+    assert_eq!(sent.len(), 1, "{sent:?}");
+    sent[0]
+}
+
+/// Lets `first` end in doubt. A delete on `deleter` then waits for that eviction, and fails after
+/// it. Returns the doubt with which the delete evicts the key.
+fn doubt_of_delete_after(first: &[u8], deleter: usize) -> Option<Doubt> {
+    let mut workers = workers();
+    let hash = KeyHash::of(b"key");
+    let primary = primary_of(hash.slot(), &routes()).expect("the slot has a primary");
+    let key = ForwardedCommand { target: Target::Slot(hash.slot()), hash, ..NO_COMMAND };
+    workers[0].forward(&ForwardedCommand { parts: &[first], ..key });
+    send_next(&mut workers[0]);
+    workers[0].handle_lost(primary);
+    assert_eq!(workers[0].take_failed().map(|failed| failed.0), Some(ForwardError::InDoubt));
+    workers[0].start_evictions();
+    let (eviction, doubt) = send_next(&mut workers[0]);
+    assert_eq!(doubt, Some(Doubt::Failed));
+
+    workers[deleter].forward(&ForwardedCommand { parts: &[b"delete key\r\n"], ..key });
+    workers[0].complete(eviction, Ok(b""));
+    assert!(!workers[deleter].missed.covers(hash));
+    let deleter = &mut workers[deleter];
+    deleter.withhold_if(|request| request.is_plain_write());
+    assert!(deleter.take_failed().is_some());
+    let eviction = deleter.missed.evict(hash, &routes()).expect("the key is held");
+    KeyEviction::parse(&eviction.command).map(|eviction| eviction.doubt)
+}
+
+#[test]
+fn a_store_in_doubt_does_not_outlive_a_delete_that_fails_after_its_eviction() {
+    for deleter in 0..2 {
+        let doubt = doubt_of_delete_after(b"set key 0 0 1\r\nx\r\n", deleter);
+        assert_eq!(doubt, Some(Doubt::Unordered), "on worker {deleter}");
+    }
+}
+
+#[test]
+fn a_delete_that_fails_after_another_delete_spares_newer_values() {
+    for deleter in 0..2 {
+        let doubt = doubt_of_delete_after(b"delete key\r\n", deleter);
+        assert_eq!(doubt, Some(Doubt::Failed), "on worker {deleter}");
+    }
+}
+
 #[test]
 fn a_proxy_uses_a_successor_when_all_workers_have_examined_their_writes() {
     let [mut writer, mut reader] = workers();
