@@ -54,7 +54,7 @@ use loom::thread;
 use ringcache_engine::{KeyHash, SlotSet};
 
 use doorbell::{Doorbell, Senders};
-use held_records::{HeldRecords, Hold};
+use held_records::{HeldRecords, Hold, KeyWrites, MissedKind};
 use loan::{Borrower, Lender};
 use queue::{Consumer, Producer, queue};
 use sleep_flag::SleepFlag;
@@ -88,16 +88,15 @@ fn a_hold_is_visible_once_its_takeover_is_complete() {
         let of_other = Arc::clone(&held);
         let other = thread::spawn(move || {
             of_other.add(Hold::Key(hash.0));
-            of_other.note_write(hash);
-            of_other.note_store_in_doubt(hash);
+            of_other.note_write(hash, MissedKind { invalidates: true, is_store_in_doubt: true });
             of_other.note_takeover(Some(0), 1);
         });
         held.release(Hold::Slot(hash.slot().0));
         if held.is_complete_for(1) {
             assert_eq!(held.find(hash), Some(Hold::Key(hash.0)));
             assert!(held.has_any_in(&slots));
-            assert_eq!(held.last_write(hash), 1);
-            assert!(held.has_store_in_doubt(hash));
+            let writes = KeyWrites { last: 1, last_invalidation: 1, has_store_in_doubt: true };
+            assert_eq!(held.writes_of(hash), writes);
         }
         other.join().expect("it does not panic");
         assert!(held.is_complete_for(1));

@@ -263,6 +263,37 @@ fn a_store_in_doubt_does_not_outlive_a_failed_delete_on_another_worker() {
 }
 
 #[test]
+fn a_conditional_store_in_doubt_evicts_nothing_and_does_not_outlive_a_failed_delete() {
+    let (mut nodes, proxy) = behind_blocked_link(&["-t", "4"]);
+    let keys = keys_of(&nodes, 1, 4);
+    store(nodes.node(1), &keys[1..], "1");
+    let [added, counted, counted_and_deleted, unchanged] = &keys[..] else { unreachable!() };
+    let mut client = proxy.connect();
+    await_that("the client's worker reaches the primary", || {
+        client.ask(&format!("delete {added}")) == "NOT_FOUND"
+    });
+    nodes.nodes[1].set_suspended(true);
+    // In one pipeline, all of them are sent before the first one times out.
+    client.send(format!(
+        "add {added} 0 0 4\r\nlate\r\nincr {counted} 1\r\nincr {counted} 1\r\n\
+         incr {counted_and_deleted} 1\r\nadd {unchanged} 0 0 4\r\nlate\r\n"
+    ));
+    for _ in 0..5 {
+        assert!(client.receive_line().starts_with("SERVER_ERROR write in doubt"));
+    }
+    assert!(client.ask(&format!("delete {added}")).starts_with("SERVER_ERROR"));
+    assert!(proxy.ask(&format!("delete {counted_and_deleted}")).starts_with("SERVER_ERROR"));
+    // Otherwise a store's record could be so close to its delete that it counts as older.
+    std::thread::sleep(Duration::from_millis(100));
+    nodes.nodes[1].set_suspended(false);
+    await_value(|| proxy.stat_number("ringcache_missed_keys"), |held| *held == 0);
+    let values = nodes.node(1).connect().get_all(keys.clone());
+    assert_eq!([&values[0], &values[2]], [&None, &None]);
+    assert!(values[1].is_some(), "the counter stays");
+    assert_eq!(values[3].as_deref(), Some("1"));
+}
+
+#[test]
 fn too_many_failed_writes_evict_the_group_and_need_no_more_memory() {
     let (nodes, proxy) = behind_blocked_link(&["-t", "1", "-m", "8"]);
     let [spared, evicted] = [0, 1].map(|at| keys_of(&nodes, at, 5));

@@ -27,12 +27,28 @@ pub const NOT_YET: &[u8] = b"SERVER_ERROR not yet\r\n";
 /// Which records of its key a missed write makes stale. A later variant covers more.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Doubt {
+    /// None, because the write depends on the stored value. The reply to its eviction only shows
+    /// that the write is no longer on its way.
+    Conditional,
     /// Those from before it. A primary has acknowledged the write, and may have passed it on.
     Unreplicated,
     /// Those too that the present primary has not written itself: another clock has dated them.
     Failed,
     /// All of them.
     Unordered,
+}
+
+impl Doubt {
+    /// The index is the byte in a [`KeyEviction`].
+    const BY_CODE: [Self; 4] =
+        [Self::Unreplicated, Self::Failed, Self::Unordered, Self::Conditional];
+
+    /// Whether the record is probably stale, which justifies misses and the eviction of a group.
+    /// Nearly all acknowledged writes have been replicated.
+    #[inline]
+    pub fn is_likely(self) -> bool {
+        self >= Self::Failed
+    }
 }
 
 /// Evicts a key, unless it has been written since a missed write.
@@ -49,7 +65,9 @@ pub struct KeyEviction<'k> {
 impl<'k> KeyEviction<'k> {
     /// The command.
     pub fn to_bytes(self) -> Vec<u8> {
-        [EVICT, &encode_age(self.age), &[self.doubt as u8], self.key].concat()
+        let code = Doubt::BY_CODE.iter().position(|doubt| *doubt == self.doubt);
+        let code = code.expect("every doubt has a code") as u8;
+        [EVICT, &encode_age(self.age), &[code], self.key].concat()
     }
 
     /// A command that earlier releases know. It evicts the key in any case.
@@ -61,8 +79,7 @@ impl<'k> KeyEviction<'k> {
     pub fn parse(command: &'k [u8]) -> Option<Self> {
         let (age, rest) = split_age(command.strip_prefix(EVICT)?)?;
         let (doubt, key) = rest.split_first()?;
-        let doubts = [Doubt::Unreplicated, Doubt::Failed, Doubt::Unordered];
-        let doubt = *doubts.get(usize::from(*doubt))?;
+        let doubt = *Doubt::BY_CODE.get(usize::from(*doubt))?;
         (1..=KEY_BYTES_MAX).contains(&key.len()).then_some(Self { age, doubt, key })
     }
 
@@ -70,6 +87,7 @@ impl<'k> KeyEviction<'k> {
     pub fn newest_stale(self, inherited: Version, now: Now) -> Version {
         let missed = Version::last_of(now.unix_millis.saturating_sub(self.age.as_millis() as u64));
         match self.doubt {
+            Doubt::Conditional => Version::ZERO,
             Doubt::Unreplicated => missed,
             Doubt::Failed => missed.max(inherited),
             Doubt::Unordered => Version(u64::MAX),

@@ -50,10 +50,24 @@ struct HoldCounts {
     workers_by_takeover: BTreeMap<u64, usize>,
 }
 
-#[derive(Clone, Copy, Default)]
-struct KeyWrites {
-    last_number: u64,
-    has_store_in_doubt: bool,
+/// What the other workers must know about a missed write.
+#[derive(Clone, Copy, Debug)]
+pub struct MissedKind {
+    /// Whether it makes an earlier value stale although it has failed, as a `delete` does.
+    pub invalidates: bool,
+    /// Whether its primary may still store its value.
+    pub is_store_in_doubt: bool,
+}
+
+/// The writes of one key that all workers have missed since the key has been held.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct KeyWrites {
+    /// The number of the last one.
+    pub last: u64,
+    /// The number of the last one that [invalidates](MissedKind::invalidates).
+    pub last_invalidation: u64,
+    /// Whether one of them is a [store in doubt](MissedKind::is_store_in_doubt).
+    pub has_store_in_doubt: bool,
 }
 
 impl Default for HeldRecords {
@@ -96,36 +110,24 @@ impl HeldRecords {
     }
 
     /// Numbers a missed write. The number is kept while any worker holds its key.
-    pub fn note_write(&self, hash: KeyHash) -> u64 {
+    pub fn note_write(&self, hash: KeyHash, kind: MissedKind) -> u64 {
         let mut counts = self.lock();
         counts.writes += 1;
         let number = counts.writes;
         if counts.workers_by_hold.contains_key(&Hold::Key(hash.0)) {
-            counts.writes_by_key.entry(hash.0).or_default().last_number = number;
+            let writes = counts.writes_by_key.entry(hash.0).or_default();
+            writes.last = number;
+            writes.has_store_in_doubt |= kind.is_store_in_doubt;
+            if kind.invalidates {
+                writes.last_invalidation = number;
+            }
         }
         number
     }
 
-    /// The number of the last missed write of a held key, by any worker.
-    pub fn last_write(&self, hash: KeyHash) -> u64 {
-        self.writes_of(hash).last_number
-    }
-
-    /// Marks the write of a held key that this worker has just noted as a store in doubt.
-    pub fn note_store_in_doubt(&self, hash: KeyHash) {
-        if let Some(writes) = self.lock().writes_by_key.get_mut(&hash.0) {
-            writes.has_store_in_doubt = true;
-        }
-    }
-
-    /// Whether any worker has marked a store of this key since the key has been held.
-    #[inline]
-    pub fn has_store_in_doubt(&self, hash: KeyHash) -> bool {
-        self.find(hash).is_some() && self.writes_of(hash).has_store_in_doubt
-    }
-
+    /// Returns the missed writes of a held key. It takes the lock.
     #[cold]
-    fn writes_of(&self, hash: KeyHash) -> KeyWrites {
+    pub fn writes_of(&self, hash: KeyHash) -> KeyWrites {
         self.lock().writes_by_key.get(&hash.0).copied().unwrap_or_default()
     }
 

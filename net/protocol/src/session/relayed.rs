@@ -12,7 +12,7 @@ use crate::context::pending_replies::FlashWait;
 use crate::context::{CommandContext, Flow, SessionContext, WriteProgress};
 use crate::fetch::FetchRequest;
 use crate::forward::DISCARD;
-use crate::missed::KeyEviction;
+use crate::missed::{Doubt, KeyEviction};
 use crate::reply::binary::push_miss;
 use crate::reply::meta::push_token;
 use crate::reply::text::END;
@@ -159,7 +159,9 @@ fn evict(context: &mut CommandContext<'_, '_, '_>, eviction: KeyEviction<'_>) ->
     let stale = eviction.newest_stale(shard.foreign_positions_max().unwrap_or_default(), *now);
     // The comparison spares a write that reaches the shard after this read.
     let compare = match reader.get_metadata(hash, key, *now) {
-        _ if context.session.is_lock(key) => return true,
+        _ if eviction.doubt == Doubt::Conditional || context.session.is_lock(key) => return true,
+        // The store in doubt may itself still wait for the shard.
+        _ if eviction.doubt == Doubt::Unordered => None,
         Lookup::Hit(record) if record.identity().0 > stale => return true,
         Lookup::Hit(record) => Some(record.cas()),
         Lookup::Miss(_) if reader.on_flash(hash).is_some() => None,

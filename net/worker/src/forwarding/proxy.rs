@@ -6,6 +6,7 @@
 //! A command that only waits for a full link, or for memory for its reply, has no such timeout.
 //!
 //! The key of a `set`, `replace` or `delete` that fails is held until its primary has evicted it.
+//! That of any other store in doubt is held until the store can no longer be executed.
 
 mod broadcast;
 mod commands;
@@ -28,15 +29,12 @@ use ringcache_cluster::NodeId;
 use ringcache_engine::{KeyHash, Slot, Version};
 use ringcache_protocol::forward::PrimaryNeed;
 use ringcache_protocol::forward::{ForwardError, ForwardedCommand, Forwarder, Target};
-use ringcache_protocol::missed::{Doubt, Invalidation};
 use ringcache_protocol::node_control::SessionId;
 use ringcache_protocol::session::relayed::miss_of;
 
 use super::room::{AwaitedReply, ReplyRoom};
 use crate::limits::FORWARD_REQUESTS_MAX;
-use crate::limits::{
-    COARSE_CLOCK_TICK, EVICTION_PAUSE, FORWARD_PROBE_PAUSE, FORWARD_RETRY_PAUSE, FORWARD_TIME_MAX,
-};
+use crate::limits::{EVICTION_PAUSE, FORWARD_PROBE_PAUSE, FORWARD_RETRY_PAUSE, FORWARD_TIME_MAX};
 use crate::routes::{Destination, Routes};
 use broadcast::Broadcast;
 pub(super) use commands::FailedCommand;
@@ -611,21 +609,8 @@ impl Proxy {
     pub fn take_failed(&mut self) -> Option<(ForwardError, Option<CompleteCommand>)> {
         let FailedCommand { number, error, cause } = self.failed.pop()?;
         let Some(request) = self.requests.find(number) else { return Some((error, None)) };
-        if request.is_plain_write()
-            && let Some(write) = Invalidation::of(request.head())
-            && !write.is_conditional
-        {
-            let doubt =
-                if request.follows_store_in_doubt { Doubt::Unordered } else { Doubt::Failed };
-            let missed = MissedWrite {
-                // The request's own hash may be from before a late rule.
-                hash: KeyHash::of(&write.key),
-                write,
-                // The primary's clock may lag by a tick when it subtracts the age.
-                since: request.arrived_at + COARSE_CLOCK_TICK,
-                doubt,
-                sent_to: (error == ForwardError::InDoubt).then(|| self.lanes[request.lane].node),
-            };
+        let sent_to = (error == ForwardError::InDoubt).then(|| self.lanes[request.lane].node);
+        if let Some(missed) = MissedWrite::of(request, sent_to) {
             self.missed.add(missed, &self.routes);
         }
         let is_lost = self.routes.destination(request.slot()) == Destination::Lost;

@@ -1,11 +1,14 @@
 //! Sessions of a node that serves only some of the keys and forwards commands for the others. A
 //! client must not notice the difference.
 
+use std::time::Duration;
+
 use ringcache_engine::{KeyHash, Slot, SlotSet};
 
 use super::frames::Frame;
 use super::{TestMesh, World};
 use crate::forward::{ForwardError, ForwardedCommand, Forwarder, Target};
+use crate::missed::{Doubt, KeyEviction};
 use crate::session::SessionProgress;
 use crate::session::relayed::{RelayStage, RelayedCommand};
 
@@ -113,6 +116,26 @@ fn failed(commands: &[u8], error: ForwardError) -> Vec<u8> {
     }
     world.take_output();
     world.received
+}
+
+#[test]
+fn an_unordered_eviction_covers_a_store_that_still_waits_for_its_shard() {
+    for has_record in [false, true] {
+        let mut world = World::new(2);
+        let key = (0..).map(|n| format!("r{n}")).find(|key| world.shard_of(key) == 1).unwrap();
+        if has_record {
+            world.ask(format!("set {key} 0 0 3\r\nold\r\n"));
+        }
+        let store = format!("set {key} 0 0 4\r\nlate\r\n").into_bytes();
+        let eviction =
+            KeyEviction { age: Duration::ZERO, doubt: Doubt::Unordered, key: key.as_bytes() };
+        for command in [store, eviction.to_bytes()] {
+            let stage = world.context(|context| RelayedCommand::default().begin(&command, context));
+            assert_eq!(stage, RelayStage::Outcome);
+        }
+        while world.deliver(|_, _, _| ()).is_some() {}
+        assert_eq!(world.ask(format!("get {key}\r\n")), b"END\r\n");
+    }
 }
 
 #[test]

@@ -12,8 +12,11 @@ use ringcache_protocol::missed::{Doubt, Invalidation, KeyEviction, group_evictio
 use ringcache_protocol::reply::UNKNOWN;
 use rustc_hash::FxHashMap;
 
-use crate::held_records::{HeldRecords, Hold};
-use crate::limits::{EVICTION_PAUSE, EVICTIONS_MAX, MISSED_BYTES_MIN, MISSED_ENTRY_BYTES};
+use super::requests::Request;
+use crate::held_records::{HeldRecords, Hold, MissedKind};
+use crate::limits::{
+    COARSE_CLOCK_TICK, EVICTION_PAUSE, EVICTIONS_MAX, MISSED_BYTES_MIN, MISSED_ENTRY_BYTES,
+};
 use crate::routes::{Destination, Routes};
 
 /// The held keys from which the group with the most is estimated.
@@ -30,6 +33,31 @@ pub(super) struct MissedWrite {
     pub sent_to: Option<NodeId>,
 }
 
+impl MissedWrite {
+    /// Returns `None` if the failure of `request` cannot leave a stale value.
+    pub fn of(request: &Request, sent_to: Option<NodeId>) -> Option<Self> {
+        let write = request.is_plain_write().then(|| Invalidation::of(request.head()))??;
+        // The request's own hash may be from before a late rule.
+        let hash = KeyHash::of(&write.key);
+        if write.is_conditional {
+            // It evicts nothing itself, but its value must not outlive a later write.
+            let may_store = write.stores && sent_to.is_some();
+            let since = Duration::ZERO;
+            return may_store.then_some(Self {
+                hash,
+                write,
+                since,
+                doubt: Doubt::Conditional,
+                sent_to,
+            });
+        }
+        // The primary's clock may lag by a tick when it subtracts the age.
+        let since = request.arrived_at + COARSE_CLOCK_TICK;
+        let doubt = if request.follows_store_in_doubt { Doubt::Unordered } else { Doubt::Failed };
+        Some(Self { hash, write, since, doubt, sent_to })
+    }
+}
+
 /// A command that evicts. Its request keeps the ticket, for [`MissedWrites::finish`].
 pub(super) struct PendingEviction {
     pub hash: KeyHash,
@@ -42,8 +70,8 @@ pub(super) struct PendingEviction {
 pub struct EvictionTicket {
     /// The time from which its age counts.
     pub since: Duration,
-    /// The number of the last missed write when it was created: [`HeldRecords::last_write`] for a
-    /// key, and [`MissedWrites::count`] for a group.
+    /// The number of the last missed write when it was created: from [`HeldRecords::writes_of`]
+    /// for a key, and [`MissedWrites::count`] for a group.
     count: u64,
     /// For the eviction of a whole group: the epoch of the routes.
     group_in: Option<u64>,
@@ -55,7 +83,7 @@ struct HeldKey {
     doubt: Doubt,
     /// A node that may still execute a store, which would then look like a later write.
     late_at: Option<NodeId>,
-    /// The number of the first such store. Any later missed write makes its value stale.
+    /// The number of the first such store. Any later invalidation makes its value stale.
     late_write: u64,
     is_for_old_node: bool,
     is_queued: bool,
@@ -138,7 +166,7 @@ impl MissedWrites {
     /// Whether a store of this key is in doubt on any worker, and its eviction is not complete.
     #[inline]
     pub(super) fn has_store_in_doubt(&self, hash: KeyHash) -> bool {
-        self.shared.has_store_in_doubt(hash)
+        self.covers(hash) && self.shared.writes_of(hash).has_store_in_doubt
     }
 
     /// Whether all commands must wait, because another worker has not examined its recent writes
@@ -150,7 +178,7 @@ impl MissedWrites {
     }
 
     /// Whether a read misses instead of waiting for this worker's eviction. That is not worth it if
-    /// the write has most likely been replicated.
+    /// the record is most likely right.
     #[inline]
     pub(super) fn hides(&self, hash: KeyHash) -> bool {
         if self.is_empty() {
@@ -159,7 +187,7 @@ impl MissedWrites {
         let held = self.keys.get(&hash.0);
         match &self.overflow {
             Some(overflow) => held.is_some() || overflow.slots.has(hash.slot()),
-            None => held.is_some_and(|held| held.doubt != Doubt::Unreplicated),
+            None => held.is_some_and(|held| held.doubt.is_likely()),
         }
     }
 
@@ -186,12 +214,12 @@ impl MissedWrites {
         for (former, mut held) in std::mem::take(&mut self.keys) {
             let hash = KeyHash::of(&held.key);
             held.is_queued = true;
-            let late_at = held.late_at;
+            let kind = kind_of(held.doubt, held.late_at);
             self.keys.insert(hash.0, held);
             self.queue.push_back(hash);
             self.shared.add(Hold::Key(hash.0));
             // The number of its last write belongs to the former hash.
-            note_write(&self.shared, hash, late_at);
+            self.shared.note_write(hash, kind);
             self.shared.release(Hold::Key(former));
         }
         if let Some(overflow) = &mut self.overflow {
@@ -202,11 +230,12 @@ impl MissedWrites {
     pub(super) fn add(&mut self, missed: MissedWrite, routes: &Routes) {
         let MissedWrite { hash, write, since, doubt, sent_to } = missed;
         let late_at = sent_to.filter(|_| write.stores);
+        let kind = kind_of(doubt, late_at);
         self.count += 1;
         if let Some(held) = self.keys.get_mut(&hash.0) {
             held.since = held.since.max(since);
             held.doubt = held.doubt.max(doubt);
-            let number = note_write(&self.shared, hash, late_at);
+            let number = self.shared.note_write(hash, kind);
             if held.late_at.is_none() {
                 held.late_write = number;
             }
@@ -215,8 +244,8 @@ impl MissedWrites {
         }
         let bytes = MISSED_ENTRY_BYTES + write.key.len();
         while self.bytes + bytes > self.bytes_max.max(MISSED_BYTES_MIN) {
-            if doubt == Doubt::Unreplicated || !self.displace_for(hash.slot(), routes) {
-                self.shared.note_write(hash);
+            if !doubt.is_likely() || !self.displace_for(hash.slot(), routes) {
+                self.shared.note_write(hash, kind);
                 return self.add_slot(hash.slot(), since, doubt);
             }
         }
@@ -226,7 +255,7 @@ impl MissedWrites {
             since,
             doubt,
             late_at,
-            late_write: note_write(&self.shared, hash, late_at),
+            late_write: self.shared.note_write(hash, kind),
             is_for_old_node: false,
             is_queued: true,
         };
@@ -255,8 +284,7 @@ impl MissedWrites {
     }
 
     fn add_slot(&mut self, slot: Slot, since: Duration, doubt: Doubt) {
-        // Nearly all such writes were replicated, so they do not justify evicting a group.
-        if doubt == Doubt::Unreplicated {
+        if !doubt.is_likely() {
             return;
         }
         let overflow = self.overflow.get_or_insert_with(|| Overflow {
@@ -274,14 +302,14 @@ impl MissedWrites {
     /// Returns the eviction of a key, if it is held.
     pub(super) fn evict(&mut self, hash: KeyHash, routes: &Routes) -> Option<PendingEviction> {
         let held = self.keys.get(&hash.0)?;
-        let count = self.shared.last_write(hash);
-        let is_overtaken = held.late_at.is_some() && count > held.late_write;
+        let writes = self.shared.writes_of(hash);
+        let is_overtaken = held.late_at.is_some() && writes.last_invalidation > held.late_write;
         let is_unordered = is_overtaken && held.late_at == primary_of(hash.slot(), routes);
         let doubt = if is_unordered { Doubt::Unordered } else { held.doubt };
         let eviction = KeyEviction { age: Duration::ZERO, doubt, key: &held.key };
         let command =
             if held.is_for_old_node { eviction.to_discard() } else { eviction.to_bytes() };
-        let ticket = EvictionTicket { since: held.since, count, group_in: None };
+        let ticket = EvictionTicket { since: held.since, count: writes.last, group_in: None };
         self.pending += 1;
         Some(PendingEviction { hash, command, ticket })
     }
@@ -354,8 +382,8 @@ impl MissedWrites {
             return self.finish_group(hash.slot(), is_settled.then_some(ticket.count), routes);
         }
         let Some(held) = self.keys.get_mut(&hash.0) else { return };
-        let is_given_up = is_unknown && held.doubt == Doubt::Unreplicated;
-        if is_done && self.shared.last_write(hash) == ticket.count || is_given_up {
+        let is_given_up = is_unknown && !held.doubt.is_likely();
+        if is_done && self.shared.writes_of(hash).last == ticket.count || is_given_up {
             return self.remove(hash);
         }
         held.is_for_old_node |= is_unknown;
@@ -395,13 +423,8 @@ impl MissedWrites {
     }
 }
 
-/// Tells all workers about a missed write of a held key, and returns its number.
-fn note_write(shared: &HeldRecords, hash: KeyHash, late_at: Option<NodeId>) -> u64 {
-    let number = shared.note_write(hash);
-    if late_at.is_some() {
-        shared.note_store_in_doubt(hash);
-    }
-    number
+fn kind_of(doubt: Doubt, late_at: Option<NodeId>) -> MissedKind {
+    MissedKind { invalidates: doubt != Doubt::Conditional, is_store_in_doubt: late_at.is_some() }
 }
 
 /// The node that serves a slot. This one has the default ID.

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 
 use ringcache_cluster::{ClusterId, Founder, Settings, VoterId, first_topology};
 use ringcache_engine::KeyHash;
-use ringcache_protocol::missed::KeyEviction;
+use ringcache_protocol::missed::{Doubt, Invalidation, KeyEviction};
 use ringcache_protocol::node_control::SessionId;
 
 use super::*;
@@ -560,7 +560,7 @@ fn doubt_of_delete_after(first: &[u8], deleter: usize) -> Option<Doubt> {
     assert_eq!(workers[0].take_failed().map(|failed| failed.0), Some(ForwardError::InDoubt));
     workers[0].start_evictions();
     let (eviction, doubt) = send_next(&mut workers[0]);
-    assert_eq!(doubt, Some(Doubt::Failed));
+    assert!(doubt.is_some_and(|doubt| doubt < Doubt::Unordered));
 
     workers[deleter].forward(&ForwardedCommand { parts: &[b"delete key\r\n"], ..key });
     workers[0].complete(eviction, Ok(b""));
@@ -575,8 +575,10 @@ fn doubt_of_delete_after(first: &[u8], deleter: usize) -> Option<Doubt> {
 #[test]
 fn a_store_in_doubt_does_not_outlive_a_delete_that_fails_after_its_eviction() {
     for deleter in 0..2 {
-        let doubt = doubt_of_delete_after(b"set key 0 0 1\r\nx\r\n", deleter);
-        assert_eq!(doubt, Some(Doubt::Unordered), "on worker {deleter}");
+        for store in ["set key 0 0 1\r\nx\r\n", "add key 0 0 1\r\nx\r\n", "incr key 1\r\n"] {
+            let doubt = doubt_of_delete_after(store.as_bytes(), deleter);
+            assert_eq!(doubt, Some(Doubt::Unordered), "{store:?}, on worker {deleter}");
+        }
     }
 }
 
