@@ -169,6 +169,10 @@ impl Trial {
         while let Some(page) = self.replay_until(keys.next_page()).await?? {
             count += page.len() as u64;
             self.replay.fill(&mut self.servers, page).await?;
+            // Requests are replayed first, so the fill would never end if the replay is too slow.
+            let counts = self.servers.iter().map(WatchedServer::count_events);
+            let events = counts.fold(FleetCounts::default(), |sum, counts| sum.plus(&counts));
+            events.check_pace().map_err(Error::fatal)?;
             if logged.elapsed() >= PROGRESS_INTERVAL {
                 tracing::info!("filling the local nodes: {}", units::counted(count, "record"));
                 logged = Instant::now();

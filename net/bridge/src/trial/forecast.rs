@@ -56,6 +56,14 @@ impl FleetCounts {
     pub fn dropped_share(&self) -> f64 {
         self.dropped_events / self.events.max(1.0)
     }
+
+    /// Errors: the local nodes have fallen so far behind that events were dropped.
+    pub fn check_pace(&self) -> Result<(), String> {
+        if self.overflows > DROPPED_SHARE_MAX * self.sampled_reads {
+            return Err("this machine was too slow, and has dropped events: lower --share".into());
+        }
+        Ok(())
+    }
 }
 
 /// The counters of a local node.
@@ -195,8 +203,8 @@ impl TrialWindow {
                  worker_logbuf_size=4096,watcher_logbuf_size=16384",
                 percent(fleet.dropped_share())
             )
-        } else if fleet.overflows > DROPPED_SHARE_MAX * fleet.sampled_reads {
-            "this machine was too slow, and has dropped events: lower --share".to_owned()
+        } else if let Err(reason) = fleet.check_pace() {
+            reason
         } else if fleet.skipped_steps > DROPPED_SHARE_MAX * fleet.sampled_reads {
             format!(
                 "{} sampled requests cannot be replayed, because their keys are longer than 186 \

@@ -148,7 +148,6 @@ impl WatchedServer {
         let sum = |names: &[&str]| -> f64 {
             names.iter().filter_map(|name| stats.text(name)?.parse::<f64>().ok()).sum()
         };
-        let events = self.with_log(|log| log.counts);
         let counts = FleetCounts {
             hits: sum(&["get_hits"]) - self.own_reads[0] as f64,
             misses: sum(&["get_misses"]) - self.own_reads[1] as f64,
@@ -165,14 +164,22 @@ impl WatchedServer {
             cpu_seconds: sum(&["rusage_user", "rusage_system"]),
             events: sum(&["log_worker_written", "log_worker_dropped"]),
             dropped_events: sum(&["log_worker_dropped", "log_watcher_skipped"]),
+            ..self.count_events()
+        };
+        self.last_stats = stats;
+        Ok(counts)
+    }
+
+    /// The part of [`WatchedServer::count`] that needs no request.
+    pub fn count_events(&self) -> FleetCounts {
+        let events = self.with_log(|log| log.counts);
+        FleetCounts {
             failed_lookups: events.failed_lookups as f64,
             sampled_failed_lookups: events.sampled_failed_lookups as f64,
             sampled_reads: events.sampled_reads as f64,
             overflows: events.overflows as f64,
-            skipped_steps: 0.0,
-        };
-        self.last_stats = stats;
-        Ok(counts)
+            ..FleetCounts::default()
+        }
     }
 
     fn with_log<T: Default>(&self, access: impl FnOnce(&mut EventLog) -> T) -> T {

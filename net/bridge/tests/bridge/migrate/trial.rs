@@ -5,7 +5,7 @@ use std::fs;
 use ringcache_test_support::process::Process;
 use ringcache_test_support::random::Random;
 use ringcache_test_support::server::{Connection, Directory};
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 use super::{OldServer, home, urls};
@@ -17,6 +17,17 @@ fn trial(folder: &Directory, servers: &[OldServer], flags: &str) -> Bridge {
     command.args(format!("trial --from {} {flags}", urls(servers)).split_whitespace());
     command.env("TMPDIR", temporary);
     Bridge { process: Process::spawn(folder.path(), command) }
+}
+
+/// The processes that the trials in `folder` have started.
+fn local_nodes(folder: &Directory) -> Vec<Pid> {
+    let temporary = format!("{}/tmp/", folder.path().display());
+    let node = |process: fs::DirEntry| {
+        let command = fs::read_to_string(process.path().join("cmdline")).ok()?;
+        let number = process.file_name().to_str()?.parse().ok()?;
+        Pid::from_raw(number).filter(|_| command.contains(&temporary))
+    };
+    fs::read_dir("/proc").unwrap().flatten().filter_map(node).collect()
 }
 
 fn conclude(bridge: Bridge) -> Value {
@@ -105,13 +116,7 @@ fn a_doubt_gives_no_verdict_and_nothing_is_left_behind() {
     idle.fails_with("no verdict: too little traffic");
     refused.fails_with("no verdict: a trial needs `watch`");
     others.iter_mut().for_each(|it| it.process.wait_for_log("watching"));
-    let nodes = || {
-        let commands = fs::read_dir("/proc")
-            .unwrap()
-            .flatten()
-            .flat_map(|it| fs::read_to_string(it.path().join("cmdline")));
-        commands.filter(|it| it.contains(&format!("{}/tmp/", folder.path().display()))).count()
-    };
+    let nodes = || local_nodes(&folder).len();
     assert_eq!(nodes(), 15);
     let [restarted, flushed, mut killed] = others;
     killed.process.kill();
@@ -121,6 +126,31 @@ fn a_doubt_gives_no_verdict_and_nothing_is_left_behind() {
     flushed.fails_with("was flushed");
     wait_for("the end of the nodes", || nodes() == 0);
     assert_eq!(fs::read_dir(folder.path().join("tmp")).unwrap().count(), 0);
+}
+
+#[test]
+fn a_machine_that_falls_behind_during_the_fill_says_so() {
+    let folder = Directory::create();
+    let Some(old) = OldServer::fleet(&folder, 4, "-m 8") else { return };
+    let mut server = old[0].connect();
+    server.set("listed", "1");
+    let mut bridge = trial(&folder, &old, "--share 1");
+    bridge.process.wait_for_log("the servers start to report");
+    let nodes = local_nodes(&folder);
+    let signal = |signal| nodes.iter().for_each(|node| kill_process(*node, signal).unwrap());
+    signal(Signal::STOP);
+    bridge.process.wait_for_log("listing the keys");
+    wait_for("three times the events that the queue of one of four servers holds", || {
+        server.send("mg absent q\r\n".repeat(5_000));
+        let sent = server.stat("stats", "log_watcher_sent").unwrap();
+        sent.parse::<u64>().unwrap() > 150_000
+    });
+    signal(Signal::CONT);
+    wait_for("the end of the fill", || {
+        !bridge.process.is_running() || bridge.process.log().contains("watching")
+    });
+    assert!(!bridge.process.log().contains("watching"));
+    bridge.fails_with("no verdict: this machine was too slow");
 }
 
 #[test]
