@@ -204,7 +204,11 @@ impl Proxy {
             self.withhold(number);
             return true;
         }
-        if let Some(eviction) = self.missed.evict(command.hash, &self.routes) {
+        // A node that is late gets no eviction, so the write waits for one, or fails unsent.
+        let primary = primary_of(slot, &self.routes);
+        if !primary.is_some_and(|node| self.outages.is_late(node, self.at))
+            && let Some(eviction) = self.missed.evict(command.hash, &self.routes)
+        {
             self.add_eviction(&eviction, command.session_id);
         }
         false
