@@ -183,12 +183,16 @@ where
         if !is_ordered || request.errand != Errand::Command || request.waits_for_lock() {
             return None;
         }
+        let follows_eviction = request.eviction.is_some();
         let expected = proxy.lanes.expected_bytes(request.slot());
         let kept_bytes = request
             .earlier_values
             .map_or(u32::MAX, |_| FORWARD_REPLY_BYTES_SMALL.max(2 * expected) as u32);
 
         let request = proxy.requests.find(number).filter(|it| it.state == RequestState::Behind)?;
+        if !follows_eviction && proxy.missed.delays(KeyHash(request.hash), request.is_read) {
+            return None;
+        }
         let is_large = request.earlier_values.is_some() && expected > FORWARD_REPLY_BYTES_SMALL;
         let reply = AwaitedReply::of(request.id(), expected, proxy.lanes[lane].requested_bytes);
         if is_large

@@ -10,6 +10,7 @@ use ringcache_protocol::node_control::SessionId;
 
 use super::*;
 use crate::forwarding::copies::Copies;
+use crate::limits::FORWARD_REPLY_BYTES_SMALL;
 use crate::limits::FORWARD_SLOW_TIME_MAX;
 use crate::limits::FORWARD_TIME_MAX;
 
@@ -505,6 +506,27 @@ fn a_read_waits_for_the_eviction_of_another_worker() {
     assert_eq!(sent(&mut reader), []);
     writer.complete(eviction.expect("the key is evicted"), Ok(b""));
     assert_eq!(sent(&mut reader).len(), 1);
+}
+
+#[test]
+fn a_read_of_a_held_key_is_not_sent_with_an_earlier_one() {
+    let [mut writer, mut reader] = workers();
+    let is_remote = |name: &String| KeyHash::of(name.as_bytes()).slot().0 > 12_000;
+    let name = (0..).map(|number| format!("key{number}")).find(is_remote).expect("one is remote");
+    let hash = KeyHash::of(name.as_bytes());
+    let key = ForwardedCommand { target: Target::Slot(hash.slot()), hash, ..NO_COMMAND };
+    let read =
+        ForwardedCommand { is_read: true, earlier_values: Some(0), parts: &[b"a command"], ..key };
+    reader.lanes.note_reply(hash.slot(), 2 * FORWARD_REPLY_BYTES_SMALL);
+    reader.forward(&read);
+    dispatch(&mut reader, ReplyRoom::Free, |_, _| false);
+
+    let delete = format!("delete {name}\r\n");
+    writer.forward(&ForwardedCommand { parts: &[delete.as_bytes()], ..key });
+    writer.withhold_if(|_| true);
+    assert!(writer.take_failed().is_some());
+    reader.forward(&ForwardedCommand { number: 1, ..read });
+    assert_eq!(sent(&mut reader).len(), 1, "only the first read is older than the failed write");
 }
 
 #[test]
