@@ -257,11 +257,13 @@ fn a_multi_get_skips_a_silent_node_after_the_read_wait() {
     nodes.set("read-wait", "20ms");
     let (proxy, keys) = (nodes.start_proxy(&["-t", "1"]), [0, 2].map(|at| nodes.key_of(at)));
     let (mut client, mut single) = (proxy.connect(), nodes.node(0).connect());
-    keys.iter().for_each(|key| client.set(key, "x"));
+    // At a proxy, `read-wait` is the deadline of writes too.
+    keys.iter().for_each(|key| single.set(key, "x"));
     let mut get = || {
         client.send(format!("get {} {}\r\n", keys[0], keys[1]));
         text(&client.receive_until(b"END\r\n")).contains(&format!("VALUE {} ", keys[1]))
     };
+    await_that("the proxy reaches the node", &mut get);
     nodes.node(2).signal("STOP");
     single.send(format!("mg {}\r\n", keys[1]));
     assert!(!get());

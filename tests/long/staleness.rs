@@ -190,7 +190,8 @@ fn behind_blocked_link(proxy_flags: &[&str]) -> (Cluster, Server) {
 fn a_write_that_fails_evicts_its_key() {
     let (nodes, proxy) = behind_blocked_link(&[]);
     let keys = keys_of(&nodes, 1, 6);
-    store(&proxy, &keys, "old");
+    store(nodes.node(1), &keys, "old");
+    await_value(|| count(&proxy, &keys, "old"), |old| *old == keys.len());
     nodes.proxies[1].set_refusing(true);
     nodes.proxies[1].cut();
     for (verb, key) in
@@ -297,7 +298,10 @@ fn a_conditional_store_in_doubt_evicts_nothing_and_does_not_outlive_a_failed_del
 fn too_many_failed_writes_evict_the_group_and_need_no_more_memory() {
     let (nodes, proxy) = behind_blocked_link(&["-t", "1", "-m", "8"]);
     let [spared, evicted] = [0, 1].map(|at| keys_of(&nodes, at, 5));
-    store(&proxy, &[&spared[..], &evicted].concat(), "old");
+    for (at, keys) in [&spared, &evicted].into_iter().enumerate() {
+        store(nodes.node(at), keys, "old");
+        await_value(|| count(&proxy, keys, "old"), |old| *old == keys.len());
+    }
     nodes.proxies[1].set_refusing(true);
     nodes.proxies[1].cut();
     let mut client = proxy.connect();
