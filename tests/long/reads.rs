@@ -257,7 +257,7 @@ fn a_multi_get_skips_a_silent_node_after_the_read_wait() {
     nodes.set("read-wait", "20ms");
     let (proxy, keys) = (nodes.start_proxy(&["-t", "1"]), [0, 2].map(|at| nodes.key_of(at)));
     let (mut client, mut single) = (proxy.connect(), nodes.node(0).connect());
-    // At a proxy, `read-wait` is the deadline of writes too.
+    // A node stores the keys, because a write through the proxy would fail after `read-wait`.
     keys.iter().for_each(|key| single.set(key, "x"));
     let mut get = || {
         client.send(format!("get {} {}\r\n", keys[0], keys[1]));
