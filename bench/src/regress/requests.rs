@@ -34,8 +34,9 @@ fn count_row(
     workers: u16,
     is_replicated: bool,
 ) -> Result<u64, BenchError> {
-    // valgrind cannot sleep in io_uring.
-    let flags = format!("-t {workers} -m 512 --io epoll -o relaxed_privileges");
+    // valgrind cannot sleep in io_uring. The scrubber does not use the stopped clock, so a slower
+    // machine would count more of its steps.
+    let flags = format!("-t {workers} -m 512 --io epoll --scrub-seconds 0 -o relaxed_privileges");
     let launch = |more: &str| {
         let flags = Vec::from_iter(flags.split(' ').chain(more.split_whitespace()));
         Launch::new(ringcached.to_owned(), Directory::create(), &flags)
