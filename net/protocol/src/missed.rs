@@ -43,8 +43,8 @@ impl Doubt {
     const BY_CODE: [Self; 4] =
         [Self::Unreplicated, Self::Failed, Self::Unordered, Self::Conditional];
 
-    /// Whether the record is probably stale, which justifies misses and the eviction of a group.
-    /// Nearly all acknowledged writes have been replicated.
+    /// Whether the record is probably stale, which justifies misses. Nearly all acknowledged writes
+    /// have been replicated.
     #[inline]
     pub fn is_likely(self) -> bool {
         self >= Self::Failed

@@ -13,7 +13,7 @@ use ringcache_protocol::reply::UNKNOWN;
 use rustc_hash::FxHashMap;
 
 use super::requests::Request;
-use crate::held_records::{HeldRecords, Hold, MissedKind};
+use crate::held_records::{HeldRecords, Hold, KeyWrites, MissedKind};
 use crate::limits::{
     COARSE_CLOCK_TICK, EVICTION_PAUSE, EVICTIONS_MAX, MISSED_BYTES_MIN, MISSED_ENTRY_BYTES,
 };
@@ -89,9 +89,19 @@ struct HeldKey {
     is_queued: bool,
 }
 
+impl HeldKey {
+    /// Whether a write that any worker has missed makes the value of a late store stale.
+    fn is_overtaken(&self, writes: KeyWrites) -> bool {
+        self.late_at.is_some() && writes.last_invalidation > self.late_write
+    }
+}
+
 /// The slots of keys that did not fit.
 struct Overflow {
     slots: SlotSet,
+    /// Those with a store that may still be executed. The reply to an eviction shows that it has
+    /// arrived, so their group needs a further one.
+    late_slots: SlotSet,
     since: Duration,
     count: u64,
     /// The slot whose primary is asked next.
@@ -244,9 +254,9 @@ impl MissedWrites {
         }
         let bytes = MISSED_ENTRY_BYTES + write.key.len();
         while self.bytes + bytes > self.bytes_max.max(MISSED_BYTES_MIN) {
-            if !doubt.is_likely() || !self.displace_for(hash.slot(), routes) {
+            if !self.displace_for(hash.slot(), routes) {
                 self.shared.note_write(hash, kind);
-                return self.add_slot(hash.slot(), since, doubt);
+                return self.add_slot(hash.slot(), since, late_at);
             }
         }
         self.shared.add(Hold::Key(hash.0));
@@ -276,25 +286,26 @@ impl MissedWrites {
         let Some(hash) = victim.and_then(|at| self.queue.swap_remove_back(at)) else {
             return false;
         };
-        if let Some(&HeldKey { since, doubt, .. }) = self.keys.get(&hash.0) {
-            self.add_slot(hash.slot(), since, doubt);
+        if let Some(&HeldKey { since, late_at, .. }) = self.keys.get(&hash.0) {
+            self.add_slot(hash.slot(), since, late_at);
             self.remove(hash);
         }
         true
     }
 
-    fn add_slot(&mut self, slot: Slot, since: Duration, doubt: Doubt) {
-        if !doubt.is_likely() {
-            return;
-        }
+    fn add_slot(&mut self, slot: Slot, since: Duration, late_at: Option<NodeId>) {
         let overflow = self.overflow.get_or_insert_with(|| Overflow {
             slots: SlotSet::default(),
+            late_slots: SlotSet::default(),
             since,
             count: 0,
             next: 0,
             is_sent: false,
         });
         overflow.insert(slot, &self.shared);
+        if late_at.is_some() {
+            overflow.late_slots.insert(slot);
+        }
         overflow.since = overflow.since.max(since);
         overflow.count = self.count;
     }
@@ -303,8 +314,8 @@ impl MissedWrites {
     pub(super) fn evict(&mut self, hash: KeyHash, routes: &Routes) -> Option<PendingEviction> {
         let held = self.keys.get(&hash.0)?;
         let writes = self.shared.writes_of(hash);
-        let is_overtaken = held.late_at.is_some() && writes.last_invalidation > held.late_write;
-        let is_unordered = is_overtaken && held.late_at == primary_of(hash.slot(), routes);
+        let is_unordered =
+            held.is_overtaken(writes) && held.late_at == primary_of(hash.slot(), routes);
         let doubt = if is_unordered { Doubt::Unordered } else { held.doubt };
         let eviction = KeyEviction { age: Duration::ZERO, doubt, key: &held.key };
         let command =
@@ -379,11 +390,12 @@ impl MissedWrites {
         if ticket.group_in.is_some() {
             let is_settled = (is_done || is_unknown) && ticket.group_in == Some(routes.epoch);
             self.unevicted_groups += u64::from(is_settled && is_unknown);
-            return self.finish_group(hash.slot(), is_settled.then_some(ticket.count), routes);
+            return self.finish_group(hash.slot(), is_settled.then_some(ticket.count), routes, at);
         }
         let Some(held) = self.keys.get_mut(&hash.0) else { return };
-        let is_given_up = is_unknown && !held.doubt.is_likely();
-        if is_done && self.shared.writes_of(hash).last == ticket.count || is_given_up {
+        let writes = self.shared.writes_of(hash);
+        let is_given_up = is_unknown && !held.doubt.is_likely() && !held.is_overtaken(writes);
+        if is_done && writes.last == ticket.count || is_given_up {
             return self.remove(hash);
         }
         held.is_for_old_node |= is_unknown;
@@ -393,22 +405,27 @@ impl MissedWrites {
     }
 
     /// `covered` is the count of missed writes for which the primary of `slot` has evicted.
-    fn finish_group(&mut self, slot: Slot, covered: Option<u64>, routes: &Routes) {
+    fn finish_group(&mut self, slot: Slot, covered: Option<u64>, routes: &Routes, at: Duration) {
         let Some(overflow) = &mut self.overflow else { return };
         overflow.is_sent = false;
         if covered != Some(overflow.count) {
             return;
         }
         let owner = routes.owner_index(slot);
-        let mut others = SlotSet::default();
-        for slot in (0..SLOTS as u16).map(Slot).filter(|slot| overflow.slots.has(*slot)) {
-            if routes.owner_index(slot) == owner {
-                self.shared.release(Hold::Slot(slot.0));
-            } else {
-                others.insert(slot);
+        let slots = std::mem::take(&mut overflow.slots);
+        let late_slots = std::mem::take(&mut overflow.late_slots);
+        for slot in (0..SLOTS as u16).map(Slot).filter(|slot| slots.has(*slot)) {
+            match (routes.owner_index(slot) == owner, late_slots.has(slot)) {
+                (true, false) => {
+                    self.shared.release(Hold::Slot(slot.0));
+                    continue;
+                }
+                (true, true) => overflow.since = overflow.since.max(at),
+                (false, true) => overflow.late_slots.insert(slot),
+                (false, false) => {}
             }
+            overflow.slots.insert(slot);
         }
-        overflow.slots = others;
         self.overflow.take_if(|overflow| overflow.slots.is_empty());
     }
 

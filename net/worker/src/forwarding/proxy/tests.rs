@@ -5,14 +5,16 @@ use std::collections::HashMap;
 
 use ringcache_cluster::{ClusterId, Founder, Settings, VoterId, first_topology};
 use ringcache_engine::KeyHash;
-use ringcache_protocol::missed::{Doubt, Invalidation, KeyEviction};
+use ringcache_protocol::missed::{Doubt, Invalidation, KeyEviction, parse_group_eviction};
 use ringcache_protocol::node_control::SessionId;
+use ringcache_protocol::reply::UNKNOWN;
 
 use super::*;
 use crate::forwarding::copies::Copies;
 use crate::limits::FORWARD_REPLY_BYTES_SMALL;
 use crate::limits::FORWARD_SLOW_TIME_MAX;
 use crate::limits::FORWARD_TIME_MAX;
+use crate::limits::{MISSED_BYTES_MIN, MISSED_ENTRY_BYTES};
 
 const NO_COMMAND: ForwardedCommand<'static> = ForwardedCommand {
     session_id: SessionId(0),
@@ -609,6 +611,107 @@ fn a_delete_that_fails_after_another_delete_spares_newer_values() {
     for deleter in 0..2 {
         let doubt = doubt_of_delete_after(b"delete key\r\n", deleter);
         assert_eq!(doubt, Some(Doubt::Failed), "on worker {deleter}");
+    }
+}
+
+/// Lets a write of `key` fail. If `is_sent`, it is in doubt.
+fn fail_write(proxy: &mut Proxy, key: &str, command: &str, is_sent: bool) {
+    let hash = KeyHash::of(key.as_bytes());
+    let target = Target::Slot(hash.slot());
+    proxy.forward(&ForwardedCommand { target, hash, parts: &[command.as_bytes()], ..NO_COMMAND });
+    if is_sent {
+        send_next(proxy);
+        proxy.handle_lost(primary_of(hash.slot(), &routes()).expect("the slot has a primary"));
+    } else {
+        proxy.withhold_if(|_| true);
+    }
+    assert!(proxy.take_failed().is_some());
+}
+
+/// Keys whose primary is `node`.
+fn keys_at(node: u64) -> impl Iterator<Item = String> {
+    let routes = routes();
+    let keys = (0..).map(|number| format!("key{number:09}"));
+    keys.filter(move |key| {
+        primary_of(KeyHash::of(key.as_bytes()).slot(), &routes) == Some(NodeId(node))
+    })
+}
+
+/// Fills the table of held keys, without an overflow. Returns the keys.
+fn fill_table(proxy: &mut Proxy, node: u64, doubt: Doubt) -> Vec<String> {
+    let routes = routes();
+    let entry_bytes = MISSED_ENTRY_BYTES + "key000000000".len();
+    let keys = Vec::from_iter(keys_at(node).skip(1).take(MISSED_BYTES_MIN / entry_bytes));
+    keys.iter().for_each(|key| proxy.missed.add(missed_write(key, doubt), &routes));
+    assert_eq!(proxy.missed.len(), keys.len());
+    keys
+}
+
+/// A write that is in doubt if it is conditional.
+fn missed_write(key: &str, doubt: Doubt) -> MissedWrite {
+    let (command, sent_to) = match doubt {
+        Doubt::Conditional => (format!("incr {key} 1\r\n"), Some(NodeId(2))),
+        _ => (format!("delete {key}\r\n"), None),
+    };
+    let write = Invalidation::of(command.as_bytes()).expect("it is a write");
+    MissedWrite { hash: KeyHash::of(key.as_bytes()), write, since: Duration::ZERO, doubt, sent_to }
+}
+
+#[test]
+fn a_full_table_forgets_no_missed_write() {
+    let doubts = [Doubt::Conditional, Doubt::Unreplicated, Doubt::Failed];
+    for (held, added) in doubts.into_iter().flat_map(|held| doubts.map(|added| (held, added))) {
+        // A key of another group displaces a held one.
+        for node in [2, 3] {
+            let mut proxy = Proxy::new(Arc::new(routes()));
+            let mut keys = fill_table(&mut proxy, node, held);
+            let key = keys_at(2).next().expect("there are keys");
+            proxy.missed.add(missed_write(&key, added), &routes());
+            keys.push(key);
+            let forgotten =
+                keys.iter().find(|key| !proxy.missed.covers(KeyHash::of(key.as_bytes())));
+            assert_eq!(forgotten, None, "{added:?} after {held:?} at node {node}");
+        }
+    }
+}
+
+/// The primary skips the eviction of its group if another worker has caused one after the write has
+/// failed. But the store may have arrived after that.
+#[test]
+fn a_group_is_evicted_again_when_a_store_in_doubt_has_arrived() {
+    for (is_sent, evictions) in [(true, 2), (false, 1)] {
+        let (mut proxy, routes) = (Proxy::new(Arc::new(routes())), routes());
+        fill_table(&mut proxy, 2, Doubt::Failed);
+        let key = keys_at(2).next().expect("there are keys");
+        fail_write(&mut proxy, &key, &format!("set {key} 0 0 1\r\nx\r\n"), is_sent);
+        let (hash, replied_at) = (KeyHash::of(key.as_bytes()), Duration::from_secs(9));
+        let mut times = Vec::new();
+        while proxy.missed.hides(hash) {
+            let due = proxy.missed.take_due(&routes, replied_at, |slot| slot == hash.slot());
+            let group = due.first().expect("the group is evicted");
+            assert!(parse_group_eviction(&group.command).is_some());
+            times.push(group.ticket.since);
+            proxy.missed.finish(group.hash, group.ticket, Some(b""), &routes, replied_at);
+        }
+        assert_eq!(times.len(), evictions, "sent: {is_sent}");
+        assert_eq!(times.last() == Some(&replied_at), is_sent);
+    }
+}
+
+#[test]
+fn an_earlier_release_discards_a_conditional_store_only_after_a_failed_write() {
+    for is_deleted in [false, true] {
+        let [mut storer, mut deleter] = workers();
+        let key = keys_at(2).next().expect("there are keys");
+        let (hash, routes) = (KeyHash::of(key.as_bytes()), routes());
+        fail_write(&mut storer, &key, &format!("add {key} 0 0 1\r\nx\r\n"), true);
+        let eviction = storer.missed.evict(hash, &routes).expect("the key is held");
+        if is_deleted {
+            fail_write(&mut deleter, &key, &format!("delete {key}\r\n"), false);
+        }
+        storer.missed.finish(hash, eviction.ticket, Some(UNKNOWN), &routes, Duration::ZERO);
+        let next = storer.missed.evict(hash, &routes).map(|eviction| eviction.command);
+        assert_eq!(next, is_deleted.then(|| format!("discard {key}").into_bytes()));
     }
 }
 
