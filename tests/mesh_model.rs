@@ -95,7 +95,12 @@ fn a_hold_is_visible_once_its_takeover_is_complete() {
         if held.is_complete_for(1) {
             assert_eq!(held.find(hash), Some(Hold::Key(hash.0)));
             assert!(held.has_any_in(&slots));
-            let writes = KeyWrites { last: 1, last_invalidation: 1, has_store_in_doubt: true };
+            let writes = KeyWrites {
+                last: 1,
+                has_invalidation: true,
+                has_store_in_doubt: true,
+                is_unordered: false,
+            };
             assert_eq!(held.writes_of(hash), writes);
         }
         other.join().expect("it does not panic");

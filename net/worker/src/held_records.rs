@@ -64,10 +64,13 @@ pub struct MissedKind {
 pub struct KeyWrites {
     /// The number of the last one.
     pub last: u64,
-    /// The number of the last one that [invalidates](MissedKind::invalidates).
-    pub last_invalidation: u64,
+    /// Whether one of them [invalidates](MissedKind::invalidates).
+    pub has_invalidation: bool,
     /// Whether one of them is a [store in doubt](MissedKind::is_store_in_doubt).
     pub has_store_in_doubt: bool,
+    /// Whether one is a store in doubt and another one invalidates. They may fail in a different
+    /// order than their clients have sent them.
+    pub is_unordered: bool,
 }
 
 impl Default for HeldRecords {
@@ -110,19 +113,18 @@ impl HeldRecords {
     }
 
     /// Numbers a missed write. The number is kept while any worker holds its key.
-    pub fn note_write(&self, hash: KeyHash, kind: MissedKind) -> u64 {
+    pub fn note_write(&self, hash: KeyHash, kind: MissedKind) {
         let mut counts = self.lock();
         counts.writes += 1;
         let number = counts.writes;
         if counts.workers_by_hold.contains_key(&Hold::Key(hash.0)) {
             let writes = counts.writes_by_key.entry(hash.0).or_default();
             writes.last = number;
+            writes.is_unordered |= kind.invalidates && writes.has_store_in_doubt
+                || kind.is_store_in_doubt && writes.has_invalidation;
             writes.has_store_in_doubt |= kind.is_store_in_doubt;
-            if kind.invalidates {
-                writes.last_invalidation = number;
-            }
+            writes.has_invalidation |= kind.invalidates;
         }
-        number
     }
 
     /// Returns the missed writes of a held key. It takes the lock.

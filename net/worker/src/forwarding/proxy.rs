@@ -280,8 +280,7 @@ impl Proxy {
     fn add(&mut self, command: &ForwardedCommand<'_>, slot: Slot, errand: Errand) -> Option<u64> {
         let Self { routes, requests, lanes, at, .. } = self;
         let (number, request) = requests.add(command, (slot, errand), (routes, lanes), *at);
-        request.follows_store_in_doubt =
-            !command.is_read && self.missed.has_store_in_doubt(command.hash);
+        request.follows_write |= !command.is_read && self.missed.has_store_in_doubt(command.hash);
         self.deadlines.add(number, *at);
         self.patience.watch((number, request), routes, *at);
         request.earlier.is_none().then_some(number)
@@ -451,6 +450,11 @@ impl Proxy {
         if let (RequestState::Sent { node, at }, Ok(reply)) = (request.state, reply) {
             let is_kept = self.routes.is_proxy && self.routes.is_lossy && request.is_plain_write();
             let is_doubted = is_kept && self.recent.add(request, node, at..self.at, reply);
+            if request.is_overtaken
+                && let Some(missed) = MissedWrite::of(request, Some(node), self.at)
+            {
+                self.missed.add(missed, &self.routes);
+            }
             let lane = &mut self.lanes[request.lane];
             lane.answered_up_to = lane.answered_up_to.max(at);
             if lane.is_far && request.is_read {
@@ -614,15 +618,19 @@ impl Proxy {
         let FailedCommand { number, error, cause } = self.failed.pop()?;
         let Some(request) = self.requests.find(number) else { return Some((error, None)) };
         let sent_to = (error == ForwardError::InDoubt).then(|| self.lanes[request.lane].node);
-        if let Some(missed) = MissedWrite::of(request, sent_to) {
-            self.missed.add(missed, &self.routes);
-        }
+        let missed = MissedWrite::of(request, sent_to, self.at);
         let is_lost = self.routes.destination(request.slot()) == Destination::Lost;
         let is_hidden = cause == FailureCause::Withheld
             || self.routes.command_wait.is_some()
             || is_lost && self.routes.hides_losses;
         let is_miss = is_hidden && request.is_read && !request.is_lock;
         let miss = is_miss.then(|| miss_of(&request.command));
+        if let Some(missed) = missed {
+            if !missed.write.is_conditional {
+                self.requests.overtake_earlier(number);
+            }
+            self.missed.add(missed, &self.routes);
+        }
         let mut command = self.complete(number, Err(error));
         command.iter_mut().zip(miss).for_each(|(command, miss)| command.reply = Some(Ok(miss)));
         Some((error, command))

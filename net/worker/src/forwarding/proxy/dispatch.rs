@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use ringcache_cluster::NodeId;
-use ringcache_engine::{KeyHash, Version};
+use ringcache_engine::Version;
 use ringcache_protocol::forward::ForwardError;
 use ringcache_protocol::missed::set_age;
 
@@ -66,7 +66,7 @@ where
             let awaits_eviction = || {
                 request.eviction.is_none()
                     && !request.is_lock
-                    && (delays_all || proxy.missed.delays(KeyHash(request.hash), request.is_read))
+                    && (delays_all || proxy.missed.delays(request))
             };
             let is_due = not_before <= proxy.at
                 && passage == Passage::Send
@@ -190,7 +190,7 @@ where
             .map_or(u32::MAX, |_| FORWARD_REPLY_BYTES_SMALL.max(2 * expected) as u32);
 
         let request = proxy.requests.find(number).filter(|it| it.state == RequestState::Behind)?;
-        if !follows_eviction && proxy.missed.delays(KeyHash(request.hash), request.is_read) {
+        if !follows_eviction && proxy.missed.delays(request) {
             return None;
         }
         let is_large = request.earlier_values.is_some() && expected > FORWARD_REPLY_BYTES_SMALL;

@@ -13,7 +13,7 @@ use ringcache_protocol::reply::UNKNOWN;
 use rustc_hash::FxHashMap;
 
 use super::requests::Request;
-use crate::held_records::{HeldRecords, Hold, KeyWrites, MissedKind};
+use crate::held_records::{HeldRecords, Hold, MissedKind};
 use crate::limits::{
     COARSE_CLOCK_TICK, EVICTION_PAUSE, EVICTIONS_MAX, MISSED_BYTES_MIN, MISSED_ENTRY_BYTES,
 };
@@ -34,11 +34,14 @@ pub(super) struct MissedWrite {
 }
 
 impl MissedWrite {
-    /// Returns `None` if the failure of `request` cannot leave a stale value.
-    pub fn of(request: &Request, sent_to: Option<NodeId>) -> Option<Self> {
+    /// Returns `None` if `request`, which has failed or was overtaken, cannot leave a stale value.
+    pub fn of(request: &Request, sent_to: Option<NodeId>, at: Duration) -> Option<Self> {
         let write = request.is_plain_write().then(|| Invalidation::of(request.head()))??;
         // The request's own hash may be from before a late rule.
         let hash = KeyHash::of(&write.key);
+        if request.is_overtaken || request.follows_write && !write.is_conditional {
+            return Some(Self { hash, write, since: at, doubt: Doubt::Unordered, sent_to });
+        }
         if write.is_conditional {
             // It evicts nothing itself, but its value must not outlive a later write.
             let may_store = write.stores && sent_to.is_some();
@@ -53,8 +56,7 @@ impl MissedWrite {
         }
         // The primary's clock may lag by a tick when it subtracts the age.
         let since = request.arrived_at + COARSE_CLOCK_TICK;
-        let doubt = if request.follows_store_in_doubt { Doubt::Unordered } else { Doubt::Failed };
-        Some(Self { hash, write, since, doubt, sent_to })
+        Some(Self { hash, write, since, doubt: Doubt::Failed, sent_to })
     }
 }
 
@@ -83,17 +85,8 @@ struct HeldKey {
     doubt: Doubt,
     /// A node that may still execute a store, which would then look like a later write.
     late_at: Option<NodeId>,
-    /// The number of the first such store. Any later invalidation makes its value stale.
-    late_write: u64,
     is_for_old_node: bool,
     is_queued: bool,
-}
-
-impl HeldKey {
-    /// Whether a write that any worker has missed makes the value of a late store stale.
-    fn is_overtaken(&self, writes: KeyWrites) -> bool {
-        self.late_at.is_some() && writes.last_invalidation > self.late_write
-    }
 }
 
 /// The slots of keys that did not fit.
@@ -167,10 +160,13 @@ impl MissedWrites {
     }
 
     /// Whether a command must wait for an eviction by any worker, which may spare the record.
-    /// Writes do not wait for that of a group, because each one that fails would repeat it.
+    /// A `set` or `delete` does not wait for that of a group: it does not use the stored value, and
+    /// each one that fails would repeat the eviction.
     #[inline]
-    pub(super) fn delays(&self, hash: KeyHash, is_read: bool) -> bool {
-        self.shared.find(hash).is_some_and(|hold| is_read || matches!(hold, Hold::Key(_)))
+    pub(super) fn delays(&self, request: &Request) -> bool {
+        let uses_value = || Invalidation::of(request.head()).is_none_or(|it| it.is_conditional);
+        let hold = self.shared.find(KeyHash(request.hash));
+        hold.is_some_and(|hold| request.is_read || matches!(hold, Hold::Key(_)) || uses_value())
     }
 
     /// Whether a store of this key is in doubt on any worker, and its eviction is not complete.
@@ -245,10 +241,7 @@ impl MissedWrites {
         if let Some(held) = self.keys.get_mut(&hash.0) {
             held.since = held.since.max(since);
             held.doubt = held.doubt.max(doubt);
-            let number = self.shared.note_write(hash, kind);
-            if held.late_at.is_none() {
-                held.late_write = number;
-            }
+            self.shared.note_write(hash, kind);
             held.late_at = late_at.or(held.late_at);
             return;
         }
@@ -260,12 +253,12 @@ impl MissedWrites {
             }
         }
         self.shared.add(Hold::Key(hash.0));
+        self.shared.note_write(hash, kind);
         let held = HeldKey {
             key: write.key,
             since,
             doubt,
             late_at,
-            late_write: self.shared.note_write(hash, kind),
             is_for_old_node: false,
             is_queued: true,
         };
@@ -314,8 +307,8 @@ impl MissedWrites {
     pub(super) fn evict(&mut self, hash: KeyHash, routes: &Routes) -> Option<PendingEviction> {
         let held = self.keys.get(&hash.0)?;
         let writes = self.shared.writes_of(hash);
-        let is_unordered =
-            held.is_overtaken(writes) && held.late_at == primary_of(hash.slot(), routes);
+        let is_unordered = writes.is_unordered
+            && held.late_at.is_some_and(|node| Some(node) == primary_of(hash.slot(), routes));
         let doubt = if is_unordered { Doubt::Unordered } else { held.doubt };
         let eviction = KeyEviction { age: Duration::ZERO, doubt, key: &held.key };
         let command =
@@ -394,7 +387,7 @@ impl MissedWrites {
         }
         let Some(held) = self.keys.get_mut(&hash.0) else { return };
         let writes = self.shared.writes_of(hash);
-        let is_given_up = is_unknown && !held.doubt.is_likely() && !held.is_overtaken(writes);
+        let is_given_up = is_unknown && !held.doubt.is_likely() && !writes.is_unordered;
         if is_done && writes.last == ticket.count || is_given_up {
             return self.remove(hash);
         }

@@ -69,9 +69,12 @@ pub struct Request {
     pub command: Vec<u8>,
     /// The length of the command without its value.
     head_bytes: u16,
-    /// Whether it is a write that arrived while a store of its key was in doubt. That store may be
-    /// executed while this write waits, so its record can look newer.
-    pub follows_store_in_doubt: bool,
+    /// Whether it arrived while a store of its key was in doubt, or a write of its sequence was
+    /// pending. That one may be executed while this request waits, so its record can look newer.
+    pub follows_write: bool,
+    /// Whether a later write of its sequence has failed. That one's eviction may come too early for
+    /// the record of this request.
+    pub is_overtaken: bool,
     /// Set if no client waits for it, because it evicts after a missed write.
     pub eviction: Option<EvictionTicket>,
     /// Empty unless its reply can contain a value.
@@ -302,7 +305,8 @@ impl Requests {
         (request.is_read, request.may_miss) = (command.is_read, command.may_miss);
         request.was_dropped = false;
         request.eviction = None;
-        request.follows_store_in_doubt = false;
+        request.follows_write = false;
+        request.is_overtaken = false;
         request.head_bytes = match command.parts {
             [head, _value, _end] => head.len().try_into().unwrap_or(u16::MAX),
             _ => u16::MAX,
@@ -322,8 +326,21 @@ impl Requests {
         self.bytes += request.command.len();
         if let Some(earlier) = earlier.and_then(|earlier| self.find(earlier)) {
             earlier.later = Some(number);
+            self.all[index as usize].follows_write =
+                earlier.follows_write || earlier.is_plain_write();
         }
         (number, &mut self.all[index as usize])
+    }
+
+    /// Marks the requests before this one in its sequence as [overtaken](Request::is_overtaken).
+    pub fn overtake_earlier(&mut self, number: u64) {
+        let mut next = self.find(number).and_then(|request| request.earlier);
+        while let Some(request) = next.and_then(|number| self.find(number))
+            && !request.is_overtaken
+        {
+            request.is_overtaken = true;
+            next = request.earlier;
+        }
     }
 
     /// Whether a command of this sequence has no reply yet.
