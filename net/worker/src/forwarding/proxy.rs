@@ -280,10 +280,13 @@ impl Proxy {
     fn add(&mut self, command: &ForwardedCommand<'_>, slot: Slot, errand: Errand) -> Option<u64> {
         let Self { routes, requests, lanes, at, .. } = self;
         let (number, request) = requests.add(command, (slot, errand), (routes, lanes), *at);
-        request.follows_write |= !command.is_read && self.missed.has_store_in_doubt(command.hash);
         self.deadlines.add(number, *at);
         self.patience.watch((number, request), routes, *at);
-        request.earlier.is_none().then_some(number)
+        let (is_first, sequence) = (request.earlier.is_none(), request.sequence());
+        if !command.is_read && self.missed.has_store_in_doubt(command.hash) {
+            requests.mark_followers(sequence);
+        }
+        is_first.then_some(number)
     }
 
     pub(super) fn add_unsent(
@@ -447,6 +450,8 @@ impl Proxy {
         let (id, is_part) = (request.id(), request.errand == Errand::Part);
         let slot = request.slot();
         let eviction = request.eviction.map(|ticket| (KeyHash(request.hash), ticket));
+        let followed =
+            (request.later.is_some() && request.is_plain_write()).then(|| request.sequence());
         if let (RequestState::Sent { node, at }, Ok(reply)) = (request.state, reply) {
             let is_kept = self.routes.is_proxy && self.routes.is_lossy && request.is_plain_write();
             let is_doubted = is_kept && self.recent.add(request, node, at..self.at, reply);
@@ -472,6 +477,9 @@ impl Proxy {
             if is_doubted && primary_of(slot, &self.routes) != Some(node) {
                 self.doubt_recent_writes();
             }
+        }
+        if let (Some(sequence), Ok(_) | Err(ForwardError::InDoubt)) = (followed, reply) {
+            self.requests.mark_followers(sequence);
         }
         self.requests.release(number, &mut self.lanes);
         if let Some((hash, ticket)) = eviction {

@@ -39,7 +39,9 @@ impl MissedWrite {
         let write = request.is_plain_write().then(|| Invalidation::of(request.head()))??;
         // The request's own hash may be from before a late rule.
         let hash = KeyHash::of(&write.key);
-        if request.is_overtaken || request.follows_write && !write.is_conditional {
+        if request.is_overtaken && sent_to.is_some()
+            || request.follows_write && !write.is_conditional
+        {
             return Some(Self { hash, write, since: at, doubt: Doubt::Unordered, sent_to });
         }
         if write.is_conditional {

@@ -69,8 +69,8 @@ pub struct Request {
     pub command: Vec<u8>,
     /// The length of the command without its value.
     head_bytes: u16,
-    /// Whether it arrived while a store of its key was in doubt, or a write of its sequence was
-    /// pending. That one may be executed while this request waits, so its record can look newer.
+    /// Whether an earlier write of its key may have been executed after this request had arrived,
+    /// so that its record can look newer.
     pub follows_write: bool,
     /// Whether a later write of its sequence has failed. That one's eviction may come too early for
     /// the record of this request.
@@ -326,10 +326,19 @@ impl Requests {
         self.bytes += request.command.len();
         if let Some(earlier) = earlier.and_then(|earlier| self.find(earlier)) {
             earlier.later = Some(number);
-            self.all[index as usize].follows_write =
-                earlier.follows_write || earlier.is_plain_write();
         }
         (number, &mut self.all[index as usize])
+    }
+
+    /// Sets [`Request::follows_write`] in a whole sequence. Only its newest requests can lack it.
+    pub fn mark_followers(&mut self, sequence: SequenceId) {
+        let mut next = self.last.get(&sequence).copied();
+        while let Some(request) = next.and_then(|number| self.find(number))
+            && !request.follows_write
+        {
+            request.follows_write = true;
+            next = request.earlier;
+        }
     }
 
     /// Marks the requests before this one in its sequence as [overtaken](Request::is_overtaken).

@@ -308,6 +308,15 @@ fn a_store_that_ends_after_the_eviction_for_a_later_delete_is_evicted_too() {
     }
 }
 
+#[test]
+fn pipelined_writes_that_were_never_sent_spare_newer_values() {
+    let mut proxy = Proxy::new(Arc::new(routes()));
+    pipeline(&mut proxy, &[STORES[0], STORES[1], STORES[0], "delete key\r\n"]);
+    proxy.withhold_if(|_| true);
+    while proxy.take_failed().is_some() {}
+    assert_eq!(evict_key(&mut proxy), Some(Doubt::Failed));
+}
+
 /// A client that has given up on a store can send its delete on another connection.
 #[test]
 fn a_store_that_is_in_doubt_only_after_a_delete_has_failed_is_evicted() {
