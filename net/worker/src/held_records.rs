@@ -68,8 +68,8 @@ pub struct KeyWrites {
     pub has_invalidation: bool,
     /// Whether one of them is a [store in doubt](MissedKind::is_store_in_doubt).
     pub has_store_in_doubt: bool,
-    /// Whether one is a store in doubt and another one invalidates. They may fail in a different
-    /// order than their clients have sent them.
+    /// Whether one of them is a store in doubt and another one invalidates. Their order is ignored,
+    /// because writes can fail in a different order than they were sent.
     pub is_unordered: bool,
 }
 

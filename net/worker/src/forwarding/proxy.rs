@@ -282,7 +282,8 @@ impl Proxy {
         let (number, request) = requests.add(command, (slot, errand), (routes, lanes), *at);
         self.deadlines.add(number, *at);
         self.patience.watch((number, request), routes, *at);
-        let (is_first, sequence) = (request.earlier.is_none(), request.sequence());
+        let is_first = request.earlier.is_none();
+        let sequence = request.sequence();
         if !command.is_read && self.missed.has_store_in_doubt(command.hash) {
             requests.mark_followers(sequence);
         }
@@ -450,8 +451,8 @@ impl Proxy {
         let (id, is_part) = (request.id(), request.errand == Errand::Part);
         let slot = request.slot();
         let eviction = request.eviction.map(|ticket| (KeyHash(request.hash), ticket));
-        let followed =
-            (request.later.is_some() && request.is_plain_write()).then(|| request.sequence());
+        let sequence = request.sequence();
+        let is_followed_write = request.later.is_some() && request.is_plain_write();
         if let (RequestState::Sent { node, at }, Ok(reply)) = (request.state, reply) {
             let is_kept = self.routes.is_proxy && self.routes.is_lossy && request.is_plain_write();
             let is_doubted = is_kept && self.recent.add(request, node, at..self.at, reply);
@@ -478,7 +479,7 @@ impl Proxy {
                 self.doubt_recent_writes();
             }
         }
-        if let (Some(sequence), Ok(_) | Err(ForwardError::InDoubt)) = (followed, reply) {
+        if is_followed_write && matches!(reply, Ok(_) | Err(ForwardError::InDoubt)) {
             self.requests.mark_followers(sequence);
         }
         self.requests.release(number, &mut self.lanes);

@@ -94,8 +94,8 @@ struct HeldKey {
 /// The slots of keys that did not fit.
 struct Overflow {
     slots: SlotSet,
-    /// Those with a store that may still be executed. The reply to an eviction shows that it has
-    /// arrived, so their group needs a further one.
+    /// The slots with a store that may still be executed. Only the reply to an eviction shows that
+    /// the store has arrived, so their group is evicted a second time.
     late_slots: SlotSet,
     since: Duration,
     count: u64,
@@ -162,13 +162,15 @@ impl MissedWrites {
     }
 
     /// Whether a command must wait for an eviction by any worker, which may spare the record.
-    /// A `set` or `delete` does not wait for that of a group: it does not use the stored value, and
-    /// each one that fails would repeat the eviction.
+    /// A `set` or `delete` does not wait for the eviction of a group. It does not use the stored
+    /// value, and if it failed while waiting, the group would be evicted again.
     #[inline]
     pub(super) fn delays(&self, request: &Request) -> bool {
-        let uses_value = || Invalidation::of(request.head()).is_none_or(|it| it.is_conditional);
-        let hold = self.shared.find(KeyHash(request.hash));
-        hold.is_some_and(|hold| request.is_read || matches!(hold, Hold::Key(_)) || uses_value())
+        match self.shared.find(KeyHash(request.hash)) {
+            None => false,
+            Some(Hold::Key(_)) => true,
+            Some(Hold::Slot(_)) => uses_stored_value(request),
+        }
     }
 
     /// Whether a store of this key is in doubt on any worker, and its eviction is not complete.
@@ -410,16 +412,18 @@ impl MissedWrites {
         let slots = std::mem::take(&mut overflow.slots);
         let late_slots = std::mem::take(&mut overflow.late_slots);
         for slot in (0..SLOTS as u16).map(Slot).filter(|slot| slots.has(*slot)) {
-            match (routes.owner_index(slot) == owner, late_slots.has(slot)) {
-                (true, false) => {
-                    self.shared.release(Hold::Slot(slot.0));
-                    continue;
+            if routes.owner_index(slot) != owner {
+                overflow.slots.insert(slot);
+                if late_slots.has(slot) {
+                    overflow.late_slots.insert(slot);
                 }
-                (true, true) => overflow.since = overflow.since.max(at),
-                (false, true) => overflow.late_slots.insert(slot),
-                (false, false) => {}
+            } else if late_slots.has(slot) {
+                // The store has arrived by now, so the next eviction removes its record.
+                overflow.slots.insert(slot);
+                overflow.since = overflow.since.max(at);
+            } else {
+                self.shared.release(Hold::Slot(slot.0));
             }
-            overflow.slots.insert(slot);
         }
         self.overflow.take_if(|overflow| overflow.slots.is_empty());
     }
@@ -433,6 +437,11 @@ impl MissedWrites {
             self.queue = VecDeque::new();
         }
     }
+}
+
+#[cold]
+fn uses_stored_value(request: &Request) -> bool {
+    request.is_read || Invalidation::of(request.head()).is_none_or(|write| write.is_conditional)
 }
 
 fn kind_of(doubt: Doubt, late_at: Option<NodeId>) -> MissedKind {

@@ -69,11 +69,11 @@ pub struct Request {
     pub command: Vec<u8>,
     /// The length of the command without its value.
     head_bytes: u16,
-    /// Whether an earlier write of its key may have been executed after this request had arrived,
-    /// so that its record can look newer.
+    /// Whether an earlier write of its key may have been executed after this request had arrived.
+    /// The record of the earlier write can then look newer than this request.
     pub follows_write: bool,
-    /// Whether a later write of its sequence has failed. That one's eviction may come too early for
-    /// the record of this request.
+    /// Whether a later write of its sequence has failed. The eviction for the failed write may
+    /// reach the primary before this request stores its record.
     pub is_overtaken: bool,
     /// Set if no client waits for it, because it evicts after a missed write.
     pub eviction: Option<EvictionTicket>,
@@ -330,7 +330,8 @@ impl Requests {
         (number, &mut self.all[index as usize])
     }
 
-    /// Sets [`Request::follows_write`] in a whole sequence. Only its newest requests can lack it.
+    /// Sets [`Request::follows_write`] in a whole sequence. It starts at the newest request, and
+    /// stops at the first marked one, because all earlier ones are marked too.
     pub fn mark_followers(&mut self, sequence: SequenceId) {
         let mut next = self.last.get(&sequence).copied();
         while let Some(request) = next.and_then(|number| self.find(number))

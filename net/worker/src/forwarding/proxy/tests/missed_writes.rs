@@ -208,11 +208,13 @@ fn a_full_table_forgets_no_missed_write() {
 #[test]
 fn a_group_is_evicted_again_when_a_store_in_doubt_has_arrived() {
     for (is_sent, evictions) in [(true, 2), (false, 1)] {
-        let (mut proxy, routes) = (Proxy::new(Arc::new(routes())), routes());
+        let mut proxy = Proxy::new(Arc::new(routes()));
+        let routes = routes();
         fill_table(&mut proxy, 2, Doubt::Failed);
         let key = keys_at(2).next().expect("there are keys");
         fail_write(&mut proxy, &key, &format!("set {key} 0 0 1\r\nx\r\n"), is_sent);
-        let (hash, replied_at) = (KeyHash::of(key.as_bytes()), Duration::from_secs(9));
+        let hash = KeyHash::of(key.as_bytes());
+        let replied_at = Duration::from_secs(9);
         let mut times = Vec::new();
         while proxy.missed.hides(hash) {
             let due = proxy.missed.take_due(&routes, replied_at, |slot| slot == hash.slot());
@@ -231,7 +233,8 @@ fn an_earlier_release_discards_a_conditional_store_only_after_a_failed_write() {
     for is_deleted in [false, true] {
         let [mut storer, mut deleter] = workers();
         let key = keys_at(2).next().expect("there are keys");
-        let (hash, routes) = (KeyHash::of(key.as_bytes()), routes());
+        let hash = KeyHash::of(key.as_bytes());
+        let routes = routes();
         fail_write(&mut storer, &key, &format!("add {key} 0 0 1\r\nx\r\n"), true);
         let eviction = storer.missed.evict(hash, &routes).expect("the key is held");
         if is_deleted {
@@ -269,7 +272,8 @@ fn fail_deletes(proxy: &mut Proxy) {
 
 /// Completes the eviction of the key `key`, and returns its doubt.
 fn evict_key(proxy: &mut Proxy) -> Option<Doubt> {
-    let (hash, routes) = (KeyHash::of(b"key"), routes());
+    let hash = KeyHash::of(b"key");
+    let routes = routes();
     let eviction = proxy.missed.evict(hash, &routes)?;
     proxy.missed.finish(hash, eviction.ticket, Some(b""), &routes, Duration::ZERO);
     KeyEviction::parse(&eviction.command).map(|eviction| eviction.doubt)
