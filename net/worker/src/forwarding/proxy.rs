@@ -455,7 +455,8 @@ impl Proxy {
         let is_followed_write = request.later.is_some() && request.is_plain_write();
         if let (RequestState::Sent { node, at }, Ok(reply)) = (request.state, reply) {
             let is_kept = self.routes.is_proxy && self.routes.is_lossy && request.is_plain_write();
-            let is_doubted = is_kept && self.recent.add(request, node, at..self.at, reply);
+            let is_doubted =
+                is_kept && self.recent.add(request, node, at..self.at, reply, &self.routes);
             if request.is_overtaken
                 && let Some(missed) = MissedWrite::of(request, Some(node), self.at)
             {

@@ -28,12 +28,62 @@ struct RecentWrite {
     is_rejected: bool,
 }
 
-/// The writes of the last [`RECENT_WRITE_TIME`], as far as they fit.
+/// The writes that were sent on one lane, oldest first.
 #[derive(Default)]
-pub(super) struct RecentWrites {
+struct LaneWrites {
     writes: VecDeque<RecentWrite>,
     /// Their commands without the values. Only a takeover parses them.
     heads: VecDeque<u8>,
+}
+
+impl LaneWrites {
+    fn bytes(&self) -> usize {
+        self.heads.len() + self.writes.len() * size_of::<RecentWrite>()
+    }
+
+    /// Forgets the writes that are too old at `at`, and the oldest ones above `bytes_max`.
+    fn trim(&mut self, at: Duration, bytes_max: usize) {
+        while let Some(oldest) = self.writes.front()
+            && (oldest.sent_at + RECENT_WRITE_TIME < at || self.bytes() > bytes_max)
+        {
+            self.heads.drain(..oldest.head_bytes);
+            self.writes.pop_front();
+        }
+    }
+
+    /// Frees the memory that a burst has needed, unless it is near `share`.
+    fn shrink(&mut self, share: usize) {
+        let capacity = self.heads.capacity() + self.writes.capacity() * size_of::<RecentWrite>();
+        if capacity > 4 * self.bytes().max(share) {
+            self.heads.shrink_to_fit();
+            self.writes.shrink_to_fit();
+        }
+    }
+
+    /// Moves the writes whose nodes no longer serve their keys to `taken`, with their commands.
+    fn take_replaced(&mut self, routes: &Routes, taken: &mut Vec<(RecentWrite, Vec<u8>)>) {
+        for _ in 0..self.writes.len() {
+            let Some(recent) = self.writes.pop_front() else { break };
+            let head = Vec::from_iter(self.heads.drain(..recent.head_bytes));
+            if primary_of(recent.hash.slot(), routes) == Some(recent.node) {
+                self.heads.extend(head);
+                self.writes.push_back(recent);
+            } else {
+                taken.push((recent, head));
+            }
+        }
+    }
+}
+
+/// The writes of the last [`RECENT_WRITE_TIME`], as far as they fit.
+///
+/// Only a later write to the same node displaces one. So the last writes of a crashed primary stay
+/// until its failover, however many the other nodes answer in the meantime.
+#[derive(Default)]
+pub(super) struct RecentWrites {
+    by_lane: Vec<LaneWrites>,
+    /// The sum of [`LaneWrites::bytes`].
+    bytes: usize,
     /// Until this time, a replaced primary may still answer.
     doubted_until: Duration,
 }
@@ -47,18 +97,21 @@ impl RecentWrites {
         node: NodeId,
         waiting: Range<Duration>,
         reply: &[u8],
+        routes: &Routes,
     ) -> bool {
         let sent_at = waiting.start;
         let head = request.head();
-        while let Some(oldest) = self.writes.front()
-            && (oldest.sent_at + RECENT_WRITE_TIME < sent_at
-                || self.heads.len() + self.writes.len() * size_of::<RecentWrite>()
-                    > RECENT_WRITE_BYTES_MAX)
-        {
-            self.heads.drain(..oldest.head_bytes);
-            self.writes.pop_front();
+        let index = usize::from(request.lane);
+        if index >= self.by_lane.len() {
+            self.by_lane.resize_with(index + 1, LaneWrites::default);
         }
-        self.writes.push_back(RecentWrite {
+        let lane = &mut self.by_lane[index];
+        let other_bytes = self.bytes - lane.bytes();
+        // A lane can always use its equal share, and also what the others leave free.
+        let share = RECENT_WRITE_BYTES_MAX / routes.group_slots.len().max(1);
+        lane.trim(sent_at, share.max(RECENT_WRITE_BYTES_MAX.saturating_sub(other_bytes)));
+        lane.shrink(share);
+        lane.writes.push_back(RecentWrite {
             hash: KeyHash(request.hash),
             node,
             sent_at,
@@ -66,7 +119,8 @@ impl RecentWrites {
             head_bytes: head.len(),
             is_rejected: is_rejection(reply),
         });
-        self.heads.extend(head);
+        lane.heads.extend(head);
+        self.bytes = other_bytes + lane.bytes();
         sent_at < self.doubted_until
     }
 
@@ -77,15 +131,17 @@ impl RecentWrites {
 
     /// Removes and returns the writes whose nodes no longer serve their keys.
     pub fn take_missed(&mut self, routes: &Routes) -> Vec<MissedWrite> {
+        let mut taken = Vec::new();
+        for lane in &mut self.by_lane {
+            lane.take_replaced(routes, &mut taken);
+        }
+        self.bytes = self.by_lane.iter().map(LaneWrites::bytes).sum();
+        // A key that has moved has writes on two lanes.
+        taken.sort_by_key(|(recent, _)| recent.answered_at);
         let mut missed = Vec::new();
         let mut stored_at = FxHashMap::default();
-        for _ in 0..self.writes.len() {
-            let Some(recent) = self.writes.pop_front() else { break };
-            let head = Vec::from_iter(self.heads.drain(..recent.head_bytes));
-            if primary_of(recent.hash.slot(), routes) == Some(recent.node) {
-                self.heads.extend(head);
-                self.writes.push_back(recent);
-            } else if let Some(write) = Invalidation::of(&head)
+        for (recent, head) in taken {
+            if let Some(write) = Invalidation::of(&head)
                 && recent.sent_at + RECENT_WRITE_TIME >= self.doubted_until
                 && !(write.is_conditional && recent.is_rejected)
             {

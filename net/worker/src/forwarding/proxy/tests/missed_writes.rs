@@ -4,7 +4,7 @@ use ringcache_protocol::missed::{Doubt, Invalidation, KeyEviction, parse_group_e
 use ringcache_protocol::reply::UNKNOWN;
 
 use super::*;
-use crate::limits::{MISSED_BYTES_MIN, MISSED_ENTRY_BYTES};
+use crate::limits::{MISSED_BYTES_MIN, MISSED_ENTRY_BYTES, RECENT_WRITE_BYTES_MAX};
 
 /// Two workers of one process.
 fn workers() -> [Proxy; 2] {
@@ -142,14 +142,19 @@ fn a_delete_that_fails_after_another_delete_spares_newer_values() {
     }
 }
 
-/// Lets a write of `key` fail. If `is_sent`, it is in doubt.
-fn fail_write(proxy: &mut Proxy, key: &str, command: &str, is_sent: bool) {
+fn forward_write(proxy: &mut Proxy, key: &str, command: &str) {
     let hash = KeyHash::of(key.as_bytes());
     let target = Target::Slot(hash.slot());
     proxy.forward(&ForwardedCommand { target, hash, parts: &[command.as_bytes()], ..NO_COMMAND });
+}
+
+/// Lets a write of `key` fail. If `is_sent`, it is in doubt.
+fn fail_write(proxy: &mut Proxy, key: &str, command: &str, is_sent: bool) {
+    forward_write(proxy, key, command);
     if is_sent {
         send_next(proxy);
-        proxy.handle_lost(primary_of(hash.slot(), &routes()).expect("the slot has a primary"));
+        let slot = KeyHash::of(key.as_bytes()).slot();
+        proxy.handle_lost(primary_of(slot, &routes()).expect("the slot has a primary"));
     } else {
         proxy.withhold_if(|_| true);
     }
@@ -394,4 +399,46 @@ fn an_eviction_covers_a_record_from_just_before_its_failed_write() {
         true
     });
     assert!(age.expect("the key is evicted") <= Duration::from_millis(50));
+}
+
+/// The routes of a proxy whose cluster can lose acknowledged writes.
+fn lossy_routes(failed: Option<NodeId>) -> Arc<Routes> {
+    let mut routes = routes_without(failed);
+    routes.is_proxy = true;
+    routes.is_lossy = true;
+    routes.last_takeover = u64::from(failed.is_some());
+    Arc::new(routes)
+}
+
+/// Lets the primary of `key` acknowledge its deletion.
+fn acknowledge_delete(proxy: &mut Proxy, key: &str) {
+    forward_write(proxy, key, &format!("delete {key}\r\n"));
+    let (number, _) = send_next(proxy);
+    assert!(proxy.complete(number, Ok(b"DELETED\r\n")).is_some());
+}
+
+/// More writes than a worker remembers.
+const MANY_WRITES: usize = RECENT_WRITE_BYTES_MAX / 50;
+
+#[test]
+fn writes_to_other_nodes_do_not_displace_the_last_writes_of_a_crashed_primary() {
+    let mut proxy = Proxy::new(lossy_routes(None));
+    let keys = Vec::from_iter(keys_at(2).take(MANY_WRITES));
+    keys.iter().for_each(|key| acknowledge_delete(&mut proxy, key));
+    keys_at(3).take(MANY_WRITES).for_each(|key| acknowledge_delete(&mut proxy, &key));
+    proxy.set_routes(lossy_routes(Some(NodeId(2))));
+    let is_held = |key: &&String| proxy.missed.covers(KeyHash::of(key.as_bytes()));
+    let held = keys.iter().rev().take_while(is_held).count();
+    assert!((10_000..MANY_WRITES).contains(&held), "{held} keys are held");
+    assert_eq!(proxy.missed.len(), held);
+}
+
+#[test]
+fn a_node_keeps_its_share_of_recent_writes_after_a_burst_to_another_one() {
+    let mut proxy = Proxy::new(lossy_routes(None));
+    keys_at(3).take(MANY_WRITES).for_each(|key| acknowledge_delete(&mut proxy, &key));
+    keys_at(2).take(MANY_WRITES).for_each(|key| acknowledge_delete(&mut proxy, &key));
+    proxy.set_routes(lossy_routes(Some(NodeId(2))));
+    let held = proxy.missed.len();
+    assert!((3_000..5_000).contains(&held), "{held} keys are held");
 }
