@@ -245,9 +245,11 @@ pub const EVICTIONS_MAX: usize = 256;
 pub const EVICTION_PAUSE: Duration = Duration::from_millis(20);
 /// How long a proxy remembers an acknowledged write: longer than it takes to learn of a failover.
 pub const RECENT_WRITE_TIME: Duration = Duration::from_secs(3);
-/// The memory of a worker for these writes: about 10,000 of them. Each group is sure of an equal
-/// share, so the sum is higher for a while after a burst to one group.
+/// The memory of a worker for the newest of these writes: about 10,000 of them.
 pub const RECENT_WRITE_BYTES_MAX: usize = 1 << 20;
+/// Its memory for earlier ones, of which each group has an equal share. The keys of both kinds must
+/// fit into [`MISSED_BYTES_MIN`], or a failover would evict a whole group.
+pub const DISPLACED_WRITE_BYTES_MAX: usize = 1 << 20;
 /// The record of such a write may seem this much older, because another clock has dated it.
 pub const RECENT_CLOCK_SLACK: Duration = Duration::from_millis(100);
 /// The longest step of the coarse clock that dates records: a tick of a kernel with 100 Hz.

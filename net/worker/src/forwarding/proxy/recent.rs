@@ -4,6 +4,7 @@
 //! successor, and one that crashes can lose its last ones. The proxy then treats them as missed.
 
 use std::collections::VecDeque;
+use std::collections::vec_deque::Drain;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -12,51 +13,54 @@ use ringcache_engine::KeyHash;
 use ringcache_protocol::missed::{Doubt, Invalidation, is_rejection};
 use rustc_hash::FxHashMap;
 
+use super::lanes::LaneId;
 use super::missed::{MissedWrite, primary_of};
 use super::requests::Request;
 use crate::limits::{
-    COARSE_CLOCK_TICK, RECENT_CLOCK_SLACK, RECENT_WRITE_BYTES_MAX, RECENT_WRITE_TIME,
+    COARSE_CLOCK_TICK, DISPLACED_WRITE_BYTES_MAX, RECENT_CLOCK_SLACK, RECENT_WRITE_BYTES_MAX,
+    RECENT_WRITE_TIME,
 };
 use crate::routes::Routes;
 
+#[derive(Clone, Copy)]
 struct RecentWrite {
     hash: KeyHash,
     node: NodeId,
+    lane: LaneId,
     sent_at: Duration,
     answered_at: Duration,
     head_bytes: usize,
     is_rejected: bool,
 }
 
-/// The writes that were sent on one lane, oldest first.
+/// Writes in the order of their replies.
 #[derive(Default)]
-struct LaneWrites {
+struct WriteQueue {
     writes: VecDeque<RecentWrite>,
     /// Their commands without the values. Only a takeover parses them.
     heads: VecDeque<u8>,
 }
 
-impl LaneWrites {
-    fn bytes(&self) -> usize {
-        self.heads.len() + self.writes.len() * size_of::<RecentWrite>()
-    }
-
-    /// Forgets the writes that are too old at `at`, and the oldest ones above `bytes_max`.
-    fn trim(&mut self, at: Duration, bytes_max: usize) {
-        while let Some(oldest) = self.writes.front()
-            && (oldest.sent_at + RECENT_WRITE_TIME < at || self.bytes() > bytes_max)
-        {
-            self.heads.drain(..oldest.head_bytes);
+impl WriteQueue {
+    /// Removes the writes that are too old at `at`, and the oldest ones above `bytes_max`. Passes
+    /// the latter to `displace`, with their commands.
+    fn trim(
+        &mut self,
+        at: Duration,
+        bytes_max: usize,
+        mut displace: impl FnMut(RecentWrite, Drain<'_, u8>),
+    ) {
+        while let Some(&oldest) = self.writes.front() {
+            let is_expired = oldest.sent_at + RECENT_WRITE_TIME < at;
+            let bytes = self.heads.len() + self.writes.len() * size_of::<RecentWrite>();
+            if !is_expired && bytes <= bytes_max {
+                return;
+            }
             self.writes.pop_front();
-        }
-    }
-
-    /// Frees the memory that a burst has needed, unless it is near `share`.
-    fn shrink(&mut self, share: usize) {
-        let capacity = self.heads.capacity() + self.writes.capacity() * size_of::<RecentWrite>();
-        if capacity > 4 * self.bytes().max(share) {
-            self.heads.shrink_to_fit();
-            self.writes.shrink_to_fit();
+            let head = self.heads.drain(..oldest.head_bytes);
+            if !is_expired {
+                displace(oldest, head);
+            }
         }
     }
 
@@ -76,14 +80,12 @@ impl LaneWrites {
 }
 
 /// The writes of the last [`RECENT_WRITE_TIME`], as far as they fit.
-///
-/// Only a later write to the same node displaces one. So the last writes of a crashed primary stay
-/// until its failover, however many the other nodes answer in the meantime.
 #[derive(Default)]
 pub(super) struct RecentWrites {
-    by_lane: Vec<LaneWrites>,
-    /// The sum of [`LaneWrites::bytes`].
-    bytes: usize,
+    newest: WriteQueue,
+    /// By lane, the last writes that did not fit into `newest`. So the last writes of a crashed
+    /// primary stay until its failover, however many the other nodes answer in the meantime.
+    displaced: Vec<WriteQueue>,
     /// Until this time, a replaced primary may still answer.
     doubted_until: Duration,
 }
@@ -101,26 +103,27 @@ impl RecentWrites {
     ) -> bool {
         let sent_at = waiting.start;
         let head = request.head();
-        let index = usize::from(request.lane);
-        if index >= self.by_lane.len() {
-            self.by_lane.resize_with(index + 1, LaneWrites::default);
-        }
-        let lane = &mut self.by_lane[index];
-        let other_bytes = self.bytes - lane.bytes();
-        // A lane can always use its equal share, and also what the others leave free.
-        let share = RECENT_WRITE_BYTES_MAX / routes.group_slots.len().max(1);
-        lane.trim(sent_at, share.max(RECENT_WRITE_BYTES_MAX.saturating_sub(other_bytes)));
-        lane.shrink(share);
-        lane.writes.push_back(RecentWrite {
+        self.newest.trim(sent_at, RECENT_WRITE_BYTES_MAX, |write, head| {
+            let index = usize::from(write.lane);
+            if index >= self.displaced.len() {
+                self.displaced.resize_with(index + 1, WriteQueue::default);
+            }
+            let queue = &mut self.displaced[index];
+            let share = DISPLACED_WRITE_BYTES_MAX / routes.group_slots.len().max(1);
+            queue.trim(sent_at, share, |_, _| {});
+            queue.writes.push_back(write);
+            queue.heads.extend(head);
+        });
+        self.newest.writes.push_back(RecentWrite {
             hash: KeyHash(request.hash),
             node,
+            lane: request.lane,
             sent_at,
             answered_at: waiting.end,
             head_bytes: head.len(),
             is_rejected: is_rejection(reply),
         });
-        lane.heads.extend(head);
-        self.bytes = other_bytes + lane.bytes();
+        self.newest.heads.extend(head);
         sent_at < self.doubted_until
     }
 
@@ -132,10 +135,9 @@ impl RecentWrites {
     /// Removes and returns the writes whose nodes no longer serve their keys.
     pub fn take_missed(&mut self, routes: &Routes) -> Vec<MissedWrite> {
         let mut taken = Vec::new();
-        for lane in &mut self.by_lane {
-            lane.take_replaced(routes, &mut taken);
+        for queue in self.displaced.iter_mut().chain([&mut self.newest]) {
+            queue.take_replaced(routes, &mut taken);
         }
-        self.bytes = self.by_lane.iter().map(LaneWrites::bytes).sum();
         // A key that has moved has writes on two lanes.
         taken.sort_by_key(|(recent, _)| recent.answered_at);
         let mut missed = Vec::new();

@@ -4,7 +4,7 @@ use ringcache_protocol::missed::{Doubt, Invalidation, KeyEviction, parse_group_e
 use ringcache_protocol::reply::UNKNOWN;
 
 use super::*;
-use crate::limits::{MISSED_BYTES_MIN, MISSED_ENTRY_BYTES, RECENT_WRITE_BYTES_MAX};
+use crate::limits::{MISSED_BYTES_MIN, MISSED_ENTRY_BYTES};
 
 /// Two workers of one process.
 fn workers() -> [Proxy; 2] {
@@ -417,28 +417,29 @@ fn acknowledge_delete(proxy: &mut Proxy, key: &str) {
     assert!(proxy.complete(number, Ok(b"DELETED\r\n")).is_some());
 }
 
-/// More writes than a worker remembers.
-const MANY_WRITES: usize = RECENT_WRITE_BYTES_MAX / 50;
-
-#[test]
-fn writes_to_other_nodes_do_not_displace_the_last_writes_of_a_crashed_primary() {
+/// Node 2 acknowledges more deletes than a worker remembers, between two bursts to node 3, and
+/// crashes. Returns how many of its last keys are held.
+fn held_after_crash(writes_before: usize, writes_after: usize) -> usize {
     let mut proxy = Proxy::new(lossy_routes(None));
-    let keys = Vec::from_iter(keys_at(2).take(MANY_WRITES));
+    let keys = Vec::from_iter(keys_at(2).take(20_000));
+    keys_at(3).take(writes_before).for_each(|key| acknowledge_delete(&mut proxy, &key));
     keys.iter().for_each(|key| acknowledge_delete(&mut proxy, key));
-    keys_at(3).take(MANY_WRITES).for_each(|key| acknowledge_delete(&mut proxy, &key));
+    keys_at(3).take(writes_after).for_each(|key| acknowledge_delete(&mut proxy, &key));
     proxy.set_routes(lossy_routes(Some(NodeId(2))));
     let is_held = |key: &&String| proxy.missed.covers(KeyHash::of(key.as_bytes()));
     let held = keys.iter().rev().take_while(is_held).count();
-    assert!((10_000..MANY_WRITES).contains(&held), "{held} keys are held");
     assert_eq!(proxy.missed.len(), held);
+    held
 }
 
 #[test]
-fn a_node_keeps_its_share_of_recent_writes_after_a_burst_to_another_one() {
-    let mut proxy = Proxy::new(lossy_routes(None));
-    keys_at(3).take(MANY_WRITES).for_each(|key| acknowledge_delete(&mut proxy, &key));
-    keys_at(2).take(MANY_WRITES).for_each(|key| acknowledge_delete(&mut proxy, &key));
-    proxy.set_routes(lossy_routes(Some(NodeId(2))));
-    let held = proxy.missed.len();
-    assert!((3_000..5_000).contains(&held), "{held} keys are held");
+fn writes_to_other_nodes_do_not_displace_the_last_writes_of_a_crashed_primary() {
+    let held = held_after_crash(0, 20_000);
+    assert!((3_333..5_000).contains(&held), "{held} keys are held");
+}
+
+#[test]
+fn the_newest_writes_are_remembered_after_a_burst_to_another_node() {
+    let held = held_after_crash(20_000, 0);
+    assert!((13_333..20_000).contains(&held), "{held} keys are held");
 }
