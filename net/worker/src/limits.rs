@@ -247,8 +247,8 @@ pub const EVICTION_PAUSE: Duration = Duration::from_millis(20);
 pub const RECENT_WRITE_TIME: Duration = Duration::from_secs(3);
 /// The memory of a worker for the newest of these writes: about 10,000 of them.
 pub const RECENT_WRITE_BYTES_MAX: usize = 1 << 20;
-/// Its memory for earlier ones, of which each group has an equal share. The keys of both kinds must
-/// fit into [`MISSED_BYTES_MIN`], or a failover would evict a whole group.
+/// The memory of a worker for the writes that newer ones have pushed out of
+/// [`RECENT_WRITE_BYTES_MAX`]. Each group has an equal share of it.
 pub const DISPLACED_WRITE_BYTES_MAX: usize = 1 << 20;
 /// The record of such a write may seem this much older, because another clock has dated it.
 pub const RECENT_CLOCK_SLACK: Duration = Duration::from_millis(100);

@@ -17,8 +17,8 @@ use super::lanes::LaneId;
 use super::missed::{MissedWrite, primary_of};
 use super::requests::Request;
 use crate::limits::{
-    COARSE_CLOCK_TICK, DISPLACED_WRITE_BYTES_MAX, RECENT_CLOCK_SLACK, RECENT_WRITE_BYTES_MAX,
-    RECENT_WRITE_TIME,
+    COARSE_CLOCK_TICK, DISPLACED_WRITE_BYTES_MAX, MISSED_BYTES_MIN, MISSED_ENTRY_BYTES,
+    RECENT_CLOCK_SLACK, RECENT_WRITE_BYTES_MAX, RECENT_WRITE_TIME,
 };
 use crate::routes::Routes;
 
@@ -32,6 +32,13 @@ struct RecentWrite {
     head_bytes: usize,
     is_rejected: bool,
 }
+
+// The keys of all remembered writes fit into the table of missed writes. Otherwise a failover would
+// evict a whole group.
+const _: () = {
+    let writes = (RECENT_WRITE_BYTES_MAX + DISPLACED_WRITE_BYTES_MAX) / size_of::<RecentWrite>();
+    assert!(writes * MISSED_ENTRY_BYTES <= MISSED_BYTES_MIN);
+};
 
 /// Writes in the order of their replies.
 #[derive(Default)]
@@ -83,8 +90,8 @@ impl WriteQueue {
 #[derive(Default)]
 pub(super) struct RecentWrites {
     newest: WriteQueue,
-    /// By lane, the last writes that did not fit into `newest`. So the last writes of a crashed
-    /// primary stay until its failover, however many the other nodes answer in the meantime.
+    /// One queue for each lane, with the writes that newer ones have pushed out of `newest`. Writes
+    /// to other nodes therefore cannot push out those of a crashed primary before its failover.
     displaced: Vec<WriteQueue>,
     /// Until this time, a replaced primary may still answer.
     doubted_until: Duration,
