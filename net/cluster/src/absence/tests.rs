@@ -27,11 +27,30 @@ fn cluster() -> Topology {
 
 /// Whether the replica of the first group evicts it. `rates` has the commands per second of that
 /// group and of each other one, of which `share` are invalidations. A fourth rate is that of the
-/// reads from the hot-key cache of the second group's primary.
+/// reads from the hot-key cache of the second group's primary, and a fifth that of the commands
+/// that fail there.
 fn evicts<const N: usize>(share: f64, rates: impl Fn(f64) -> [f64; N]) -> bool {
-    let after_restart = evicts_with(Sequel::Restart, share, &rates);
-    assert_eq!(evicts_with(Sequel::Return, share, &rates), after_restart);
+    evicts_despite(Trouble::None, share, rates)
+}
+
+fn evicts_despite<const N: usize>(
+    trouble: Trouble,
+    share: f64,
+    rates: impl Fn(f64) -> [f64; N],
+) -> bool {
+    let after_restart = evicts_with((trouble, Sequel::Restart), share, &rates);
+    assert_eq!(evicts_with((trouble, Sequel::Return), share, &rates), after_restart);
     after_restart
+}
+
+/// What else goes wrong during the outage.
+#[derive(Clone, Copy, PartialEq)]
+enum Trouble {
+    None,
+    /// The replica takes over only at this second.
+    NoQuorumUntil(f64),
+    /// The replica hears no node of another group from this second until the outage is over.
+    OthersSilentFrom(f64),
 }
 
 /// How the outage ends.
@@ -47,7 +66,7 @@ enum Sequel {
 }
 
 fn evicts_with<const N: usize>(
-    sequel: Sequel,
+    (trouble, sequel): (Trouble, Sequel),
     share: f64,
     rates: impl Fn(f64) -> [f64; N],
 ) -> bool {
@@ -60,12 +79,14 @@ fn evicts_with<const N: usize>(
     let mut executed = BTreeMap::<NodeId, f64>::new();
     let mut heard = BTreeMap::<NodeId, f64>::new();
     let mut cached = 0.0;
+    let mut failed = 0.0;
     absence.learn(me, &topology, listing.as_ref(), Time::ZERO);
     for step in 1..1600 {
         let now = STEP * step;
         let second = now.as_secs_f64();
         // The failure is noticed after half a second.
-        let is_up = !(OUTAGE.start + 0.5..OUTAGE.end).contains(&second);
+        let is_away = (OUTAGE.start + 0.5..OUTAGE.end).contains(&second);
+        let is_up = !is_away || matches!(trouble, Trouble::NoQuorumUntil(end) if second < end);
         if is_up != topology.is_up(listed) {
             let node = topology.nodes.iter_mut().find(|node| node.id == listed).unwrap();
             node.is_up = is_up;
@@ -90,23 +111,33 @@ fn evicts_with<const N: usize>(
             *executed.entry(group.primary).or_default() += rate * STEP.as_secs_f64();
         }
         cached += rates(second).get(3).unwrap_or(&0.0) * STEP.as_secs_f64();
+        failed += rates(second).get(4).unwrap_or(&0.0) * STEP.as_secs_f64();
+        let are_others_silent = matches!(trouble, Trouble::OthersSilentFrom(start)
+            if (start..OUTAGE.end + 1.0).contains(&second));
+        let is_heard = |node| match node == listed {
+            true => !is_away || node == me,
+            false => !are_others_silent || node == interim,
+        };
         // Other nodes send their counts in every third heartbeat.
-        heard.extend(executed.iter().filter(|(node, _)| **node == me || step % 6 == 0));
+        let sends = |node| node == me || step % 6 == 0 && is_heard(node);
+        heard.extend(executed.iter().filter(|(node, _)| sends(**node)));
         let heartbeats = Vec::from_iter(topology.nodes.iter().map(|node| {
             let commands = heard.get(&node.id).copied().unwrap_or_default();
             let invalidations = (commands * share) as u64;
             let mut fields = HeartbeatFields::default();
             let commands = commands as u64;
+            let is_second = node.id == topology.groups[1].primary;
             fields.set_command_counts(CommandCounts {
                 commands,
                 invalidations,
-                cached: if node.id == topology.groups[1].primary { cached as u64 } else { 0 },
+                cached: if is_second { cached as u64 } else { 0 },
+                failed: if is_second { failed as u64 } else { 0 },
                 ..CommandCounts::default()
             });
             (node.id, fields)
         }));
         let fields = heartbeats.iter().map(|(node, fields)| (*node, fields));
-        absence.sample(me, &topology, fields, |_| true, now);
+        absence.sample(me, &topology, fields, is_heard, now);
         if absence.has_stale_records(now) {
             assert!(second >= OUTAGE.end, "nobody can read the records yet");
             return true;
@@ -127,6 +158,15 @@ fn lost_for(seconds: f64) -> impl Fn(f64) -> f64 {
     move |since| if since < seconds { 0.0 } else { 1.0 }
 }
 
+/// Clients wait for a timeout of `seconds`, and then send the missing commands within one second.
+fn repeated_after(seconds: f64) -> impl Fn(f64) -> f64 {
+    move |since| match since - seconds {
+        ..0.0 => 0.0,
+        ..1.0 => 1.0 + seconds,
+        _ => 1.0,
+    }
+}
+
 #[test]
 fn a_job_just_before_the_outage_hides_no_lost_invalidations() {
     for tenths in 2..20 {
@@ -139,6 +179,59 @@ fn a_job_just_before_the_outage_hides_no_lost_invalidations() {
             [own + job(second + 0.3), other + job(second), other + job(second)]
         };
         assert!(evicts(0.05, rates), "the job ends at {job_end}");
+    }
+}
+
+/// The seconds from 6 before the outage until 2 after its start, in tenths.
+fn seconds_around_the_failure() -> impl Iterator<Item = f64> {
+    (-60..20).map(|tenths| OUTAGE.start + f64::from(tenths) / 10.0)
+}
+
+#[test]
+fn a_load_that_begins_around_the_failure_hides_no_lost_invalidations() {
+    for (start, earlier) in seconds_around_the_failure().flat_map(|at| [(at, 0.0), (at, 0.5)]) {
+        let load = scaled(300.0, lost_for(10.0));
+        let rates = |second| if second < start { [earlier; 3] } else { load(second) };
+        assert!(evicts(0.05, rates), "{earlier} commands per second until {start} s");
+    }
+}
+
+#[test]
+fn former_hot_keys_of_other_groups_hide_no_lost_invalidations() {
+    let load = scaled(50.0, lost_for(10.0));
+    let rates = |second| if second < 55.0 { [50.0, 9000.0, 9000.0] } else { load(second) };
+    assert!(evicts(0.05, rates));
+}
+
+#[test]
+fn a_late_failover_hides_no_lost_invalidations() {
+    for start in seconds_around_the_failure() {
+        let load = scaled(300.0, lost_for(8.0));
+        let rates = |second| if second < start { [0.0; 3] } else { load(second) };
+        for end in [61.5, 63.0, 64.5, 67.9] {
+            let trouble = Trouble::NoQuorumUntil(end);
+            assert!(evicts_despite(trouble, 0.05, rates), "a load from {start} s, quorum at {end}");
+        }
+    }
+}
+
+#[test]
+fn commands_that_fail_at_other_nodes_before_a_late_failover_are_not_missing() {
+    for end in [63.0, 64.5, 67.9] {
+        let rates = |second| match (OUTAGE.start..end).contains(&second) {
+            true => [0.0, 300.0, 300.0, 0.0, 300.0],
+            false => [300.0, 300.0, 300.0, 0.0, 0.0],
+        };
+        assert!(!evicts_despite(Trouble::NoQuorumUntil(end), 0.05, rates), "quorum at {end} s");
+    }
+}
+
+#[test]
+fn evidence_outlasts_the_silence_of_the_other_groups() {
+    for start in [62.5, 64.0, 67.5] {
+        let trouble = Trouble::OthersSilentFrom(start);
+        assert!(evicts_despite(trouble, 0.05, scaled(300.0, lost_for(8.0))), "from {start} s");
+        assert!(!evicts_despite(trouble, 0.05, scaled(300.0, repeated_after(3.0))), "from {start}");
     }
 }
 
@@ -155,12 +248,7 @@ fn lost_invalidations_evict_the_group() {
 #[test]
 fn clients_that_turn_to_another_node_do_not() {
     assert!(!evicts(0.05, scaled(300.0, lost_for(0.6))));
-    let repeats_after_a_timeout = |since: f64| match since {
-        ..2.0 => 0.0,
-        ..3.0 => 3.0,
-        _ => 1.0,
-    };
-    assert!(!evicts(0.05, scaled(300.0, repeats_after_a_timeout)));
+    assert!(!evicts(0.05, scaled(300.0, repeated_after(2.0))));
     let all_wait = |second| [if (60.0..62.0).contains(&second) { 0.0 } else { 300.0 }; 3];
     assert!(!evicts(0.05, all_wait));
 }
@@ -194,7 +282,7 @@ fn a_burst_that_reached_the_group_earlier_is_no_evidence() {
 
 #[test]
 fn a_second_failover_is_no_evidence_but_keeps_that_of_the_first() {
-    let sequel = Sequel::InterimFails(OUTAGE.end + 1.0);
+    let sequel = (Trouble::None, Sequel::InterimFails(OUTAGE.end + 1.0));
     let waits = |since| if (9.0..10.5).contains(&since) { 0.0 } else { 1.0 };
     assert!(!evicts_with(sequel, 0.05, scaled(300.0, waits)));
     assert!(evicts_with(sequel, 0.05, scaled(300.0, lost_for(10.0))));
@@ -222,8 +310,18 @@ fn changes_of_the_load_are_no_evidence() {
             ("a hot key begins elsewhere", [50.0; 3], [50.0, 9000.0, 50.0]),
             ("only a hot key elsewhere", [0.0; 3], [0.0, 9000.0, 0.0]),
             ("an uneven load", [20.0, 900.0, 900.0], [20.0, 900.0, 900.0]),
+            ("an uneven load falls", [200.0, 9000.0, 9000.0], [20.0, 900.0, 900.0]),
         ] {
             assert!(!evicts(0.05, changing(before, after)), "{what} after {change} s");
         }
+    }
+}
+
+#[test]
+fn an_uneven_load_that_has_paused_is_no_evidence() {
+    for end in [59.0, 61.0, 64.0] {
+        let rates =
+            |second| if (50.0..end).contains(&second) { [0.0; 3] } else { [20.0, 900.0, 900.0] };
+        assert!(!evicts(0.05, rates), "a pause until {end} s");
     }
 }

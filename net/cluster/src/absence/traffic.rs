@@ -38,8 +38,8 @@ impl Traffic {
         self.cached += now.cached.saturating_sub(before.cached);
     }
 
-    /// Like [`Traffic::add_other`], while this group has no live member. Its commands can only fail
-    /// then, and those of proxies fail where no node counts them.
+    /// Like [`Traffic::add_other`], while this group has no live primary. Its commands can only
+    /// fail then, and those of proxies fail where no node counts them.
     pub fn add_witness(&mut self, group: GroupId, now: CommandCounts, before: CommandCounts) {
         let relayed = now.relayed.saturating_sub(before.relayed);
         self.add_other(group, now, CommandCounts { commands: before.commands + relayed, ..before });
@@ -55,7 +55,8 @@ impl Traffic {
         }
     }
 
-    fn of_others(&self) -> f64 {
+    /// The commands of all other groups.
+    pub fn of_others(&self) -> f64 {
         self.others.values().sum::<u64>() as f64
     }
 }
@@ -89,6 +90,11 @@ impl Usual {
     pub fn rate(&self) -> f64 {
         self.own / self.seconds.max(1.0)
     }
+
+    /// The ratio of the watched group's commands to those of the others, if these have got any.
+    pub fn share(&self) -> Option<f64> {
+        (self.others >= 1.0).then(|| self.own / self.others)
+    }
 }
 
 /// The slots of the watched group, and of those that clients can reach.
@@ -109,25 +115,23 @@ impl Shares {
         Self { group, slots: topology.slots.count(Some(group)), reachable }
     }
 
-    /// The commands that the group should have got: the lower of what its slots and its usual share
+    /// The commands that the group should have got: the lower of what its slots and its `share`
     /// predict. So neither a hot key that ends nor an uneven load looks like missing commands.
+    /// Returns `None` if no other group is heard.
     pub fn predict(
         &self,
         traffic: &Traffic,
-        usual: &Usual,
+        share: Option<f64>,
         is_heard: impl Fn(GroupId) -> bool,
-    ) -> f64 {
+    ) -> Option<f64> {
         let heard = self.reachable.iter().filter(|(group, _)| is_heard(*group));
         let mut rates = Vec::from_iter(heard.map(|(group, slots)| {
             traffic.others.get(group).map_or(0.0, |commands| *commands as f64) / f64::from(*slots)
         }));
         rates.sort_by(f64::total_cmp);
         // The lower median, because a hot key that begins raises the rate of one group.
-        let per_slot = rates.get(rates.len().saturating_sub(1) / 2).copied().unwrap_or(0.0);
+        let per_slot = rates.get(rates.len().saturating_sub(1) / 2)?;
         let by_slots = per_slot * f64::from(self.slots);
-        if usual.others < 1.0 {
-            return by_slots;
-        }
-        by_slots.min(traffic.of_others() * usual.own / usual.others)
+        Some(share.map_or(by_slots, |share| by_slots.min(share * traffic.of_others())))
     }
 }

@@ -16,8 +16,15 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
 /// Evidence comes from this much traffic. libmemcached avoids a failed server for about 2 s, and
 /// the records must be gone when it returns.
 const WINDOW: Duration = Duration::from_millis(1500);
-/// The samples that are kept.
-const HISTORY: Duration = Duration::from_secs(3);
+/// An outage begins after the listed node was not heard for this time, even without a failover.
+/// In a large cluster, the heartbeats of a live node can have gaps of more than 2 s.
+const SILENCE: Duration = Duration::from_secs(3);
+/// The samples are kept for this time, and only then count as usual traffic. An outage has begun
+/// by then if the listed node had failed at the time of a sample.
+const HISTORY: Duration = SILENCE.saturating_add(Duration::from_secs(1));
+/// The ages of the samples that show the traffic just before an outage. A failure is noticed only
+/// after most of a second.
+const BEFORE_FAILURE: Range<Duration> = Duration::from_secs(1)..Duration::from_secs(3);
 /// Commands that are still missing after this time have not just waited for a timeout.
 const PATIENCE: Duration = Duration::from_secs(3);
 /// Clients may avoid an address for this time after it has opened again.
@@ -38,6 +45,8 @@ struct Outage {
     back_at: Option<Time>,
     /// The commands that the group has got in each of the last seconds before.
     steady_rate: f64,
+    /// The ratio of its commands to those of the other groups before the outage, if that is known.
+    share: Option<f64>,
     /// Whether the group has had no live member at some time.
     is_unattended: bool,
     evidence: Option<Evidence>,
@@ -63,7 +72,9 @@ struct Evidence {
     missing_min: f64,
     /// The predicted commands that may belong to the time before, because their counts came late.
     lagging: f64,
-    /// Since when enough of them are missing.
+    /// The last prediction for the group. It stays while no other group is heard.
+    expected: f64,
+    /// Since when enough commands are missing.
     holds_since: Option<Time>,
 }
 
@@ -79,6 +90,8 @@ pub(super) struct GroupWatch {
     shares: Option<Shares>,
     /// The node that the clients' list names for the group, if it is up.
     listed: Option<NodeId>,
+    /// Since when that node is not heard.
+    silent_since: Option<Time>,
     /// The last counts of each member.
     counted: BTreeMap<NodeId, CommandCounts>,
     /// The traffic up to each time, since the previous one.
@@ -120,10 +133,8 @@ impl GroupWatch {
         if has_changed {
             // The aftermath of an earlier outage ends with the next one.
             self.outage.take_if(|outage| former.is_some() && !outage.has_lost_invalidations());
-            let steady_rate = self.steady_rate(now);
-            let new =
-                Outage { former, back_at: None, steady_rate, is_unattended: false, evidence: None };
-            self.outage.get_or_insert(new).back_at = self.listed.map(|_| now);
+            self.silent_since = None;
+            self.note_outage(former, now);
         }
         if let Some(outage) = &mut self.outage {
             // A claim can replace a process before it is marked as down.
@@ -137,15 +148,38 @@ impl GroupWatch {
         self.listed.is_some()
     }
 
-    /// The lowest rate in each half of the two seconds that end a second before `now`: a failure
-    /// is noticed only after most of that second.
+    /// Begins an outage unless one is in progress, and records whether a listed node is up.
+    fn note_outage(&mut self, former: Option<NodeId>, now: Time) {
+        let new = Outage {
+            former,
+            back_at: None,
+            steady_rate: self.steady_rate(now),
+            share: self.share(now),
+            is_unattended: false,
+            evidence: None,
+        };
+        self.outage.get_or_insert(new).back_at = self.listed.map(|_| now);
+    }
+
+    /// The lowest rate in each quarter of [`BEFORE_FAILURE`].
     fn steady_rate(&self, now: Time) -> f64 {
-        let part = Duration::from_millis(500);
-        let rates = (2..6).map(|parts| {
-            let traffic = sum(&self.samples, part * parts..part * (parts + 1), now);
+        let part = (BEFORE_FAILURE.end - BEFORE_FAILURE.start) / 4;
+        let rates = (0..4).map(|parts| {
+            let start = BEFORE_FAILURE.start + part * parts;
+            let traffic = sum(&self.samples, start..start + part, now);
             traffic.own as f64 / part.as_secs_f64()
         });
         rates.fold(f64::MAX, f64::min)
+    }
+
+    /// The higher of the group's usual share and of its share just before the failure. A former hot
+    /// key of another group lowers the usual share for minutes.
+    fn share(&self, now: Time) -> Option<f64> {
+        // The last counts of the group may have arrived later than those of the others.
+        let own = sum(&self.samples, Duration::ZERO..BEFORE_FAILURE.end, now).own as f64;
+        let others = sum(&self.samples, BEFORE_FAILURE, now).of_others();
+        let recent = if others < MISSING_MIN { 0.0 } else { own / others };
+        self.usual.share().map(|usual| usual.max(recent))
     }
 
     /// Takes a sample of the newest `counts` of the members, if one is due. `is_heard` says whether
@@ -162,7 +196,10 @@ impl GroupWatch {
         let Some(shares) = self.shares.as_ref().filter(|_| is_due) else { return };
         let own = shares.group;
         let mut traffic = Traffic::default();
-        let is_unattended = self.outage.as_ref().is_some_and(|outage| outage.is_unattended);
+        let primary = topology.group(own).map(|group| group.primary);
+        let is_silent = self.listed.is_some_and(|listed| !is_heard(listed));
+        let lacks_primary = is_silent && primary == self.listed
+            || self.outage.as_ref().is_some_and(|outage| outage.is_unattended);
         for (node, counts) in counts.filter(|(node, _)| topology.node(*node).is_some()) {
             let before = self.counted.insert(node, counts).unwrap_or(counts);
             // A listed node that was cut off may have served its clients, and lost its group.
@@ -170,32 +207,44 @@ impl GroupWatch {
             let is_former = self.outage.as_ref().and_then(|outage| outage.former) == Some(node);
             match group {
                 _ if is_former || group == Some(own) => traffic.add_own(counts, before),
-                Some(other) if is_unattended => traffic.add_witness(other, counts, before),
+                Some(other) if lacks_primary => traffic.add_witness(other, counts, before),
                 Some(other) => traffic.add_other(other, counts, before),
                 None => {}
             }
-        }
-        if self.outage.is_none() {
-            self.usual.add(&traffic, now - last_at.unwrap_or(now));
         }
         if let Some(evidence) = self.outage.as_mut().and_then(|outage| outage.evidence.as_mut()) {
             evidence.traffic.add(&traffic);
         }
         self.samples.push_back((now, traffic));
-        self.samples.retain(|(at, _)| now < *at + HISTORY);
-        // A node that was cut off may have served its clients, which only its counts can show.
-        if let Some(outage) = self.outage.as_mut().filter(|outage| outage.former == self.listed)
-            && outage.former.is_some_and(|former| !is_heard(former))
-        {
-            outage.back_at = Some(now);
-        }
-        let primary = topology.group(own).map(|group| group.primary);
+        self.note_silence(is_silent, now);
+        self.retire_samples(now);
         let last_primary = std::mem::replace(&mut self.sampled_primary, primary);
         if let Some(failed) = last_primary.filter(|node| !topology.is_up(*node) || !is_heard(*node))
         {
             self.excuse_failure(failed);
         }
         self.review(|id| topology.group(id).is_some_and(|group| is_heard(group.primary)), now);
+    }
+
+    /// Begins or prolongs an outage while the listed node is up in the topology, but not heard.
+    fn note_silence(&mut self, is_silent: bool, now: Time) {
+        self.silent_since = is_silent.then(|| self.silent_since.unwrap_or(now));
+        let Some(since) = self.silent_since else { return };
+        // A node that was cut off may have served its clients, which only its counts can show.
+        let is_same_node = self.outage.as_ref().is_some_and(|outage| outage.former == self.listed);
+        if is_same_node || now >= since + SILENCE {
+            self.note_outage(self.listed, now);
+        }
+    }
+
+    /// Removes the old samples. Outside of an outage, they become usual traffic.
+    fn retire_samples(&mut self, now: Time) {
+        while let Some((at, traffic)) = self.samples.pop_front_if(|(at, _)| now >= *at + HISTORY) {
+            let next_at = self.samples.front().map_or(now, |(at, _)| *at);
+            if self.outage.is_none() {
+                self.usual.add(&traffic, next_at - at);
+            }
+        }
     }
 
     /// Ends an aftermath in which the interim primary fails. Commands then wait at the listed node,
@@ -214,20 +263,24 @@ impl GroupWatch {
             let traffic = sum(&self.samples, Duration::ZERO..WINDOW, now);
             // Otherwise more traffic at the other groups would look the same.
             let usual = self.usual.rate().max(outage.steady_rate) * WINDOW.as_secs_f64();
-            if self.usual.arrived(&traffic) <= usual / 2.0 {
-                // When a job ends, the other groups seem to get its commands for longer.
-                let earliest = sum(&self.samples, WINDOW - LAG..WINDOW, now);
-                let lagging = shares.predict(&earliest, &self.usual, &is_heard);
+            // When a job ends, the other groups seem to get its commands for longer.
+            let earliest = sum(&self.samples, WINDOW - LAG..WINDOW, now);
+            if self.usual.arrived(&traffic) <= usual / 2.0
+                && let Some(lagging) = shares.predict(&earliest, outage.share, &is_heard)
+            {
                 let missing_min = MISSING_MIN.max(outage.steady_rate).max(2.0 * lagging);
                 // Evidence that began at the end of a job would need too many missing commands.
                 outage.evidence.take_if(|earlier| missing_min < earlier.missing_min / 2.0);
-                let new = Evidence { traffic, missing_min, lagging, holds_since: None };
+                let new =
+                    Evidence { traffic, missing_min, lagging, expected: 0.0, holds_since: None };
                 outage.evidence.get_or_insert(new);
             }
         }
         if let Some(evidence) = &mut outage.evidence {
             let got = self.usual.arrived(&evidence.traffic);
-            let expected = shares.predict(&evidence.traffic, &self.usual, is_heard);
+            let predicted = shares.predict(&evidence.traffic, outage.share, is_heard);
+            let expected = predicted.unwrap_or(evidence.expected);
+            evidence.expected = expected;
             let is_enough = expected - got >= evidence.missing_min;
             // A burst can reach the groups at different times, so a smaller gap begins nothing.
             let is_scarce = got < (expected - evidence.lagging) / 2.0;
