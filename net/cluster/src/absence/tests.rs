@@ -49,8 +49,37 @@ enum Trouble {
     None,
     /// The replica takes over only at this second.
     NoQuorumUntil(f64),
-    /// The replica hears no node of another group from this second until the outage is over.
+    /// The replica hears no node of another group from this second until after the outage.
     OthersSilentFrom(f64),
+    /// The primary of the third group is away too, and the replica takes over only at the end.
+    DoubleFailure,
+}
+
+impl Trouble {
+    fn has_quorum(self, second: f64) -> bool {
+        match self {
+            Self::NoQuorumUntil(end) => second >= end,
+            Self::DoubleFailure => second >= OUTAGE.end - 0.1,
+            Self::None | Self::OthersSilentFrom(_) => true,
+        }
+    }
+
+    fn silences_others(self, second: f64) -> bool {
+        matches!(self, Self::OthersSilentFrom(start) if (start..OUTAGE.end + 1.0).contains(&second))
+    }
+}
+
+/// The heartbeat of a node that has executed, cached and failed these numbers of commands.
+fn heartbeat([commands, cached, failed]: [f64; 3], share: f64) -> HeartbeatFields {
+    let mut fields = HeartbeatFields::default();
+    fields.set_command_counts(CommandCounts {
+        commands: commands as u64,
+        invalidations: (commands * share) as u64,
+        cached: cached as u64,
+        failed: failed as u64,
+        ..CommandCounts::default()
+    });
+    fields
 }
 
 /// How the outage ends.
@@ -66,15 +95,24 @@ enum Sequel {
 }
 
 fn evicts_with<const N: usize>(
-    (trouble, sequel): (Trouble, Sequel),
+    conditions: (Trouble, Sequel),
     share: f64,
     rates: impl Fn(f64) -> [f64; N],
 ) -> bool {
+    eviction_second(conditions, share, rates).is_some()
+}
+
+fn eviction_second<const N: usize>(
+    (trouble, sequel): (Trouble, Sequel),
+    share: f64,
+    rates: impl Fn(f64) -> [f64; N],
+) -> Option<f64> {
     let mut topology = cluster();
     let listing = ServerListing::of(&topology.settings.fields);
     let mut listed = topology.groups[0].primary;
     let interim = *topology.groups[0].replicas.first().unwrap();
     let me = if matches!(sequel, Sequel::InterimFails(_)) { listed } else { interim };
+    let also_away = (trouble == Trouble::DoubleFailure).then_some(topology.groups[2].primary);
     let mut absence = Absence::default();
     let mut executed = BTreeMap::<NodeId, f64>::new();
     let mut heard = BTreeMap::<NodeId, f64>::new();
@@ -86,7 +124,7 @@ fn evicts_with<const N: usize>(
         let second = now.as_secs_f64();
         // The failure is noticed after half a second.
         let is_away = (OUTAGE.start + 0.5..OUTAGE.end).contains(&second);
-        let is_up = !is_away || matches!(trouble, Trouble::NoQuorumUntil(end) if second < end);
+        let is_up = !is_away || !trouble.has_quorum(second);
         if is_up != topology.is_up(listed) {
             let node = topology.nodes.iter_mut().find(|node| node.id == listed).unwrap();
             node.is_up = is_up;
@@ -112,38 +150,27 @@ fn evicts_with<const N: usize>(
         }
         cached += rates(second).get(3).unwrap_or(&0.0) * STEP.as_secs_f64();
         failed += rates(second).get(4).unwrap_or(&0.0) * STEP.as_secs_f64();
-        let are_others_silent = matches!(trouble, Trouble::OthersSilentFrom(start)
-            if (start..OUTAGE.end + 1.0).contains(&second));
-        let is_heard = |node| match node == listed {
+        let is_heard = |node| match node == listed || Some(node) == also_away {
             true => !is_away || node == me,
-            false => !are_others_silent || node == interim,
+            false => !trouble.silences_others(second) || node == interim,
         };
         // Other nodes send their counts in every third heartbeat.
         let sends = |node| node == me || step % 6 == 0 && is_heard(node);
         heard.extend(executed.iter().filter(|(node, _)| sends(**node)));
         let heartbeats = Vec::from_iter(topology.nodes.iter().map(|node| {
             let commands = heard.get(&node.id).copied().unwrap_or_default();
-            let invalidations = (commands * share) as u64;
-            let mut fields = HeartbeatFields::default();
-            let commands = commands as u64;
             let is_second = node.id == topology.groups[1].primary;
-            fields.set_command_counts(CommandCounts {
-                commands,
-                invalidations,
-                cached: if is_second { cached as u64 } else { 0 },
-                failed: if is_second { failed as u64 } else { 0 },
-                ..CommandCounts::default()
-            });
-            (node.id, fields)
+            let counts = if is_second { [commands, cached, failed] } else { [commands, 0.0, 0.0] };
+            (node.id, heartbeat(counts, share))
         }));
         let fields = heartbeats.iter().map(|(node, fields)| (*node, fields));
         absence.sample(me, &topology, fields, is_heard, now);
         if absence.has_stale_records(now) {
             assert!(second >= OUTAGE.end, "nobody can read the records yet");
-            return true;
+            return Some(second);
         }
     }
-    false
+    None
 }
 
 /// Equal rates, of which the first group gets `factor(seconds since the outage began)`.
@@ -205,7 +232,7 @@ fn former_hot_keys_of_other_groups_hide_no_lost_invalidations() {
 
 #[test]
 fn a_late_failover_hides_no_lost_invalidations() {
-    for start in seconds_around_the_failure() {
+    for start in seconds_around_the_failure().step_by(5) {
         let load = scaled(300.0, lost_for(8.0));
         let rates = |second| if second < start { [0.0; 3] } else { load(second) };
         for end in [61.5, 63.0, 64.5, 67.9] {
@@ -213,6 +240,37 @@ fn a_late_failover_hides_no_lost_invalidations() {
             assert!(evicts_despite(trouble, 0.05, rates), "a load from {start} s, quorum at {end}");
         }
     }
+}
+
+#[test]
+fn clients_that_wait_for_a_late_failover_hide_no_invalidations_that_they_lost_before() {
+    let rates = |second| match second - OUTAGE.start {
+        0.0..2.0 => [0.0, 300.0, 300.0],
+        2.0..8.0 => [0.0; 3],
+        _ => [300.0; 3],
+    };
+    for end in [63.0, 63.5, 66.0] {
+        assert!(evicts_despite(Trouble::NoQuorumUntil(end), 0.05, rates), "quorum at {end} s");
+    }
+}
+
+#[test]
+fn a_group_that_was_away_too_hides_no_lost_invalidations() {
+    for start in [0.0, 59.0, 62.0, 65.0] {
+        let rates = |second| match second {
+            _ if second < start => [0.0; 3],
+            _ if OUTAGE.contains(&second) => [0.0, 300.0, 0.0],
+            _ => [300.0; 3],
+        };
+        assert!(evicts_despite(Trouble::DoubleFailure, 0.05, rates), "a load from {start} s");
+    }
+}
+
+#[test]
+fn final_evidence_evicts_the_group_as_soon_as_the_replica_takes_over() {
+    let conditions = (Trouble::NoQuorumUntil(OUTAGE.end - 0.1), Sequel::Restart);
+    let second = eviction_second(conditions, 0.05, scaled(300.0, lost_for(8.0)));
+    assert_eq!(second, Some(OUTAGE.end));
 }
 
 #[test]

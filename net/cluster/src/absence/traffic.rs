@@ -55,8 +55,13 @@ impl Traffic {
         }
     }
 
-    /// The commands of all other groups.
-    pub fn of_others(&self) -> f64 {
+    /// The ratio of the watched group's commands to those of the others, if these have got at least
+    /// `others_min`.
+    pub fn share(&self, others_min: f64) -> Option<f64> {
+        (self.of_others() >= others_min).then(|| self.own as f64 / self.of_others())
+    }
+
+    fn of_others(&self) -> f64 {
         self.others.values().sum::<u64>() as f64
     }
 }
@@ -117,21 +122,20 @@ impl Shares {
 
     /// The commands that the group should have got: the lower of what its slots and its `share`
     /// predict. So neither a hot key that ends nor an uneven load looks like missing commands.
-    /// Returns `None` if no other group is heard.
     pub fn predict(
         &self,
         traffic: &Traffic,
         share: Option<f64>,
         is_heard: impl Fn(GroupId) -> bool,
-    ) -> Option<f64> {
+    ) -> f64 {
         let heard = self.reachable.iter().filter(|(group, _)| is_heard(*group));
         let mut rates = Vec::from_iter(heard.map(|(group, slots)| {
             traffic.others.get(group).map_or(0.0, |commands| *commands as f64) / f64::from(*slots)
         }));
         rates.sort_by(f64::total_cmp);
         // The lower median, because a hot key that begins raises the rate of one group.
-        let per_slot = rates.get(rates.len().saturating_sub(1) / 2)?;
+        let per_slot = rates.get(rates.len().saturating_sub(1) / 2).copied().unwrap_or(0.0);
         let by_slots = per_slot * f64::from(self.slots);
-        Some(share.map_or(by_slots, |share| by_slots.min(share * traffic.of_others())))
+        share.map_or(by_slots, |share| by_slots.min(share * traffic.of_others()))
     }
 }

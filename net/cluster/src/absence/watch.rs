@@ -9,6 +9,7 @@ use super::traffic::{Shares, Traffic, Usual};
 use crate::ids::{GroupId, NodeId, Time};
 use crate::listing::ServerListing;
 use crate::staleness::{CommandCounts, UnattendedGroup};
+use crate::topology::limits::FOUNDERS_MAX;
 use crate::topology::{Group, Topology, Transfer};
 
 /// Shortest time between two samples.
@@ -17,14 +18,13 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
 /// the records must be gone when it returns.
 const WINDOW: Duration = Duration::from_millis(1500);
 /// An outage begins after the listed node was not heard for this time, even without a failover.
-/// In a large cluster, the heartbeats of a live node can have gaps of more than 2 s.
-const SILENCE: Duration = Duration::from_secs(3);
+const SILENCE: Duration = Duration::from_secs(1);
+/// The same for a node of another group in a large cluster. Such nodes are probed in turn, so their
+/// heartbeats have gaps of more than 2 s.
+const DISTANT_SILENCE: Duration = Duration::from_secs(3);
 /// The samples are kept for this time, and only then count as usual traffic. An outage has begun
 /// by then if the listed node had failed at the time of a sample.
-const HISTORY: Duration = SILENCE.saturating_add(Duration::from_secs(1));
-/// The ages of the samples that show the traffic just before an outage. A failure is noticed only
-/// after most of a second.
-const BEFORE_FAILURE: Range<Duration> = Duration::from_secs(1)..Duration::from_secs(3);
+const HISTORY: Duration = DISTANT_SILENCE.saturating_add(Duration::from_secs(1));
 /// Commands that are still missing after this time have not just waited for a timeout.
 const PATIENCE: Duration = Duration::from_secs(3);
 /// Clients may avoid an address for this time after it has opened again.
@@ -57,6 +57,10 @@ impl Outage {
         self.evidence.as_ref().is_some_and(|evidence| evidence.holds_since.is_some())
     }
 
+    fn is_final(&self, now: Time) -> bool {
+        self.evidence.as_ref().is_some_and(|evidence| evidence.is_final(now))
+    }
+
     fn has_lost_invalidations(&self) -> bool {
         self.evidence.as_ref().is_some_and(|evidence| {
             evidence.holds_since.is_some() && evidence.traffic.invalidations > 0
@@ -72,7 +76,8 @@ struct Evidence {
     missing_min: f64,
     /// The predicted commands that may belong to the time before, because their counts came late.
     lagging: f64,
-    /// The last prediction for the group. It stays while no other group is heard.
+    /// The highest prediction for `traffic` so far. A later one is lower if the other groups fall
+    /// silent, or if one of them returns from an outage of its own.
     expected: f64,
     /// Since when enough commands are missing.
     holds_since: Option<Time>,
@@ -92,6 +97,8 @@ pub(super) struct GroupWatch {
     listed: Option<NodeId>,
     /// Since when that node is not heard.
     silent_since: Option<Time>,
+    /// Whether it is in another group of a large cluster.
+    is_distant: bool,
     /// The last counts of each member.
     counted: BTreeMap<NodeId, CommandCounts>,
     /// The traffic up to each time, since the previous one.
@@ -125,6 +132,8 @@ impl GroupWatch {
         self.primary_since = (group.primary == me).then(|| self.primary_since.unwrap_or(now));
         self.is_handing_over =
             topology.handovers.iter().any(|handover| takes_from(group.id, &handover.transfer));
+        self.is_distant =
+            topology.nodes.len() > FOUNDERS_MAX && group.members().all(|node| node != me);
         let nodes = listing.nodes(topology);
         self.shares = Some(Shares::of(group.id, topology, &nodes));
         let Some(entry) = listing.main_entry(topology, group.id) else { return };
@@ -161,25 +170,22 @@ impl GroupWatch {
         self.outage.get_or_insert(new).back_at = self.listed.map(|_| now);
     }
 
-    /// The lowest rate in each quarter of [`BEFORE_FAILURE`].
+    /// The lowest rate in each half of the two seconds that end a second before `now`: a failure
+    /// is noticed only after most of that second.
     fn steady_rate(&self, now: Time) -> f64 {
-        let part = (BEFORE_FAILURE.end - BEFORE_FAILURE.start) / 4;
-        let rates = (0..4).map(|parts| {
-            let start = BEFORE_FAILURE.start + part * parts;
-            let traffic = sum(&self.samples, start..start + part, now);
+        let part = Duration::from_millis(500);
+        let rates = (2..6).map(|parts| {
+            let traffic = sum(&self.samples, part * parts..part * (parts + 1), now);
             traffic.own as f64 / part.as_secs_f64()
         });
         rates.fold(f64::MAX, f64::min)
     }
 
-    /// The higher of the group's usual share and of its share just before the failure. A former hot
-    /// key of another group lowers the usual share for minutes.
+    /// The higher of the group's usual share and of its share in the kept samples. A former hot key
+    /// of another group lowers the usual share for minutes.
     fn share(&self, now: Time) -> Option<f64> {
-        // The last counts of the group may have arrived later than those of the others.
-        let own = sum(&self.samples, Duration::ZERO..BEFORE_FAILURE.end, now).own as f64;
-        let others = sum(&self.samples, BEFORE_FAILURE, now).of_others();
-        let recent = if others < MISSING_MIN { 0.0 } else { own / others };
-        self.usual.share().map(|usual| usual.max(recent))
+        let recent = sum(&self.samples, Duration::ZERO..HISTORY, now).share(MISSING_MIN);
+        self.usual.share().map(|usual| usual.max(recent.unwrap_or(0.0)))
     }
 
     /// Takes a sample of the newest `counts` of the members, if one is due. `is_heard` says whether
@@ -232,7 +238,8 @@ impl GroupWatch {
         let Some(since) = self.silent_since else { return };
         // A node that was cut off may have served its clients, which only its counts can show.
         let is_same_node = self.outage.as_ref().is_some_and(|outage| outage.former == self.listed);
-        if is_same_node || now >= since + SILENCE {
+        let silence = if self.is_distant { DISTANT_SILENCE } else { SILENCE };
+        if is_same_node || now >= since + silence {
             self.note_outage(self.listed, now);
         }
     }
@@ -263,11 +270,10 @@ impl GroupWatch {
             let traffic = sum(&self.samples, Duration::ZERO..WINDOW, now);
             // Otherwise more traffic at the other groups would look the same.
             let usual = self.usual.rate().max(outage.steady_rate) * WINDOW.as_secs_f64();
-            // When a job ends, the other groups seem to get its commands for longer.
-            let earliest = sum(&self.samples, WINDOW - LAG..WINDOW, now);
-            if self.usual.arrived(&traffic) <= usual / 2.0
-                && let Some(lagging) = shares.predict(&earliest, outage.share, &is_heard)
-            {
+            if self.usual.arrived(&traffic) <= usual / 2.0 {
+                // When a job ends, the other groups seem to get its commands for longer.
+                let earliest = sum(&self.samples, WINDOW - LAG..WINDOW, now);
+                let lagging = shares.predict(&earliest, outage.share, &is_heard);
                 let missing_min = MISSING_MIN.max(outage.steady_rate).max(2.0 * lagging);
                 // Evidence that began at the end of a job would need too many missing commands.
                 outage.evidence.take_if(|earlier| missing_min < earlier.missing_min / 2.0);
@@ -279,7 +285,7 @@ impl GroupWatch {
         if let Some(evidence) = &mut outage.evidence {
             let got = self.usual.arrived(&evidence.traffic);
             let predicted = shares.predict(&evidence.traffic, outage.share, is_heard);
-            let expected = predicted.unwrap_or(evidence.expected);
+            let expected = predicted.max(evidence.expected);
             evidence.expected = expected;
             let is_enough = expected - got >= evidence.missing_min;
             // A burst can reach the groups at different times, so a smaller gap begins nothing.
@@ -306,15 +312,16 @@ impl GroupWatch {
         let delay = if outage.former == self.listed { ARRIVAL } else { Duration::ZERO };
         let is_readable = outage.back_at.is_some_and(|at| now >= at + delay);
         outage.has_lost_invalidations()
-            && self.primary_since.is_some_and(|since| now >= since + ARRIVAL)
+            && self
+                .primary_since
+                .is_some_and(|since| outage.is_final(now) || now >= since + ARRIVAL)
             && (is_readable || self.is_handing_over)
     }
 
     /// Whether this primary stands in for the listed node, and clients have not turned to it.
     pub fn lacks_clients(&self, now: Time) -> bool {
-        let evidence = self.outage.as_ref().and_then(|outage| outage.evidence.as_ref());
         let is_stand_in = self.primary_since.is_some() && self.listed.is_none();
-        is_stand_in && evidence.is_some_and(|evidence| evidence.is_final(now))
+        is_stand_in && self.outage.as_ref().is_some_and(|outage| outage.is_final(now))
     }
 
     /// Set if there is such evidence, but no member of the group has seen it.
