@@ -7,7 +7,8 @@
 //! ```
 //!
 //! An age needs no common clock. The time in transit makes the write seem later, which can only
-//! evict more.
+//! evict more: even the record of that write. A [`Doubt::Question`] evicts no such record, and gets
+//! the reply [`SEEMS_STALE`] instead.
 
 use std::time::Duration;
 
@@ -23,6 +24,8 @@ const EVICT: &[u8] = b"evict ";
 const EVICT_GROUP: &[u8] = b"evict-group ";
 /// The reply to `evict-group` while the eviction is not complete.
 pub const NOT_YET: &[u8] = b"SERVER_ERROR not yet\r\n";
+/// The reply to a [`Doubt::Question`] that has left a record.
+pub const SEEMS_STALE: &[u8] = b"SERVER_ERROR seems stale\r\n";
 
 /// Which records of its key a missed write makes stale. A later variant covers more.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -30,6 +33,8 @@ pub enum Doubt {
     /// None, because the write depends on the stored value. The reply to its eviction only shows
     /// that the write is no longer on its way.
     Conditional,
+    /// As [`Doubt::Unreplicated`], but a value in memory stays. The reply says if it seems stale.
+    Question,
     /// Those from before it. A primary has acknowledged the write, and may have passed it on.
     Unreplicated,
     /// Those too that the present primary has not written itself: another clock has dated them.
@@ -40,8 +45,8 @@ pub enum Doubt {
 
 impl Doubt {
     /// The index is the byte in a [`KeyEviction`].
-    const BY_CODE: [Self; 4] =
-        [Self::Unreplicated, Self::Failed, Self::Unordered, Self::Conditional];
+    const BY_CODE: [Self; 5] =
+        [Self::Unreplicated, Self::Failed, Self::Unordered, Self::Conditional, Self::Question];
 
     /// Whether the record is probably stale, which justifies misses. Nearly all acknowledged writes
     /// have been replicated.
@@ -88,7 +93,7 @@ impl<'k> KeyEviction<'k> {
         let missed = Version::last_of(now.unix_millis.saturating_sub(self.age.as_millis() as u64));
         match self.doubt {
             Doubt::Conditional => Version::ZERO,
-            Doubt::Unreplicated => missed,
+            Doubt::Question | Doubt::Unreplicated => missed,
             Doubt::Failed => missed.max(inherited),
             Doubt::Unordered => Version(u64::MAX),
         }

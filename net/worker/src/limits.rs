@@ -252,6 +252,9 @@ pub const RECENT_WRITE_BYTES_MAX: usize = 1 << 20;
 pub const DISPLACED_WRITE_BYTES_MAX: usize = 1 << 20;
 /// The record of such a write may seem this much older, because another clock has dated it.
 pub const RECENT_CLOCK_SLACK: Duration = Duration::from_millis(100);
+/// How often a primary must say that the record of such a write seems stale before it is evicted.
+/// A delay in transit of more than [`RECENT_CLOCK_SLACK`] makes any record seem so.
+pub const STALE_ANSWERS_MIN: u8 = 2;
 /// The longest step of the coarse clock that dates records: a tick of a kernel with 100 Hz.
 pub const COARSE_CLOCK_TICK: Duration = Duration::from_millis(10);
 /// A worker has a turn in every second, so after this time without one it has been paused.

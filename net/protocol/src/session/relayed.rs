@@ -12,7 +12,7 @@ use crate::context::pending_replies::FlashWait;
 use crate::context::{CommandContext, Flow, SessionContext, WriteProgress};
 use crate::fetch::FetchRequest;
 use crate::forward::DISCARD;
-use crate::missed::{Doubt, KeyEviction};
+use crate::missed::{Doubt, KeyEviction, SEEMS_STALE};
 use crate::reply::binary::push_miss;
 use crate::reply::meta::push_token;
 use crate::reply::text::END;
@@ -128,11 +128,7 @@ pub(super) fn run<'i>(context: &mut CommandContext<'_, 'i, '_>, rest: &'i [u8]) 
         return Some(if is_sent { Flow::Consumed(rest.len()) } else { Flow::Wait });
     }
     if let Some(eviction) = KeyEviction::parse(rest) {
-        return Some(if evict(context, eviction) {
-            Flow::Consumed(rest.len())
-        } else {
-            Flow::Wait
-        });
+        return Some(evict(context, eviction, rest.len()));
     }
     if rest[0] != REQUEST {
         let is_allowed = is_forwarded_line(rest);
@@ -150,19 +146,27 @@ pub(super) fn run<'i>(context: &mut CommandContext<'_, 'i, '_>, rest: &'i [u8]) 
     }
 }
 
-/// Evicts a key unless it has been written since. Returns false if the command has to wait.
+/// Evicts a key unless it has been written since. The command has a length of `bytes`.
 #[cold]
-fn evict(context: &mut CommandContext<'_, '_, '_>, eviction: KeyEviction<'_>) -> bool {
+fn evict(
+    context: &mut CommandContext<'_, '_, '_>,
+    eviction: KeyEviction<'_>,
+    bytes: usize,
+) -> Flow {
+    let done = Flow::Consumed(bytes);
     let SessionContext { shard, reader, now, .. } = &*context.session;
     let key = eviction.key;
     let hash = KeyHash::of(key);
     let stale = eviction.newest_stale(shard.foreign_positions_max().unwrap_or_default(), *now);
     // The comparison spares a write that reaches the shard after this read.
     let compare = match reader.get_metadata(hash, key, *now) {
-        _ if eviction.doubt == Doubt::Conditional || context.session.is_lock(key) => return true,
+        _ if eviction.doubt == Doubt::Conditional || context.session.is_lock(key) => return done,
         // The store in doubt may itself still wait for the shard.
         _ if eviction.doubt == Doubt::Unordered => None,
-        Lookup::Hit(record) if record.identity().0 > stale => return true,
+        Lookup::Hit(record) if record.identity().0 > stale => return done,
+        Lookup::Hit(_) if eviction.doubt == Doubt::Question => {
+            return context.reply(SEEMS_STALE, bytes);
+        }
         Lookup::Hit(record) => Some(record.cas()),
         Lookup::Miss(_) if reader.on_flash(hash).is_some() => None,
         Lookup::Miss(_) => Some(0),
@@ -170,7 +174,10 @@ fn evict(context: &mut CommandContext<'_, '_, '_>, eviction: KeyEviction<'_>) ->
     let delete = Delete { compare, is_discard: true, ..Delete::default() };
     let write = Write { hash, key, op: Op::Delete(delete) };
     let template = ReplyTemplate { verb: Verb::Internal, silent: true };
-    !matches!(context.send(&write, template, &[]), WriteProgress::Wait)
+    match context.send(&write, template, &[]) {
+        WriteProgress::Wait => Flow::Wait,
+        _ => done,
+    }
 }
 
 /// The reply to a forwarded read whose key is absent.

@@ -8,7 +8,7 @@ use ringcache_engine::{KeyHash, Slot, SlotSet};
 use super::frames::Frame;
 use super::{TestMesh, World};
 use crate::forward::{ForwardError, ForwardedCommand, Forwarder, Target};
-use crate::missed::{Doubt, KeyEviction};
+use crate::missed::{Doubt, KeyEviction, SEEMS_STALE};
 use crate::session::SessionProgress;
 use crate::session::relayed::{RelayStage, RelayedCommand};
 
@@ -135,6 +135,20 @@ fn an_unordered_eviction_covers_a_store_that_still_waits_for_its_shard() {
         }
         while world.deliver(|_, _, _| ()).is_some() {}
         assert_eq!(world.ask(format!("get {key}\r\n")), b"END\r\n");
+    }
+}
+
+#[test]
+fn a_question_says_whether_a_record_seems_stale_and_leaves_it() {
+    let mut world = World::new(1);
+    world.ask("set k 0 0 1\r\nx\r\n");
+    for (seconds, expected) in [(0, SEEMS_STALE), (10, b"")] {
+        let age = Duration::from_secs(seconds);
+        let question = KeyEviction { age, doubt: Doubt::Question, key: b"k" }.to_bytes();
+        let mut command = RelayedCommand::default();
+        assert_eq!(world.context(|context| command.begin(&question, context)), RelayStage::Done);
+        assert_eq!(command.reply.bytes, expected);
+        assert_eq!(world.ask("get k\r\n"), b"VALUE k 0 1\r\nx\r\nEND\r\n");
     }
 }
 

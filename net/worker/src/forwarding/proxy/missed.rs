@@ -8,7 +8,7 @@ use std::time::Duration;
 use ringcache_cluster::NodeId;
 use ringcache_engine::limits::SLOTS;
 use ringcache_engine::{KeyHash, Slot, SlotSet};
-use ringcache_protocol::missed::{Doubt, Invalidation, KeyEviction, group_eviction};
+use ringcache_protocol::missed::{Doubt, Invalidation, KeyEviction, SEEMS_STALE, group_eviction};
 use ringcache_protocol::reply::UNKNOWN;
 use rustc_hash::FxHashMap;
 
@@ -16,6 +16,7 @@ use super::requests::Request;
 use crate::held_records::{HeldRecords, Hold, MissedKind};
 use crate::limits::{
     COARSE_CLOCK_TICK, EVICTION_PAUSE, EVICTIONS_MAX, MISSED_BYTES_MIN, MISSED_ENTRY_BYTES,
+    STALE_ANSWERS_MIN,
 };
 use crate::routes::{Destination, Routes};
 
@@ -87,6 +88,8 @@ struct HeldKey {
     doubt: Doubt,
     /// A node that may still execute a store, which would then look like a later write.
     late_at: Option<NodeId>,
+    /// How often its primary has replied [`SEEMS_STALE`].
+    stale_answers: u8,
     is_for_old_node: bool,
     is_queued: bool,
 }
@@ -130,7 +133,7 @@ pub struct MissedWrites {
     /// Whether another worker may still add the writes that this takeover has put in doubt.
     awaits_takeover: bool,
     /// Evictions without a reply.
-    pending: usize,
+    pub(super) pending: usize,
     paused_until: Duration,
     /// Writes that were ever missed.
     pub count: u64,
@@ -263,6 +266,7 @@ impl MissedWrites {
             since,
             doubt,
             late_at,
+            stale_answers: 0,
             is_for_old_node: false,
             is_queued: true,
         };
@@ -307,13 +311,23 @@ impl MissedWrites {
         overflow.count = self.count;
     }
 
-    /// Returns the eviction of a key, if it is held.
+    /// Returns the eviction of a key, if it is held. Other commands can directly follow it.
     pub(super) fn evict(&mut self, hash: KeyHash, routes: &Routes) -> Option<PendingEviction> {
+        let doubt = self.keys.get(&hash.0)?.doubt;
+        self.evict_with(doubt, hash, routes)
+    }
+
+    fn evict_with(
+        &mut self,
+        doubt: Doubt,
+        hash: KeyHash,
+        routes: &Routes,
+    ) -> Option<PendingEviction> {
         let held = self.keys.get(&hash.0)?;
         let writes = self.shared.writes_of(hash);
         let is_unordered = writes.is_unordered
             && held.late_at.is_some_and(|node| Some(node) == primary_of(hash.slot(), routes));
-        let doubt = if is_unordered { Doubt::Unordered } else { held.doubt };
+        let doubt = if is_unordered { Doubt::Unordered } else { doubt };
         let eviction = KeyEviction { age: Duration::ZERO, doubt, key: &held.key };
         let command =
             if held.is_for_old_node { eviction.to_discard() } else { eviction.to_bytes() };
@@ -341,7 +355,10 @@ impl MissedWrites {
             };
             if is_reachable(hash.slot()) {
                 held.is_queued = false;
-                due.extend(self.evict(hash, routes));
+                let asks =
+                    held.doubt == Doubt::Unreplicated && held.stale_answers < STALE_ANSWERS_MIN;
+                let doubt = if asks { Doubt::Question } else { held.doubt };
+                due.extend(self.evict_with(doubt, hash, routes));
             } else {
                 self.queue.push_back(hash);
             }
@@ -381,7 +398,8 @@ impl MissedWrites {
         self.pending -= 1;
         let is_done = reply == Some(&[]);
         let is_unknown = reply == Some(UNKNOWN);
-        if !is_done && !is_unknown {
+        let seems_stale = reply == Some(SEEMS_STALE);
+        if !is_done && !is_unknown && !seems_stale {
             self.paused_until = at + EVICTION_PAUSE;
         }
         if ticket.group_in.is_some() {
@@ -396,6 +414,7 @@ impl MissedWrites {
             return self.remove(hash);
         }
         held.is_for_old_node |= is_unknown;
+        held.stale_answers = held.stale_answers.saturating_add(seems_stale.into());
         if !std::mem::replace(&mut held.is_queued, true) {
             self.queue.push_back(hash);
         }

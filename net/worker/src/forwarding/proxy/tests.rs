@@ -36,6 +36,12 @@ fn routes() -> Routes {
 
 /// As `routes`, while one node is down.
 fn routes_without(failed: Option<NodeId>) -> Routes {
+    routes_after(|topology| {
+        topology.nodes.iter_mut().for_each(|node| node.is_up = Some(node.id) != failed);
+    })
+}
+
+fn routes_after(change: impl FnOnce(&mut ringcache_cluster::Topology)) -> Routes {
     let founder = |node: u64| Founder {
         node: NodeId(node),
         voter: VoterId(node),
@@ -45,7 +51,7 @@ fn routes_without(failed: Option<NodeId>) -> Routes {
     };
     let founders: Vec<Founder> = (1..=3).map(founder).collect();
     let mut topology = first_topology(ClusterId(1), &founders, Settings::default());
-    topology.nodes.iter_mut().for_each(|node| node.is_up = Some(node.id) != failed);
+    change(&mut topology);
     Routes::of(&topology, NodeId(1), |_| true)
 }
 

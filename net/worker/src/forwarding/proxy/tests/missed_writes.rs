@@ -1,6 +1,8 @@
 //! Goal: no command uses a record that a missed write has made stale.
 
-use ringcache_protocol::missed::{Doubt, Invalidation, KeyEviction, parse_group_eviction};
+use ringcache_protocol::missed::{
+    Doubt, Invalidation, KeyEviction, SEEMS_STALE, parse_group_eviction,
+};
 use ringcache_protocol::reply::UNKNOWN;
 
 use super::*;
@@ -415,6 +417,49 @@ fn acknowledge_delete(proxy: &mut Proxy, key: &str) {
     forward_write(proxy, key, &format!("delete {key}\r\n"));
     let (number, _) = send_next(proxy);
     assert!(proxy.complete(number, Ok(b"DELETED\r\n")).is_some());
+}
+
+/// A proxy whose last write was acknowledged by a primary that was then replaced, and the key.
+fn proxy_after_takeover() -> (Proxy, String) {
+    let mut proxy = Proxy::new(lossy_routes(None));
+    let key = keys_at(2).next().expect("it has keys");
+    acknowledge_delete(&mut proxy, &key);
+    let mut routes = routes_after(|topology| {
+        topology.groups[1].primary = NodeId(3);
+        topology.groups[2].primary = NodeId(2);
+    });
+    routes.is_proxy = true;
+    routes.last_takeover = 1;
+    proxy.set_routes(Arc::new(routes));
+    (proxy, key)
+}
+
+#[test]
+fn a_record_that_seems_stale_after_a_takeover_is_evicted_only_if_it_does_so_repeatedly() {
+    let sequence = [Doubt::Question, Doubt::Question, Doubt::Unreplicated];
+    for stale_answers in 0..sequence.len() {
+        let (mut proxy, key) = proxy_after_takeover();
+        for (answered, expected) in sequence[..=stale_answers].iter().enumerate() {
+            assert!(proxy.missed.covers(KeyHash::of(key.as_bytes())));
+            proxy.start_evictions();
+            let (number, doubt) = send_next(&mut proxy);
+            assert_eq!(doubt, Some(*expected));
+            proxy.complete(number, Ok(if answered < stale_answers { SEEMS_STALE } else { b"" }));
+        }
+        assert!(proxy.missed.is_empty());
+    }
+}
+
+#[test]
+fn a_write_after_a_takeover_follows_an_eviction_and_no_question() {
+    let (mut proxy, key) = proxy_after_takeover();
+    forward_write(&mut proxy, &key, &format!("incr {key} 1\r\n"));
+    let mut doubts = Vec::new();
+    dispatch(&mut proxy, ReplyRoom::Free, |_, sendable| {
+        doubts.push(KeyEviction::parse(sendable.command).map(|eviction| eviction.doubt));
+        true
+    });
+    assert_eq!(doubts, [Some(Doubt::Unreplicated), None]);
 }
 
 /// Node 2 acknowledges more deletes than a worker remembers, between two bursts to node 3, and
