@@ -6,6 +6,7 @@
 //! primary. They also watch the next group, in case all of its members are away.
 
 mod arrival;
+mod history;
 mod skipping;
 #[cfg(test)]
 mod tests;

@@ -1529,11 +1529,13 @@ impl ClusterNode {
             self.outbox.push(Effect::Stop);
         }
         self.reassign();
-        let is_new = |node: &Member| old.as_ref().is_some_and(|old| old.node(node.id).is_none());
-        if self.observations.listing.is_some() && topology.nodes.iter().any(is_new) {
-            // The clients of that node wait for this heartbeat.
+        if self.observations.listing.is_some() {
             self.watch_clients(topology, now);
-            self.heartbeats.restart(now);
+            let is_new = |it: &Member| old.as_ref().is_some_and(|old| old.node(it.id).is_none());
+            if topology.nodes.iter().any(is_new) {
+                // The clients of that node wait for this heartbeat.
+                self.heartbeats.restart(now);
+            }
         }
         self.leadership.request_plan(true);
         let has_new_neighbour = self.heartbeats.learn(topology, self.mesh, now);

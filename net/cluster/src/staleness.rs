@@ -82,6 +82,8 @@ pub struct CommandCounts {
     pub failed: u64,
     /// The reads of other groups' keys that its hot-key cache has answered.
     pub cached: u64,
+    /// The commands of its clients that wait for another node at the moment.
+    pub waiting: u64,
 }
 
 /// A group that had no live member while its clients lost invalidations.

@@ -105,6 +105,8 @@ counters! {
         packing_waits: Total,
         /// Stores that have replaced a live value. Only a cluster counts them.
         overwrites: Total,
+        /// Commands that wait for another node.
+        forwards_waiting: Number,
     }
     statistics {
         /// Turns of the workers' event loops.

@@ -1,6 +1,7 @@
 //! Goal: a group is evicted if its clients have lost invalidations, and for no other traffic.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use super::*;
 use crate::staleness::CommandCounts;
@@ -8,7 +9,7 @@ use crate::topology::Settings;
 use crate::{ClusterId, Founder, VoterId, first_topology, settings};
 
 /// The listed node is away between these seconds.
-const OUTAGE: std::ops::Range<f64> = 60.0..68.0;
+const OUTAGE: Range<f64> = 60.0..68.0;
 const STEP: Duration = Duration::from_millis(50);
 
 /// Three groups with a replica each. The first three nodes are listed.
@@ -28,7 +29,7 @@ fn cluster() -> Topology {
 /// Whether the replica of the first group evicts it. `rates` has the commands per second of that
 /// group and of each other one, of which `share` are invalidations. A fourth rate is that of the
 /// reads from the hot-key cache of the second group's primary, and a fifth that of the commands
-/// that fail there.
+/// that fail there. A sixth number is that of the commands that wait there.
 fn evicts<const N: usize>(share: f64, rates: impl Fn(f64) -> [f64; N]) -> bool {
     evicts_despite(Trouble::None, share, rates)
 }
@@ -53,13 +54,31 @@ enum Trouble {
     OthersSilentFrom(f64),
     /// The primary of the third group is away too, and the replica takes over only at the end.
     DoubleFailure,
+    /// The same, but only from this second on. The topology never marks a node as down.
+    DoubleFailureFrom(f64),
 }
 
 impl Trouble {
+    fn outage(self) -> Range<f64> {
+        match self {
+            Self::DoubleFailureFrom(start) => start..OUTAGE.end,
+            _ => OUTAGE,
+        }
+    }
+
+    /// The indexes of the groups whose listed nodes are away.
+    fn failed_groups(self) -> &'static [usize] {
+        match self {
+            Self::DoubleFailure | Self::DoubleFailureFrom(_) => &[0, 2],
+            _ => &[0],
+        }
+    }
+
     fn has_quorum(self, second: f64) -> bool {
         match self {
             Self::NoQuorumUntil(end) => second >= end,
             Self::DoubleFailure => second >= OUTAGE.end - 0.1,
+            Self::DoubleFailureFrom(_) => second >= OUTAGE.end,
             Self::None | Self::OthersSilentFrom(_) => true,
         }
     }
@@ -69,14 +88,15 @@ impl Trouble {
     }
 }
 
-/// The heartbeat of a node that has executed, cached and failed these numbers of commands.
-fn heartbeat([commands, cached, failed]: [f64; 3], share: f64) -> HeartbeatFields {
+/// The heartbeat of a node with these numbers of executed, cached, failed and waiting commands.
+fn heartbeat([commands, cached, failed, waiting]: [f64; 4], share: f64) -> HeartbeatFields {
     let mut fields = HeartbeatFields::default();
     fields.set_command_counts(CommandCounts {
         commands: commands as u64,
         invalidations: (commands * share) as u64,
         cached: cached as u64,
         failed: failed as u64,
+        waiting: waiting as u64,
         ..CommandCounts::default()
     });
     fields
@@ -102,6 +122,49 @@ fn evicts_with<const N: usize>(
     eviction_second(conditions, share, rates).is_some()
 }
 
+/// What the topology says about the outage.
+#[derive(Clone, Copy, PartialEq, PartialOrd)]
+enum Stage {
+    Down,
+    Back,
+    InterimDown,
+}
+
+/// Returns `None` until the topology first changes. A failure is noticed after half a second.
+fn stage_at(second: f64, (trouble, sequel): (Trouble, Sequel)) -> Option<Stage> {
+    match sequel {
+        _ if second < trouble.outage().start + 0.5 || !trouble.has_quorum(second) => None,
+        _ if second < OUTAGE.end => Some(Stage::Down),
+        Sequel::InterimFails(at) if second >= at + 0.5 => Some(Stage::InterimDown),
+        _ => Some(Stage::Back),
+    }
+}
+
+fn topology_in(stage: Stage, (trouble, sequel): (Trouble, Sequel)) -> Topology {
+    let mut topology = cluster();
+    let is_back = stage >= Stage::Back;
+    // After a long double failure, only the watched group's node changes.
+    let changed = if trouble == Trouble::DoubleFailure { &[0] } else { trouble.failed_groups() };
+    for index in changed {
+        let group = &mut topology.groups[*index];
+        let listed = topology.nodes.iter_mut().find(|node| node.id == group.primary).unwrap();
+        listed.is_up = is_back;
+        if is_back && sequel == Sequel::Restart {
+            listed.id = NodeId(7 + *index as u64);
+        }
+        group.primary = *group.replicas.first().unwrap();
+        group.replicas = [listed.id].into();
+    }
+    topology.nodes.sort_by_key(|node| node.id);
+    if stage == Stage::InterimDown {
+        let group = &mut topology.groups[0];
+        let interim = std::mem::replace(&mut group.primary, *group.replicas.first().unwrap());
+        group.replicas = [interim].into();
+        topology.nodes.iter_mut().find(|node| node.id == interim).unwrap().is_up = false;
+    }
+    topology
+}
+
 fn eviction_second<const N: usize>(
     (trouble, sequel): (Trouble, Sequel),
     share: f64,
@@ -109,40 +172,23 @@ fn eviction_second<const N: usize>(
 ) -> Option<f64> {
     let mut topology = cluster();
     let listing = ServerListing::of(&topology.settings.fields);
-    let mut listed = topology.groups[0].primary;
+    let away =
+        Vec::from_iter(trouble.failed_groups().iter().map(|at| topology.groups[*at].primary));
     let interim = *topology.groups[0].replicas.first().unwrap();
-    let me = if matches!(sequel, Sequel::InterimFails(_)) { listed } else { interim };
-    let also_away = (trouble == Trouble::DoubleFailure).then_some(topology.groups[2].primary);
+    let me = if matches!(sequel, Sequel::InterimFails(_)) { away[0] } else { interim };
     let mut absence = Absence::default();
     let mut executed = BTreeMap::<NodeId, f64>::new();
     let mut heard = BTreeMap::<NodeId, f64>::new();
     let mut cached = 0.0;
     let mut failed = 0.0;
+    let mut stage = None;
     absence.learn(me, &topology, listing.as_ref(), Time::ZERO);
     for step in 1..1600 {
         let now = STEP * step;
         let second = now.as_secs_f64();
-        // The failure is noticed after half a second.
-        let is_away = (OUTAGE.start + 0.5..OUTAGE.end).contains(&second);
-        let is_up = !is_away || !trouble.has_quorum(second);
-        if is_up != topology.is_up(listed) {
-            let node = topology.nodes.iter_mut().find(|node| node.id == listed).unwrap();
-            node.is_up = is_up;
-            if is_up && sequel == Sequel::Restart {
-                listed = NodeId(7);
-                node.id = listed;
-                topology.nodes.sort_by_key(|node| node.id);
-            }
-            topology.groups[0].primary = interim;
-            topology.groups[0].replicas = [listed].into();
-            absence.learn(me, &topology, listing.as_ref(), now);
-        }
-        if matches!(sequel, Sequel::InterimFails(at) if second >= at + 0.5)
-            && topology.is_up(interim)
-        {
-            topology.nodes.iter_mut().find(|node| node.id == interim).unwrap().is_up = false;
-            topology.groups[0].primary = listed;
-            topology.groups[0].replicas = [interim].into();
+        let former = std::mem::replace(&mut stage, stage_at(second, (trouble, sequel)));
+        if let Some(stage) = stage.filter(|_| stage != former) {
+            topology = topology_in(stage, (trouble, sequel));
             absence.learn(me, &topology, listing.as_ref(), now);
         }
         for (group, rate) in topology.groups.iter().zip(rates(second)) {
@@ -150,7 +196,9 @@ fn eviction_second<const N: usize>(
         }
         cached += rates(second).get(3).unwrap_or(&0.0) * STEP.as_secs_f64();
         failed += rates(second).get(4).unwrap_or(&0.0) * STEP.as_secs_f64();
-        let is_heard = |node| match node == listed || Some(node) == also_away {
+        let waiting = *rates(second).get(5).unwrap_or(&0.0);
+        let is_away = (trouble.outage().start + 0.5..OUTAGE.end).contains(&second);
+        let is_heard = |node| match away.contains(&node) {
             true => !is_away || node == me,
             false => !trouble.silences_others(second) || node == interim,
         };
@@ -159,8 +207,10 @@ fn eviction_second<const N: usize>(
         heard.extend(executed.iter().filter(|(node, _)| sends(**node)));
         let heartbeats = Vec::from_iter(topology.nodes.iter().map(|node| {
             let commands = heard.get(&node.id).copied().unwrap_or_default();
-            let is_second = node.id == topology.groups[1].primary;
-            let counts = if is_second { [commands, cached, failed] } else { [commands, 0.0, 0.0] };
+            let counts = match node.id == topology.groups[1].primary {
+                true => [commands, cached, failed, waiting],
+                false => [commands, 0.0, 0.0, 0.0],
+            };
             (node.id, heartbeat(counts, share))
         }));
         let fields = heartbeats.iter().map(|(node, fields)| (*node, fields));
@@ -271,6 +321,55 @@ fn final_evidence_evicts_the_group_as_soon_as_the_replica_takes_over() {
     let conditions = (Trouble::NoQuorumUntil(OUTAGE.end - 0.1), Sequel::Restart);
     let second = eviction_second(conditions, 0.05, scaled(300.0, lost_for(8.0)));
     assert_eq!(second, Some(OUTAGE.end));
+}
+
+/// The seconds at which failures begin that last for 1 to 3 s.
+fn starts_of_brief_failures() -> impl Iterator<Item = f64> {
+    (10..=30).step_by(2).map(|tenths| OUTAGE.end - f64::from(tenths) / 10.0)
+}
+
+#[test]
+fn a_brief_double_failure_evicts_the_group_before_its_clients_return() {
+    for start in starts_of_brief_failures() {
+        let clients_return = OUTAGE.end.max(start + 2.0);
+        let rates = |second| match (start..clients_return).contains(&second) {
+            true => [0.0, 300.0, 0.0],
+            false => [300.0; 3],
+        };
+        let conditions = (Trouble::DoubleFailureFrom(start), Sequel::Restart);
+        let second = eviction_second(conditions, 0.05, rates);
+        assert!(second.is_some_and(|second| second <= clients_return), "{start}: {second:?}");
+    }
+}
+
+#[test]
+fn commands_that_wait_at_other_nodes_for_a_brief_failure_are_not_missing() {
+    const WAIT_MAX: f64 = 1.5;
+    for start in starts_of_brief_failures() {
+        let waiting_at = |second: f64| 300.0 * (second - start).min(WAIT_MAX);
+        let rates = |second| match second {
+            _ if (start..OUTAGE.end).contains(&second) => {
+                let failing = if second >= start + WAIT_MAX { 300.0 } else { 0.0 };
+                [0.0, 300.0, 300.0, 0.0, failing, waiting_at(second)]
+            }
+            // They are executed within a quarter of a second.
+            _ if (OUTAGE.end..OUTAGE.end + 0.25).contains(&second) => {
+                [300.0 + 4.0 * waiting_at(OUTAGE.end), 300.0, 300.0, 0.0, 0.0, 0.0]
+            }
+            _ => [300.0, 300.0, 300.0, 0.0, 0.0, 0.0],
+        };
+        let conditions = (Trouble::DoubleFailureFrom(start), Sequel::Restart);
+        assert!(!evicts_with(conditions, 0.05, rates), "a failure at {start} s");
+    }
+}
+
+#[test]
+fn a_health_check_of_another_group_hides_no_lost_invalidations_of_a_later_load() {
+    for (start, checks) in [59.9, 62.0, 65.0].into_iter().flat_map(|at| [(at, 0.2), (at, 20.0)]) {
+        let load = scaled(300.0, lost_for(10.0));
+        let rates = |second| if second < start { [0.0, checks, 0.0] } else { load(second) };
+        assert!(evicts(0.05, rates), "{checks} checks per second until {start} s");
+    }
 }
 
 #[test]

@@ -1,19 +1,17 @@
 //! Collects the evidence for one group, from the closing of its listed address until after it has
 //! opened again.
 
-use std::collections::{BTreeMap, VecDeque};
-use std::ops::Range;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::traffic::{Shares, Traffic, Usual};
+use super::history::{History, SAMPLE_LIFE};
+use super::traffic::{AFTERMATH, Shares, Traffic};
 use crate::ids::{GroupId, NodeId, Time};
 use crate::listing::ServerListing;
 use crate::staleness::{CommandCounts, UnattendedGroup};
 use crate::topology::limits::FOUNDERS_MAX;
 use crate::topology::{Group, Topology, Transfer};
 
-/// Shortest time between two samples.
-const SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
 /// Evidence comes from this much traffic. libmemcached avoids a failed server for about 2 s, and
 /// the records must be gone when it returns.
 const WINDOW: Duration = Duration::from_millis(1500);
@@ -22,14 +20,10 @@ const SILENCE: Duration = Duration::from_secs(1);
 /// The same for a node of another group in a large cluster. Such nodes are probed in turn, so their
 /// heartbeats have gaps of more than 2 s.
 const DISTANT_SILENCE: Duration = Duration::from_secs(3);
-/// The samples are kept for this time, and only then count as usual traffic. An outage has begun
-/// by then if the listed node had failed at the time of a sample.
-const HISTORY: Duration = DISTANT_SILENCE.saturating_add(Duration::from_secs(1));
+const _: () = assert!(DISTANT_SILENCE.as_secs() < SAMPLE_LIFE.as_secs());
 /// Commands that are still missing after this time have not just waited for a timeout.
 const PATIENCE: Duration = Duration::from_secs(3);
-/// Clients may avoid an address for this time after it has opened again.
-const AFTERMATH: Duration = Duration::from_secs(4);
-/// Commands that have waited for a failover, or for a paused node, arrive within this time.
+/// Commands that have waited for a paused node, or for a handover, arrive within this time.
 const ARRIVAL: Duration = Duration::from_millis(600);
 /// The counts of other nodes are up to this much older than those of this one.
 const LAG: Duration = Duration::from_millis(500);
@@ -97,13 +91,11 @@ pub(super) struct GroupWatch {
     listed: Option<NodeId>,
     /// Since when that node is not heard.
     silent_since: Option<Time>,
-    /// Whether it is in another group of a large cluster.
+    /// Whether this node probes it only now and then: see [`DISTANT_SILENCE`].
     is_distant: bool,
     /// The last counts of each member.
     counted: BTreeMap<NodeId, CommandCounts>,
-    /// The traffic up to each time, since the previous one.
-    samples: VecDeque<(Time, Traffic)>,
-    usual: Usual,
+    history: History,
     outage: Option<Outage>,
     /// The group's primary at the last sample.
     sampled_primary: Option<NodeId>,
@@ -135,7 +127,7 @@ impl GroupWatch {
         self.is_distant =
             topology.nodes.len() > FOUNDERS_MAX && group.members().all(|node| node != me);
         let nodes = listing.nodes(topology);
-        self.shares = Some(Shares::of(group.id, topology, &nodes));
+        self.shares = Some(Shares::of(group.id, topology, &nodes, self.shares.as_ref(), now));
         let Some(entry) = listing.main_entry(topology, group.id) else { return };
         let former = std::mem::replace(&mut self.listed, nodes[entry]);
         let has_changed = if is_new { self.listed.is_none() } else { former != self.listed };
@@ -159,33 +151,15 @@ impl GroupWatch {
 
     /// Begins an outage unless one is in progress, and records whether a listed node is up.
     fn note_outage(&mut self, former: Option<NodeId>, now: Time) {
-        let new = Outage {
+        let outage = self.outage.get_or_insert_with(|| Outage {
             former,
             back_at: None,
-            steady_rate: self.steady_rate(now),
-            share: self.share(now),
+            steady_rate: self.history.steady_rate(now),
+            share: self.history.share(now),
             is_unattended: false,
             evidence: None,
-        };
-        self.outage.get_or_insert(new).back_at = self.listed.map(|_| now);
-    }
-
-    /// The lowest rate in each half of the two seconds that end a second before `now`: a failure
-    /// is noticed only after most of that second.
-    fn steady_rate(&self, now: Time) -> f64 {
-        let part = Duration::from_millis(500);
-        let rates = (2..6).map(|parts| {
-            let traffic = sum(&self.samples, part * parts..part * (parts + 1), now);
-            traffic.own as f64 / part.as_secs_f64()
         });
-        rates.fold(f64::MAX, f64::min)
-    }
-
-    /// The higher of the group's usual share and of its share in the kept samples. A former hot key
-    /// of another group lowers the usual share for minutes.
-    fn share(&self, now: Time) -> Option<f64> {
-        let recent = sum(&self.samples, Duration::ZERO..HISTORY, now).share(MISSING_MIN);
-        self.usual.share().map(|usual| usual.max(recent.unwrap_or(0.0)))
+        outage.back_at = self.listed.map(|_| now);
     }
 
     /// Takes a sample of the newest `counts` of the members, if one is due. `is_heard` says whether
@@ -197,8 +171,7 @@ impl GroupWatch {
         is_heard: impl Fn(NodeId) -> bool,
         now: Time,
     ) {
-        let last_at = self.samples.back().map(|(at, _)| *at);
-        let is_due = last_at.is_none_or(|at| now >= at + SAMPLE_INTERVAL);
+        let is_due = self.history.is_sample_due(now);
         let Some(shares) = self.shares.as_ref().filter(|_| is_due) else { return };
         let own = shares.group;
         let mut traffic = Traffic::default();
@@ -207,6 +180,9 @@ impl GroupWatch {
         let lacks_primary = is_silent && primary == self.listed
             || self.outage.as_ref().is_some_and(|outage| outage.is_unattended);
         for (node, counts) in counts.filter(|(node, _)| topology.node(*node).is_some()) {
+            // The commands that already wait when the primary falls silent are then new.
+            let waiting = if lacks_primary { counts.waiting } else { 0 };
+            let counts = CommandCounts { waiting, ..counts };
             let before = self.counted.insert(node, counts).unwrap_or(counts);
             // A listed node that was cut off may have served its clients, and lost its group.
             let group = topology.group_of(node).map(|group| group.id);
@@ -221,9 +197,9 @@ impl GroupWatch {
         if let Some(evidence) = self.outage.as_mut().and_then(|outage| outage.evidence.as_mut()) {
             evidence.traffic.add(&traffic);
         }
-        self.samples.push_back((now, traffic));
+        self.history.add(traffic, now);
         self.note_silence(is_silent, now);
-        self.retire_samples(now);
+        self.history.retire_samples(self.outage.is_none(), now);
         let last_primary = std::mem::replace(&mut self.sampled_primary, primary);
         if let Some(failed) = last_primary.filter(|node| !topology.is_up(*node) || !is_heard(*node))
         {
@@ -232,25 +208,18 @@ impl GroupWatch {
         self.review(|id| topology.group(id).is_some_and(|group| is_heard(group.primary)), now);
     }
 
-    /// Begins or prolongs an outage while the listed node is up in the topology, but not heard.
+    /// Handles a listed node that is not heard, although the topology says that it is up. Without a
+    /// quorum, this silence is the only sign of its failure.
     fn note_silence(&mut self, is_silent: bool, now: Time) {
         self.silent_since = is_silent.then(|| self.silent_since.unwrap_or(now));
         let Some(since) = self.silent_since else { return };
-        // A node that was cut off may have served its clients, which only its counts can show.
-        let is_same_node = self.outage.as_ref().is_some_and(|outage| outage.former == self.listed);
         let silence = if self.is_distant { DISTANT_SILENCE } else { SILENCE };
-        if is_same_node || now >= since + silence {
+        let has_failed = now >= since + silence;
+        // A node that was cut off has only returned when its counts arrive, because they may show
+        // that it has served its clients.
+        let awaits_counts = self.outage.as_ref().is_some_and(|outage| outage.former == self.listed);
+        if has_failed || awaits_counts {
             self.note_outage(self.listed, now);
-        }
-    }
-
-    /// Removes the old samples. Outside of an outage, they become usual traffic.
-    fn retire_samples(&mut self, now: Time) {
-        while let Some((at, traffic)) = self.samples.pop_front_if(|(at, _)| now >= *at + HISTORY) {
-            let next_at = self.samples.front().map_or(now, |(at, _)| *at);
-            if self.outage.is_none() {
-                self.usual.add(&traffic, next_at - at);
-            }
         }
     }
 
@@ -267,13 +236,14 @@ impl GroupWatch {
         let (Some(shares), Some(outage)) = (&self.shares, &mut self.outage) else { return };
         let is_young = outage.back_at.is_none_or(|at| now < at + AFTERMATH);
         if is_young && !outage.has_evidence() {
-            let traffic = sum(&self.samples, Duration::ZERO..WINDOW, now);
+            let traffic = self.history.sum(Duration::ZERO..WINDOW, now);
+            outage.share.take_if(|_| self.history.is_new_load(&traffic, WINDOW));
             // Otherwise more traffic at the other groups would look the same.
-            let usual = self.usual.rate().max(outage.steady_rate) * WINDOW.as_secs_f64();
-            if self.usual.arrived(&traffic) <= usual / 2.0 {
+            let usual = self.history.usual_rate().max(outage.steady_rate) * WINDOW.as_secs_f64();
+            if self.history.arrived(&traffic) <= usual / 2.0 {
                 // When a job ends, the other groups seem to get its commands for longer.
-                let earliest = sum(&self.samples, WINDOW - LAG..WINDOW, now);
-                let lagging = shares.predict(&earliest, outage.share, &is_heard);
+                let earliest = self.history.sum(WINDOW - LAG..WINDOW, now);
+                let lagging = shares.predict(&earliest, outage.share, &is_heard, now);
                 let missing_min = MISSING_MIN.max(outage.steady_rate).max(2.0 * lagging);
                 // Evidence that began at the end of a job would need too many missing commands.
                 outage.evidence.take_if(|earlier| missing_min < earlier.missing_min / 2.0);
@@ -283,8 +253,8 @@ impl GroupWatch {
             }
         }
         if let Some(evidence) = &mut outage.evidence {
-            let got = self.usual.arrived(&evidence.traffic);
-            let predicted = shares.predict(&evidence.traffic, outage.share, is_heard);
+            let got = self.history.arrived(&evidence.traffic);
+            let predicted = shares.predict(&evidence.traffic, outage.share, is_heard, now);
             let expected = predicted.max(evidence.expected);
             evidence.expected = expected;
             let is_enough = expected - got >= evidence.missing_min;
@@ -311,10 +281,11 @@ impl GroupWatch {
         let Some(outage) = &self.outage else { return false };
         let delay = if outage.former == self.listed { ARRIVAL } else { Duration::ZERO };
         let is_readable = outage.back_at.is_some_and(|at| now >= at + delay);
+        // The commands that wait for the failover of a process that has ended are already counted.
+        let has_ended = outage.former.is_some() && outage.former != self.listed;
+        let is_certain = |since| has_ended || outage.is_final(now) || now >= since + ARRIVAL;
         outage.has_lost_invalidations()
-            && self
-                .primary_since
-                .is_some_and(|since| outage.is_final(now) || now >= since + ARRIVAL)
+            && self.primary_since.is_some_and(is_certain)
             && (is_readable || self.is_handing_over)
     }
 
@@ -338,17 +309,8 @@ impl GroupWatch {
         if let Some(outage) = &mut self.outage {
             outage.evidence = None;
         }
-        self.samples.clear();
+        self.history.clear_samples();
     }
-}
-
-/// The traffic of the samples with these ages.
-fn sum(samples: &VecDeque<(Time, Traffic)>, ages: Range<Duration>, now: Time) -> Traffic {
-    let mut traffic = Traffic::default();
-    for (_, sample) in samples.iter().filter(|(at, _)| ages.contains(&(now - *at))) {
-        traffic.add(sample);
-    }
-    traffic
 }
 
 fn takes_from(group: GroupId, transfer: &Transfer) -> bool {

@@ -76,14 +76,14 @@ impl HeartbeatFields {
     /// `None` for a node that does not count, or is of an earlier release.
     pub(crate) fn command_counts(&self) -> Option<CommandCounts> {
         let row = self.rows(COMMAND_COUNTS).next()?;
-        let [_, commands, invalidations, relayed, failed, cached] = row;
-        Some(CommandCounts { commands, invalidations, relayed, failed, cached })
+        let [_, commands, invalidations, relayed, failed, cached, waiting] = row;
+        Some(CommandCounts { commands, invalidations, relayed, failed, cached, waiting })
     }
 
     pub(crate) fn set_command_counts(&mut self, counts: CommandCounts) {
-        let CommandCounts { commands, invalidations, relayed, failed, cached } = counts;
+        let CommandCounts { commands, invalidations, relayed, failed, cached, waiting } = counts;
         // A row of zeros would be left out.
-        let row = [1, commands, invalidations, relayed, failed, cached];
+        let row = [1, commands, invalidations, relayed, failed, cached, waiting];
         self.set_rows(COMMAND_COUNTS, [row].into_iter());
     }
 

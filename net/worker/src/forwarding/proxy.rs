@@ -523,6 +523,12 @@ impl Proxy {
         self.requests.len() == 0 && self.broadcasts.is_empty()
     }
 
+    /// The number of commands that have no reply yet, without the evictions.
+    #[inline]
+    pub fn waiting(&self) -> usize {
+        self.requests.len().saturating_sub(self.missed.pending)
+    }
+
     /// Whether a command was sent to this node and has no reply. Cost: a pass over all commands.
     pub fn is_waiting_for(&self, node: NodeId) -> bool {
         self.requests.any_sent_to(node)

@@ -252,6 +252,7 @@ impl Forwarding {
         self.has_more |= self.replies.fail_commands(&mut self.cluster, host);
         self.is_resting = false;
         let (router, counters) = (&self.cluster.router, host.local.counters());
+        counters.forwards_waiting.set(router.proxy.waiting() as u64);
         counters.copy_bytes.set(router.copy_bytes() as u64);
         counters.other_zone_reads.set(router.proxy.far_replies.0);
         counters.other_zone_bytes.set(router.proxy.far_replies.1);

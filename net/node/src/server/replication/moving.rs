@@ -54,6 +54,7 @@ impl MoveHost for ThreadContext {
             counts.invalidations += changes + worker.overwrites.value();
             counts.relayed += worker.relayed.value();
             counts.failed += worker.forward_errors.value();
+            counts.waiting += worker.forwards_waiting.value();
         }
         counts
     }
