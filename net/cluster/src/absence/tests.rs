@@ -54,14 +54,17 @@ enum Trouble {
     OthersSilentFrom(f64),
     /// The primary of the third group is away too, and the replica takes over only at the end.
     DoubleFailure,
-    /// The same, but only from this second on. The topology never marks a node as down.
+    /// The outage begins only at this second. There is no quorum until its end, so the topology
+    /// never marks a node as down.
+    NoQuorumFrom(f64),
+    /// The same, and the primary of the third group is away too.
     DoubleFailureFrom(f64),
 }
 
 impl Trouble {
     fn outage(self) -> Range<f64> {
         match self {
-            Self::DoubleFailureFrom(start) => start..OUTAGE.end,
+            Self::NoQuorumFrom(start) | Self::DoubleFailureFrom(start) => start..OUTAGE.end,
             _ => OUTAGE,
         }
     }
@@ -78,7 +81,7 @@ impl Trouble {
         match self {
             Self::NoQuorumUntil(end) => second >= end,
             Self::DoubleFailure => second >= OUTAGE.end - 0.1,
-            Self::DoubleFailureFrom(_) => second >= OUTAGE.end,
+            Self::NoQuorumFrom(_) | Self::DoubleFailureFrom(_) => second >= OUTAGE.end,
             Self::None | Self::OthersSilentFrom(_) => true,
         }
     }
@@ -343,9 +346,9 @@ fn a_brief_double_failure_evicts_the_group_before_its_clients_return() {
 }
 
 #[test]
-fn commands_that_wait_at_other_nodes_for_a_brief_failure_are_not_missing() {
+fn commands_that_wait_at_other_nodes_for_a_late_failover_are_not_missing() {
     const WAIT_MAX: f64 = 1.5;
-    for start in starts_of_brief_failures() {
+    for start in starts_of_brief_failures().chain([OUTAGE.start]) {
         let waiting_at = |second: f64| 300.0 * (second - start).min(WAIT_MAX);
         let rates = |second| match second {
             _ if (start..OUTAGE.end).contains(&second) => {
@@ -358,7 +361,7 @@ fn commands_that_wait_at_other_nodes_for_a_brief_failure_are_not_missing() {
             }
             _ => [300.0, 300.0, 300.0, 0.0, 0.0, 0.0],
         };
-        let conditions = (Trouble::DoubleFailureFrom(start), Sequel::Restart);
+        let conditions = (Trouble::NoQuorumFrom(start), Sequel::Restart);
         assert!(!evicts_with(conditions, 0.05, rates), "a failure at {start} s");
     }
 }
