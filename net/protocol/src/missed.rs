@@ -7,8 +7,8 @@
 //! ```
 //!
 //! An age needs no common clock. The time in transit makes the write seem later, which can only
-//! evict more: even the record of that write. A [`Doubt::Question`] evicts no such record, and gets
-//! the reply [`SEEMS_STALE`] instead.
+//! evict more. A long delay can evict the record of the write itself, so a proxy first asks with a
+//! [`Doubt::Question`]. Only that command can get the reply [`SEEMS_STALE`].
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ const EVICT: &[u8] = b"evict ";
 const EVICT_GROUP: &[u8] = b"evict-group ";
 /// The reply to `evict-group` while the eviction is not complete.
 pub const NOT_YET: &[u8] = b"SERVER_ERROR not yet\r\n";
-/// The reply to a [`Doubt::Question`] that has left a record.
+/// The reply to a [`Doubt::Question`] if an eviction would have removed the record.
 pub const SEEMS_STALE: &[u8] = b"SERVER_ERROR seems stale\r\n";
 
 /// Which records of its key a missed write makes stale. A later variant covers more.
@@ -33,7 +33,8 @@ pub enum Doubt {
     /// None, because the write depends on the stored value. The reply to its eviction only shows
     /// that the write is no longer on its way.
     Conditional,
-    /// As [`Doubt::Unreplicated`], but a value in memory stays. The reply says if it seems stale.
+    /// The same records as [`Doubt::Unreplicated`]. But if such a record is in memory, the primary
+    /// keeps it and replies [`SEEMS_STALE`].
     Question,
     /// Those from before it. A primary has acknowledged the write, and may have passed it on.
     Unreplicated,

@@ -106,7 +106,7 @@ impl Shares {
 
     /// The commands that the group should have got: the lower of what its slots and its `share`
     /// predict. So neither a hot key that ends nor an uneven load looks like missing commands.
-    /// Neither is lowered by the commands that other groups lack after an outage of their own.
+    /// A group that clients still avoid after its own outage does not lower the result.
     pub fn predict(
         &self,
         traffic: &Traffic,
@@ -128,7 +128,8 @@ impl Shares {
 /// The commands per slot of a typical group. This is the lower median, because a hot key that
 /// begins raises the rate of one group.
 fn median_per_slot(groups: &[&Reachable], traffic: &Traffic) -> f64 {
-    let mut rates = Vec::from_iter(groups.iter().map(|it| traffic.of_other(it.group) / it.slots));
+    let per_slot = |other: &&Reachable| traffic.of_other(other.group) / other.slots;
+    let mut rates = Vec::from_iter(groups.iter().map(per_slot));
     rates.sort_by(f64::total_cmp);
     rates.get(rates.len().saturating_sub(1) / 2).copied().unwrap_or(0.0)
 }

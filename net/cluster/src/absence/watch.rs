@@ -20,6 +20,7 @@ const SILENCE: Duration = Duration::from_secs(1);
 /// The same for a node of another group in a large cluster. Such nodes are probed in turn, so their
 /// heartbeats have gaps of more than 2 s.
 const DISTANT_SILENCE: Duration = Duration::from_secs(3);
+// An outage must begin before the samples from after the failure count as usual traffic.
 const _: () = assert!(DISTANT_SILENCE.as_secs() < SAMPLE_LIFE.as_secs());
 /// Commands that are still missing after this time have not just waited for a timeout.
 const PATIENCE: Duration = Duration::from_secs(3);
@@ -180,7 +181,8 @@ impl GroupWatch {
         let lacks_primary = is_silent && primary == self.listed
             || self.outage.as_ref().is_some_and(|outage| outage.is_unattended);
         for (node, counts) in counts.filter(|(node, _)| topology.node(*node).is_some()) {
-            // The commands that already wait when the primary falls silent are then new.
+            // Waiting commands are recorded as zero while the group has a primary. So the first
+            // sample without one counts all that have piled up since the failure.
             let waiting = if lacks_primary { counts.waiting } else { 0 };
             let counts = CommandCounts { waiting, ..counts };
             let before = self.counted.insert(node, counts).unwrap_or(counts);
@@ -281,7 +283,8 @@ impl GroupWatch {
         let Some(outage) = &self.outage else { return false };
         let delay = if outage.former == self.listed { ARRIVAL } else { Duration::ZERO };
         let is_readable = outage.back_at.is_some_and(|at| now >= at + delay);
-        // The commands that wait for the failover of a process that has ended are already counted.
+        // If the former process has ended, the commands that waited for the failover are already
+        // counted, so the new primary need not wait for them.
         let has_ended = outage.former.is_some() && outage.former != self.listed;
         let is_certain = |since| has_ended || outage.is_final(now) || now >= since + ARRIVAL;
         outage.has_lost_invalidations()
