@@ -68,6 +68,16 @@ fn the_nodes_accept_the_files_and_fit_into_the_memory() {
 }
 
 #[test]
+fn a_proxy_is_advised_for_a_client_that_cannot_skip_a_dead_server() {
+    for (client, needs_proxy) in [("libmemcached", true), ("dalli", false)] {
+        let arguments = format!("a b c --memory 1g --client {client}");
+        let (code, output) = setup(&Directory::create(), &arguments);
+        assert_eq!((code, output.contains("use a proxy")), (Some(0), needs_proxy), "{output}");
+        assert_eq!(output.contains("with the settings"), !needs_proxy, "{output}");
+    }
+}
+
+#[test]
 fn a_change_keeps_the_secrets_and_renews_the_bundles() {
     let folder = Directory::create();
     setup(&folder, "a b c --memory 1g --client dalli");

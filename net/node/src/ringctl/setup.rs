@@ -9,6 +9,7 @@ mod plan;
 use std::path::PathBuf;
 
 use clap::ArgGroup;
+use ringcache_cluster::SlotRule;
 use ringcache_uring::sys;
 use serde_json::json;
 
@@ -220,16 +221,22 @@ impl SetupArgs {
                  have\n  followed docs/migrating-from-memcached.md up to `setup --final-port`.\n"
             );
         }
+        let through_proxy = format!(
+            "join {} on each of its machines, and list only 127.0.0.1:{}.\n",
+            self.file(&format!("{APPLICATION}.tar")),
+            plan.port
+        );
         text += &match &plan.client {
-            Some(client) => format!(
+            Some(client) if SlotRule::can_skip_servers(client) => format!(
                 "Application: list {}, with the settings\n  for {client} in docs/connecting.md.\n",
                 plan.client_servers()
             ),
-            None => format!(
-                "Application: join {} on each of its machines, and list only 127.0.0.1:{}.\n",
-                self.file(&format!("{APPLICATION}.tar")),
-                plan.port
+            Some(client) => format!(
+                "Application: list {}.\n  With {client}, a failed machine then loses its hits. \
+                 To keep them, use a proxy:\n  {through_proxy}",
+                plan.client_servers()
             ),
+            None => format!("Application: {through_proxy}"),
         };
         text + &format!(
             "Dashboard:   https://{}/, with any user name and the password in {}.\n\
