@@ -321,6 +321,31 @@ fn semi_synchronous_replies_wait_for_a_replica_or_report_doubt() {
     await_equal(&primary, &replica);
 }
 
+/// A failover would bring the value back, although the client was told that it is gone.
+#[test]
+fn a_write_that_misses_after_a_delete_in_doubt_is_in_doubt_too() {
+    let flags = ["--replication-mode", "semi-sync", "-t", "2", "--sync-timeout-ms", "50"];
+    for (verb, value) in [("delete", ""), ("replace", " 0 0 1\r\ny")] {
+        let primary = Server::primary(&flags);
+        let replica = Server::replica_of(primary.replication_port(), &flags);
+        let mut connection = primary.connect();
+        // Some keys belong to the connection's own worker, and some to the other one.
+        let keys = Vec::from_iter((0..6).map(|key| format!("k{key}")));
+        await_that("writes are acknowledged", || {
+            keys.iter().all(|key| connection.ask(&format!("set {key} 0 0 1\r\nx")) == "STORED")
+        });
+        replica.signal("STOP");
+        for key in &keys {
+            assert_eq!(connection.ask(&format!("delete {key}")), DOUBT);
+            assert_eq!(connection.ask(&format!("{verb} {key}{value}")), DOUBT, "{verb} {key}");
+        }
+        replica.signal("CONT");
+        await_that("the replica confirms the delete", || {
+            connection.ask(&format!("{verb} k0{value}")).starts_with("NOT_")
+        });
+    }
+}
+
 /// Its reply is encoded before the outcome is known.
 #[test]
 fn a_read_with_a_touch_into_the_past_reports_doubt() {

@@ -1,6 +1,8 @@
 //! Goal: a write that a primary may have missed evicts its key, and nothing else is lost.
 //! `tests/pairs` counts the stale values of a whole application.
 
+mod unreplicated;
+
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -294,6 +296,15 @@ fn a_conditional_store_in_doubt_evicts_nothing_and_does_not_outlive_a_failed_del
     assert_eq!(values[3].as_deref(), Some("1"));
 }
 
+/// Sends a thousand deletes of long keys in each round, to a proxy that cannot deliver them.
+fn fail_deletes(client: &mut Connection, rounds: std::ops::Range<usize>) {
+    for round in rounds {
+        let deletes = (0..1_000).map(|key| format!("md {round}:{key:0200} q\r\n"));
+        client.send(String::from_iter(deletes) + "mn\r\n");
+        client.receive_until(b"MN\r\n");
+    }
+}
+
 #[test]
 fn too_many_failed_writes_evict_the_group_and_need_no_more_memory() {
     let (nodes, proxy) = behind_blocked_link(&["-t", "1", "-m", "8"]);
@@ -305,12 +316,8 @@ fn too_many_failed_writes_evict_the_group_and_need_no_more_memory() {
     nodes.proxies[1].set_refusing(true);
     nodes.proxies[1].cut();
     let mut client = proxy.connect();
-    let mut fail = |rounds: std::ops::Range<usize>| {
-        for round in rounds {
-            let deletes = (0..1_000).map(|key| format!("md {round}:{key:0200} q\r\n"));
-            client.send(String::from_iter(deletes) + "mn\r\n");
-            client.receive_until(b"MN\r\n");
-        }
+    let mut fail = |rounds| {
+        fail_deletes(&mut client, rounds);
         proxy.stat_number("ringcache_missed_keys")
     };
     let held = fail(0..100);

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use ringcache_engine::send_buffer::SendBuffer;
 use ringcache_engine::{
-    Engine, EngineOptions, Expiry, KeyHash, Now, Op, Reader, Shard, ShardId, Store, Write,
+    Delete, Engine, EngineOptions, Expiry, KeyHash, Now, Op, Reader, Shard, ShardId, Store, Write,
 };
 use ringcache_replication::links::{
     GreetedLink, LinkContext, LinkEnd, LinkHost, LinkMessage, WorkerLinks, WriteAdmission,
@@ -127,6 +127,17 @@ fn a_rule_that_refuses_writes_acknowledges_no_waiting_one() {
     assert_eq!((primary.turn(), primary.writes.refusal().is_some()), (None, true));
     primary.set_rule(Some(&[]), false);
     assert_eq!((primary.turn(), primary.writes.refusal().is_some()), (Some(false), false));
+}
+
+/// Goal: a failover cannot bring back the value that the spared one has replaced.
+#[test]
+fn an_eviction_waits_for_the_write_that_it_spares() {
+    for is_discard in [false, true] {
+        let Primary { mut writes, mut shard, moment, .. } = Primary::new();
+        let op = Op::Delete(Delete { compare: Some(0), is_discard, ..Delete::default() });
+        let write = Write { hash: KeyHash::of(b"key"), key: b"key", op };
+        assert_eq!(writes.apply(&mut shard, &write, moment, drop).is_none(), is_discard);
+    }
 }
 
 /// Goal: a replica cannot be promoted while a full copy replaces its records.

@@ -346,6 +346,7 @@ impl ClusterNode {
         }
         if self.topology().is_some_and(|known| !known.settings.fields.evicts_stale_groups()) {
             self.end_eviction(false, now);
+            self.confirm_eviction(now);
         }
         self.outbox.push(Effect::Publish);
         true
@@ -360,6 +361,10 @@ impl ClusterNode {
         let Some(cause) = self.ownership.end_eviction() else { return };
         let stale = *self.stale_group.insert(StaleGroup { cause, is_evicted, at: now });
         self.outbox.effects.extend([Effect::StaleGroup(stale), Effect::Publish]);
+    }
+
+    pub(crate) fn confirm_eviction(&mut self, ended_at: Time) {
+        self.outbox.push(Effect::ConfirmEviction(ended_at));
     }
 
     /// Set if this node must pass its last writes on before it carries out its newest

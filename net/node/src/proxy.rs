@@ -58,6 +58,8 @@ struct Contact {
     foreign: BTreeSet<Address>,
     /// The number of failed commands, and when it was last seen to grow.
     errors: (u64, Option<Time>),
+    /// [`Contact::lacks_quorum`] when the routes were computed.
+    lacked_quorum: bool,
 }
 
 impl ClusterProxy {
@@ -70,8 +72,8 @@ impl ClusterProxy {
         routing.set_routes(routes);
         routing.set_serves_until(None);
         let follower = RouteFollower::new(options.listed.clone());
-        let (failures, foreign, errors) = Default::default();
-        let contact = Mutex::new(Contact { follower, failures, foreign, errors });
+        let (failures, foreign, errors, lacked_quorum) = Default::default();
+        let contact = Mutex::new(Contact { follower, failures, foreign, errors, lacked_quorum });
         Self { routing, id, zone: options.zone.clone(), node_list, client_address, contact }
     }
 
@@ -108,8 +110,21 @@ impl ClusterProxy {
             tracing::warn!(cluster, "the former cluster is gone: this proxy now uses another one");
         }
         tracing::info!(epoch = topology.epoch, cluster, "the topology has changed");
+        self.publish(&mut contact)
+    }
+
+    /// Tells the workers if a quorum was lost or regained. Returns whether the routes have changed.
+    fn review_quorum(&self, contact: &mut Contact) -> bool {
+        contact.lacks_quorum() != contact.lacked_quorum && self.publish(contact)
+    }
+
+    /// Computes the routes of the workers. Returns whether they have changed.
+    fn publish(&self, contact: &mut Contact) -> bool {
+        let Some(topology) = contact.follower.topology().cloned() else { return false };
+        contact.lacked_quorum = contact.lacks_quorum();
         let mut routes = Routes::in_zone(&topology, (self.id, self.zone.as_deref()), |_| false);
         routes.is_proxy = true;
+        routes.delays_failovers |= contact.lacked_quorum;
         routes.has_late_rule = slot_rule::is_late();
         (routes.node_list, routes.topology) = (self.node_list.clone(), Some(topology));
         self.routing.set_routes(routes)
@@ -146,6 +161,10 @@ impl Contact {
         self.errors.1.is_some_and(|at| now < at + ERROR_MEMORY)
     }
 
+    fn lacks_quorum(&self) -> bool {
+        self.follower.lacks_quorum(|node| self.failures.contains_key(node))
+    }
+
     /// The worst problem of the proxy.
     fn trouble(&self, now: Time) -> Option<String> {
         let mut by_reason = BTreeMap::<&str, Vec<&str>>::new();
@@ -160,7 +179,7 @@ impl Contact {
                 "this proxy has no contact with its cluster".into()
             }
             _ if self.has_failed_commands(now) => "commands fail at this proxy".into(),
-            _ if self.follower.lacks_quorum(|node| self.failures.contains_key(node)) => {
+            _ if self.lacks_quorum() => {
                 "this proxy reaches no majority of the voters, so its routes may be outdated".into()
             }
             _ => return None,

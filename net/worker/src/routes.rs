@@ -55,8 +55,11 @@ pub struct Routes {
     pub is_strict: bool,
     /// Whether a failover can lose acknowledged writes.
     pub is_lossy: bool,
-    /// The last epoch in which such a failover has happened.
+    /// The last epoch in which such a failover has happened. `semi-sync` mode records none, and can
+    /// still lose the writes in doubt, so there it is the last epoch in which a group has changed.
     pub last_takeover: u64,
+    /// Whether a failover may be held up: a primary is down, or this proxy reaches no quorum.
+    pub delays_failovers: bool,
     /// Changes whenever the node begins or ceases to be out of touch with its cluster.
     pub lapses: u64,
     /// Whether the node refuses clients, because it can serve no key.
@@ -144,6 +147,7 @@ impl Default for Routes {
             is_strict: false,
             is_lossy: false,
             last_takeover: 0,
+            delays_failovers: false,
             lapses: 0,
             refuses_clients: false,
             readable: SlotSet::default(),
@@ -213,8 +217,7 @@ impl Routes {
         routes.reads = ReadRules::of(topology);
         routes.command_wait = topology.settings.fields.command_wait();
         routes.is_strict = topology.settings.without_majority == WithoutMajority::Stop;
-        routes.is_lossy = !topology.settings.is_semi_sync && topology.settings.replicas > 0;
-        routes.last_takeover = topology.fields.last_takeover();
+        routes.note_failovers(topology);
         if let Some(rules) = routes.reads.filter(|rules| !rules.lag.is_zero() || zone.is_some()) {
             routes.choose_replicas(topology, &rules, (me, zone));
         }
@@ -222,6 +225,16 @@ impl Routes {
             routes.find_successors(topology, (me, zone));
         }
         routes
+    }
+
+    fn note_failovers(&mut self, topology: &Topology) {
+        let Topology { settings, groups, fields, .. } = topology;
+        self.is_lossy = !settings.is_semi_sync && settings.replicas > 0;
+        self.last_takeover = match settings.is_semi_sync {
+            true => groups.iter().map(|group| group.term).max().unwrap_or_default(),
+            false => fields.last_takeover(),
+        };
+        self.delays_failovers = groups.iter().any(|group| !topology.is_up(group.primary));
     }
 
     /// Lets the commands for these slots wait.

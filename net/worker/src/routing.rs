@@ -53,6 +53,8 @@ pub struct Routing {
     pub held_records: Arc<HeldRecords>,
     /// When this node has last evicted all records of its group, in the unit of `serves_until`.
     evicted_at: AtomicU64,
+    /// The same for the last eviction that its replicas have too.
+    confirmed_evicted_at: AtomicU64,
     /// The latest time of a missed write for which it is asked to do that.
     eviction_wanted: AtomicU64,
 }
@@ -143,10 +145,11 @@ impl Routing {
             < self.serves_until.load(Ordering::Acquire)
     }
 
-    /// Returns whether all records were evicted after `since`. If not, asks for that.
+    /// Returns whether all records were evicted after `since`, on the replicas too. If not, asks
+    /// for that.
     pub fn evict_group(&self, since: Time) -> bool {
         let since = since.as_micros() as u64;
-        let is_done = self.evicted_at.load(Ordering::Acquire) > since;
+        let is_done = self.confirmed_evicted_at.load(Ordering::Acquire) > since;
         if !is_done {
             self.eviction_wanted.fetch_max(since.max(1), Ordering::Relaxed);
         }
@@ -167,6 +170,11 @@ impl Routing {
     /// Reports the end of such an eviction.
     pub fn set_evicted_at(&self, at: Time) {
         self.evicted_at.store(at.as_micros() as u64, Ordering::Release);
+    }
+
+    /// Reports that the replicas have the eviction that has ended at this time.
+    pub fn confirm_eviction(&self, ended_at: Time) {
+        self.confirmed_evicted_at.fetch_max(ended_at.as_micros() as u64, Ordering::Release);
     }
 
     /// Sets the end of the lease. `None`: this node needs no lease. Set the routes first, and read

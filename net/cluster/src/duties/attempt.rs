@@ -218,17 +218,13 @@ impl Attempt {
             self.phase = Phase::Replicas(written.clone());
             self.deadline = self.deadline.map(|_| now + timing::FENCE_TIMEOUT);
         }
-        let is_replicated = |written: &[LogPosition]| {
-            let replicas = node.ownership().counted_replicas();
-            replicas.iter().all(|replica| input.followers.has_reached(*replica, written))
-        };
         match &self.phase {
             Phase::LastRecords(positions) if input.links.has_reached(positions) => {
                 let highest = positions.iter().copied().max().unwrap_or_default();
                 self.phase = Phase::Settled;
                 Ok(ImportStep::Settle(highest))
             }
-            Phase::Replicas(written) if is_replicated(written) => {
+            Phase::Replicas(written) if is_replicated(written, node, input) => {
                 self.phase = Phase::Commit;
                 node.report_ready(token, now);
                 Ok(ImportStep::Wait(Duration::ZERO))
@@ -305,4 +301,14 @@ impl CopyState {
             (false, false) => CopyStage::Copying,
         }
     }
+}
+
+/// Whether every replica that could take over has reached these positions of this node's shards.
+pub(super) fn is_replicated(
+    written: &[LogPosition],
+    node: &ClusterNode,
+    input: &ImportInput,
+) -> bool {
+    let replicas = node.ownership().counted_replicas();
+    replicas.iter().all(|replica| input.followers.has_reached(*replica, written))
 }

@@ -3,9 +3,10 @@
 
 use std::time::Duration;
 
-use super::attempt::{Attempt, IncomingMove};
+use super::attempt::{Attempt, IncomingMove, is_replicated};
+use super::followers::LogPosition;
 use super::leftovers::Leftovers;
-use super::steps::{ImportInput, ImportStep, MoveError};
+use super::steps::{ImportInput, ImportStep, MoveError, StepOutcome};
 use super::validation::ComparisonState;
 use crate::difference::MoveDifference;
 use crate::ids::{Epoch, Time};
@@ -32,6 +33,8 @@ pub struct SlotImporter {
     differences: Vec<MoveDifference>,
     /// Whether the last step was [`ImportStep::Evict`].
     has_evicted: bool,
+    /// The end of the last eviction and the positions after it, until the replicas have them.
+    unreplicated: Option<(Time, Vec<LogPosition>)>,
 }
 
 /// How an attempt to receive slots has ended.
@@ -56,9 +59,7 @@ impl SlotImporter {
     /// Decides the next step.
     pub fn step(&mut self, node: &mut ClusterNode, input: &ImportInput, now: Time) -> ImportStep {
         let epoch = node.topology().map_or(0, |topology| topology.epoch);
-        if std::mem::take(&mut self.has_evicted) {
-            node.end_eviction(true, now);
-        }
+        self.follow_eviction(node, input, now);
         if let Some(attempt) = &mut self.attempt {
             let evicted = input.links.evicted_records;
             let advanced = match evicted > 0
@@ -103,7 +104,7 @@ impl SlotImporter {
         }
         let Some((incoming, _)) = IncomingMove::of(node).filter(|_| !is_refused) else {
             self.retry = None;
-            let is_idle = !self.leftovers.has_surplus;
+            let is_idle = !self.leftovers.has_surplus && self.unreplicated.is_none();
             return ImportStep::Wait(if is_idle {
                 timing::IDLE_POLL_INTERVAL
             } else {
@@ -117,6 +118,22 @@ impl SlotImporter {
         let first = ImportStep::Clear(incoming.slots);
         self.attempt = Some(Attempt::new(incoming, now));
         first
+    }
+
+    /// Ends an eviction that the last step has executed, and confirms it when no replica can take
+    /// over with the evicted records any more.
+    fn follow_eviction(&mut self, node: &mut ClusterNode, input: &ImportInput, now: Time) {
+        if std::mem::take(&mut self.has_evicted)
+            && let StepOutcome::Positions(written) = &input.outcome
+        {
+            node.end_eviction(true, now);
+            self.unreplicated = Some((now, written.clone()));
+        }
+        let replicated =
+            self.unreplicated.take_if(|(_, written)| is_replicated(written, node, input));
+        if let Some((ended_at, _)) = replicated {
+            node.confirm_eviction(ended_at);
+        }
     }
 
     /// Counts a copy that has differed, and forgets the differences of a source after a success.

@@ -61,7 +61,8 @@ pub enum ImportStep {
     /// The same for slots of other groups, but only if this node has a record in them. A replica
     /// that stops just before a clear needs a full copy.
     Free(SlotRange),
-    /// Remove all records of this node and its replicas, except for locks.
+    /// Remove all records of this node and its replicas, except for locks. Then return the position
+    /// of each shard.
     Evict,
     /// Send the request to the source at this address, and return its reply.
     Ask(Address, MoveRequest),

@@ -7,7 +7,7 @@ use super::options::HashingConflict;
 use crate::change::TopologyChange;
 use crate::format;
 use crate::heartbeat::{Heartbeat, HeartbeatAnswer, NodeActivity};
-use crate::ids::{Address, ClusterId, Epoch, NodeId};
+use crate::ids::{Address, ClusterId, Epoch, NodeId, Time};
 use crate::ownership::Assignment;
 use crate::register::{RegisterReply, RegisterRequest, VoteOutcome, VoterWrite};
 use crate::restart::DropReason;
@@ -113,6 +113,8 @@ pub enum Effect {
     InvalidPlan(&'static str),
     /// The records of this node's group were in doubt. Log what has become of them.
     StaleGroup(StaleGroup),
+    /// No failover can undo the [`Effect::StaleGroup`] of this time. Tell those who asked for it.
+    ConfirmEviction(Time),
     /// This node has not joined its cluster, and should exit.
     OtherHashing(HashingConflict),
     /// The node at this address has the same voter file. A node that was just started should exit.

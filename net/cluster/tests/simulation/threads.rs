@@ -118,7 +118,10 @@ impl Threads {
         match self.import_step.take() {
             Some(ImportStep::Clear(slots)) => records.clear(slots, now),
             Some(ImportStep::Free(slots)) => records.free(slots, now),
-            Some(ImportStep::Evict) => records.clear(SlotRange::ALL, now),
+            Some(ImportStep::Evict) => {
+                records.clear(SlotRange::ALL, now);
+                self.import_outcome = StepOutcome::Positions(vec![records.new_position(now)]);
+            }
             Some(_) => {
                 self.copy.iter_mut().for_each(|copy| copy.is_finished = true);
                 self.import_outcome = StepOutcome::Positions(vec![records.new_position(now)]);

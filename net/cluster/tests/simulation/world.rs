@@ -472,6 +472,7 @@ impl World {
                 }
                 Effect::SetRole(number, role) => process.threads.assign(number, role),
                 Effect::StaleGroup(stale) => panic!("no client has lost a write: {stale:?}"),
+                Effect::ConfirmEviction(_) => {}
                 Effect::InvalidPlan(flaw) => panic!("an invalid plan: {flaw}"),
                 Effect::OtherHashing(conflict) => panic!("{conflict}"),
                 Effect::ForeignCluster { ours, theirs } => {

@@ -329,6 +329,7 @@ impl Member {
                 }
                 Effect::Publish => self.publish(),
                 Effect::StaleGroup(stale) => self.log_stale_group(stale),
+                Effect::ConfirmEviction(at) => self.cluster.routing.confirm_eviction(at),
                 Effect::DoubtWaitingWrites => self.doubt_waiting_writes(),
                 Effect::SetRole(number, role) => {
                     self.outboxes.roles.put(RoleTask::Assume(number, role))

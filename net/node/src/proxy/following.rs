@@ -188,9 +188,12 @@ impl Following {
         }
     }
 
-    /// Notes failed commands, and logs the trouble of the proxy.
+    /// Notes failed commands and the loss of a quorum, and logs the trouble of the proxy.
     fn review(&self) {
         let (mut progress, mut contact) = (self.progress(), self.proxy.contact());
+        if self.proxy.review_quorum(&mut contact) {
+            self.tasks.wake_all();
+        }
         let errors = self.shared.workers.iter().map(|worker| worker.forward_errors.value()).sum();
         let now = sys::boot_time();
         if errors != contact.errors.0 {

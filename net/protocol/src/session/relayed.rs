@@ -2,7 +2,9 @@
 
 use ringcache_engine::limits::KEY_BYTES_MAX;
 use ringcache_engine::send_buffer::SendBuffer;
-use ringcache_engine::{Delete, KeyHash, Lookup, Op, Outcome, ShardId, SlotSpan, Write};
+use ringcache_engine::{
+    Delete, KeyHash, Lookup, Op, Outcome, ShardId, SlotSpan, Status, Write, WriteRefusal,
+};
 
 use super::dialect::Dialect;
 use super::{Login, Session, SessionProgress};
@@ -28,6 +30,8 @@ pub struct RelayedCommand {
     session: Session,
     /// The reply. It is empty if the client has asked for none.
     pub reply: SendBuffer,
+    /// Whether its write was executed, but not confirmed by the replicas in time.
+    pub is_unconfirmed: bool,
 }
 
 /// The progress of a relayed command.
@@ -62,6 +66,7 @@ impl RelayedCommand {
         outcome: &Outcome,
         context: &mut SessionContext<'_>,
     ) -> RelayStage {
+        self.is_unconfirmed |= outcome.status == Status::Refused(WriteRefusal::InDoubt);
         let progress = self.session.handle_outcome(shard, outcome, context, &mut self.reply);
         self.stage(progress)
     }
@@ -163,10 +168,12 @@ fn evict(
         _ if eviction.doubt == Doubt::Conditional || context.session.is_lock(key) => return done,
         // The store in doubt may itself still wait for the shard.
         _ if eviction.doubt == Doubt::Unordered => None,
-        Lookup::Hit(record) if record.identity().0 > stale => return done,
-        Lookup::Hit(_) if eviction.doubt == Doubt::Question => {
-            return context.reply(SEEMS_STALE, bytes);
+        Lookup::Hit(record) if eviction.doubt == Doubt::Question => {
+            let seems_stale = record.identity().0 <= stale;
+            return if seems_stale { context.reply(SEEMS_STALE, bytes) } else { done };
         }
+        // This comparison fails, but the reply waits if the replicas may lack the newer record.
+        Lookup::Hit(record) if record.identity().0 > stale => Some(!record.cas()),
         Lookup::Hit(record) => Some(record.cas()),
         Lookup::Miss(_) if reader.on_flash(hash).is_some() => None,
         Lookup::Miss(_) => Some(0),

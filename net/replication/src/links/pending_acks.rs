@@ -8,7 +8,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use ringcache_engine::{Outcome, Shard, Status, Version, Write};
+use ringcache_engine::Version;
 
 use crate::wire::liveness::Moment;
 
@@ -28,24 +28,6 @@ impl<R> PendingAcks<R> {
     /// Creates an empty queue whose replies wait for at most `timeout`.
     pub fn new(timeout: Duration) -> Self {
         Self { queue: VecDeque::new(), timeout }
-    }
-
-    /// Executes a write. Returns its outcome if it has changed nothing. Otherwise calls `reply` to
-    /// build the reply, queues it until replicas have applied the change, and returns `None`.
-    pub fn apply(
-        &mut self,
-        shard: &mut Shard,
-        write: &Write<'_>,
-        moment: Moment,
-        reply: impl FnOnce(Outcome) -> R,
-    ) -> Option<Outcome> {
-        let before = shard.latest();
-        let outcome = shard.apply(write, moment.now);
-        if outcome.status == Status::TryAgain || shard.latest() == before {
-            return Some(outcome);
-        }
-        self.hold(shard.latest(), reply(outcome), moment.at);
-        None
     }
 
     /// Adds a reply that waits until replicas have applied `version`. Versions must not decrease.

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use ringcache_engine::{KeyHash, Op, Store, StoreMode, Version};
+use ringcache_engine::{KeyHash, Op, Status, Store, StoreMode, Version};
 
 use crate::limits::UNCONFIRMED_WRITES_MAX;
 
@@ -25,6 +25,12 @@ impl UnconfirmedWrites {
             self.confirm(self.writes[0].0);
         }
         self.writes.push_back((version, hash, is_invalidation(op)));
+    }
+
+    /// Whether replicas have confirmed all writes.
+    #[inline]
+    pub fn is_empty(&self) -> bool {
+        self.writes.is_empty()
     }
 
     /// Notes that clients may rely on all changes up to `version`.
@@ -51,6 +57,18 @@ impl UnconfirmedWrites {
             BTreeSet::from_iter(later.filter(|it| it.2 == of_invalidations).map(|it| it.1.0))
         };
         &hashes(false) - &hashes(true)
+    }
+}
+
+/// Whether a write has found that the value it should remove is already gone. An unconfirmed write
+/// may have removed that value, so the reply must wait for the replicas too.
+#[inline]
+pub fn finds_value_gone(op: &Op<'_>, status: Status) -> bool {
+    match (op, status) {
+        // An eviction has spared a newer value.
+        (Op::Delete(delete), Status::Exists) => delete.is_discard,
+        (_, Status::NotFound | Status::NotStored) => is_invalidation(op),
+        _ => false,
     }
 }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ringcache_engine::{
-    Delete, Now, Op, Outcome, Shard, Store, StoreMode, Version, Write, WriteRefusal,
+    Delete, Now, Op, Outcome, Shard, Status, Store, StoreMode, Version, Write, WriteRefusal,
 };
 
 use super::{LinkContext, LinkMessage, WorkerLinks, senders};
@@ -15,7 +15,7 @@ use crate::guarantee::AckMode;
 use crate::limits::LINK_BEHIND_TIME;
 use crate::links::pending_acks::PendingAcks;
 use crate::links::replicas::refusal;
-use crate::links::unconfirmed::UnconfirmedWrites;
+use crate::links::unconfirmed::{UnconfirmedWrites, finds_value_gone};
 use crate::log_sender::LogSender;
 use crate::role::Role;
 use crate::state::Replication;
@@ -125,25 +125,29 @@ impl<R> WriteAdmission<R> {
         reply: impl FnOnce(Outcome) -> R,
     ) -> Option<Outcome> {
         let Some(pending) = &mut self.pending else { return Some(shard.apply(write, moment.now)) };
-        let outcome = pending.apply(shard, write, moment, reply);
-        if outcome.is_none() {
+        let before = shard.latest();
+        let outcome = shard.apply(write, moment.now);
+        if outcome.status != Status::TryAgain && shard.latest() != before {
             self.unconfirmed.add(shard.latest(), write.hash, &write.op);
+        } else if self.unconfirmed.is_empty() || !finds_value_gone(&write.op, outcome.status) {
+            return Some(outcome);
         }
-        outcome
+        pending.hold(shard.latest(), reply(outcome), moment.at);
+        None
     }
 
     /// Returns the reply to a batch of writes if it can be sent at once, and queues it otherwise.
-    /// Replies are sent in order, so even a reply to writes that changed nothing waits for earlier
+    /// Replies are sent in order, so even a reply that relies on no change waits for earlier
     /// replies.
     pub fn admit_reply(
         &mut self,
         shard: &Shard,
-        has_changes: bool,
+        relies_on_changes: bool,
         reply: R,
         at: Duration,
     ) -> Option<R> {
         match &mut self.pending {
-            Some(pending) if has_changes || !pending.is_empty() => {
+            Some(pending) if relies_on_changes || !pending.is_empty() => {
                 pending.hold(shard.latest(), reply, at);
                 None
             }

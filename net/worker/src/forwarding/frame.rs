@@ -38,6 +38,9 @@ pub enum ForwardKind {
     Command(Slot),
     /// The reply to a command.
     Reply,
+    /// The reply to a write that the replicas have not confirmed in time. The payload cannot say so
+    /// if the client has asked for no reply. Earlier releases take it for a [`ForwardKind::Reply`].
+    UnconfirmedReply,
     /// The node does not serve the command's slot, and has not executed it. If it has refused a
     /// flush because of newer records, the payload is their latest version.
     NotServed,
@@ -95,6 +98,7 @@ impl ForwardHeader {
         let (kind, slot) = match self.kind {
             ForwardKind::Command(slot) => (0_u16, slot.0),
             ForwardKind::Reply => (1, 0),
+            ForwardKind::UnconfirmedReply => (1, 1),
             ForwardKind::NotServed => (2, 0),
             ForwardKind::Flush(slot) => (3, slot.0),
             ForwardKind::Check(slot) => (4, slot.0),
@@ -129,6 +133,7 @@ impl ForwardHeader {
         let slot = u16::from_le_bytes([s0, s1]);
         let kind = match u16::from_le_bytes([k0, k1]) {
             0 if usize::from(slot) < SLOTS => ForwardKind::Command(Slot(slot)),
+            1 if slot == 1 => ForwardKind::UnconfirmedReply,
             1 => ForwardKind::Reply,
             2 => ForwardKind::NotServed,
             3 if usize::from(slot) < SLOTS => ForwardKind::Flush(Slot(slot)),
@@ -257,6 +262,7 @@ mod tests {
         let kinds = [
             ForwardKind::Command(Slot(16383)),
             ForwardKind::Reply,
+            ForwardKind::UnconfirmedReply,
             ForwardKind::NotServed,
             ForwardKind::Flush(Slot(1)),
             ForwardKind::Check(Slot(2)),

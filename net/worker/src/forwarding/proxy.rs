@@ -165,6 +165,7 @@ impl Proxy {
         self.lanes.set_routes(&routes);
         let has_takeover = self.routes.last_takeover < routes.last_takeover;
         self.routes = routes;
+        self.recent.note_routes(&self.routes, self.at);
         if has_takeover {
             self.recent.note_takeover(self.at);
             self.doubt_recent_writes();
@@ -440,6 +441,14 @@ impl Proxy {
         true
     }
 
+    /// Notes that the replicas have not confirmed a command. Call [`Proxy::complete`] afterwards.
+    #[cold]
+    pub fn mark_unconfirmed(&mut self, number: u64) {
+        if let Some(request) = self.requests.find(number) {
+            request.is_unconfirmed = true;
+        }
+    }
+
     /// Completes a command with its reply. Returns `None` if the command has expired or has no
     /// client, or if it went to several nodes and others have not replied yet.
     pub fn complete(
@@ -454,9 +463,8 @@ impl Proxy {
         let sequence = request.sequence();
         let is_followed_write = request.later.is_some() && request.is_plain_write();
         if let (RequestState::Sent { node, at }, Ok(reply)) = (request.state, reply) {
-            let is_kept = self.routes.is_proxy && self.routes.is_lossy && request.is_plain_write();
-            let is_doubted =
-                is_kept && self.recent.add(request, node, at..self.at, reply, &self.routes);
+            let is_doubted = recent::may_be_lost(request, reply, &self.routes)
+                && self.recent.add(request, node, at..self.at, reply, &self.routes);
             if request.is_overtaken
                 && let Some(missed) = MissedWrite::of(request, Some(node), self.at)
             {

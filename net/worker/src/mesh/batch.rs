@@ -5,6 +5,7 @@ use ringcache_engine::{
     WriteRefusal,
 };
 use ringcache_protocol::reply::refused;
+use ringcache_replication::links::unconfirmed::finds_value_gone;
 use ringcache_uring::connection::ConnectionId;
 
 use crate::limits::{MESH_BATCH_BYTES, MESH_BATCH_WRITES};
@@ -61,12 +62,12 @@ pub enum WriteKind {
 }
 
 impl BatchedWrite {
-    /// Whether the reply promises something that a failover could undo. A delete that misses logs a
-    /// tombstone, and a repeated write of another site confirms its first attempt.
+    /// Whether the reply promises something that a failover could undo. A repeated write of another
+    /// site confirms its first attempt.
     fn relies_on_replicas(&self, status: Status) -> bool {
         match (self.kind, self.op) {
             (WriteKind::FromSite(_), _) => !matches!(status, Status::Refused(_)),
-            (WriteKind::Plain, Op::Delete(_)) if status == Status::NotFound => true,
+            (WriteKind::Plain, op) if finds_value_gone(&op, status) => true,
             _ => status.is_change(),
         }
     }

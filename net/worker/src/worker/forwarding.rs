@@ -328,6 +328,10 @@ impl Forwarding {
             ForwardKind::Reply | ForwardKind::ReplicaRead(_) => {
                 self.replies.receive((header, payload), cluster, host)?;
             }
+            ForwardKind::UnconfirmedReply => {
+                cluster.router.proxy.mark_unconfirmed(number);
+                self.replies.receive((header, payload), cluster, host)?;
+            }
             ForwardKind::Value => cluster.router.handle_value(number, payload),
             ForwardKind::NotServed => {
                 let latest = parse_flush(payload).map_or(Version::ZERO, |(latest, _)| latest);
@@ -447,7 +451,7 @@ impl Forwarding {
             Some(Some(link)) => {
                 link.relayed -= 1;
                 let (epoch, output) = (self.cluster.routes.epoch, &mut link.output.output);
-                origin.answer(epoch, Some(&mut relayed.reply), &mut link.sequences, output);
+                origin.answer(epoch, Some(&mut relayed), &mut link.sequences, output);
                 self.has_more |= link.has_work();
             }
         }

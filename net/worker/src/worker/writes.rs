@@ -129,9 +129,11 @@ pub fn execute_batch(
             .changes()
             .for_each(|(hash, op)| gate.writes.unconfirmed.add(shard.latest(), hash, op));
     }
+    let relies_on_changes =
+        has_changes || !gate.writes.unconfirmed.is_empty() && batch.changes().next().is_some();
     let reply = PendingOutcome::Batch(worker, batch);
     if let Some(PendingOutcome::Batch(worker, batch)) =
-        gate.writes.admit_reply(shard, has_changes, reply, *at)
+        gate.writes.admit_reply(shard, relies_on_changes, reply, *at)
     {
         outbox.return_batch(worker, batch);
     }

@@ -45,6 +45,7 @@ pub(in crate::cluster) fn import(context: &MoveContext) -> Result<(), ClusterSto
             ImportStep::Evict => {
                 context.cluster.await_effects()?;
                 clear_with(SlotSpan::ALL, ClearCursor::keeping_locks, context)?;
+                outcome = settle(Version::ZERO, context)?;
             }
             ImportStep::Ask(address, request) => outcome = source.ask(&address, request),
             ImportStep::OpenLinks { slots, keys, bytes } => {

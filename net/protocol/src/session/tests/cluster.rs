@@ -138,6 +138,20 @@ fn an_unordered_eviction_covers_a_store_that_still_waits_for_its_shard() {
     }
 }
 
+/// Only the shard knows whether the replicas have the newer record.
+#[test]
+fn an_eviction_that_spares_a_newer_record_still_goes_to_its_shard() {
+    let mut world = World::new(2);
+    let key = (0..).map(|n| format!("r{n}")).find(|key| world.shard_of(key) == 1).unwrap();
+    world.ask(format!("set {key} 0 0 1\r\nx\r\n"));
+    let age = Duration::from_secs(10);
+    let eviction = KeyEviction { age, doubt: Doubt::Failed, key: key.as_bytes() }.to_bytes();
+    let stage = world.context(|context| RelayedCommand::default().begin(&eviction, context));
+    assert_eq!(stage, RelayStage::Outcome);
+    while world.deliver(|_, _, _| ()).is_some() {}
+    assert_eq!(world.ask(format!("mg {key}\r\n")), b"HD\r\n");
+}
+
 #[test]
 fn a_question_says_whether_a_record_seems_stale_and_leaves_it() {
     let mut world = World::new(1);

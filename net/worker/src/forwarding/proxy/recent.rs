@@ -1,7 +1,9 @@
-//! The writes that primaries have lately acknowledged to a `--proxy` in `async` mode.
+//! The writes and evictions that a primary has executed, and that its replicas may lack.
 //!
-//! A primary that is cut off from its cluster acknowledges writes until the proxy learns of its
-//! successor, and one that crashes can lose its last ones. The proxy then treats them as missed.
+//! In `async` mode, these are all that a `--proxy` has lately sent: a primary that is cut off from
+//! its cluster acknowledges them until the proxy learns of its successor, and one that crashes can
+//! lose its last ones. In `semi-sync` mode, they are those that the replicas have not confirmed in
+//! time. When the primary is replaced, they count as missed.
 
 use std::collections::VecDeque;
 use std::collections::vec_deque::Drain;
@@ -10,7 +12,7 @@ use std::time::Duration;
 
 use ringcache_cluster::NodeId;
 use ringcache_engine::KeyHash;
-use ringcache_protocol::missed::{Doubt, Invalidation, is_rejection};
+use ringcache_protocol::missed::{Doubt, Invalidation, KeyEviction, is_rejection};
 use rustc_hash::FxHashMap;
 
 use super::lanes::LaneId;
@@ -40,6 +42,13 @@ const _: () = {
     assert!(writes * MISSED_ENTRY_BYTES <= MISSED_BYTES_MIN);
 };
 
+/// Whether a failover could undo a request that its primary has answered with `reply`.
+#[inline]
+pub(super) fn may_be_lost(request: &Request, reply: &[u8], routes: &Routes) -> bool {
+    let is_write = || request.is_plain_write() || request.eviction.is_some() && reply.is_empty();
+    (request.is_unconfirmed || routes.is_proxy && routes.is_lossy) && is_write()
+}
+
 /// Writes in the order of their replies.
 #[derive(Default)]
 struct WriteQueue {
@@ -49,16 +58,16 @@ struct WriteQueue {
 }
 
 impl WriteQueue {
-    /// Removes the writes that are too old at `at`, and the oldest ones above `bytes_max`. Passes
+    /// Removes the writes from before `kept_since`, and the oldest ones above `bytes_max`. Passes
     /// the latter to `displace`, with their commands.
     fn trim(
         &mut self,
-        at: Duration,
+        kept_since: Duration,
         bytes_max: usize,
         mut displace: impl FnMut(RecentWrite, Drain<'_, u8>),
     ) {
         while let Some(&oldest) = self.writes.front() {
-            let is_expired = oldest.sent_at + RECENT_WRITE_TIME < at;
+            let is_expired = oldest.sent_at < kept_since;
             let bytes = self.heads.len() + self.writes.len() * size_of::<RecentWrite>();
             if !is_expired && bytes <= bytes_max {
                 return;
@@ -86,7 +95,7 @@ impl WriteQueue {
     }
 }
 
-/// The writes of the last [`RECENT_WRITE_TIME`], as far as they fit.
+/// The writes of the last [`RECENT_WRITE_TIME`], or of the present suspension, as far as they fit.
 #[derive(Default)]
 pub(super) struct RecentWrites {
     newest: WriteQueue,
@@ -95,6 +104,8 @@ pub(super) struct RecentWrites {
     displaced: Vec<WriteQueue>,
     /// Until this time, a replaced primary may still answer.
     doubted_until: Duration,
+    /// Until its end, the writes since its start do not expire.
+    suspension: Range<Duration>,
 }
 
 impl RecentWrites {
@@ -110,14 +121,15 @@ impl RecentWrites {
     ) -> bool {
         let sent_at = waiting.start;
         let head = request.head();
-        self.newest.trim(sent_at, RECENT_WRITE_BYTES_MAX, |write, head| {
+        let kept_since = self.kept_since(sent_at);
+        self.newest.trim(kept_since, RECENT_WRITE_BYTES_MAX, |write, head| {
             let index = usize::from(write.lane);
             if index >= self.displaced.len() {
                 self.displaced.resize_with(index + 1, WriteQueue::default);
             }
             let queue = &mut self.displaced[index];
             let share = DISPLACED_WRITE_BYTES_MAX / routes.group_slots.len().max(1);
-            queue.trim(sent_at, share, |_, _| {});
+            queue.trim(kept_since, share, |_, _| {});
             queue.writes.push_back(write);
             queue.heads.extend(head);
         });
@@ -128,10 +140,29 @@ impl RecentWrites {
             sent_at,
             answered_at: waiting.end,
             head_bytes: head.len(),
-            is_rejected: is_rejection(reply),
+            is_rejected: request.is_unconfirmed || is_rejection(reply),
         });
         self.newest.heads.extend(head);
         sent_at < self.doubted_until
+    }
+
+    /// The time of the oldest write that has not expired at `at`.
+    #[inline]
+    fn kept_since(&self, at: Duration) -> Duration {
+        match at < self.suspension.end {
+            true => self.suspension.start,
+            false => at.saturating_sub(RECENT_WRITE_TIME),
+        }
+    }
+
+    /// Suspends the expiry while age is no sign that a write is safe. That is so while a failover
+    /// may be held up, and until such a failover is known. It always is for unconfirmed writes.
+    pub fn note_routes(&mut self, routes: &Routes, at: Duration) {
+        if routes.delays_failovers || !routes.is_lossy {
+            self.suspension = self.kept_since(at)..Duration::MAX;
+        } else if self.suspension.end == Duration::MAX {
+            self.suspension.end = at + RECENT_WRITE_TIME;
+        }
     }
 
     /// Notes that a replica has replaced a failed primary.
@@ -150,10 +181,12 @@ impl RecentWrites {
         let mut missed = Vec::new();
         let mut stored_at = FxHashMap::default();
         for (recent, head) in taken {
-            if let Some(write) = Invalidation::of(&head)
-                && recent.sent_at + RECENT_WRITE_TIME >= self.doubted_until
+            if let Some(mut write) = invalidation_of(&head)
+                && recent.sent_at >= self.kept_since(self.doubted_until)
                 && !(write.is_conditional && recent.is_rejected)
             {
+                // No client relies on the value of a store that has failed.
+                write.stores &= !recent.is_rejected;
                 let since = newest_stale(&recent, &write, stored_at.get(&recent.hash.0).copied());
                 if write.stores {
                     stored_at.insert(recent.hash.0, recent.answered_at);
@@ -164,6 +197,15 @@ impl RecentWrites {
         }
         missed
     }
+}
+
+/// Reads a client's write, or the eviction of a key, which counts as a `delete`.
+fn invalidation_of(head: &[u8]) -> Option<Invalidation> {
+    let Some(KeyEviction { doubt, key, .. }) = KeyEviction::parse(head) else {
+        return Invalidation::of(head);
+    };
+    let evicts = doubt >= Doubt::Unreplicated;
+    evicts.then(|| Invalidation { key: key.into(), stores: false, is_conditional: false })
 }
 
 /// The time up to which records of the key are stale. Another clock has dated them, so it keeps its

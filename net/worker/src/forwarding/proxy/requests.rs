@@ -75,6 +75,8 @@ pub struct Request {
     /// Whether a later write of its sequence has failed. The eviction for the failed write may
     /// reach the primary before this request stores its record.
     pub is_overtaken: bool,
+    /// Whether its primary has executed it, and has given up waiting for the replicas.
+    pub is_unconfirmed: bool,
     /// Set if no client waits for it, because it evicts after a missed write.
     pub eviction: Option<EvictionTicket>,
     /// Empty unless its reply can contain a value.
@@ -307,6 +309,7 @@ impl Requests {
         request.eviction = None;
         request.follows_write = false;
         request.is_overtaken = false;
+        request.is_unconfirmed = false;
         request.head_bytes = match command.parts {
             [head, _value, _end] => head.len().try_into().unwrap_or(u16::MAX),
             _ => u16::MAX,

@@ -140,7 +140,7 @@ impl Intake<'_> {
         let (origin, epoch) = (origin_of(&query, slot), self.cluster.routes.epoch);
         match self.relays.begin(origin, query.payload, self.local) {
             Ok(mut done) => {
-                origin.answer(epoch, Some(&mut done.reply), sequences, query.output);
+                origin.answer(epoch, Some(&mut done), sequences, query.output);
                 self.relays.recycle(done);
                 false
             }

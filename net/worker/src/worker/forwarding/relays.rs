@@ -137,6 +137,7 @@ impl Relays {
     /// Keeps the buffers of a complete command for the next one.
     pub fn recycle(&mut self, mut relayed: Box<RelayedCommand>) {
         if self.spare.len() < FORWARD_SPARE_RELAYS_MAX {
+            relayed.is_unconfirmed = false;
             relayed.reply.clear();
             relayed.reply.bytes.shrink_to(OUTPUT_BYTES_KEPT);
             self.spare.push(relayed);
@@ -149,18 +150,19 @@ impl Origin {
     pub fn answer(
         &self,
         epoch: u64,
-        reply: Option<&mut SendBuffer>,
+        relayed: Option<&mut RelayedCommand>,
         sequences: &mut Sequences,
         output: &mut SendBuffer,
     ) {
         if let Some(terms) = self.terms {
-            sequences.finish(terms.sequence, reply.as_ref().map(|reply| reply.len()));
+            sequences.finish(terms.sequence, relayed.as_ref().map(|relayed| relayed.reply.len()));
         }
-        let header = ForwardHeader::new(ForwardKind::Reply, self.number, epoch);
-        match reply {
-            Some(reply) => values::push_reply(header, self.terms.as_ref(), reply, output),
-            None => push_not_served(self.number, epoch, Version::ZERO, output),
-        }
+        let Some(RelayedCommand { reply, is_unconfirmed, .. }) = relayed else {
+            return push_not_served(self.number, epoch, Version::ZERO, output);
+        };
+        let kind = if *is_unconfirmed { ForwardKind::UnconfirmedReply } else { ForwardKind::Reply };
+        let header = ForwardHeader::new(kind, self.number, epoch);
+        values::push_reply(header, self.terms.as_ref(), reply, output);
     }
 }
 

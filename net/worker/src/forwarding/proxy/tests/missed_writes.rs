@@ -488,3 +488,24 @@ fn the_newest_writes_are_remembered_after_a_burst_to_another_node() {
     let held = held_after_crash(20_000, 0);
     assert!((13_333..20_000).contains(&held), "{held} keys are held");
 }
+
+#[test]
+fn acknowledged_writes_expire_only_while_failovers_are_prompt() {
+    let key = keys_at(2).next().expect("it has keys");
+    // The seconds in which failovers are held up, that of the failover, and whether it evicts.
+    let cases = [(0..0, 12, true), (0..0, 14, false), (12..60, 62, true), (12..60, 64, false)];
+    for (delay, failover, is_evicted) in cases.into_iter().chain([(14..60, 60, false)]) {
+        let mut proxy = Proxy::new(lossy_routes(None));
+        for second in 10..=failover {
+            proxy.begin_turn(Duration::from_secs(second));
+            let mut routes = lossy_routes((second == failover).then_some(NodeId(2)));
+            Arc::get_mut(&mut routes).expect("they are new").delays_failovers =
+                delay.contains(&second);
+            proxy.set_routes(routes);
+            let other = keys_at(3).next().expect("it has keys");
+            acknowledge_delete(&mut proxy, if second == 10 { &key } else { &other });
+        }
+        let is_held = proxy.missed.covers(KeyHash::of(key.as_bytes()));
+        assert_eq!(is_held, is_evicted, "{delay:?}, failover at {failover}");
+    }
+}
