@@ -2,10 +2,12 @@
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
+use std::time::Duration;
 
 use ringcache_engine::Slot;
 use ringcache_node::peer::PeerStream;
 use ringcache_node::peer::credentials::Credentials;
+use ringcache_protocol::missed::{NOT_YET, group_eviction};
 use ringcache_replication::wire::greeting::{Hello, Purpose};
 use ringcache_test_support::cluster::{CHANGE_TIMEOUT, Cluster, status};
 use ringcache_test_support::frames::Frame;
@@ -20,12 +22,11 @@ use crate::wait::await_that;
 struct ProxyLink(TcpStream);
 
 impl ProxyLink {
-    fn open(nodes: &Cluster, worker: u16) -> Self {
+    fn open(address: &str, worker: u16) -> Self {
         let (purpose, nonce) = (Purpose::Forwarding, [1; 32]);
         let hello =
             Hello { node: 7, incarnation: 1, number: 0, purpose, shards: 4, shard: 0, nonce };
-        let dialled =
-            PeerStream::dial(&nodes.address(0), hello.with_worker(worker), &Credentials::default());
+        let dialled = PeerStream::dial(address, hello.with_worker(worker), &Credentials::default());
         let (socket, ..) = dialled.expect("the node listens").0.into_parts();
         socket.set_read_timeout(Some(CHANGE_TIMEOUT)).expect("it is open");
         Self(socket)
@@ -56,16 +57,30 @@ impl ProxyLink {
 fn a_write_in_doubt_does_not_overwrite_a_later_one() {
     let nodes = Cluster::formed(1, &["-t", "2"]);
     let stored = Some("STORED\r\n".to_owned());
-    let mut neighbour = ProxyLink::open(&nodes, 2);
+    let mut neighbour = ProxyLink::open(&nodes.address(0), 2);
     await_that("the node serves", || neighbour.ask("set other 0 0 1\r\nx\r\n") == stored);
-    let mut earlier = ProxyLink::open(&nodes, 0);
+    let mut earlier = ProxyLink::open(&nodes.address(0), 0);
     for key in 0..4 {
-        let mut later = ProxyLink::open(&nodes, 0);
+        let mut later = ProxyLink::open(&nodes.address(0), 0);
         assert_eq!(later.ask(&format!("set {key} 0 0 3\r\nnew\r\n")), stored);
         assert_eq!(earlier.ask(&format!("set {key} 0 0 3\r\nold\r\n")), None);
         assert_eq!(neighbour.ask(&format!("mg {key} v\r\n")).as_deref(), Some("VA 3\r\nnew\r\n"));
         earlier = later;
     }
+}
+
+/// Goal: a proxy that has asked for the eviction serves the group again.
+#[test]
+fn the_eviction_of_a_group_with_a_replica_is_confirmed() {
+    let nodes = Cluster::formed(3, &["-t", "2", "--replicas", "1"]);
+    nodes.await_calm();
+    let mut link = ProxyLink::open(&nodes.address(nodes.primary()), 0);
+    assert_eq!(link.ask("set key 0 0 1\r\nx\r\n").as_deref(), Some("STORED\r\n"));
+    // The bytes of this age are valid text.
+    let eviction = text(&group_eviction(Duration::from_millis(1 << 16)));
+    assert_eq!(link.ask(&eviction), Some(text(NOT_YET)));
+    await_that("the replica has the eviction", || link.ask(&eviction).as_deref() == Some(""));
+    assert_eq!(link.ask("mg key\r\n").as_deref(), Some("EN\r\n"));
 }
 
 /// Goal: without a majority nothing marks nodes as down. Their keys still cost a client one timeout
@@ -185,7 +200,7 @@ fn many_large_writes_wait_for_a_slow_link() {
 #[test]
 fn idle_connections_between_nodes_are_probed() {
     let nodes = Cluster::formed(1, &[]);
-    let link = ProxyLink::open(&nodes, 0);
+    let link = ProxyLink::open(&nodes.address(0), 0);
     let port = link.0.local_addr().expect("it is connected").port();
     // The table has each socket's timer as KIND:HUNDREDTHS. Kind 2 is the keep-alive timer.
     await_that("both ends have a timer of at most 10 s", || {
@@ -243,7 +258,7 @@ fn the_uniques_of_a_key_grow_across_moves_and_failovers() {
 fn a_forwarded_value_above_the_limit_is_refused_without_being_buffered() {
     const BYTES: usize = 100_000_000;
     let nodes = Cluster::formed(1, &["-t", "1"]);
-    let mut link = ProxyLink::open(&nodes, 0);
+    let mut link = ProxyLink::open(&nodes.address(0), 0);
     await_that("the node serves", || link.ask("set k 0 0 3\r\nold\r\n").is_some());
     let before = nodes.node(0).peak_mib();
     let reply = link.ask(&format!("set k 0 0 {BYTES}\r\n{}\r\n", "x".repeat(BYTES)));
