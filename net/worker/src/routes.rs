@@ -55,8 +55,9 @@ pub struct Routes {
     pub is_strict: bool,
     /// Whether a failover can lose acknowledged writes.
     pub is_lossy: bool,
-    /// The last epoch in which such a failover has happened. `semi-sync` mode records none, and can
-    /// still lose the writes in doubt, so there it is the last epoch in which a group has changed.
+    /// The last epoch in which such a failover has happened. In `semi-sync` mode, the topology
+    /// records no failovers, although they can lose writes in doubt. This is then the last epoch in
+    /// which any group has changed.
     pub last_takeover: u64,
     /// Whether a failover may be held up: a primary is down, or this proxy reaches no quorum.
     pub delays_failovers: bool,
@@ -230,9 +231,10 @@ impl Routes {
     fn note_failovers(&mut self, topology: &Topology) {
         let Topology { settings, groups, fields, .. } = topology;
         self.is_lossy = !settings.is_semi_sync && settings.replicas > 0;
-        self.last_takeover = match settings.is_semi_sync {
-            true => groups.iter().map(|group| group.term).max().unwrap_or_default(),
-            false => fields.last_takeover(),
+        self.last_takeover = if settings.is_semi_sync {
+            groups.iter().map(|group| group.term).max().unwrap_or_default()
+        } else {
+            fields.last_takeover()
         };
         self.delays_failovers = groups.iter().any(|group| !topology.is_up(group.primary));
     }

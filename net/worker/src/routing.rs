@@ -53,7 +53,7 @@ pub struct Routing {
     pub held_records: Arc<HeldRecords>,
     /// When this node has last evicted all records of its group, in the unit of `serves_until`.
     evicted_at: AtomicU64,
-    /// The same for the last eviction that its replicas have too.
+    /// The value of `evicted_at` for the last eviction that the in-sync replicas have applied.
     confirmed_evicted_at: AtomicU64,
     /// The latest time of a missed write for which it is asked to do that.
     eviction_wanted: AtomicU64,
@@ -145,8 +145,8 @@ impl Routing {
             < self.serves_until.load(Ordering::Acquire)
     }
 
-    /// Returns whether all records were evicted after `since`, on the replicas too. If not, asks
-    /// for that.
+    /// Returns whether all records were evicted after `since`, on the replicas too. If not,
+    /// requests an eviction.
     pub fn evict_group(&self, since: Time) -> bool {
         let since = since.as_micros() as u64;
         let is_done = self.confirmed_evicted_at.load(Ordering::Acquire) > since;

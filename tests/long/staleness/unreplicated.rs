@@ -1,5 +1,5 @@
-//! Goal: a proxy returns no stale value if a primary crashes after it has served without a quorum,
-//! and so without the means to remove its silent replica.
+//! Goal: a proxy returns no stale value if a primary crashes after it has served without a quorum.
+//! Such a primary cannot remove its silent replica, which then takes over with old values.
 
 use super::*;
 
@@ -44,12 +44,12 @@ impl Outage {
     fn set_primary_reachable(&self, is_reachable: bool) {
         let relay = &self.nodes.proxies[self.victim];
         relay.set_refusing(!is_reachable);
-        match is_reachable {
-            true => await_that("the proxy reaches the primary", || {
-                self.proxy.ask(&format!("incr {}:absent 1", self.keys[0])) == "NOT_FOUND"
-            }),
-            false => relay.cut(),
+        if !is_reachable {
+            return relay.cut();
         }
+        await_that("the proxy reaches the primary", || {
+            self.proxy.ask(&format!("incr {}:absent 1", self.keys[0])) == "NOT_FOUND"
+        });
     }
 
     /// Crashes the primary. Returns the values that the proxy reads from its successor.

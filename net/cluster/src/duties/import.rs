@@ -33,7 +33,8 @@ pub struct SlotImporter {
     differences: Vec<MoveDifference>,
     /// Whether the last step was [`ImportStep::Evict`].
     has_evicted: bool,
-    /// The end of the last eviction and the positions after it, until the replicas have them.
+    /// When the last eviction ended, and the log positions that replicas must reach to have it.
+    /// `None` once they have.
     unreplicated: Option<(Time, Vec<LogPosition>)>,
 }
 

@@ -113,7 +113,8 @@ pub enum Effect {
     InvalidPlan(&'static str),
     /// The records of this node's group were in doubt. Log what has become of them.
     StaleGroup(StaleGroup),
-    /// No failover can undo the [`Effect::StaleGroup`] of this time. Tell those who asked for it.
+    /// No failover can undo the eviction that ended at this time. Report it as complete to the
+    /// nodes and proxies that have requested it.
     ConfirmEviction(Time),
     /// This node has not joined its cluster, and should exit.
     OtherHashing(HashingConflict),

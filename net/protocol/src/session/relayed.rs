@@ -172,7 +172,8 @@ fn evict(
             let seems_stale = record.identity().0 <= stale;
             return if seems_stale { context.reply(SEEMS_STALE, bytes) } else { done };
         }
-        // This comparison fails, but the reply waits if the replicas may lack the newer record.
+        // The newer record stays, because the CAS cannot match. The delete only makes the reply
+        // wait for the replicas in `semi-sync` mode.
         Lookup::Hit(record) if record.identity().0 > stale => Some(!record.cas()),
         Lookup::Hit(record) => Some(record.cas()),
         Lookup::Miss(_) if reader.on_flash(hash).is_some() => None,

@@ -95,7 +95,8 @@ impl WriteQueue {
     }
 }
 
-/// The writes of the last [`RECENT_WRITE_TIME`], or of the present suspension, as far as they fit.
+/// The writes of the last [`RECENT_WRITE_TIME`], as far as they fit. Older writes are kept while
+/// their expiry is [suspended](Self::note_routes).
 #[derive(Default)]
 pub(super) struct RecentWrites {
     newest: WriteQueue,
@@ -104,7 +105,7 @@ pub(super) struct RecentWrites {
     displaced: Vec<WriteQueue>,
     /// Until this time, a replaced primary may still answer.
     doubted_until: Duration,
-    /// Until its end, the writes since its start do not expire.
+    /// During this period, writes sent since its start do not expire.
     suspension: Range<Duration>,
 }
 
@@ -149,14 +150,14 @@ impl RecentWrites {
     /// The time of the oldest write that has not expired at `at`.
     #[inline]
     fn kept_since(&self, at: Duration) -> Duration {
-        match at < self.suspension.end {
-            true => self.suspension.start,
-            false => at.saturating_sub(RECENT_WRITE_TIME),
+        if at < self.suspension.end {
+            return self.suspension.start;
         }
+        at.saturating_sub(RECENT_WRITE_TIME)
     }
 
-    /// Suspends the expiry while age is no sign that a write is safe. That is so while a failover
-    /// may be held up, and until such a failover is known. It always is for unconfirmed writes.
+    /// Suspends the expiry of writes while a failover may be delayed, and for
+    /// [`RECENT_WRITE_TIME`] afterwards. In `semi-sync` mode, the unconfirmed writes never expire.
     pub fn note_routes(&mut self, routes: &Routes, at: Duration) {
         if routes.delays_failovers || !routes.is_lossy {
             self.suspension = self.kept_since(at)..Duration::MAX;
@@ -199,7 +200,7 @@ impl RecentWrites {
     }
 }
 
-/// Reads a client's write, or the eviction of a key, which counts as a `delete`.
+/// Reads a client's write, or the eviction of a key, which is treated as a `delete`.
 fn invalidation_of(head: &[u8]) -> Option<Invalidation> {
     let Some(KeyEviction { doubt, key, .. }) = KeyEviction::parse(head) else {
         return Invalidation::of(head);
