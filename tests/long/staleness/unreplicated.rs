@@ -3,7 +3,9 @@
 
 use super::*;
 
-/// One group with a replica, and a spare node. All three vote.
+const TOO_FEW_REPLICAS: &str = "SERVER_ERROR not enough replicas";
+
+/// One group, by default with a replica and a spare node. All three vote.
 struct Outage {
     nodes: Cluster,
     proxy: Server,
@@ -14,8 +16,13 @@ struct Outage {
 }
 
 impl Outage {
-    /// Stores the keys, then suspends all nodes except for the primary.
     fn begin(flags: &[&str]) -> Self {
+        let mut outage = Self::store_keys(flags);
+        outage.isolate_primary();
+        outage
+    }
+
+    fn store_keys(flags: &[&str]) -> Self {
         let mut nodes = Cluster::new(3, &[&["-t", "2", "--replicas", "1"], flags].concat());
         nodes.proxies = nodes.ports.iter().copied().map(Proxy::start).collect();
         nodes.form();
@@ -28,10 +35,13 @@ impl Outage {
         await_value(|| count(&proxy, &keys, "5"), |found| *found == keys.len());
         // A proxy tells its own record from an older one by their times.
         std::thread::sleep(Duration::from_millis(300));
-        let mut outage = Self { nodes, proxy, victim, successor, keys };
-        outage.set_others_suspended(true);
-        outage.set_primary_reachable(false);
-        outage
+        Self { nodes, proxy, victim, successor, keys }
+    }
+
+    /// Suspends all nodes except for the primary, and cuts its links.
+    fn isolate_primary(&mut self) {
+        self.set_others_suspended(true);
+        self.set_primary_reachable(false);
     }
 
     fn set_others_suspended(&mut self, is_suspended: bool) {
@@ -48,15 +58,20 @@ impl Outage {
             return relay.cut();
         }
         await_that("the proxy reaches the primary", || {
-            self.proxy.ask(&format!("incr {}:absent 1", self.keys[0])) == "NOT_FOUND"
+            let reply = self.proxy.ask(&format!("incr {}:absent 1", self.keys[0]));
+            reply == "NOT_FOUND" || reply.starts_with(TOO_FEW_REPLICAS)
         });
+    }
+
+    fn replace_primary(&mut self) {
+        self.nodes.kill(self.victim);
+        self.set_others_suspended(false);
+        await_primary(&self.nodes, self.successor);
     }
 
     /// Crashes the primary. Returns the values that the proxy reads from its successor.
     fn fail_over(mut self) -> Vec<Option<String>> {
-        self.nodes.kill(self.victim);
-        self.set_others_suspended(false);
-        await_primary(&self.nodes, self.successor);
+        self.replace_primary();
         let probe = format!("{}:probe", self.keys[0]);
         await_that("the proxy reads from the successor", || {
             self.proxy.ask(&format!("set {probe} 0 0 1\r\nx"));
@@ -116,6 +131,39 @@ fn writes_that_no_replica_has_confirmed_are_evicted_except_for_increments() {
         assert!(client.receive_line().starts_with("SERVER_ERROR write in doubt"));
     }
     assert_eq!(outage.fail_over(), without_first(4));
+}
+
+/// Below `min-replicas`, a primary evicts the key of a refused write without waiting for the
+/// remaining replica.
+#[test]
+fn the_eviction_for_a_refused_write_is_repeated_after_a_failover() {
+    for mode in ["semi-sync", "async"] {
+        let flags = ["--replicas", "2", "--min-replicas", "2", "--replication-mode", mode];
+        let mut outage = Outage::store_keys(&flags);
+        let other_replica = 3 - outage.victim - outage.successor;
+        outage.nodes.nodes[other_replica].set_suspended(true);
+        await_that("the primary refuses writes", || {
+            outage.proxy.ask("set probe 0 0 1\r\nx").starts_with(TOO_FEW_REPLICAS)
+        });
+        outage.isolate_primary();
+        outage.set_primary_reachable(true);
+        let mut client = outage.proxy.connect();
+        let (deleted, rest) = outage.keys.split_at(5);
+        let (stored, counted) = rest.split_at(5);
+        for key in deleted {
+            client.send(format!("delete {key} noreply\r\n"));
+        }
+        let stores = stored.iter().map(|key| format!("set {key} 0 0 1\r\n6"));
+        let increments = counted.iter().map(|key| format!("incr {key} 1"));
+        for command in stores.chain(increments) {
+            assert!(client.ask(&command).starts_with(TOO_FEW_REPLICAS), "{mode}: {command}");
+        }
+        await_value(|| count(&outage.proxy, &outage.keys, "5"), |old| *old == 2);
+        outage.replace_primary();
+        let read = || outage.proxy.connect().get_all(outage.keys.clone());
+        let values = await_value(read, |values| values[10..].iter().all(Option::is_some));
+        assert_eq!(values, without_first(10), "{mode}");
+    }
 }
 
 #[test]

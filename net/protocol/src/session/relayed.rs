@@ -30,7 +30,7 @@ pub struct RelayedCommand {
     session: Session,
     /// The reply. It is empty if the client has asked for none.
     pub reply: SendBuffer,
-    /// Whether its write was executed, but not confirmed by the replicas in time.
+    /// Whether the replicas may lack its change. This has no meaning for a read.
     pub is_unconfirmed: bool,
 }
 
@@ -56,7 +56,7 @@ impl RelayedCommand {
     pub fn begin(&mut self, command: &[u8], context: &mut SessionContext<'_>) -> RelayStage {
         self.session = Session { dialect: Dialect::Relayed, ..Session::default() };
         let progress = self.session.handle_bytes(command, context, &mut self.reply);
-        self.stage(progress)
+        self.stage_after_attempt(progress, context)
     }
 
     /// Accepts the outcome of a write that went to `shard`.
@@ -66,7 +66,9 @@ impl RelayedCommand {
         outcome: &Outcome,
         context: &mut SessionContext<'_>,
     ) -> RelayStage {
-        self.is_unconfirmed |= outcome.status == Status::Refused(WriteRefusal::InDoubt);
+        if let Status::Refused(refusal) = outcome.status {
+            self.note_refusal(refusal);
+        }
         let progress = self.session.handle_outcome(shard, outcome, context, &mut self.reply);
         self.stage(progress)
     }
@@ -95,7 +97,7 @@ impl RelayedCommand {
     /// Tries again to execute the command.
     pub fn resume(&mut self, context: &mut SessionContext<'_>) -> RelayStage {
         let progress = self.session.handle_resume(context, &mut self.reply);
-        self.stage(progress)
+        self.stage_after_attempt(progress, context)
     }
 
     /// See [`Session::has_pending_reads`].
@@ -107,6 +109,28 @@ impl RelayedCommand {
     pub fn admits_writes(&self) -> bool {
         let Session { pending_replies, input, consumed, .. } = &self.session;
         !pending_replies.is_empty() && pending_replies.has_only_writes() && input.len() == *consumed
+    }
+
+    /// A primary with too few replicas evicts the key of a refused write, and does not wait for the
+    /// remaining ones.
+    fn note_refusal(&mut self, refusal: WriteRefusal) {
+        self.is_unconfirmed |=
+            matches!(refusal, WriteRefusal::InDoubt | WriteRefusal::TooFewReplicas);
+    }
+
+    /// A write that this worker's own shard refuses is done at once, and has no later outcome.
+    fn stage_after_attempt(
+        &mut self,
+        progress: SessionProgress,
+        context: &SessionContext<'_>,
+    ) -> RelayStage {
+        let stage = self.stage(progress);
+        if stage == RelayStage::Done
+            && let Some(refusal) = context.gate.as_ref().and_then(|gate| gate.refusal())
+        {
+            self.note_refusal(refusal);
+        }
+        stage
     }
 
     fn stage(&self, progress: SessionProgress) -> RelayStage {

@@ -38,7 +38,7 @@ pub enum ForwardKind {
     Command(Slot),
     /// The reply to a command.
     Reply,
-    /// The reply to a write that the replicas have not confirmed in time. The payload cannot say so
+    /// The reply to a failed write whose change the replicas may lack. The payload cannot say so
     /// if the client has asked for no reply. Earlier releases take it for a [`ForwardKind::Reply`].
     UnconfirmedReply,
     /// The node does not serve the command's slot, and has not executed it. If it has refused a

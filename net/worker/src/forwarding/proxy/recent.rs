@@ -3,7 +3,8 @@
 //! In `async` mode, these are all that a `--proxy` has lately sent: a primary that is cut off from
 //! its cluster acknowledges them until the proxy learns of its successor, and one that crashes can
 //! lose its last ones. In `semi-sync` mode, they are those that the replicas have not confirmed in
-//! time. When the primary is replaced, they count as missed.
+//! time. In both modes, they include the writes that a primary has refused for lack of replicas,
+//! because it evicts their keys. When the primary is replaced, they count as missed.
 
 use std::collections::VecDeque;
 use std::collections::vec_deque::Drain;

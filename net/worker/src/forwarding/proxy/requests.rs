@@ -75,7 +75,7 @@ pub struct Request {
     /// Whether a later write of its sequence has failed. The eviction for the failed write may
     /// reach the primary before this request stores its record.
     pub is_overtaken: bool,
-    /// Whether its primary has executed it, and has given up waiting for the replicas.
+    /// Whether its primary has answered with an error, and the replicas may lack its change.
     pub is_unconfirmed: bool,
     /// Set if no client waits for it, because it evicts after a missed write.
     pub eviction: Option<EvictionTicket>,
