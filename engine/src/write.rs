@@ -10,6 +10,7 @@ use crate::hash::KeyHash;
 use crate::incoming::IncomingRecord;
 use crate::record::Draft;
 use crate::time::Expiry;
+use crate::version::Version;
 
 /// One write to one key.
 #[derive(Clone, Copy, Debug)]
@@ -143,7 +144,8 @@ impl<'a> Store<'a> {
 pub struct Delete {
     /// Delete only if the record has this CAS.
     pub compare: Option<u64>,
-    /// CAS to set if the record is kept (`I` or `x`).
+    /// CAS to set if the record is kept (`I` or `x`). A discard keeps no record, and
+    /// [`Delete::discard_up_to`] stores its version here.
     pub explicit_cas: Option<u64>,
     /// Meta `I`: keep the record, but mark it as stale and free its win token.
     pub invalidate: bool,
@@ -157,6 +159,23 @@ pub struct Delete {
     /// Set if the cause is a refused store or a corrupted record. The log then
     /// shows [`RecordContent::Discarded`](crate::RecordContent::Discarded) instead of a delete.
     pub is_discard: bool,
+}
+
+impl Delete {
+    /// Discards the record unless its version is above `newest`, which gives [`Status::Exists`].
+    /// A record on flash is discarded in any case, because its version is not in memory.
+    pub fn discard_up_to(newest: Version) -> Self {
+        Self { compare: Some(0), explicit_cas: Some(newest.0), is_discard: true, ..Self::default() }
+    }
+
+    /// Whether a record with this version and CAS fails the comparison.
+    pub(crate) fn spares(&self, version: Version, cas: u64) -> bool {
+        match (self.compare, self.explicit_cas) {
+            (Some(0), Some(newest)) if self.is_discard => version.0 > newest,
+            (Some(requested), _) => !matches_cas(requested, cas),
+            (None, _) => false,
+        }
+    }
 }
 
 /// Parameters of arithmetic on a decimal value.

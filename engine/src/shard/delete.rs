@@ -10,7 +10,7 @@ use crate::shard::{InstallOutcome, Owner, RemovalReason};
 use crate::shared::Shared;
 use crate::time::{Expiry, Now};
 use crate::version::Version;
-use crate::write::{Delete, Outcome, Status, Write, matches_cas};
+use crate::write::{Delete, Outcome, Status, Write};
 
 impl Owner {
     #[inline(never)]
@@ -24,16 +24,17 @@ impl Owner {
         let token = if delete.is_discard { TOKEN_DISCARDED } else { TOKEN_DELETED };
         let Some(place) = self.storage.find_live(shared, write, now) else {
             // The key may have been evicted here and still exist on followers. A conditional delete
-            // is not logged as a delete, because the CAS of their record is unknown.
+            // is not logged as a delete, because the CAS of their record is unknown. But a discard
+            // removes a record from flash without a comparison, so followers must do that too.
             let is_logged =
                 !self.storage.log.writers.are_several() && self.is_deleted(shared, write);
-            if !is_logged && delete.compare.is_none() {
+            if !is_logged && (delete.compare.is_none() || self.storage.is_on_flash(write.hash)) {
                 self.remove(shared, write, token, now);
             }
             return Outcome::bare(Status::NotFound);
         };
         let view = RecordView::at(&shared.arena, place.location);
-        if delete.compare.is_some_and(|requested| !matches_cas(requested, shared.cas_of(view))) {
+        if delete.spares(view.version(), shared.cas_of(view)) {
             return Outcome::bare(Status::Exists);
         }
         let outcome = Outcome {

@@ -3,9 +3,9 @@
 use std::collections::VecDeque;
 
 use ringcache_engine::{
-    Authority, ClearCursor, ClockGap, CopyMark, Cut, HashSeed, InstallMode, InstallOutcome,
-    KeyHash, KeyTrace, LogCursor, LogStep, Slot, SlotCursor, SlotDigests, SlotSpan, SourceShard,
-    SweepCursor, Version, record_bytes,
+    Authority, ClearCursor, ClockGap, CopyMark, Cut, Delete, HashSeed, InstallMode, InstallOutcome,
+    KeyHash, KeyTrace, LogCursor, LogStep, Op, RecordContent, Slot, SlotCursor, SlotDigests,
+    SlotSpan, SourceShard, Status, SweepCursor, Version, record_bytes,
 };
 
 use super::disk::Faults;
@@ -194,4 +194,25 @@ fn single_records_on_flash_are_digested_and_repeated() {
     });
     let head = ringcache_engine::RecordHead::verify(&out).expect("a record");
     assert_eq!((head.hash(), head.total), (hashes[0], out.len()));
+}
+
+/// Goal: the record can change or move between the decision to evict and the discard.
+#[test]
+fn a_discard_spares_only_a_newer_record_and_reaches_the_followers() {
+    let mut node = filled(100);
+    let discard = Op::Delete(Delete::discard_up_to(node.shards[0].latest()));
+    let [on_flash, loaded, replaced] = [0, 1, 2].map(u32::to_le_bytes);
+    node.until(0, |node| node.try_get(&loaded, 1, true));
+    node.set(&replaced, b"newer");
+    assert_eq!(node.apply(&replaced, discard).status, Status::Exists);
+    assert_eq!(node.get(&replaced), Some(b"newer".to_vec()));
+    for key in [on_flash, loaded] {
+        let mut cursor = LogCursor::new(node.shards[0].position());
+        assert_eq!(node.apply(&key, discard).status, Status::Deleted);
+        assert_eq!(node.get(&key), None);
+        let mut logged = Vec::new();
+        cursor.read(&mut node.shards[0], node.now, 1 << 20, &mut logged);
+        let content = RecordContent::read(&logged).map(|(_, content)| content);
+        assert_eq!(content.ok(), Some(RecordContent::Discarded), "{key:?}");
+    }
 }

@@ -187,23 +187,20 @@ fn evict(
     let key = eviction.key;
     let hash = KeyHash::of(key);
     let stale = eviction.newest_stale(shard.foreign_positions_max().unwrap_or_default(), *now);
-    // The comparison spares a write that reaches the shard after this read.
-    let compare = match reader.get_metadata(hash, key, *now) {
-        _ if eviction.doubt == Doubt::Conditional || context.session.is_lock(key) => return done,
-        // The store in doubt may itself still wait for the shard.
-        _ if eviction.doubt == Doubt::Unordered => None,
-        Lookup::Hit(record) if eviction.doubt == Doubt::Question => {
-            let seems_stale = record.identity().0 <= stale;
-            return if seems_stale { context.reply(SEEMS_STALE, bytes) } else { done };
-        }
-        // The newer record stays, because the CAS cannot match. The delete only makes the reply
-        // wait for the replicas in `semi-sync` mode.
-        Lookup::Hit(record) if record.identity().0 > stale => Some(!record.cas()),
-        Lookup::Hit(record) => Some(record.cas()),
-        Lookup::Miss(_) if reader.on_flash(hash).is_some() => None,
-        Lookup::Miss(_) => Some(0),
+    if eviction.doubt == Doubt::Conditional || context.session.is_lock(key) {
+        return done;
+    }
+    if eviction.doubt == Doubt::Question
+        && let Lookup::Hit(record) = reader.get_metadata(hash, key, *now)
+    {
+        let seems_stale = record.identity().0 <= stale;
+        return if seems_stale { context.reply(SEEMS_STALE, bytes) } else { done };
+    }
+    // The shard compares the versions, because other writes of the key may still wait for it.
+    let delete = match eviction.doubt {
+        Doubt::Unordered => Delete { is_discard: true, ..Delete::default() },
+        _ => Delete::discard_up_to(stale),
     };
-    let delete = Delete { compare, is_discard: true, ..Delete::default() };
     let write = Write { hash, key, op: Op::Delete(delete) };
     let template = ReplyTemplate { verb: Verb::Internal, silent: true };
     match context.send(&write, template, &[]) {

@@ -88,17 +88,18 @@ impl<R> WriteAdmission<R> {
     /// evicts the value that the write would have replaced.
     #[cold]
     pub fn refuse(&mut self, shard: &mut Shard, write: &Write<'_>, now: Now) {
-        let compare = match write.op {
+        let unconditional = Delete { is_discard: true, ..Delete::default() };
+        let discard = match write.op {
             _ if !self.evicts_refused || self.refusal != Some(WriteRefusal::TooFewReplicas) => {
                 return;
             }
             Op::Store(Store {
                 mode: StoreMode::Set | StoreMode::Replace, compare: None, ..
-            }) => None,
-            Op::Delete(delete) => delete.compare,
+            }) => unconditional,
+            Op::Delete(delete) if delete.is_discard => delete,
+            Op::Delete(Delete { compare, .. }) => Delete { compare, ..unconditional },
             _ => return,
         };
-        let discard = Delete { compare, is_discard: true, ..Delete::default() };
         shard.apply(&Write { op: Op::Delete(discard), ..*write }, now);
         self.unconfirmed.add(shard.latest(), write.hash, &Op::Delete(discard));
     }

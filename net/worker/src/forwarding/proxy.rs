@@ -273,6 +273,7 @@ impl Proxy {
         request.eviction = Some(eviction.ticket);
         self.deadlines.add(number, *at);
         if request.earlier.is_none() {
+            self.missed.note_started(eviction.hash);
             self.queue(number);
         }
     }

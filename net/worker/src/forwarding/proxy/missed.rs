@@ -317,6 +317,14 @@ impl MissedWrites {
         self.evict_with(doubt, hash, routes)
     }
 
+    /// Notes that the eviction of a key waits for no other command. The key then needs no second
+    /// one, which could remove the record of the write that follows the first.
+    pub(super) fn note_started(&mut self, hash: KeyHash) {
+        if let Some(held) = self.keys.get_mut(&hash.0) {
+            held.is_queued = false;
+        }
+    }
+
     fn evict_with(
         &mut self,
         doubt: Doubt,

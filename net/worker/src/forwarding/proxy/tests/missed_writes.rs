@@ -89,6 +89,31 @@ fn a_store_in_doubt_is_evicted_after_a_failed_write_of_another_worker() {
     assert!(storer.missed.is_empty());
 }
 
+#[test]
+fn no_second_eviction_follows_the_next_write_of_a_held_key() {
+    let [mut proxy, _] = workers();
+    let hash = KeyHash::of(b"key");
+    let key = ForwardedCommand { target: Target::Slot(hash.slot()), hash, ..NO_COMMAND };
+    proxy.forward(&ForwardedCommand { parts: &[b"delete key\r\n"], ..key });
+    proxy.withhold_if(|_| true);
+    assert!(proxy.take_failed().is_some());
+
+    let session_id = SessionId(1);
+    proxy.forward(&ForwardedCommand { session_id, parts: &[b"set key 0 0 1\r\nx\r\n"], ..key });
+    proxy.start_evictions();
+    let mut evictions = Vec::new();
+    dispatch(&mut proxy, ReplyRoom::Free, |_, sendable| {
+        evictions.extend(KeyEviction::parse(sendable.command).map(|_| sendable.number));
+        true
+    });
+    assert_eq!(evictions.len(), 1);
+
+    proxy.complete(evictions[0], Err(ForwardError::InDoubt));
+    proxy.begin_turn(Duration::from_millis(100));
+    proxy.start_evictions();
+    assert_eq!(proxy.missed.pending, 1, "an eviction that has failed is repeated");
+}
+
 /// Sends the one command that is due. Returns its number, and its doubt if it is an eviction.
 fn send_next(proxy: &mut Proxy) -> (u64, Option<Doubt>) {
     let mut sent = Vec::new();
