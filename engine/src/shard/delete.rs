@@ -28,7 +28,8 @@ impl Owner {
             // removes a record from flash without a comparison, so followers must do that too.
             let is_logged =
                 !self.storage.log.writers.are_several() && self.is_deleted(shared, write);
-            if !is_logged && (delete.compare.is_none() || self.storage.is_on_flash(write.hash)) {
+            let is_on_flash = || self.storage.on_flash(write.hash).is_some();
+            if !is_logged && (delete.compare.is_none() || is_on_flash()) {
                 self.remove(shared, write, token, now);
             }
             return Outcome::bare(Status::NotFound);

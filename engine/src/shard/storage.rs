@@ -863,10 +863,6 @@ impl Storage {
         self.flash.as_ref().is_some_and(|flash| flash.tier.is_stalled())
     }
 
-    pub(crate) fn is_on_flash(&self, hash: KeyHash) -> bool {
-        self.flash.as_ref().is_some_and(|flash| flash.tier.find(hash).is_some())
-    }
-
     /// Starts to load a record from flash.
     pub(crate) fn load(&mut self, place: FlashPlace, purpose: Purpose) {
         if let Some(flash) = &mut self.flash {
