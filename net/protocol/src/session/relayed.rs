@@ -118,7 +118,8 @@ impl RelayedCommand {
             matches!(refusal, WriteRefusal::InDoubt | WriteRefusal::TooFewReplicas);
     }
 
-    /// A write that this worker's own shard refuses is done at once, and has no later outcome.
+    /// Like [`Self::stage`], but also notes a refusal by this worker's own shard. Such a refusal
+    /// completes the command at once, so [`Self::handle_outcome`] never sees it.
     fn stage_after_attempt(
         &mut self,
         progress: SessionProgress,

@@ -317,8 +317,8 @@ impl MissedWrites {
         self.evict_with(doubt, hash, routes)
     }
 
-    /// Notes that the eviction of a key waits for no other command. The key then needs no second
-    /// one, which could remove the record of the write that follows the first.
+    /// Notes that an eviction of the key is ready to be sent. [`Self::take_due`] then returns no
+    /// second eviction, which could remove the record of the client's next write.
     pub(super) fn note_started(&mut self, hash: KeyHash) {
         if let Some(held) = self.keys.get_mut(&hash.0) {
             held.is_queued = false;
